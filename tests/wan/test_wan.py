@@ -157,7 +157,7 @@ def test_a_stateful_firewall_admits_only_replies(wan, hosts):
     assert not hosts.reaches(HUB, B)
 
 
-def test_two_stateful_firewalls_allow_hole_punching(wan, hosts):
+def test_two_stateful_firewalls_allow_gap_punching(wan, hosts):
     wan.configure([A, B], firewall=Firewall.STATEFUL)
     assert [hosts.reaches(A, B), hosts.reaches(B, A), hosts.reaches(A, B)] == [False, True, True]
 

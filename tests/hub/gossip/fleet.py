@@ -28,7 +28,8 @@ def node(conn: int) -> str:
 
 
 class Fleet:
-    """`MEMBERS` subscribe to the topic "a", and `PUBLISHER` is connected. ``tables`` are those of the hub's config."""
+    """A hub whose `MEMBERS` subscribe to the topic "a", with `PUBLISHER` connected. ``tables`` are its
+    config tables."""
 
     def __init__(self, **tables: Any) -> None:
         self.endpoint, self.clock = FakeEndpoint(), ManualClock()
@@ -85,11 +86,11 @@ class Fleet:
         return [message for message in messages if message["type"] in types]
 
     def streamed(self, conn: int, topic: str = "a") -> list[int]:
-        """The sequence numbers of the events that a connection was sent."""
+        """Return the sequence numbers of the events that a connection was sent by stream."""
         return [message["meta"]["seq"] for message in self.received(conn, topic)]
 
     def invitation(self, conn: int = MEMBERS[0]) -> dict[str, Any]:
-        """The last ``topic.swarm``, or nothing."""
+        """Return the last ``topic.swarm`` that a connection was sent, or an empty dict."""
         return next((message["detail"] for message in reversed(self.received(conn, "topic.swarm"))), {})
 
     @property
@@ -112,7 +113,7 @@ class Fleet:
             self.send_message(conn, "topic.swarm", topic="a", generation=0, joined=False)
 
     def confirm(self, members: Iterable[int] = MEMBERS) -> None:
-        """Members report all that has entered the swarm."""
+        """Have members report every event that has entered the swarm."""
         metas = (orjson.loads(frame)["meta"] for frame in self.swarm.published)
         newest = {(meta["author"], meta["epoch"]): meta["seq"] for meta in metas}
         for conn in members:
@@ -120,7 +121,7 @@ class Fleet:
                 self.send_message(conn, "topic.head", topic="a", author=author, epoch=epoch, seq=seq)
 
     def stand_by(self) -> None:
-        """One event makes the hub form a standby swarm, which all members join."""
+        """Publish one event so that the hub forms a standby swarm, and have all members join it."""
         self.publish()
         self.run_until(self.invitation)
         assert self.invitation()["mode"] == "standby"
@@ -128,13 +129,13 @@ class Fleet:
         self.run(2.0)
 
     def burst(self, count: int = 100, size: int = 4_000) -> None:
-        """Publishes enough to move the topic to its standby swarm."""
+        """Publish enough to move the topic to its standby swarm."""
         self.publish(count, size)
         self.run_until(lambda: self.swarm.published)
         assert self.invitation()["mode"] == "hub"
 
     def pin(self) -> None:
-        """A member's program asks for gossip."""
+        """Have one member request gossip delivery, and all members join."""
         self.send_message(MEMBERS[0], "topic.swarm", topic="a", generation=0, joined=False, want=True, pin=True)
         self.run_until(lambda: self.invitation().get("mode") == "gossip")
         self.join()

@@ -1,5 +1,5 @@
-"""A peer that can gossip, with nothing above the extension: it joins what it is told of, and keeps what comes. Not
-here: any expectation."""
+"""Helpers for the hub's gossip tests, chiefly a raw peer that uses the extension directly and records what
+it receives."""
 
 from __future__ import annotations
 
@@ -13,6 +13,9 @@ import orjson
 from broker import Hub
 from broker import _gossip_ext as ext
 from broker.config import GossipConfig
+from broker.hub.gossip.swarm import TopicSwarm
+from broker.hub.gossip.swarms import SwarmManager
+from broker.hub.topics.lagging import LaggingSubscribers
 from broker.protocol.gossip.references import Frame
 from broker.runtime.ffi import attach
 from tests.rig import Peer, until
@@ -21,33 +24,35 @@ EPOCH = "0123456789abcdef"
 MESSAGE_BYTES = GossipConfig().message_bytes
 
 EventId = tuple[str, str, int]
-"""(author, epoch, seq)."""
+"""An event's publisher, epoch and sequence number."""
 
 
 def event(author: str, seq: int, detail: Any = None, *, topic: str = "a", epoch: str = EPOCH) -> bytes:
-    """An event as its author writes it."""
+    """Encode an event as its publisher would."""
     meta = {"author": author, "epoch": epoch, "seq": seq}
     return orjson.dumps({"type": topic, "detail": seq if detail is None else detail, "meta": meta})
 
 
 def streamed_details(peer: Peer, topic: str = "a") -> list[Any]:
-    """Details of the events that came to a peer by stream."""
+    """Return the details of the events that a peer has received by stream."""
     return [message["detail"] for message in peer.received if message["type"] == topic]
 
 
 class GossipPeer(Peer):
-    """See the module. With ``follows`` it joins what it is told of, and says so (``says``) when it hears it.
-    A ``managed`` one has ``gossip/2`` and reports what it receives; any other is like a released spoke."""
+    """A raw peer that can gossip. With ``follows`` it accepts invitations, and with ``says`` it reports having joined.
+
+    A ``managed`` peer has ``gossip/2`` and reports its progress; any other behaves like a legacy spoke.
+    """
 
     def __init__(self, *, follows: bool = True, says: bool = True, managed: bool = False, **options: Any) -> None:
         self.swarms: dict[str, ext.Swarm] = {}
         self.invitations: dict[str, dict[str, Any]] = {}
         """The last ``topic.swarm`` of each topic."""
         self.events: list[EventId] = []
-        """What came by gossip."""
+        """The events that have arrived by gossip."""
         self.heads: list[EventId] = []
         self.peers: set[str] = set()
-        """Whom the hub lets gossip."""
+        """The NodeIds on the hub's peer list."""
         self._follows, self._says, self._managed = follows, says, managed
         self._old: list[ext.Swarm] = []
         super().__init__(accept=True, gossip_message_bytes=MESSAGE_BYTES, **options)
@@ -69,23 +74,23 @@ class GossipPeer(Peer):
         await self.hears("hub.register")
 
     def request_peer_list(self) -> None:
-        """Has the hub tell it of its peers, as with its first swarm."""
+        """Make the hub send its peer list, as it does with a connection's first swarm."""
         self.say("topic.swarm", {"topic": "a", "generation": 0, "joined": False})
 
     def subscribe(self, *patterns: str, since: Any = None) -> None:
         self.say("__subscribe", {"topics": list(patterns), "since": since})
 
     def publish(self, topic: str, *seqs: int, epoch: str = EPOCH) -> None:
-        """By stream."""
+        """Publish events by stream."""
         self.raw(*(event(self.node_id, seq, topic=topic, epoch=epoch) for seq in seqs), lane=ext.TOPICS)
 
     def gossip(self, topic: str, first: int, last: int, *, epoch: str = EPOCH) -> bool:
-        """Into the swarm."""
+        """Publish events into the swarm."""
         frames = [event(self.node_id, seq, topic=topic, epoch=epoch) for seq in range(first, last + 1)]
         return self.swarms[topic].publish(epoch, first, frames)
 
     def follow(self, detail: dict[str, Any]) -> None:
-        """Joins what a ``topic.swarm`` names; leaves what it is in for that."""
+        """Act on a ``topic.swarm`` message: join the swarm that it names, or leave."""
         topic = detail["topic"]
         before = self.invitations.get(topic, {})
         self.invitations[topic] = detail
@@ -109,7 +114,7 @@ class GossipPeer(Peer):
         )
 
     def positions(self, topic: str) -> dict[str, tuple[str, int]]:
-        """How far it has all of each author, from the first that it heard on."""
+        """Return each publisher's epoch and the end of the gapless run that starts at the first event received."""
         had: dict[tuple[str, str], set[int]] = {}
         for author, epoch, seq in self.events:
             had.setdefault((author, epoch), set()).add(seq)
@@ -135,11 +140,11 @@ class GossipPeer(Peer):
         self.say("topic.swarm", self._state(topic, joined=True))
 
     async def until_joined(self, hub: Hub, topic: str = "a") -> None:
-        """The hub has taken it out of the stream."""
+        """Wait until the hub has stopped this peer's stream."""
         await until(lambda: out_of_stream(hub, self, topic))
 
     def answer(self, topic: str, author: str, epoch: str, first: int, last: int) -> None:
-        """What the swarm keeps of a range, as the hub wants it when it asks."""
+        """Send the hub the cached signed batches of a range, as a response to a repair request."""
         for data in self.swarms[topic].batches(author, epoch, first, last):
             self.say("topic.batch", {"topic": topic, "data": base64.b64encode(data).decode()})
 
@@ -182,7 +187,7 @@ class GossipPeer(Peer):
 
 @asynccontextmanager
 async def a_gossip_peer(hub: Hub, name: str, **options: Any) -> AsyncIterator[GossipPeer]:
-    """One that is registered."""
+    """Yield a gossip peer that has registered with the hub."""
     peer = GossipPeer(**options)
     try:
         await peer.hello(hub.ticket, name=name)
@@ -195,7 +200,7 @@ async def a_gossip_peer(hub: Hub, name: str, **options: Any) -> AsyncIterator[Go
 async def gossip_peers(
     hub: Hub, *names: str, topic: str = "a", want: bool = False, waits: bool = True, **options: Any
 ) -> AsyncIterator[list[GossipPeer]]:
-    """Peers that subscribe to a topic over gossip and are out of its stream. ``want``: the topic begins with them."""
+    """Yield peers that subscribe to a topic and have joined its swarm. With ``want`` they request the swarm."""
     async with AsyncExitStack() as stack:
         peers = [await stack.enter_async_context(a_gossip_peer(hub, name, **options)) for name in names]
         for peer in peers:
@@ -209,7 +214,30 @@ async def gossip_peers(
 
 
 def out_of_stream(hub: Hub, peer: GossipPeer, topic: str = "a") -> bool:
-    """Whether the hub leaves a peer out of the fan-out of a topic, since it hears the swarm."""
+    """Return whether the hub serves a peer by gossip only."""
     (conn,) = [one.peer for one in hub.router.sessions.values() if one.node_id == peer.node_id]
     channel = hub.router.topics.by_name.get(topic)
     return channel is not None and conn in channel.gossip_subscribers and conn not in channel.lagging
+
+
+# -- access to the hub's internals
+
+
+def event_rates_after_one_second(swarms: SwarmManager) -> dict[str, float]:
+    """Return each topic's events since the last evaluation, as if that had been one second ago."""
+    return swarms._event_rates(swarms._evaluated_at + 1.0)
+
+
+def allow_gossip_again(swarms: SwarmManager) -> None:
+    """Make the hub forget which topics it has found unsuitable for gossip."""
+    swarms._stream_only.clear()
+
+
+def mark_requested(swarm: TopicSwarm, publisher: str) -> None:
+    """Make the hub accept repair batches of a publisher, as if it had requested them."""
+    swarm.repairs._requested[publisher, EPOCH] = None
+
+
+def repair_cache(lagging: LaggingSubscribers) -> dict[Any, Any]:
+    """Return the hub's cache of repair responses."""
+    return lagging._repair_cache

@@ -1,4 +1,4 @@
-"""Who is told of the peers that may gossip, and when: with its first swarm, and of every change from then on."""
+"""The hub sends the gossip peer list with a connection's first swarm, and every change after that."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ GOSSIP: dict[str, Any] = {"topics": {"carrier": "gossip"}}
 
 
 async def answered(peer: GossipPeer) -> None:
-    """The hub has done all that the peer has said so far, and it has heard what came of that."""
+    """Wait until the hub has handled everything that the peer has sent, and the responses have arrived."""
     before = len(peer.received)
     peer.say("call.requested", {"requestId": f"{before}", "operationId": "hub.topics", "input": None})
     await peer.hears("call.responded", requestId=f"{before}")
@@ -21,7 +21,7 @@ def lists(peer: GossipPeer) -> list[dict[str, Any]]:
     return [message["detail"] for message in peer.received if message["type"] == "hub.peers"]
 
 
-async def test_who_is_in_no_swarm_is_told_of_no_peers() -> None:
+async def test_a_spoke_without_a_swarm_is_sent_no_peer_list() -> None:
     async with (
         a_hub(**GOSSIP) as hub,
         a_gossip_peer(hub, "idle") as idle,
@@ -32,7 +32,7 @@ async def test_who_is_in_no_swarm_is_told_of_no_peers() -> None:
         assert not lists(idle)
 
 
-async def test_the_first_swarm_brings_all_peers_before_it_and_the_changes_after_it() -> None:
+async def test_the_peer_list_precedes_the_first_invitation_and_changes_follow() -> None:
     async with a_hub(**GOSSIP) as hub, a_gossip_peer(hub, "x") as x, gossip_peers(hub, "y", want=True) as (y,):
         x.subscribe("a")
         await x.until_joined(hub)
@@ -48,8 +48,8 @@ async def test_the_first_swarm_brings_all_peers_before_it_and_the_changes_after_
         assert [one["full"] for one in lists(x)] == [True] + [False] * (len(lists(x)) - 1)
 
 
-async def test_who_says_that_it_is_in_a_swarm_is_told_also_where_there_is_none() -> None:
-    """What it knows is from another connection: somebody on it may be banned by now."""
+async def test_a_spoke_that_claims_a_swarm_gets_the_peer_list_even_if_there_is_none() -> None:
+    """The spoke's list is from an earlier connection, and may contain a NodeId that has been banned since."""
     async with a_hub(topics={"carrier": "stream"}) as hub, a_gossip_peer(hub, "x") as x:
         x.say("topic.swarm", {"topic": "a", "generation": 1, "joined": True, "neighbours": 1})
         await x.hears("hub.error", code="NO_SWARM")

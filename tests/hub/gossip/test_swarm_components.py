@@ -1,4 +1,4 @@
-"""What a topic's swarm at the hub is made of, piece by piece: what waits, what is told, what is asked and of whom."""
+"""The components of a swarm at the hub: the forward queue, head timers, repair requests and limits."""
 
 from __future__ import annotations
 
@@ -26,14 +26,21 @@ from broker.hub.gossip.repairs import (
     RepairRequests,
 )
 from broker.protocol.topics.sequence import Sequences
-from tests.hub.gossip.rig import EPOCH, a_gossip_peer, gossip_peers, out_of_stream, streamed_details
+from tests.hub.gossip.rig import (
+    EPOCH,
+    a_gossip_peer,
+    event_rates_after_one_second,
+    gossip_peers,
+    out_of_stream,
+    streamed_details,
+)
 from tests.rig import Numbers, a_hub, a_peer, until
 
 KEY, OTHER = ("author", EPOCH), ("other", EPOCH)
 
 
 class FakeSwarm:
-    """Takes what there is room for."""
+    """A swarm handle that accepts events up to its capacity."""
 
     def __init__(self, room: int = 10**6) -> None:
         self.room = room
@@ -51,13 +58,13 @@ def flush(one: ForwardQueue, swarm: FakeSwarm, *others: FakeSwarm) -> bool:
     return one.flush(cast(ext.Swarm, swarm), [cast(ext.Swarm, other) for other in others])
 
 
-def test_what_follows_on_is_handed_over_together() -> None:
+def test_consecutive_events_are_forwarded_together() -> None:
     one, swarm, old = ForwardQueue(), FakeSwarm(), FakeSwarm(2)
     for key, seq in ((KEY, 1), (KEY, 2), (OTHER, 1), (KEY, 3), (KEY, 5)):
         one.add(key, seq, b"x")
     assert flush(one, swarm, old)
     assert swarm.taken == [("author", 1, 2), ("other", 1, 1), ("author", 3, 1), ("author", 5, 1)]
-    assert old.taken == [("author", 1, 2)], "a swarm that is being left gets what it has room for"
+    assert old.taken == [("author", 1, 2)], "an old generation gets what it has capacity for"
     assert len(one) == 0
 
 
@@ -71,7 +78,7 @@ def test_a_run_has_bounds_in_events_and_bytes() -> None:
     assert [count for _, _, count in swarm.taken] == [MAX_RUN_EVENTS, 1, 1, 1]
 
 
-def test_what_waits_is_bounded_and_the_oldest_is_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_forward_queue_is_bounded_and_discards_the_oldest(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(forwards, "MAX_WAITING_EVENTS", 2 * MAX_RUN_EVENTS)
     one, swarm = ForwardQueue(), FakeSwarm(0)
     for seq in range(1, 2 * MAX_RUN_EVENTS + 2):
@@ -83,7 +90,7 @@ def test_what_waits_is_bounded_and_the_oldest_is_left_out(monkeypatch: pytest.Mo
     assert swarm.taken[0] == ("author", MAX_RUN_EVENTS + 1, MAX_RUN_EVENTS)
 
 
-def test_what_waits_is_bounded_in_bytes_too(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_forward_queue_is_bounded_in_bytes_too(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(forwards, "MAX_WAITING_BYTES", 3_000)
     one, swarm = ForwardQueue(), FakeSwarm(0)
     for key, seq in ((KEY, 1), (OTHER, 1), (KEY, 2), (OTHER, 2)):
@@ -100,7 +107,7 @@ def test_what_waits_is_bounded_in_bytes_too(monkeypatch: pytest.MonkeyPatch) -> 
     assert (one.left_out, len(one)) == (5, 0), "one that is larger than the bound is left to repair"
 
 
-def test_an_end_is_told_at_growing_intervals_and_then_no_more() -> None:
+def test_a_head_is_announced_at_growing_intervals_and_then_no_more() -> None:
     one = HeadTimers()
     one.on_event(KEY, 7, 0.0, in_swarm=False)
     one.on_event(OTHER, 3, 0.0, in_swarm=True)
@@ -117,7 +124,7 @@ def test_an_end_is_told_at_growing_intervals_and_then_no_more() -> None:
     assert one.pop_due(101.0) == [(KEY, 8)]
 
 
-def test_the_head_of_each_of_1500_publishers_is_told_though_fewer_are_remembered() -> None:
+def test_the_head_of_each_of_1500_publishers_is_announced_though_fewer_are_tracked() -> None:
     one, keys = HeadTimers(1_000), [(f"author {number}", EPOCH) for number in range(1_500)]
     evicted = [head for seq, key in enumerate(keys, 1) for head in one.on_event(key, seq, 0.0, in_swarm=False)]
     assert len(evicted) == 500
@@ -134,7 +141,7 @@ def asked() -> tuple[RepairRequests, list[tuple[int, int, int]]]:
     return RepairRequests("a", ask), questions
 
 
-def test_a_hole_is_asked_of_the_author_else_of_members_in_turn() -> None:
+def test_a_gap_is_requested_from_the_publisher_else_from_members_in_turn() -> None:
     holes, questions = asked()
     assert holes.request(KEY, 1, 2, 7, [])
     for _ in range(3):
@@ -149,7 +156,7 @@ def members(count: int) -> Callable[[set[int]], bool]:
     return lambda peers: len(peers) >= min(DENIALS_UNTIL_LOST, count)
 
 
-def test_three_members_or_all_have_to_say_that_they_do_not_have_it() -> None:
+def test_a_range_is_lost_once_three_members_or_all_lack_it() -> None:
     holes, _ = asked()
     assert holes.on_denial(KEY, 1, 1, 10, members(5)) is None
     assert holes.on_denial(KEY, 1, 1, 10, members(5)) is None, "one member is one"
@@ -160,7 +167,7 @@ def test_three_members_or_all_have_to_say_that_they_do_not_have_it() -> None:
     assert holes.on_denial(KEY, 2, 6, 9, members(2)) is None, "they do not speak of the same"
 
 
-def test_what_is_reported_is_asked_for_piece_by_piece_and_given_up() -> None:
+def test_reported_events_are_requested_in_pieces_and_eventually_abandoned() -> None:
     holes, questions = asked()
     holes.on_report(KEY, 1, 5, 5, 0.0)
     assert not holes.refilling(), "the hub has it"
@@ -180,7 +187,7 @@ def test_what_is_reported_is_asked_for_piece_by_piece_and_given_up() -> None:
     assert questions[1:] == [(1, rest, 6_000)] * MAX_REFILL_ATTEMPTS + [(2, rest, 5_000)] * MAX_REFILL_ATTEMPTS, (
         "then of the next"
     )
-    assert not holes.refilling(), "their word was worth nothing"
+    assert not holes.refilling(), "their reports were false"
     assert holes.next_due() is None
 
 
@@ -197,7 +204,7 @@ def test_when_the_member_that_is_asked_leaves_another_is_asked() -> None:
     assert not holes.refilling()
 
 
-def test_the_members_that_are_remembered_are_few() -> None:
+def test_the_members_remembered_for_a_refill_are_bounded() -> None:
     holes, _ = asked()
     for peer in range(2 * MAX_REFILL_PEERS):
         holes.on_report(KEY, peer, 100, 0, 0.0)
@@ -207,7 +214,7 @@ def test_the_members_that_are_remembered_are_few() -> None:
     assert not holes.refilling()
 
 
-def test_a_report_ends_with_its_member_or_when_the_author_is_back() -> None:
+def test_a_refill_ends_when_its_member_leaves_or_the_publisher_returns() -> None:
     holes, _ = asked()
     holes.on_report(KEY, 1, 5, 0, 0.0)
     holes.on_report(OTHER, 2, 5, 0, 0.0)
@@ -229,7 +236,7 @@ def test_a_sequence_can_begin_where_something_else_ended() -> None:
     assert [verdict.word for verdict in one.verdicts()] == ["complete"]
 
 
-async def test_authors_wait_for_acknowledgements_while_gossip_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_publishers_wait_for_acknowledgements_while_gossip_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
     async with (
         a_hub(topics={"carrier": "gossip"}) as hub,
         a_peer(hub.ticket) as old,
@@ -252,12 +259,12 @@ async def test_authors_wait_for_acknowledgements_while_gossip_is_full(monkeypatc
 
 
 async def old_answers(peer: Any) -> None:
-    """Whatever the hub had to say before this, has come."""
+    """Wait until everything that the hub has sent so far has arrived."""
     peer.say("call.requested", {"requestId": "1", "operationId": "hub.topics", "input": None})
     await peer.hears("call.responded")
 
 
-async def test_a_topic_with_more_authors_than_can_be_told_goes_by_stream(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_topic_with_more_publishers_than_can_be_listed_uses_streams(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(directory, "MAX_LISTED_PUBLISHERS", 1)
     scopes = {"all": {"subscribe": [">"], "publish": [">"], "call": [">"]}}
     config = {"access": {"scopes": scopes, "default": ["all"]}, "topics": {"carrier": "gossip"}}
@@ -277,7 +284,7 @@ async def test_a_topic_with_more_authors_than_can_be_told_goes_by_stream(monkeyp
         await x.hears("hub.error", code="NO_SWARM")
 
 
-async def test_an_epoch_that_no_batch_can_carry_is_refused_where_gossip_carries() -> None:
+async def test_a_non_hex_epoch_is_refused_on_a_gossip_topic() -> None:
     async with a_hub(topics={"carrier": "gossip"}) as hub, a_gossip_peer(hub, "x") as x:
         x.publish("a", 1, epoch="ZZZZZZZZZZZZZZZZ")
         error = await x.hears("hub.error", code="VALIDATION_ERROR")
@@ -285,7 +292,7 @@ async def test_an_epoch_that_no_batch_can_carry_is_refused_where_gossip_carries(
         assert hub.router.topics.by_name["a"].published == 0
 
 
-async def test_who_was_overrun_narrows_the_window() -> None:
+async def test_an_overrun_report_shrinks_the_window() -> None:
     async with a_hub(topics={"carrier": "gossip"}) as hub, gossip_peers(hub, "x", want=True) as (x,):
         swarm = hub.router.swarms.by_topic["a"]
         before = swarm.pacing.size
@@ -313,20 +320,20 @@ async def test_peers_of_another_hub_beyond_the_bound_are_counted(monkeypatch: py
     async with a_hub() as hub:
         known = hub.router.swarms.members.peers
         assert known.on_remote_peers("hub", ids, [], True, 0.0) == 1
-        assert known.on_remote_peers("hub", ids[:2], [], False, 0.0) == 0, "who is known takes no more room"
+        assert known.on_remote_peers("hub", ids[:2], [], False, 0.0) == 0, "a known peer does not count again"
         assert set(ids[:2]) <= set(known.node_ids())
         assert ids[2] not in known.node_ids()
 
 
-async def test_a_topic_without_events_hides_none_that_has_them() -> None:
-    """What topics cost is looked at in the order of their last event, and one that was just opened is last."""
+async def test_an_idle_topic_does_not_hide_the_event_rate_of_a_busy_one() -> None:
+    """Topics are evaluated in the order of their last event, and a newly opened one is last."""
     async with a_hub() as hub, a_peer(hub.ticket) as one:
         one.say("a", 1)
         await until(lambda: "a" in hub.router.topics.by_name)
         looking = hub.router.swarms
-        assert looking._event_rates(looking._evaluated_at + 1.0) == {"a": 1.0}
+        assert event_rates_after_one_second(looking) == {"a": 1.0}
         one.say("a", 2)
         await until(lambda: hub.router.topics.by_name["a"].published == 2)
         hub.router.topics.get_or_open("new")
-        assert looking._event_rates(looking._evaluated_at + 1.0) == {"new": 0.0, "a": 1.0}
-        assert looking._event_rates(looking._evaluated_at + 1.0) == {}
+        assert event_rates_after_one_second(looking) == {"new": 0.0, "a": 1.0}
+        assert event_rates_after_one_second(looking) == {}

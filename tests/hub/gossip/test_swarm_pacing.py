@@ -1,4 +1,4 @@
-"""The hub holds an author back for members that say they are behind, and lets it go on when they are not."""
+"""The hub blocks a publisher for swarm members that report being behind, and releases it when they catch up."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.hub.gossip.rig import EPOCH, GossipPeer, a_gossip_peer, gossip_peers
 from tests.rig import Numbers, a_hub, until
 
 FAR = MIN_LEAD + 2
-"""Beyond what an author may be ahead of a member that has heard one event."""
+"""More events than a publisher may lead a member that has received one."""
 
 
 def says(member: GossipPeer, author: GossipPeer, seq: int) -> None:
@@ -18,20 +18,20 @@ def says(member: GossipPeer, author: GossipPeer, seq: int) -> None:
 
 
 def may_send(author: GossipPeer) -> int | None:
-    """Up to which number, by the last acknowledgement."""
+    """Return the highest sequence number that the last acknowledgement allows."""
     acks = [one["detail"] for one in author.received if one["type"] == "topic.ack"]
     return acks[-1]["seq"] + acks[-1].get("window", 0) if acks else None
 
 
 async def publishes(author: GossipPeer, swarm: TopicSwarm, last: int) -> None:
-    """Up to ``last``, in the swarm."""
+    """Publish into the swarm up to the sequence number ``last``."""
     first = swarm.state.ring.newest(author.node_id, EPOCH) + 1
     for begin in range(first, last + 1, 64):
         await until(lambda begin=begin: author.gossip("a", begin, min(begin + 63, last)))  # type: ignore[misc]
     await until(lambda: swarm.state.ring.newest(author.node_id, EPOCH) == last)
 
 
-async def test_an_author_waits_for_the_slowest_member_and_goes_on_with_it() -> None:
+async def test_a_publisher_waits_for_the_slowest_member_and_goes_on_with_it() -> None:
     async with (
         a_hub(topics={"carrier": "gossip"}) as hub,
         gossip_peers(hub, "x", "y", "z", want=True) as (x, y, z),
@@ -50,15 +50,15 @@ async def test_an_author_waits_for_the_slowest_member_and_goes_on_with_it() -> N
         await until(lambda: may_send(x) == 1_000 + swarm.pacing.size)
 
 
-@pytest.mark.parametrize("how", ["its patience is spent", "it is gone", "it goes back to the stream"])
-async def test_an_author_does_not_wait_for_ever(how: str) -> None:
+@pytest.mark.parametrize("how", ["its budget is spent", "it is gone", "it goes back to the stream"])
+async def test_a_publisher_does_not_wait_for_ever(how: str) -> None:
     async with (
         a_hub(topics={"carrier": "gossip"}) as hub,
         gossip_peers(hub, "x", "y", want=True) as (x, y),
         a_gossip_peer(hub, "z") as z,
     ):
         swarm = hub.router.swarms.by_topic["a"]
-        z.say("__subscribe", {"topics": ["a"], "patience": 0.5 if how == "its patience is spent" else 60.0})
+        z.say("__subscribe", {"topics": ["a"], "patience": 0.5 if how == "its budget is spent" else 60.0})
         await z.until_joined(hub)
         await publishes(x, swarm, 100)
         says(y, x, 10_000)
@@ -71,14 +71,14 @@ async def test_an_author_does_not_wait_for_ever(how: str) -> None:
         elif how == "it goes back to the stream":
             z.say("topic.swarm", {"topic": "a", "generation": 0, "joined": False, "neighbours": 0})
         await until(lambda: may_send(x) == FAR + swarm.pacing.size)
-        left_behind = float(how == "its patience is spent")
+        left_behind = float(how == "its budget is spent")
         assert Numbers(hub)("swarm_left_behind_total") == left_behind
         swarm.close()
         assert Numbers(hub)("swarm_left_behind_total") == left_behind, "it outlives the swarm"
 
 
-async def test_an_author_that_comes_back_does_not_wait_for_what_members_said_before() -> None:
-    """It went on in the swarm meanwhile, and what members said of that was not for its pace."""
+async def test_a_reconnected_publisher_does_not_wait_for_stale_member_positions() -> None:
+    """The publisher continued in the swarm meanwhile, and the members' reports of that were not used for pacing."""
     async with (
         a_hub(topics={"carrier": "gossip"}) as hub,
         gossip_peers(hub, "x", want=True) as (x,),
@@ -96,8 +96,8 @@ async def test_an_author_that_comes_back_does_not_wait_for_what_members_said_bef
         await until(lambda: may_send(x) == FAR + swarm.pacing.size)
 
 
-async def test_an_author_that_fills_a_restarted_hub_does_not_wait_for_members_that_have_it_all() -> None:
-    """They say so once, when the hub has next to nothing of it, and have nothing to add."""
+async def test_a_publisher_that_fills_a_restarted_hub_does_not_wait_for_members_that_have_it_all() -> None:
+    """The members report only once, when the hub has almost none of the events."""
     async with (
         a_hub(topics={"carrier": "gossip"}) as hub,
         gossip_peers(hub, "x", want=True) as (x,),
@@ -113,8 +113,8 @@ async def test_an_author_that_fills_a_restarted_hub_does_not_wait_for_members_th
         await until(lambda: may_send(x) == last + swarm.pacing.size)
 
 
-async def test_a_member_that_says_too_much_keeps_nobody_out_of_sight() -> None:
-    """Who was left behind is waited for again when it is near the newest that anybody can have heard."""
+async def test_a_false_position_does_not_keep_other_members_left_behind() -> None:
+    """A member that was left behind is waited for again once it is near the newest event that really exists."""
     async with (
         a_hub(topics={"carrier": "gossip"}) as hub,
         gossip_peers(hub, "x", "y", want=True) as (x, y),
@@ -134,7 +134,7 @@ async def test_a_member_that_says_too_much_keeps_nobody_out_of_sight() -> None:
         await until(lambda: len(swarm.pacing.member_positions((x.node_id, EPOCH))) == 2)
 
 
-async def test_who_does_not_block_and_who_does_not_subscribe_hold_nobody_up() -> None:
+async def test_non_blocking_members_and_non_subscribers_delay_no_publisher() -> None:
     async with (
         a_hub(topics={"carrier": "gossip"}) as hub,
         gossip_peers(hub, "x", want=True) as (x,),
@@ -155,7 +155,7 @@ async def test_who_does_not_block_and_who_does_not_subscribe_hold_nobody_up() ->
         assert swarm.pacing.member_positions((x.node_id, EPOCH)) == {}
 
 
-async def test_an_author_that_reports_its_own_events_has_not_come_back_and_is_not_waited_for() -> None:
+async def test_a_publisher_that_reports_its_own_events_has_not_come_back_and_is_not_waited_for() -> None:
     async with a_hub(topics={"carrier": "gossip"}) as hub, gossip_peers(hub, "x", "y", want=True) as (x, y):
         swarm = hub.router.swarms.by_topic["a"]
         await publishes(x, swarm, 100)

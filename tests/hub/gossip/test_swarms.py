@@ -1,4 +1,4 @@
-"""Topics over gossip at a real hub: who is taken out of the stream, who is put back, and nobody misses anything."""
+"""Gossip topics at a real hub: subscribers move between stream and swarm without missing events."""
 
 from __future__ import annotations
 
@@ -13,19 +13,27 @@ from broker.protocol.codec import encode
 from broker.protocol.gossip import mode as carrier
 from broker.protocol.gossip.references import Frame
 from broker.spoke.gossip.swarms import REPAIR_DELAY_RANGE
-from tests.hub.gossip.rig import EPOCH, a_gossip_peer, event, gossip_peers, out_of_stream, streamed_details
+from tests.hub.gossip.rig import (
+    EPOCH,
+    a_gossip_peer,
+    event,
+    gossip_peers,
+    out_of_stream,
+    repair_cache,
+    streamed_details,
+)
 from tests.rig import Numbers, Peer, a_hub, a_peer, until
 
 GOSSIP: dict[str, Any] = {"topics": {"carrier": "gossip"}}
 
 
 async def begin(peer: Peer, topic: str = "a") -> None:
-    """The topic's first event, so that it is there."""
+    """Publish the topic's first event, so that the topic exists."""
     peer.say(topic, 0)
     await peer.hears("topic.ack", topic=topic)
 
 
-async def test_a_joined_spoke_gets_no_stream_copy_and_hears_who_cannot_gossip() -> None:
+async def test_a_member_gets_no_stream_copy_and_receives_from_stream_publishers() -> None:
     async with a_hub(**GOSSIP) as hub, a_peer(hub.ticket, name="old") as old:
         await begin(old)
         async with gossip_peers(hub, "x", "y") as (x, y):
@@ -39,11 +47,11 @@ async def test_a_joined_spoke_gets_no_stream_copy_and_hears_who_cannot_gossip() 
             assert numbers("events_published_total", carrier="gossip") == 4
             assert numbers("swarms") == 1
             assert numbers("swarm_members") == 2
-            assert numbers("swarm_events_total", direction="out") == 3, "nobody heard the swarm when the first one came"
+            assert numbers("swarm_events_total", direction="out") == 3, "no member had joined when the first event came"
             assert numbers("carrier_switches_total", to="gossip") == 1
 
 
-async def test_who_cannot_gossip_hears_who_does_and_the_author_is_acknowledged() -> None:
+async def test_a_stream_subscriber_receives_gossiped_events_and_the_publisher_is_acknowledged() -> None:
     async with a_hub(**GOSSIP) as hub, a_peer(hub.ticket, name="old") as old:
         old.say("__subscribe", {"topics": [">"]})
         await begin(old)
@@ -58,7 +66,7 @@ async def test_who_cannot_gossip_hears_who_does_and_the_author_is_acknowledged()
             assert streamed_details(y) == []
 
 
-async def test_a_late_joiner_is_fed_from_the_ring_until_it_hears_the_swarm() -> None:
+async def test_a_late_joiner_is_served_from_the_ring_until_it_has_joined() -> None:
     async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", want=True) as (x,):
         x.gossip("a", 1, 50)
         await x.hears("topic.ack", seq=50)
@@ -78,7 +86,7 @@ async def test_a_late_joiner_is_fed_from_the_ring_until_it_hears_the_swarm() -> 
             assert not missing
 
 
-async def test_who_leaves_goes_on_by_stream_from_where_it_was() -> None:
+async def test_a_member_that_leaves_continues_by_stream_from_its_position() -> None:
     async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", "y", want=True) as (x, y):
         x.gossip("a", 1, 10)
         await until(lambda: len(y.events) >= 10)
@@ -91,7 +99,7 @@ async def test_who_leaves_goes_on_by_stream_from_where_it_was() -> None:
         assert out_of_stream(hub, x)
 
 
-async def test_a_spoke_that_falls_silent_is_put_back_and_told_how_far_all_are() -> None:
+async def test_a_member_that_loses_the_swarm_returns_to_the_stream_and_gets_all_heads() -> None:
     async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", "y", want=True) as (x, y):
         x.gossip("a", 1, 10)
         await x.hears("topic.ack", seq=10)
@@ -104,7 +112,7 @@ async def test_a_spoke_that_falls_silent_is_put_back_and_told_how_far_all_are() 
         assert told["bootstrap"][1]["addrs"][0] == x.endpoint.addrs()[0]
 
 
-async def test_a_hole_is_asked_of_the_author_and_filled_in_order() -> None:
+async def test_a_gap_is_requested_from_the_publisher_and_filled_in_order() -> None:
     async with a_hub(**GOSSIP) as hub, a_peer(hub.ticket) as old, gossip_peers(hub, "x", want=True) as (x,):
         old.say("__subscribe", {"topics": ["a"]})
         x.gossip("a", 1, 5)
@@ -112,7 +120,7 @@ async def test_a_hole_is_asked_of_the_author_and_filled_in_order() -> None:
         x.gossip("a", 8, 10)
         hole = await x.hears("topic.repair", author=x.node_id)
         assert (hole["epoch"], hole["from"], hole["to"]) == (EPOCH, 6, 7)
-        assert max(streamed_details(old)) == 5, "what is behind a hole waits"
+        assert max(streamed_details(old)) == 5, "events behind a gap wait"
         x.publish("a", 6, 7)
         await x.hears("topic.ack", seq=10)
         await until(lambda: len(streamed_details(old)) >= 10)
@@ -122,7 +130,7 @@ async def test_a_hole_is_asked_of_the_author_and_filled_in_order() -> None:
         assert numbers("swarm_sequences", verdict="repaired") == 1
 
 
-async def test_an_author_that_sends_again_what_the_hub_has_is_told_so() -> None:
+async def test_a_publisher_that_resends_a_duplicate_is_acknowledged_again() -> None:
     async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", want=True) as (x,):
         x.gossip("a", 1, 5)
         await x.hears("topic.ack", seq=5)
@@ -132,7 +140,7 @@ async def test_an_author_that_sends_again_what_the_hub_has_is_told_so() -> None:
         assert Numbers(hub)("events_duplicates_total", topic="a") == 2
 
 
-async def test_what_the_author_does_not_have_any_more_is_lost_by_name() -> None:
+async def test_events_that_the_publisher_no_longer_has_are_reported_as_lost() -> None:
     async with a_hub(**GOSSIP) as hub, a_peer(hub.ticket) as old, gossip_peers(hub, "x", "y", want=True) as (x, y):
         x.gossip("a", 1, 5)
         await x.hears("topic.ack", seq=5)
@@ -148,14 +156,14 @@ async def test_what_the_author_does_not_have_any_more_is_lost_by_name() -> None:
         assert Numbers(hub)("swarm_sequences", verdict="lost") == 1
 
 
-async def test_the_hub_beats_in_each_swarm() -> None:
-    """Equal messages are one message to gossip: these must not be equal."""
+async def test_the_hub_sends_heartbeats_in_each_swarm() -> None:
+    """Gossip deduplicates messages by content, so heartbeats must differ."""
     async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", want=True) as (x,):
         await until(lambda: len([author for author, _, _ in x.heads if author == hub.node_id]) >= 3)
 
 
-async def test_what_comes_before_anybody_hears_the_swarm_is_not_put_into_it() -> None:
-    """A flood would take the tree apart that the first heartbeats find, and nobody needs it: all are fed by stream."""
+async def test_events_are_not_forwarded_before_any_member_has_joined() -> None:
+    """A flood would break the tree that the first heartbeats build, and all subscribers are still served by stream."""
     async with a_hub(**GOSSIP) as hub, a_peer(hub.ticket, name="old") as old, a_gossip_peer(hub, "x", says=False) as x:
         await begin(old)
         x.subscribe("a")
@@ -172,7 +180,7 @@ async def test_what_comes_before_anybody_hears_the_swarm_is_not_put_into_it() ->
         assert len(streamed_details(x)) == 20, "the stream leaves it out"
 
 
-async def test_an_authors_end_is_told_on_its_behalf() -> None:
+async def test_the_hub_announces_a_head_on_behalf_of_a_stream_publisher() -> None:
     async with a_hub(**GOSSIP) as hub, a_peer(hub.ticket) as old:
         await begin(old)
         async with gossip_peers(hub, "x") as (x,):
@@ -200,7 +208,7 @@ async def topics(hub: Any) -> list[dict[str, Any]]:
         return rows
 
 
-async def test_without_gossip_nobody_is_told_of_any() -> None:
+async def test_with_gossip_disabled_no_spoke_is_invited() -> None:
     async with a_hub(gossip={"enabled": False}) as hub, a_gossip_peer(hub, "x") as x:
         x.say("topic.swarm", {"topic": "a", "generation": 0, "joined": False, "want": True})
         await x.hears("hub.error", code="NO_SWARM")
@@ -217,7 +225,7 @@ async def test_a_spoke_whose_messages_have_another_size_stays_with_the_stream() 
         assert "a" not in x.invitations
 
 
-async def test_auto_moves_a_dear_topic_to_gossip_and_back(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_auto_moves_an_expensive_topic_to_gossip_and_back(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(carrier, "RETURN_DELAY", 0.5)
     names = [f"s{number}" for number in range(8)]
     async with a_hub(topics={"cpu_deliveries": 400.0}) as hub, a_peer(hub.ticket, name="old") as old:
@@ -241,7 +249,7 @@ async def test_auto_moves_a_dear_topic_to_gossip_and_back(monkeypatch: pytest.Mo
                     old.say("a", sent)
                 return "a" not in hub.router.swarms.by_topic
 
-            # What goes on while it moves is not much, and comes too.
+            # The few events published during the move arrive too.
             await until(lambda: "a" not in hub.router.swarms.by_topic)
             await until(few)
             old.say("a", "end")
@@ -249,8 +257,8 @@ async def test_auto_moves_a_dear_topic_to_gossip_and_back(monkeypatch: pytest.Mo
                 await until(lambda one=one: "end" in streamed_details(one))  # type: ignore[misc]
                 stream = [number for number in streamed_details(one) if number != "end"]
                 gossip = {seq - 1 for _, _, seq in one.events}
-                assert set(range(1, sent + 1)) <= set(stream) | gossip, "no hole"
-                assert len(stream) == len(set(stream)), "nothing twice on one way"
+                assert set(range(1, sent + 1)) <= set(stream) | gossip, "no gap"
+                assert len(stream) == len(set(stream)), "no duplicate in one delivery mode"
             assert Numbers(hub)("carrier_switches_total") == 2
 
 
@@ -291,8 +299,10 @@ async def test_repairs_that_many_ask_for_at_once_are_looked_up_once(monkeypatch:
         assert Numbers(hub)("swarm_repairs_total", direction="served") == 2
 
 
-async def test_what_a_hundred_ask_for_within_the_jitter_is_looked_up_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each in a batch of its own."""
+async def test_a_hundred_equal_repair_requests_within_the_jitter_are_looked_up_once(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Each request arrives in a batch of its own."""
     assert max(REPAIR_DELAY_RANGE) < readers.REPAIR_CACHE_TTL
     async with a_hub(**GOSSIP) as hub, a_gossip_peer(hub, "x") as x:
         x.say("topic.swarm", {"topic": "a", "generation": 0, "joined": False, "want": True})
@@ -326,7 +336,7 @@ async def test_what_a_hundred_ask_for_within_the_jitter_is_looked_up_once(monkey
         assert all(frames == got[1_000] and len(frames) == 7 for frames in got.values())
         assert Numbers(hub)("swarm_repairs_total", direction="served") == 100
         assert Numbers(hub)("swarm_repairs_total", direction="merged") == 99
-        table._repair_cache.clear()
+        repair_cache(table).clear()
         monkeypatch.setattr(readers, "REPAIR_CACHE_TTL", 0.0)
         for peer in range(1_000, 1_003):
             ask(peer)
@@ -335,10 +345,10 @@ async def test_what_a_hundred_ask_for_within_the_jitter_is_looked_up_once(monkey
         for first in range(1, 15):
             monkeypatch.setattr(readers, "MAX_CACHED_REPAIRS", 4)
             table.repair(1_000, "a", x.node_id, EPOCH, first, first)
-        assert len(table._repair_cache) == 4
+        assert len(repair_cache(table)) == 4
 
 
-async def test_what_waited_behind_holes_keeps_its_numbers() -> None:
+async def test_events_that_waited_behind_gaps_keep_their_sequence_numbers() -> None:
     async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", want=True) as (x,):
         x.gossip("a", 1, 1)
         await x.hears("topic.ack", seq=1)
@@ -352,13 +362,13 @@ async def test_what_waited_behind_holes_keeps_its_numbers() -> None:
         assert span.missing == [(2, 2), (5, 5)]
 
 
-async def test_of_a_batch_with_an_event_that_nobody_can_read_nothing_is_taken() -> None:
+async def test_a_batch_with_an_unreadable_event_is_rejected_entirely() -> None:
     async with a_hub(**GOSSIP) as hub, a_peer(hub.ticket) as old, gossip_peers(hub, "x", want=True) as (x,):
         old.say("__subscribe", {"topics": [">"]})
         (handle,) = hub.router.swarms.by_topic["a"].handles.values()
         right = event(x.node_id, 3)
         wrong = [right.replace(b":3,", b":tru,", 1), right.replace(b":3,", b":%b," % (b"[" * 300 + b"]" * 300), 1)]
-        for frame in wrong:  # as the extension gives it: that it says what its batch says, it has seen
+        for frame in wrong:  # as the extension delivers it, having checked it against its batch
             frames: list[Frame] = [event(x.node_id, 1), (900, bytes(32)), frame]
             hub.router.swarms.gossiped(handle.id, x.node_id, EPOCH, 1, frames)
         hub.router.batch_done(len(wrong))
@@ -367,7 +377,9 @@ async def test_of_a_batch_with_an_event_that_nobody_can_read_nothing_is_taken() 
         await until(lambda: streamed_details(old) == [1])
 
 
-async def test_the_peers_know_of_each_other_and_forget_who_stays_away(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_peers_learn_of_each_other_and_forget_one_that_stays_disconnected(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(peers, "DISCONNECT_GRACE", 0.1)
     async with a_hub() as hub, a_gossip_peer(hub, "x") as x:
         x.request_peer_list()
@@ -377,14 +389,14 @@ async def test_the_peers_know_of_each_other_and_forget_who_stays_away(monkeypatc
         await until(lambda: y.node_id not in x.peers)
 
 
-async def test_members_are_told_how_far_a_topic_was_that_is_ended_for_room() -> None:
+async def test_members_are_sent_the_heads_of_an_evicted_topic() -> None:
     topics = {**GOSSIP["topics"], "most_topics": 1}
     async with a_hub(topics=topics) as hub, gossip_peers(hub, "x", "y", want=True) as (x, y):
         x.gossip("a", 1, 3)
         await x.hears("topic.ack", seq=3)
         await until(lambda: len(hub.router.topics.by_name["a"].gossip_subscribers) == 2)
         y.say("hub.nonsense", {})
-        await y.hears("hub.error")  # what came before is here
+        await y.hears("hub.error")  # all earlier messages have arrived
         y.received.clear()
         x.say("b", 1)
         head = await y.hears("topic.head", topic="a", author=x.node_id)

@@ -1,4 +1,4 @@
-"""Who may be in a topic's swarm, what a ban does to it, and what outlasts the hub."""
+"""Access control for swarms, the effect of bans, and what survives a restart of the hub."""
 
 from __future__ import annotations
 
@@ -17,7 +17,16 @@ from broker.errors import ConfigError
 from broker.hub.cluster_state import Cluster
 from broker.hub.gossip import directory, peers
 from broker.protocol.wire import CloseCode
-from tests.hub.gossip.rig import EPOCH, GossipPeer, a_gossip_peer, event, gossip_peers, out_of_stream, streamed_details
+from tests.hub.gossip.rig import (
+    EPOCH,
+    GossipPeer,
+    a_gossip_peer,
+    allow_gossip_again,
+    event,
+    gossip_peers,
+    out_of_stream,
+    streamed_details,
+)
 from tests.rig import NO_KEY, Numbers, a_hub, a_peer, until
 
 GOSSIP: dict[str, Any] = {"topics": {"carrier": "gossip"}}
@@ -63,7 +72,7 @@ async def test_every_neighbour_of_the_banned_has_cut_it_in_under_a_second() -> N
             await until(lambda bad=bad: bad.node_id not in x.peers | y.peers)  # type: ignore[misc]
             await until(lambda bad=bad: not bad.swarms["a"].neighbours())  # type: ignore[misc]
             took.append(time.monotonic() - began)
-        assert median(took) < 1, "the issue's own bound; a busy machine delays one"
+        assert median(took) < 1, "the required bound; a busy machine delays one"
 
 
 async def test_topics_that_the_banned_never_knew_keep_their_swarm() -> None:
@@ -81,7 +90,7 @@ async def test_topics_that_the_banned_never_knew_keep_their_swarm() -> None:
         assert x.invitations["a"]["generation"] == 1
 
 
-async def test_a_ban_counts_what_was_known_of_a_swarm_that_is_over() -> None:
+async def test_a_ban_accounts_for_the_known_id_of_an_ended_swarm() -> None:
     async with a_hub(topics={"carrier": "auto"}) as hub, gossip_peers(hub, "x", "y", "z", want=True) as (x, y, z):
         known, swarms = x.invitations["a"]["id"], hub.router.swarms
         assert z.invitations["a"]["id"] == known
@@ -89,7 +98,7 @@ async def test_a_ban_counts_what_was_known_of_a_swarm_that_is_over() -> None:
             one.say("topic.swarm", {"topic": "a", "generation": 1, "joined": False, "want": False})
         swarms.disable_gossip(swarms.by_topic["a"], "the test has it end", time.monotonic())
         await until(lambda: "a" not in swarms.by_topic)
-        swarms._stream_only.clear()
+        allow_gossip_again(swarms)
         z.say("__unsubscribe", {"topics": ["a"]})
         for one in (x, y):
             one.say("topic.swarm", {"topic": "a", "generation": 0, "joined": False, "want": True})
@@ -100,7 +109,7 @@ async def test_a_ban_counts_what_was_known_of_a_swarm_that_is_over() -> None:
         )
 
 
-async def test_who_is_kicked_is_no_peer_until_it_is_back() -> None:
+async def test_a_kicked_spoke_is_no_peer_until_it_reconnects() -> None:
     async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", "y", want=True) as (x, y):
         await until(lambda: y.node_id in x.peers)
         hub.router.kick(y.node_id, "by a test")
@@ -111,7 +120,7 @@ async def test_who_is_kicked_is_no_peer_until_it_is_back() -> None:
         await until(lambda: y.node_id in x.peers)
 
 
-async def test_who_may_not_subscribe_is_not_told_of_a_swarm() -> None:
+async def test_a_spoke_that_may_not_subscribe_is_not_invited() -> None:
     secrets = {scope: ext.generate_secret() for scope in ("r", "w")}
     async with (
         a_hub(**scoped(**secrets)) as hub,
@@ -128,7 +137,7 @@ async def test_who_may_not_subscribe_is_not_told_of_a_swarm() -> None:
         await until(lambda: (writer.node_id, EPOCH, 3) in reader.events)
 
 
-async def test_who_may_not_publish_is_not_heard() -> None:
+async def test_gossip_from_a_spoke_that_may_not_publish_is_rejected() -> None:
     secrets = {scope: ext.generate_secret() for scope in ("r", "rw")}
     async with (
         a_hub(**scoped(**secrets)) as hub,
@@ -195,8 +204,8 @@ async def test_the_swarm_outlives_the_hub_and_fills_it_again(tmp_path: Path, mon
         y.close()
 
 
-async def test_what_members_have_is_not_asked_for_while_the_author_may_come_back() -> None:
-    """Its first events may have gone by stream: no member has a signed batch of them, and the author has them all."""
+async def test_members_are_not_asked_while_the_publisher_may_reconnect() -> None:
+    """The first events may have gone by stream, so no member has a signed batch of them, but the publisher has all."""
     async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "y", want=True) as (y,):
         author = GossipPeer()
         try:
@@ -214,7 +223,7 @@ async def test_what_members_have_is_not_asked_for_while_the_author_may_come_back
             author.close()
 
 
-async def test_what_a_member_reports_without_a_signature_counts_for_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_unsigned_member_report_is_not_trusted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(directory, "RECONNECT_GRACE", 0.0)
     async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", "y", want=True) as (x, y):
         x.gossip("a", 1, 3)
@@ -231,7 +240,7 @@ async def test_what_a_member_reports_without_a_signature_counts_for_nothing(monk
         assert {author for author, _, _ in hub.router.topics.by_name["a"].ring.heads()} == {x.node_id}
 
 
-async def test_of_anothers_events_a_word_is_worth_nothing_while_the_author_is_there() -> None:
+async def test_a_members_loss_report_is_ignored_while_the_publisher_is_connected() -> None:
     async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", "y", want=True) as (x, y):
         x.gossip("a", 1, 5)
         await x.hears("topic.ack", seq=5)
@@ -246,7 +255,7 @@ async def test_of_anothers_events_a_word_is_worth_nothing_while_the_author_is_th
         assert Numbers(hub)("swarm_sequences", verdict="repaired") == 1
 
 
-async def test_of_anothers_events_a_word_counts_when_the_author_is_not_expected_back(
+async def test_a_members_loss_report_counts_once_the_publisher_is_presumed_gone(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "y", want=True) as (y,):
@@ -266,7 +275,7 @@ async def test_of_anothers_events_a_word_counts_when_the_author_is_not_expected_
         await until(lambda: Numbers(hub)("swarm_sequences", verdict="lost") == 1)
 
 
-async def test_batches_that_nobody_asked_for_are_not_taken() -> None:
+async def test_unrequested_batches_are_ignored() -> None:
     lone = ext.Endpoint.bind(ext.generate_secret(), gossip_message_bytes=4_096)
     try:
         swarm = lone.join("a", b"1" * 32, [])
@@ -282,7 +291,7 @@ async def test_batches_that_nobody_asked_for_are_not_taken() -> None:
         lone.close()
 
 
-async def test_what_is_under_way_of_a_banned_author_is_not_taken() -> None:
+async def test_in_flight_events_of_a_banned_publisher_are_rejected() -> None:
     async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "y", want=True) as (y,):
         banned = ext.node_id(ext.generate_secret())
         hub.router.admission.ban(banned)
@@ -294,7 +303,7 @@ async def test_what_is_under_way_of_a_banned_author_is_not_taken() -> None:
         assert Numbers(hub)("swarm_sequences") == 1
 
 
-def test_a_realm_keeps_its_secret_and_its_generations(tmp_path: Path) -> None:
+def test_a_cluster_keeps_its_secret_and_its_generations(tmp_path: Path) -> None:
     one = Cluster.load(tmp_path, "hub", SystemRandom())
     assert one.generation("a") == 1
     assert not one.is_old(1)

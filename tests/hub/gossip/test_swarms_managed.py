@@ -55,7 +55,7 @@ async def test_subscribers_nearby_get_no_standby_swarm(addr: str, rtt: float) ->
     assert not fleet.endpoint.swarms
 
 
-async def test_a_released_spoke_is_invited_only_once_gossip_is_asked_for() -> None:
+async def test_a_legacy_spoke_is_invited_only_once_gossip_is_asked_for() -> None:
     fleet = Fleet()
     fleet.connect(STREAM, GOSSIP)
     fleet.subscribe(STREAM)
@@ -215,7 +215,7 @@ async def test_a_topic_goes_back_to_streams_when_most_members_need_repairs() -> 
     assert fleet.streamed(MEMBERS[0])[-100:] == list(range(102, 202))
 
 
-async def test_members_need_not_report_again_what_they_heard_before_the_hub_did() -> None:
+async def test_members_need_not_repeat_reports_of_events_they_had_before_the_hub() -> None:
     fleet = Fleet(topics=TopicsConfig(carrier="gossip"))
     fleet.publish()
     fleet.run_until(fleet.invitation)
@@ -229,7 +229,7 @@ async def test_members_need_not_report_again_what_they_heard_before_the_hub_did(
     assert not any(message["detail"]["reserve"] for message in fleet.received(MEMBERS[0], "topic.swarm"))
 
 
-async def test_the_head_of_events_that_found_no_room_in_the_swarm_is_announced() -> None:
+async def test_the_head_of_events_discarded_from_the_forward_queue_is_announced() -> None:
     fleet = Fleet()
     fleet.stand_by()
     fleet.pin()

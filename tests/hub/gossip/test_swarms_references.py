@@ -1,5 +1,4 @@
-"""Events that a batch only names, by size and hash: what comes for them by stream is compared, at the hub and at a
-spoke. Also batches that come to the hub in parts. Not here: the rules alone (tests/protocol/gossip/test_references.py)."""
+"""Large events that a batch refers to by size and hash are verified at the hub and at a spoke; chunked batches."""
 
 from __future__ import annotations
 
@@ -7,20 +6,20 @@ import base64
 
 from broker import _gossip_ext as ext
 from broker.protocol.wire import CloseCode
-from tests.hub.gossip.rig import EPOCH, GossipPeer, event, gossip_peers, streamed_details
+from tests.hub.gossip.rig import EPOCH, GossipPeer, event, gossip_peers, mark_requested, streamed_details
 from tests.hub.gossip.test_swarms_access import GOSSIP
 from tests.rig import Numbers, a_hub, until
-from tests.spoke.gossip.rig import TOPIC, reading, swarm_of
+from tests.spoke.gossip.rig import TOPIC, inject_frame, link_of, reading, swarm_of, swarms_of
 
 LARGE = "x" * 40_000
 
 
 async def named(x: GossipPeer, first: int = 1) -> None:
-    """It gossips an event that no batch holds."""
+    """Gossip an event that is too large for a batch, so that only its reference is sent."""
     assert x.swarms["a"].publish(EPOCH, first, [event(x.node_id, first, LARGE)])
 
 
-async def test_a_hub_takes_the_event_that_was_named_and_no_other() -> None:
+async def test_a_hub_accepts_only_the_event_that_matches_its_reference() -> None:
     async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", "y", want=True) as (x, y):
         await named(x)
         await until(lambda: hub.router.swarms.by_topic["a"].references.known)
@@ -34,27 +33,25 @@ async def test_a_hub_takes_the_event_that_was_named_and_no_other() -> None:
         await x.hears("topic.ack", seq=1)
         y.say("topic.repair", {"topic": "a", "author": x.node_id, "epoch": EPOCH, "from": 1, "to": 1})
         await until(lambda: streamed_details(y))
-        assert streamed_details(y) == [LARGE], "of the two the one that was named"
+        assert streamed_details(y) == [LARGE], "only the event that matches its reference"
 
 
-async def test_a_spoke_takes_the_event_that_was_named_and_no_other() -> None:
+async def test_a_spoke_accepts_only_the_event_that_matches_its_reference() -> None:
     async with swarm_of(1) as (hub, (b,)), gossip_peers(hub, "x", topic=TOPIC, want=True) as (x,), reading(b) as rb:
-        await until(lambda: b._swarms.neighbours_of(TOPIC))
+        await until(lambda: swarms_of(b).neighbours_of(TOPIC))
         right, wrong = (event(x.node_id, 1, one * 40_000, topic=TOPIC) for one in "xy")
         assert x.swarms[TOPIC].publish(EPOCH, 1, [right])
-        await until(lambda: b._link.references.known)
-        assert b._link._conn is not None
-        b._link.frames(b._link._conn, [wrong])  # as if the hub had sent it
-        b._link.batch_done(1)
+        await until(lambda: link_of(b).references.known)
+        inject_frame(b, wrong)
         assert b.gossip_counts()["mismatched"] == 1
-        assert (rb.details, rb.events.verdict) == ([], "pending"), "it is a hole still"
+        assert (rb.details, rb.events.verdict) == ([], "pending"), "it is still a gap"
         x.raw(right, lane=ext.TOPICS)
         await until(lambda: rb.details)
         assert rb.details == [LARGE]
         assert rb.events.verdict in ("complete", "repaired(1)"), "by whether it had been asked for"
 
 
-async def test_a_batch_may_come_in_parts_and_not_without_end() -> None:
+async def test_a_batch_may_arrive_in_chunks_up_to_a_limit() -> None:
     async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", "y", want=True) as (x, y):
         x.gossip("a", 1, 3)
         await x.hears("topic.ack", seq=3)
@@ -62,7 +59,7 @@ async def test_a_batch_may_come_in_parts_and_not_without_end() -> None:
         (data, *_) = y.swarms["a"].batches(x.node_id, EPOCH, 1, 3)
         text = base64.b64encode(data).decode()
         swarm = hub.router.swarms.by_topic["a"]
-        swarm.repairs._requested[x.node_id, EPOCH] = None
+        mark_requested(swarm, x.node_id)
         before = Numbers(hub)("published_total", topic="a", carrier="gossip")
         duplicates = swarm.state.counters.duplicates
         y.say("topic.batch", {"topic": "a", "data": text[:99], "more": True})

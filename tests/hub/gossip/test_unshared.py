@@ -1,4 +1,4 @@
-"""A subscriber is never told `complete` while events of its topics stay at another hub."""
+"""A subscriber's verdict is never ``complete`` while events of its topics stay at another hub."""
 
 from contextlib import asynccontextmanager
 

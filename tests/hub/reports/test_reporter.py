@@ -1,4 +1,4 @@
-"""When a spoke reports and what it claims. The test plays the hub and sets the clock."""
+"""The timing and content of a spoke's reports. The test plays the hub and controls the clock."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""When an author's next message to a swarm waits for more events to go with it."""
+"""The delay by which a publisher collects more events into its next gossip message."""
 
 from __future__ import annotations
 
@@ -7,33 +7,34 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from broker.protocol.gossip.batching import ACK_SLACK, MAX_DELAY, MAX_TRACKED_MESSAGES, BatchDelay
+from tests.protocol.gossip.rig import tracked_messages
 
 NEAR, FAR = 0.002, 0.4
 """Seconds that an acknowledgement takes."""
 
 
 def used_to(seconds: float) -> BatchDelay:
-    """An author whose acknowledgements take so long; the next number is 2, the time 10."""
+    """Return a `BatchDelay` that has measured one acknowledgement. The next sequence number is 2, and the time 10."""
     one = BatchDelay()
     one.on_sent(1, 9.0)
     one.on_ack(1, 9.0 + seconds)
     return one
 
 
-def test_nothing_waits_while_nothing_is_under_way() -> None:
+def test_no_delay_while_no_message_is_in_flight() -> None:
     assert BatchDelay().delay(0.0) == 0.0
     assert used_to(NEAR).delay(10.0) == 0.0
 
 
 def test_nothing_waits_before_the_first_acknowledgement() -> None:
-    """Nobody knows yet what is late here."""
+    """Without a measured acknowledgement time, nothing can count as late."""
     one = BatchDelay()
     one.on_sent(1, 0.0)
     assert one.delay(100.0) == 0.0
 
 
-def test_what_is_on_a_long_way_is_not_late() -> None:
-    """A hundred messages a second to a hub that is far: some eighty are under way, and none of them waits."""
+def test_a_distant_hub_does_not_count_as_late() -> None:
+    """At a hundred messages a second to a distant hub, some eighty are in flight and none is delayed."""
     one, now = used_to(FAR), 10.0
     under_way: list[tuple[int, float]] = []
     for seq in range(2, 500):
@@ -45,7 +46,7 @@ def test_what_is_on_a_long_way_is_not_late() -> None:
         under_way.append((seq, now))
 
 
-def test_while_one_is_late_the_next_waits_for_a_moment() -> None:
+def test_the_next_message_is_delayed_while_one_is_late() -> None:
     one = used_to(NEAR)
     one.on_sent(2, 10.0)
     assert one.delay(10.0 + 2 * NEAR + ACK_SLACK / 2) == 0.0
@@ -56,7 +57,7 @@ def test_while_one_is_late_the_next_waits_for_a_moment() -> None:
     assert one.delay(11.0) == pytest.approx(MAX_DELAY), "the first is late still"
 
 
-def test_what_is_acknowledged_is_late_no_more() -> None:
+def test_an_acknowledged_message_is_no_longer_late() -> None:
     one = used_to(NEAR)
     one.on_sent(5, 10.0)
     late = 10.0 + 2 * NEAR + 2 * ACK_SLACK
@@ -66,7 +67,7 @@ def test_what_is_acknowledged_is_late_no_more() -> None:
     assert one.delay(late) == 0.0
 
 
-def test_another_way_to_the_hub_is_measured_anew() -> None:
+def test_a_reset_measures_the_acknowledgement_time_anew() -> None:
     one = used_to(NEAR)
     one.on_sent(2, 10.0)
     one.reset()
@@ -75,11 +76,11 @@ def test_another_way_to_the_hub_is_measured_anew() -> None:
     assert one.delay(101.0) == 0.0
 
 
-def test_what_is_remembered_has_a_bound_and_the_oldest_counts() -> None:
+def test_tracked_messages_are_bounded_and_the_oldest_counts() -> None:
     one = used_to(NEAR)
     for seq in range(2, 10 * MAX_TRACKED_MESSAGES):
         one.on_sent(seq, 10.0 + seq / 1_000)
-    assert len(one._in_flight) == MAX_TRACKED_MESSAGES
+    assert tracked_messages(one) == MAX_TRACKED_MESSAGES
     one.on_ack(MAX_TRACKED_MESSAGES, 10.65)
     assert one.delay(10.65) > 0.0, "one is left"
     one.on_ack(MAX_TRACKED_MESSAGES + 1, 10.65)
@@ -88,7 +89,7 @@ def test_what_is_remembered_has_a_bound_and_the_oldest_counts() -> None:
 
 @given(st.lists(st.tuples(st.sampled_from(["gave", "acknowledged", "forget"]), st.floats(0, 0.2)), max_size=300))
 @example([("gave", 0.125), ("gave", 0), ("acknowledged", 0.125), ("gave", 0.125), ("gave", 0.125), ("gave", 0)])
-def test_it_never_waits_for_ever(steps: list[tuple[str, float]]) -> None:
+def test_the_delay_is_always_bounded(steps: list[tuple[str, float]]) -> None:
     one, now, seq, acked = BatchDelay(), 0.0, 0, 0
     for what, seconds in steps:
         now += seconds

@@ -1,4 +1,4 @@
-"""When a hub sends its heartbeat."""
+"""The schedule of a hub's heartbeats in a swarm."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_heartbeats_stop_soon_after_the_last_change_and_resume_with_the_next() -
     assert beats.due == 1_000.0
 
 
-def test_it_beats_often_while_somebody_settles_and_rarely_after() -> None:
+def test_heartbeats_are_frequent_while_converging_and_rare_afterwards() -> None:
     beats = needed(100.0)
     assert beats.tick(100.0, 3, converging=False)
     assert beats.due == 100.0 + HEARTBEAT_INTERVAL
@@ -51,13 +51,13 @@ def test_it_beats_often_while_somebody_settles_and_rarely_after() -> None:
 @pytest.mark.parametrize(
     ("members", "least"), [(2, MIN_INTERVAL), (10, 0.1), (25, 0.25), (50, 0.3), (200, 0.6), (5_000, 1.9)]
 )
-def test_the_more_members_the_longer_a_heartbeat_has_to_be_everywhere(members: int, least: float) -> None:
+def test_the_heartbeat_interval_grows_with_the_members(members: int, least: float) -> None:
     beats = needed(7.0)
     beats.tick(7.0, members, converging=True)
     assert least <= due(beats) - 7.0 + ROUNDING <= least + 0.1 + MIN_INTERVAL
 
 
-def test_swarms_that_settle_at_once_beat_at_once() -> None:
+def test_swarms_that_converge_together_send_heartbeats_together() -> None:
     dues = set()
     for number in range(200):
         beats = needed(50.0)
@@ -68,7 +68,7 @@ def test_swarms_that_settle_at_once_beat_at_once() -> None:
 
 
 @given(st.lists(st.tuples(st.floats(0, 3), st.booleans(), st.integers(0, 5_000)), max_size=50))
-def test_however_many_join_it_beats_in_time_and_not_faster_than_it_may(steps: list[tuple[float, bool, int]]) -> None:
+def test_the_heartbeat_interval_stays_in_bounds_however_many_join(steps: list[tuple[float, bool, int]]) -> None:
     beats, now, last = needed(0.0), 0.0, float("-inf")
     for seconds, tells, members in steps:
         end = now + seconds

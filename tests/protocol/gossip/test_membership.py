@@ -1,4 +1,4 @@
-"""A spoke in the swarm of one topic: when it says that it hears it, when it takes that back, and what it does alone."""
+"""A spoke's membership state machine: joining, falling back to the stream, and running without a hub."""
 
 from __future__ import annotations
 
@@ -58,25 +58,25 @@ def joined() -> Membership:
 
 
 def beats(machine: Membership, id: str, now: float) -> list[Effect]:
-    """As many as it takes; what came of the last."""
+    """Deliver enough heartbeats to join, and return the effects of the last."""
     for _ in range(HEARTBEATS_TO_JOIN - 1):
         assert machine.handle(HeartbeatReceived(id), now) == []
     return machine.handle(HeartbeatReceived(id), now)
 
 
-def test_told_to_join_it_joins_and_says_so_once_it_hears() -> None:
+def test_an_invited_spoke_joins_and_reports_once_heartbeats_arrive() -> None:
     machine = Membership(lambda: 0.0)
     assert machine.handle(HubUp(), 0.0) == []
     assert machine.handle(told(), 0.0) == [JoinSwarm("x", (HUB, "a"))]
     assert machine.handle(NeighbourChanged("x", "a", True), 0.1) == [], "a neighbour that may be as alone as we are"
     assert ids(machine) == ()
-    assert machine.handle(MessageReceived("x"), 0.2) == [], "others may be heard, and the tree not be there yet"
+    assert machine.handle(MessageReceived("x"), 0.2) == [], "other messages do not prove that the tree has formed"
     assert beats(machine, "x", 0.2) == [SendState(1, True, 1)]
     assert machine.handle(MessageReceived("x"), 0.3) == []
     assert ids(machine) == ("x",)
 
 
-def test_a_new_neighbour_bends_the_tree_so_heartbeats_count_anew() -> None:
+def test_a_new_neighbour_restarts_the_heartbeat_count() -> None:
     machine = Membership(lambda: 0.0)
     machine.handle(HubUp(), 0.0)
     machine.handle(told(), 0.0)
@@ -85,11 +85,11 @@ def test_a_new_neighbour_bends_the_tree_so_heartbeats_count_anew() -> None:
         for _ in range(HEARTBEATS_TO_JOIN - 1):
             assert machine.handle(HeartbeatReceived("x"), float(second)) == []
     assert machine.handle(HeartbeatReceived("x"), 3.5) == [SendState(1, True, 4)]
-    assert machine.handle(NeighbourChanged("x", "late", True), 3.6) == [], "what is heard once goes on being heard"
+    assert machine.handle(NeighbourChanged("x", "late", True), 3.6) == [], "a joined spoke stays joined"
     assert machine.joined
 
 
-def test_a_swarm_that_many_join_is_heard_in_the_end() -> None:
+def test_a_spoke_finishes_joining_a_swarm_that_many_are_joining() -> None:
     machine = Membership(lambda: 0.0)
     machine.handle(HubUp(), 0.0)
     machine.handle(told(), 0.0)
@@ -100,7 +100,7 @@ def test_a_swarm_that_many_join_is_heard_in_the_end() -> None:
     assert machine.joined
 
 
-def test_that_it_was_overrun_is_said_once_a_wave_and_only_of_what_it_hears() -> None:
+def test_an_overrun_is_reported_once_a_wave_and_only_when_joined() -> None:
     machine = joined()
     assert machine.handle(Overrun("x"), 1.0) == [SendState(1, True, 1, lagged=True)]
     assert machine.handle(Overrun("x"), 1.0 + OVERRUN_REPORT_INTERVAL / 2) == []
@@ -114,7 +114,7 @@ def test_that_it_was_overrun_is_said_once_a_wave_and_only_of_what_it_hears() -> 
     assert deaf.handle(Overrun("x"), 1.0) == []
 
 
-def test_silence_is_said_before_it_subscribes_again_and_hearing_ends_it() -> None:
+def test_silence_is_reported_before_resubscribing_and_heartbeats_end_it() -> None:
     machine = joined()
     assert machine.next_due() == SILENCE_TIMEOUT
     assert machine.handle(MembershipTick(), SILENCE_TIMEOUT - 0.01) == []
@@ -127,8 +127,8 @@ def test_silence_is_said_before_it_subscribes_again_and_hearing_ends_it() -> Non
     assert beats(machine, "x", 8.1) == [SendState(1, True, 1)], "what it heard before does not count"
 
 
-def test_who_hears_the_swarm_joins_no_more_peers_but_a_hub_that_came_back() -> None:
-    """Each join moves the neighbours of others: a new author would shake the whole swarm."""
+def test_a_joined_spoke_joins_no_more_peers_except_a_reconnected_hub() -> None:
+    """Each join displaces others' neighbours, so every new publisher would otherwise disturb the whole swarm."""
     machine = joined()
     assert machine.handle(told(), 1.0) == []
     machine.handle(HubDown(), 2.0)
@@ -140,7 +140,7 @@ def test_who_hears_the_swarm_joins_no_more_peers_but_a_hub_that_came_back() -> N
     assert machine.handle(told(), 4.1) == [JoinPeers("x", (HUB, "a"))]
 
 
-def test_what_others_say_does_not_prove_that_the_hub_is_heard() -> None:
+def test_other_messages_do_not_replace_the_hubs_heartbeat() -> None:
     machine = joined()
     for second in range(1, 7):
         machine.handle(MessageReceived("x"), float(second))
@@ -149,7 +149,7 @@ def test_what_others_say_does_not_prove_that_the_hub_is_heard() -> None:
     assert machine.handle(MembershipTick(), HEARTBEAT_TIMEOUT) == [SendState(1, False, 1, want=True), Resubscribe()]
 
 
-def test_without_neighbours_it_does_not_publish_and_soon_says_so() -> None:
+def test_a_spoke_without_neighbours_does_not_publish_and_soon_reports_it() -> None:
     machine = joined()
     assert machine.handle(NeighbourChanged("x", HUB, False), 1.0) == []
     assert ids(machine) == ()
@@ -173,12 +173,12 @@ def test_a_new_generation_is_joined_before_the_old_one_is_left() -> None:
     assert machine.handle(told("y", 2), 1.0) == [JoinSwarm("y", (HUB, "a"))]
     assert ids(machine) == ("x",)
     machine.handle(NeighbourChanged("y", "a", True), 1.1)
-    assert ids(machine) == ("x", "y"), "who has moved already would not hear the old one"
+    assert ids(machine) == ("x", "y"), "members that have migrated do not receive the old generation"
     assert beats(machine, "y", 1.2) == [SendState(2, True, 1), LeaveSwarm("x")]
     assert ids(machine) == ("y",)
 
 
-def test_a_new_generation_that_is_not_heard_in_time_leaves_it_to_the_stream() -> None:
+def test_a_spoke_that_misses_a_new_generation_returns_to_the_stream() -> None:
     machine = joined()
     machine.handle(told("y", 2), 1.0)
     machine.handle(HeartbeatReceived("x"), 1.0)
@@ -193,7 +193,7 @@ def test_a_new_generation_that_is_not_heard_in_time_leaves_it_to_the_stream() ->
     assert ids(machine) == ("y",)
 
 
-def test_what_is_fed_by_stream_already_does_not_subscribe_again() -> None:
+def test_a_spoke_already_on_the_stream_does_not_resubscribe() -> None:
     machine = joined()
     machine.handle(told("y", 2), SILENCE_TIMEOUT - 1)
     machine.handle(MembershipTick(), SILENCE_TIMEOUT)
@@ -203,7 +203,7 @@ def test_what_is_fed_by_stream_already_does_not_subscribe_again() -> None:
     ]
 
 
-def test_told_to_leave_it_says_so_subscribes_and_then_leaves() -> None:
+def test_a_dismissed_spoke_reports_resubscribes_and_then_leaves() -> None:
     machine = joined()
     assert machine.handle(Dismissed(), 1.0) == [SendState(1, False, 1), Resubscribe(), LeaveSwarm("x")]
     assert machine.idle
@@ -211,7 +211,7 @@ def test_told_to_leave_it_says_so_subscribes_and_then_leaves() -> None:
     assert machine.handle(Dismissed(), 1.0) == [SendState(0, False, 0)], "the hub may wait for the answer"
 
 
-def test_a_program_that_wants_a_swarm_asks_until_it_is_told() -> None:
+def test_a_spoke_that_wants_gossip_asks_until_it_is_invited() -> None:
     machine = Membership(lambda: 0.5)
     assert machine.handle(GossipRequested(), 0.0) == []
     assert machine.handle(HubUp(), 1.0) == [SendState(0, False, 0, want=True)]
@@ -224,7 +224,7 @@ def test_a_program_that_wants_a_swarm_asks_until_it_is_told() -> None:
     assert (machine.idle, machine.next_due()) == (True, None)
 
 
-def test_while_the_hub_is_away_the_swarm_goes_on_and_helps_itself() -> None:
+def test_without_a_hub_the_swarm_continues_and_rejoins_known_peers() -> None:
     machine = joined()
     machine.handle(NeighbourChanged("x", "b", True), 0.5)
     machine.handle(HubDown(), 1.0)
@@ -243,7 +243,7 @@ def test_while_the_hub_is_away_the_swarm_goes_on_and_helps_itself() -> None:
     assert machine.next_due() == 200.0 + SILENCE_TIMEOUT
 
 
-def test_silence_that_was_the_hubs_end_does_not_end_the_swarm() -> None:
+def test_silence_caused_by_a_dead_hub_does_not_end_the_swarm() -> None:
     """A hub that was killed is silent before its connection is known to be gone."""
     machine = joined()
     machine.handle(NeighbourChanged("x", "a", True), 1.0)
@@ -255,7 +255,7 @@ def test_silence_that_was_the_hubs_end_does_not_end_the_swarm() -> None:
     assert machine.handle(HubUp(), 20.0) == [SendState(1, True, 2)]
 
 
-def test_a_hub_that_comes_back_to_a_lonely_spoke_is_asked() -> None:
+def test_an_isolated_spoke_asks_a_reconnected_hub_for_peers() -> None:
     machine = joined()
     machine.handle(HubDown(), 1.0)
     machine.handle(NeighbourChanged("x", HUB, False), 1.0)
@@ -278,7 +278,7 @@ def test_heads_come_soon_and_then_rarely() -> None:
 
 
 class AgainstAHub(RuleBasedStateMachine):
-    """Whatever happens in whatever order, against what the hub and the extension know."""
+    """Applies inputs in any order, and compares the state machine with a model of the hub and the extension."""
 
     @initialize()
     def begin(self) -> None:
@@ -286,14 +286,14 @@ class AgainstAHub(RuleBasedStateMachine):
         self.now = 0.0
         self.up = False
         self.hub_says_out = False
-        """What this spoke's hub believes: it is fed by the swarm alone."""
+        """Whether the hub believes that gossip alone serves this spoke."""
         self.inside: set[str] = set()
         self.peers: dict[str, set[str]] = {}
         self.beats: dict[str, int] = {}
         """Heartbeats since the swarm was joined."""
         self.heard: set[str] = set()
         self.by_word: set[str] = set()
-        """Swarms that had a neighbour and were heard while the hub was away: then a word is enough."""
+        """The swarms that had a neighbour and a message while the hub was disconnected, which then counts as joined."""
         self.asked = -100.0
 
     def apply(self, effects: list[Effect]) -> None:

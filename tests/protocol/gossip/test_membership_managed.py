@@ -31,7 +31,7 @@ def told(mode: Mode = "hub", *, bootstrap: tuple[str, ...] = ("a", "b"), reserve
 
 
 def invited(invitation: Invited, *neighbours: str) -> Membership:
-    """A spoke that has found these neighbours, and has heard the hub's heartbeats."""
+    """Return a spoke's membership after it has found these neighbours and received the hub's heartbeats."""
     machine = Membership(lambda: 0.0)
     machine.handle(HubUp(), 0.0)
     machine.handle(invitation, 0.0)

@@ -1,4 +1,4 @@
-"""Which way a topic goes."""
+"""The choice between stream and gossip delivery."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_a_few_subscribers_stay_with_the_stream_whatever_it_costs() -> None:
     assert one.evaluate(load(MIN_SUBSCRIBERS, size=1e9), 1.0)
 
 
-def test_it_moves_back_after_ten_cheap_seconds_on_end() -> None:
+def test_a_topic_returns_to_streams_after_ten_consecutive_cheap_seconds() -> None:
     one = ModeSelector("auto", BUDGET)
     one.evaluate(load(10, size=200_000), 0.0)
     cheap, dear = load(10, size=30_000), load(10, size=40_000)
@@ -58,7 +58,7 @@ def test_the_quiet_time_begins_again_after_a_burst() -> None:
     assert one.evaluate(load(10), 1.0 + 2 * RETURN_DELAY)
 
 
-def test_what_the_config_settles_is_settled() -> None:
+def test_a_configured_mode_never_changes() -> None:
     stream, gossip = ModeSelector("stream", BUDGET), ModeSelector("gossip", BUDGET)
     for second in range(60):
         assert not stream.evaluate(load(1_000, size=1e9), second)
@@ -69,7 +69,7 @@ def test_what_the_config_settles_is_settled() -> None:
     assert gossip.gossip
 
 
-def test_an_author_that_asks_for_gossip_keeps_it_while_it_is_there() -> None:
+def test_a_request_for_gossip_holds_while_its_spoke_is_connected() -> None:
     one = ModeSelector("auto", BUDGET)
     assert one.pin(1)
     assert one.gossip
@@ -88,7 +88,7 @@ def test_a_swarm_that_a_restarted_hub_finds_is_left_when_it_is_not_worth_it() ->
 
 
 @given(st.lists(st.tuples(st.integers(0, 100), st.floats(0, 1e5), st.floats(0, 1e7)), max_size=200))
-def test_it_never_moves_more_often_than_once_in_ten_seconds_and_back(steps: list[tuple[int, float, float]]) -> None:
+def test_a_topic_never_moves_there_and_back_within_ten_seconds(steps: list[tuple[int, float, float]]) -> None:
     one, moves = ModeSelector("auto", BUDGET), []
     for second, (subscribers, events, size) in enumerate(steps):
         if one.evaluate(load(subscribers, events=events, size=size), float(second)):
@@ -100,18 +100,18 @@ def test_it_never_moves_more_often_than_once_in_ten_seconds_and_back(steps: list
 
 
 def part(cost: float) -> TopicLoad:
-    """Streams that cost this part of the budget."""
+    """Return a load whose streams cost this fraction of the budget."""
     return load(10, size=cost * BUDGET.uplink_bytes / 10)
 
 
-def test_many_topics_that_are_each_within_the_budget_are_not_together() -> None:
+def test_the_budget_applies_to_all_topics_together() -> None:
     carriers = {f"{number:03}": ModeSelector("auto", BUDGET) for number in range(100)}
     moved = select_modes([(topic, one, part(0.9)) for topic, one in carriers.items()], BUDGET, 0.0)
     assert len(moved) == 99
     assert sum(not one.gossip for one in carriers.values()) == 1
 
 
-def test_the_dearest_leave_first_and_what_is_not_worth_a_swarm_stays() -> None:
+def test_the_most_expensive_topics_move_first_and_cheap_ones_stay() -> None:
     costs = {"a": 0.5, "b": 0.6, "c": 0.3, "d": MIN_COST / 2}
     carriers = {topic: ModeSelector("auto", BUDGET) for topic in costs}
     assert select_modes([(topic, carriers[topic], part(cost)) for topic, cost in costs.items()], BUDGET, 0.0) == ["b"]
@@ -119,7 +119,7 @@ def test_the_dearest_leave_first_and_what_is_not_worth_a_swarm_stays() -> None:
     assert select_modes(cheap, BUDGET, 0.0) == []
 
 
-def test_the_cheapest_come_back_first_as_long_as_there_is_room() -> None:
+def test_the_cheapest_topics_return_first_while_the_budget_allows() -> None:
     carriers = {topic: ModeSelector("auto", BUDGET) for topic in "abc"}
     for one in carriers.values():
         one.start_gossip()
@@ -142,7 +142,7 @@ def test_together_streams_stay_within_the_budget_and_none_moves_that_need_not(
             one.start_gossip()
     rows = [(str(index), one, its) for index, (one, its) in enumerate(zip(carriers, loads, strict=True))]
     moved = {int(topic) for topic in select_modes(rows, BUDGET, 0.0)}
-    assert not any(topics[index][2] for index in moved), "nobody goes back before QUIET"
+    assert not any(topics[index][2] for index in moved), "no topic returns before RETURN_DELAY"
     costs = [its.cost(BUDGET) for its in loads]
     streams = [index for index, one in enumerate(carriers) if not one.gossip]
     could = [index for index in streams if costs[index] >= MIN_COST and topics[index][1] >= MIN_SUBSCRIBERS]
@@ -150,6 +150,6 @@ def test_together_streams_stay_within_the_budget_and_none_moves_that_need_not(
     assert left <= 1.0 + 1e-9 or not could
     if moved:
         cheapest = min(costs[index] for index in moved)
-        assert all(costs[index] <= cheapest for index in could), "the dearest first"
+        assert all(costs[index] <= cheapest for index in could), "the most expensive first"
         assert left + cheapest > 1.0 - 1e-9
     assert not set(select_modes(rows, BUDGET, 0.0)), "asked again, it is the same"

@@ -1,4 +1,4 @@
-"""The swarm of one topic as the hub sees it: nobody is left without a way to hear, and nobody who must not is told."""
+"""The hub's state machine for a swarm: every subscriber is always served, and no banned node learns the swarm's id."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def swarm(*members: int, joined: bool = True) -> Overlay:
     return one
 
 
-def test_somebody_settles_from_when_it_is_told_until_it_hears_the_swarm() -> None:
+def test_a_swarm_is_converging_from_an_invitation_until_the_spoke_has_joined() -> None:
     one = swarm(1)
     assert (one.is_converging(0.0), one.has_receivers) == (False, True)
     one.handle(Admit(2, "n2", True), 1.0)
@@ -71,13 +71,13 @@ def test_somebody_settles_from_when_it_is_told_until_it_hears_the_swarm() -> Non
     assert not one.is_converging(2.0)
     one.handle(NotJoined(2), 50.0)
     one.handle(BootstrapRequested(2), 50.0)
-    assert one.is_converging(50.0), "it has lost the swarm, and is to hear it again"
+    assert one.is_converging(50.0), "it has lost the swarm and must rejoin"
     one.handle(Joined(2, 1), 51.0)
     one.handle(Banned(frozenset({"n1"}), 2), 60.0)
     assert one.is_converging(60.0), "another generation is another swarm"
 
 
-def test_who_never_comes_to_hear_the_swarm_does_not_settle_for_ever() -> None:
+def test_a_spoke_that_never_joins_does_not_keep_the_swarm_converging() -> None:
     one = swarm(1, joined=False)
     assert not one.has_receivers
     now = 0.0
@@ -90,14 +90,14 @@ def test_who_never_comes_to_hear_the_swarm_does_not_settle_for_ever() -> None:
     assert not one.is_converging(now + 100.0)
 
 
-def test_a_spoke_is_told_of_the_hub_first_and_of_few_that_are_joined() -> None:
+def test_an_invitation_lists_the_hub_first_and_a_few_joined_members() -> None:
     one = swarm(1, 2, 3, 4, 5, 6)
     one.handle(Admit(7, "n7", True), 1.0)
     (told,) = one.handle(Admit(8, "n8", False), 1.0)
     assert told == Invite(8, (HUB, "n1", "n2"))
 
 
-def test_the_freshest_come_first_and_a_spoke_is_never_told_of_itself() -> None:
+def test_recent_members_are_preferred_and_a_spoke_is_never_its_own_bootstrap() -> None:
     one = swarm(1, 2, 3)
     one.handle(Joined(3, 1), 5.0)
     assert one.handle(BootstrapRequested(1), 9.0) == [Invite(1, (HUB, "n3", "n2"))]
@@ -119,7 +119,7 @@ def test_the_stream_goes_on_for_a_moment_after_a_spoke_has_joined() -> None:
     assert one.handle(NotJoined(1), 1.0) == []
 
 
-def test_a_publisher_that_reads_nothing_is_not_taken_out_of_anything() -> None:
+def test_a_member_that_only_publishes_has_no_stream_to_stop() -> None:
     one = swarm()
     one.handle(Admit(1, "n1", False), 0.0)
     one.handle(Joined(1, 1), 0.0)
@@ -129,7 +129,7 @@ def test_a_publisher_that_reads_nothing_is_not_taken_out_of_anything() -> None:
     assert one.handle(OverlayTick(), 99.0 + STREAM_OVERLAP) == [StopStream(1)], "until it subscribes"
 
 
-def test_who_was_not_told_of_this_generation_cannot_have_joined_it() -> None:
+def test_a_spoke_not_invited_to_this_generation_cannot_have_joined_it() -> None:
     one = swarm(1)
     assert one.handle(Joined(9, 1), 0.0) == [], "a stranger"
     assert one.handle(Joined(1, 7), 2.0) == [Invite(1, (HUB,))], "one that is elsewhere is told again"
@@ -150,7 +150,7 @@ def test_a_ban_raises_the_generation_and_the_others_move() -> None:
     assert one.handle(Joined(3, 4), 1.2) == [LeaveGeneration(1)], "all have moved"
 
 
-def test_who_does_not_move_is_fed_by_stream_again() -> None:
+def test_a_member_that_does_not_migrate_returns_to_the_stream() -> None:
     one = swarm(1, 2, 3)
     one.handle(OverlayTick(), STREAM_OVERLAP)
     one.handle(Banned(frozenset({"n3"}), 2), 1.0)
@@ -159,13 +159,13 @@ def test_who_does_not_move_is_fed_by_stream_again() -> None:
     assert one.is_stream_stopped(1)
 
 
-def test_a_ban_of_somebody_who_never_knew_costs_nothing() -> None:
+def test_banning_a_node_that_never_knew_the_id_keeps_the_generation() -> None:
     one = swarm(1, 2)
     assert one.handle(Banned(frozenset({"n9"}), 2), 1.0) == []
     assert one.generation == 1
 
 
-def test_beyond_its_memory_everybody_counts_as_knowing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_beyond_the_limit_every_node_counts_as_knowing_the_id(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(overlay, "MAX_INFORMED_NODES", 1)
     one = swarm(1, 2)
     assert one.may_know_id("n9")
@@ -179,14 +179,14 @@ def test_several_are_banned_at_once() -> None:
     assert one.members() == [3]
 
 
-def test_who_knew_a_generation_from_before_is_not_known() -> None:
+def test_any_node_may_know_an_inherited_generation() -> None:
     one = Overlay(HUB, 3, first, inherited=True)
     one.begin()
     assert JoinGeneration(4) in one.handle(Banned(frozenset({"n9"}), 4), 1.0)
     assert one.handle(Banned(frozenset({"n8"}), 5), 1.0) == []
 
 
-def test_the_end_waits_for_those_who_leave() -> None:
+def test_an_ending_swarm_waits_for_its_members_to_leave() -> None:
     one = swarm(1, 2)
     one.handle(OverlayTick(), STREAM_OVERLAP)
     assert one.handle(EndSwarm(), 1.0) == [Dismiss(1), Dismiss(2)]
@@ -196,19 +196,20 @@ def test_the_end_waits_for_those_who_leave() -> None:
     assert len(one) == 0
 
 
-def test_who_knew_is_remembered_after_it_has_gone() -> None:
+def test_a_node_that_knew_the_id_is_remembered_after_it_disconnects() -> None:
     one = swarm(1, 2)
     assert one.handle(MemberDisconnected(2), 1.0) == []
     assert JoinGeneration(2) in one.handle(Banned(frozenset({"n2"}), 2), 2.0)
 
 
-def test_new_lists_are_told_to_everybody() -> None:
+def test_new_allow_lists_are_sent_to_all_members() -> None:
     one = swarm(1, 2)
     assert one.handle(AllowListsChanged(), 1.0) == [Invite(1, (HUB, "n2")), Invite(2, (HUB, "n1"))]
 
 
 def managed(members: int, mode: Mode = "hub") -> Overlay:
-    """Spokes 1 to ``members`` with ``gossip/2``, which have found each other and have joined `OVERLAP` ago."""
+    """Return an overlay whose spokes 1 to ``members`` have ``gossip/2``, are linked, and joined
+    `STREAM_OVERLAP` ago."""
     one = Overlay(HUB, 1, first, mode=mode)
     one.begin()
     one.admit([Admit(peer, f"n{peer}", True, "spoke") for peer in range(1, members + 1)], 0.0)
@@ -223,7 +224,7 @@ def tells(effects: list[Effect]) -> dict[int, Invite]:
     return {effect.peer: effect for effect in effects if isinstance(effect, Invite)}
 
 
-def test_only_released_spokes_and_small_swarms_get_the_hub_as_bootstrap() -> None:
+def test_only_legacy_spokes_and_small_swarms_get_the_hub_as_bootstrap() -> None:
     one = managed(SMALL_SWARM_SIZE - 1)
     assert tells(one.handle(Admit(3, "n3", True, "spoke"), 1.0))[3].bootstrap[0] == HUB
     told = tells(one.handle(Admit(4, "n4", True, "spoke"), 1.0))
@@ -257,7 +258,7 @@ def test_a_spoke_that_cannot_join_is_in_reserve_for_longer_each_time() -> None:
 
 
 @pytest.mark.parametrize(("slow", "backoff"), [(False, REJOIN_BACKOFF[0]), (True, REJOIN_BACKOFF[1])])
-def test_a_member_that_lags_is_put_back_and_cannot_join_from_reserve(slow: bool, backoff: float) -> None:
+def test_a_lagging_member_returns_to_the_stream_and_cannot_join_from_reserve(slow: bool, backoff: float) -> None:
     one = managed(5)
     effects = one.handle(MemberLagged(1, slow), 1.0)
     assert tells(effects)[1].reserve
@@ -269,14 +270,14 @@ def test_a_member_that_lags_is_put_back_and_cannot_join_from_reserve(slow: bool,
     assert one.next_due() == 1.0 + backoff
 
 
-def test_a_slow_member_that_does_not_answer_is_put_back_all_the_same() -> None:
+def test_a_slow_member_that_does_not_respond_still_returns_to_the_stream() -> None:
     one = managed(5)
     one.handle(MemberLagged(1, True), 1.0)
     assert one.next_due() == 1.0 + MIGRATION_TIMEOUT
     assert one.handle(OverlayTick(), 1.0 + MIGRATION_TIMEOUT) == [ResumeStream(1)]
 
 
-def test_a_released_spoke_that_cannot_join_is_left_without_an_answer_for_a_while() -> None:
+def test_a_legacy_spoke_that_cannot_join_is_left_without_an_answer_for_a_while() -> None:
     one = swarm(1, joined=False)
     answers = [bool(one.handle(BootstrapRequested(1), 1.0 + attempt)) for attempt in range(MAX_JOIN_ATTEMPTS + 1)]
     assert answers == [True] * (MAX_JOIN_ATTEMPTS - 1) + [False, False]
@@ -308,7 +309,7 @@ def test_a_new_generation_does_not_wait_for_spokes_in_reserve(slow: bool) -> Non
 
 
 class Swarms(RuleBasedStateMachine):
-    """Whatever happens, in any order: what the effects add up to is what the rules promise."""
+    """Applies inputs in any order, and checks that the effects obey the overlay's rules."""
 
     peers = st.integers(1, 6)
 
@@ -349,7 +350,7 @@ class Swarms(RuleBasedStateMachine):
                     assert not by_hub or (bootstrap[0] == HUB and set(bootstrap[1:]) <= joined)
                     self.told.setdefault(self.one.generation, set()).add(peer)
                 case StopStream(peer):
-                    assert self.said.get(peer) == self.one.generation, "it said that it hears it"
+                    assert self.said.get(peer) == self.one.generation, "it reported having joined"
                     assert peer not in self.out
                     self.out.add(peer)
                     self.slow_until.pop(peer, None)

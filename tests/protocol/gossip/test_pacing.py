@@ -1,4 +1,4 @@
-"""How much an author may have under way in a swarm, by what the hub has and by what its members have heard."""
+"""Flow control in a swarm: a publisher's window, and its lead over the members."""
 
 from __future__ import annotations
 
@@ -21,15 +21,16 @@ from broker.protocol.gossip.pacing import (
     Key,
     Pacing,
 )
+from tests.protocol.gossip.rig import paced_sequence
 
 KEY: Key = ("author", "epoch")
 PATIENCE = 2.0
 ROOM = MIN_LEAD
-"""How far an author may be ahead of its slowest member at first."""
+"""The number of events by which a publisher may initially lead its slowest member."""
 
 
 def paced(**heard: int) -> Pacing:
-    """Members by their first letter, and how far each has heard it."""
+    """Return a `Pacing` with these members, identified by their first letter, at these positions."""
     one = Pacing()
     for name, seq in heard.items():
         one.on_report(KEY, ord(name), seq, PATIENCE, 0.0)
@@ -37,11 +38,11 @@ def paced(**heard: int) -> Pacing:
 
 
 def held_for(one: Pacing, acked: int, *, until: float = 60.0) -> float:
-    """Seconds in which an author that sends what it may gets nothing more to send, when nobody says a word."""
+    """Return the seconds for which a publisher stays blocked if no member reports."""
     now = 0.0
     while one.window(KEY, acked, now) == 0 and now < until:
         now += CHECK_INTERVAL
-        assert one.next_due() is not None, "who waits is looked after"
+        assert one.next_due() is not None, "a blocked publisher is checked"
         one.check(now)
     return now
 
@@ -74,13 +75,13 @@ def test_a_window_has_bounds(steps: list[tuple[bool, int, float]]) -> None:
         assert MIN_WINDOW <= one.size <= MAX_WINDOW
 
 
-def test_nobody_is_waited_for_who_has_said_nothing() -> None:
+def test_a_member_that_never_reported_is_not_waited_for() -> None:
     one = Pacing()
     assert one.window(KEY, 1_000_000, 0.0) == INITIAL_WINDOW
     assert one.next_due() is None
 
 
-def test_an_author_is_ahead_of_the_slowest_member_by_no_more_than_it_may() -> None:
+def test_a_publisher_leads_the_slowest_member_by_at_most_its_limit() -> None:
     one = paced(a=2_000, b=1_000)
     assert one.window(KEY, 1_000, 0.0) == INITIAL_WINDOW
     assert one.window(KEY, 1_000 + ROOM - 10, 0.0) == 10
@@ -88,7 +89,7 @@ def test_an_author_is_ahead_of_the_slowest_member_by_no_more_than_it_may() -> No
     assert one.window(KEY, 5_000, 0.0) == 0
 
 
-def test_the_slowest_lets_its_author_go_on_and_others_do_not() -> None:
+def test_only_the_slowest_members_report_unblocks_the_publisher() -> None:
     one = paced(a=1_000, b=1_000)
     assert one.window(KEY, 1_000 + ROOM, 0.0) == 0
     assert not one.on_report(KEY, ord("a"), 1_512, PATIENCE, 0.1), "the other is there still"
@@ -97,8 +98,8 @@ def test_the_slowest_lets_its_author_go_on_and_others_do_not() -> None:
     assert not one.on_report(KEY, ord("b"), 2_024, PATIENCE, 0.3), "nobody waits"
 
 
-def test_a_member_that_reports_is_heard_before_its_author_has_to_stop() -> None:
-    """Whatever the window: the author may always send so much that the next report is due."""
+def test_a_members_report_is_due_before_the_publisher_is_blocked() -> None:
+    """Whatever the window, the publisher may always send enough to trigger the next report."""
     one = paced(a=1_000)
     for moment in range(1, 40):
         one.on_overrun(float(moment))
@@ -106,15 +107,15 @@ def test_a_member_that_reports_is_heard_before_its_author_has_to_stop() -> None:
     assert one.window(KEY, 1_000 + REPORT_EVENTS, 40.0) > 0
 
 
-def test_a_silent_member_is_waited_for_as_long_as_its_patience_and_not_again() -> None:
+def test_a_silent_member_blocks_for_its_budget_and_not_again() -> None:
     one = paced(a=0, b=4_000)
     assert PATIENCE <= held_for(one, ROOM) <= PATIENCE + CHECK_INTERVAL
     assert one.left_behind == 1
     one.on_report(KEY, ord("a"), ROOM - REPORT_EVENTS - 1, PATIENCE, 10.0)
-    assert one.window(KEY, ROOM + 512, 10.0) == INITIAL_WINDOW, "it is not in sight of the newest yet"
+    assert one.window(KEY, ROOM + 512, 10.0) == INITIAL_WINDOW, "it has not caught up yet"
 
 
-def test_who_was_left_behind_is_waited_for_again_when_it_is_in_sight_of_the_newest() -> None:
+def test_a_member_left_behind_is_waited_for_again_once_it_has_caught_up() -> None:
     one = paced(a=0, b=4_000)
     held_for(one, ROOM)
     one.on_report(KEY, ord("a"), ROOM - REPORT_EVENTS, PATIENCE, 10.0)
@@ -122,8 +123,9 @@ def test_who_was_left_behind_is_waited_for_again_when_it_is_in_sight_of_the_newe
     assert one.window(KEY, 9_000, 10.0) == 0
 
 
-def test_a_slow_member_that_goes_on_holds_its_author_up_no_longer_than_by_its_rate() -> None:
-    """With fewer than QUANTUM events in its patience it is left behind, with more it sets the pace."""
+def test_a_slow_member_sets_the_pace_only_above_the_refill_rate() -> None:
+    """With fewer than `BUDGET_REFILL_EVENTS` events within its budget a member is left behind; with more it sets the
+    pace."""
     for rate, stays in ((BUDGET_REFILL_EVENTS / PATIENCE * 0.8, False), (BUDGET_REFILL_EVENTS / PATIENCE * 1.5, True)):
         one, now, seq = paced(a=0, b=1 << 30), 0.0, 0
         while now < 30.0:
@@ -135,7 +137,7 @@ def test_a_slow_member_that_goes_on_holds_its_author_up_no_longer_than_by_its_ra
         assert (one.left_behind == 0) is stays
 
 
-def test_whom_a_member_held_up_goes_on_when_it_is_gone() -> None:
+def test_a_blocked_publisher_continues_when_the_member_leaves() -> None:
     one = paced(a=0, b=4_000)
     assert one.window(KEY, ROOM, 0.0) == 0
     one.remove_member(ord("a"))
@@ -144,7 +146,7 @@ def test_whom_a_member_held_up_goes_on_when_it_is_gone() -> None:
     assert one.next_due() is None
 
 
-def test_an_author_that_comes_back_does_not_wait_for_what_members_said_before() -> None:
+def test_a_reconnected_publisher_does_not_wait_for_stale_member_positions() -> None:
     one = paced(a=0)
     assert one.window(KEY, ROOM, 0.0) == 0
     one.forget(KEY)
@@ -155,7 +157,7 @@ def test_an_author_that_comes_back_does_not_wait_for_what_members_said_before() 
     assert one.member_positions(KEY) == {ord("a"): ROOM - 1}
 
 
-def test_who_overruns_its_members_is_less_ahead_of_them() -> None:
+def test_an_overrun_reduces_the_publishers_lead() -> None:
     one = paced(a=0)
     assert one.window(KEY, ROOM - 1, 0.0) == 1
     for moment in (1.0, 2.0, 3.0):
@@ -167,8 +169,8 @@ def test_who_overruns_its_members_is_less_ahead_of_them() -> None:
 
 
 class Flood:
-    """An author that sends all that it may, to one member, which hears ``rate`` events a second, ``way`` seconds after
-    the hub at the least."""
+    """A publisher that sends all it may to one member, which receives ``rate`` events a second, at least ``way``
+    seconds after the hub."""
 
     def __init__(self, rate: float, way: float) -> None:
         self.pacing, self.rate, self.way, self.now = paced(a=0), rate, way, 0.0
@@ -176,7 +178,7 @@ class Flood:
         self.sent_at = [(0, 0.0)]
 
     def report(self) -> float:
-        """One more. Returns for how long the newest event that was heard had been with the hub."""
+        """Deliver the member's next report, and return how long the hub had had the reported event."""
         self.acked = self.heard + self.pacing.max_lead(KEY)
         self.sent_at.append((self.acked, self.now))
         self.pacing.on_ack(REPORT_EVENTS, self.now)
@@ -188,19 +190,20 @@ class Flood:
         return self.now - sent
 
 
-def test_an_author_is_as_far_ahead_as_its_members_hear_in_a_tenth_of_a_second() -> None:
-    """However far away they are; and it is no more ahead of slow ones than lets them speak in time."""
+def test_the_lead_is_what_members_receive_in_a_tenth_of_a_second() -> None:
+    """This holds at any distance. For slow members the lead is just enough for their reports to arrive in time."""
     quick, far, slow = Flood(20_000.0, 0.01), Flood(20_000.0, 0.5), Flood(1_000.0, 0.01)
     quick_waits, far_waits, _ = ([flood.report() for _ in range(200)][-50:] for flood in (quick, far, slow))
     assert MAX_QUEUE_DELAY / 2 < sum(quick_waits) / len(quick_waits) - quick.way < 1.5 * MAX_QUEUE_DELAY
     assert max(quick_waits) - quick.way < 2 * MAX_QUEUE_DELAY
-    assert far.pacing.max_lead(KEY) > 3 * MIN_LEAD, "the way is no queue"
+    assert far.pacing.max_lead(KEY) > 3 * MIN_LEAD, "path delay is not queueing delay"
     assert max(far_waits) - far.way < 2 * MAX_QUEUE_DELAY
     assert slow.pacing.max_lead(KEY) == MIN_LEAD
 
 
 def flood_among(members: int, stalled: int) -> Pacing:
-    """All hear at once what its author may send, but for some, each time others, which do so two `QUEUE` later."""
+    """Run a flood in which all members report immediately, except a changing few that are twice
+    `MAX_QUEUE_DELAY` late."""
     one, acked, now = Pacing(), 0, 0.0
     for peer in range(members):
         one.on_report(KEY, peer, 0, PATIENCE, now)
@@ -217,14 +220,15 @@ def flood_among(members: int, stalled: int) -> Pacing:
 
 
 def test_a_few_members_that_are_late_do_not_make_all_others_wait() -> None:
-    """Each has to ask for what its tree did not bring now and then; queues are what many are late for."""
+    """Every member sometimes has to request a message that its tree missed. Only many late members indicate
+    queueing."""
     assert flood_among(20, 0).max_lead(KEY) > 2 * MIN_LEAD
     assert flood_among(20, 20 // LATE_REPORT_DIVISOR - 2).max_lead(KEY) > 2 * MIN_LEAD
     assert flood_among(20, 20 // LATE_REPORT_DIVISOR + 1).max_lead(KEY) == MIN_LEAD
 
 
-def test_who_does_not_wait_for_its_members_may_not_be_further_ahead_of_them_for_it() -> None:
-    """Else whoever has been quiet begins its flood with all of it in queues."""
+def test_the_lead_does_not_grow_while_the_publisher_is_not_blocked() -> None:
+    """Otherwise a quiet publisher would begin a flood by filling all queues."""
     one, now = paced(a=0), 0.0
     for seq in range(REPORT_EVENTS, 100 * REPORT_EVENTS, REPORT_EVENTS):
         now += 5.0
@@ -233,12 +237,12 @@ def test_who_does_not_wait_for_its_members_may_not_be_further_ahead_of_them_for_
     assert one.max_lead(KEY) == MIN_LEAD
 
 
-def test_the_times_that_are_remembered_have_a_bound() -> None:
-    """A member that is further behind is measured by the oldest of them, which is less than it is late."""
+def test_acknowledgement_times_are_bounded() -> None:
+    """A member that is further behind is measured against the oldest time, which understates its delay."""
     one = paced(a=0)
     for seq in range(1, 10 * MAX_ACK_TIMES):
         one.window(KEY, seq, float(seq))
-    sequence = one._sequences[KEY]
+    sequence = paced_sequence(one, KEY)
     assert len(sequence.ack_times) == MAX_ACK_TIMES
     one.on_report(KEY, ord("a"), 5, PATIENCE, 1_000.0)
     assert sequence.ack_times[0] == (9 * MAX_ACK_TIMES, 9.0 * MAX_ACK_TIMES)
@@ -254,7 +258,7 @@ def test_the_sequences_that_are_followed_have_a_bound() -> None:
     for author in held:
         one.window((author, "e"), 10_000, 0.0)
     one.on_report(("another", "e"), 1, 0, PATIENCE, 0.0)
-    assert ("author 1", "e") in one.check(CHECK_INTERVAL), "who waits and is forgotten is told, too"
+    assert ("author 1", "e") in one.check(CHECK_INTERVAL), "a blocked sequence that is evicted is released too"
     assert one.window(("author 1", "e"), 10_000, CHECK_INTERVAL) == INITIAL_WINDOW
 
 
@@ -269,7 +273,7 @@ Steps = st.lists(
 )
 
 
-def test_members_that_hang_together_hold_an_author_up_no_longer_than_one() -> None:
+def test_members_that_stall_together_block_a_publisher_no_longer_than_one() -> None:
     one, now, acked, quick = Pacing(), 0.0, 2 * REPORT_EVENTS, 20
     for member in range(quick):
         one.on_report(KEY, member, REPORT_EVENTS + member, PATIENCE, now)
@@ -283,8 +287,10 @@ def test_members_that_hang_together_hold_an_author_up_no_longer_than_one() -> No
 
 
 @given(Steps)
-def test_the_slowest_is_known_and_nobody_waits_unseen(steps: list[tuple[str, int, int]]) -> None:
-    """Against a count of all members at each step; and an author that is held up is always looked after."""
+def test_the_slowest_member_is_tracked_and_every_blocked_publisher_is_checked(
+    steps: list[tuple[str, int, int]],
+) -> None:
+    """The state is compared with a full count of the members at each step."""
     one, now, acked = Pacing(), 0.0, 0
     said: dict[int, int] = {}
     for what, member, number in steps:
@@ -310,4 +316,4 @@ def test_the_slowest_is_known_and_nobody_waits_unseen(steps: list[tuple[str, int
         now += CHECK_INTERVAL
         one.check(now)
         one.window(KEY, acked, now)
-    assert one.window(KEY, acked, now) == one.size, "five members, each with its patience, one after the other at worst"
+    assert one.window(KEY, acked, now) == one.size, "at worst five members spend their budgets in turn"

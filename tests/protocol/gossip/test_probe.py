@@ -1,4 +1,4 @@
-"""Whether streams would be faster than a slow swarm."""
+"""The measurement of whether streams would be faster than a slow swarm."""
 
 import pytest
 

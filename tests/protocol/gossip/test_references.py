@@ -1,4 +1,4 @@
-"""What a batch only names, and what comes for it: the same bytes or nothing."""
+"""An event that a batch refers to by size and hash is accepted only if it matches."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def reference(frame: bytes) -> named.Reference:
     return len(frame), hash_of(frame)
 
 
-def test_what_was_named_is_taken_and_nothing_else_however_often_it_comes() -> None:
+def test_only_the_matching_event_is_accepted_however_often_others_arrive() -> None:
     one = EventReferences(hash_of)
     one.add_batch("t", AUTHOR, EPOCH, 6, [event("whole", 6), reference(event("right"))])
     for wrong in (event("wrong"), event("lefty"), b"", event("right") + b" "):
@@ -39,7 +39,7 @@ def test_what_was_named_is_taken_and_nothing_else_however_often_it_comes() -> No
     assert one.refused == 4
 
 
-def test_another_number_author_epoch_and_topic_are_not_meant() -> None:
+def test_a_reference_applies_only_to_its_own_topic_publisher_epoch_and_number() -> None:
     one = EventReferences(hash_of)
     one.add(PLACE, reference(event("right")))
     others = [("u", *PLACE[1:]), ("t", "b" * 64, EPOCH, 7), ("t", AUTHOR, "f" * 16, 7), ("t", AUTHOR, EPOCH, 8)]
@@ -51,7 +51,7 @@ def test_another_number_author_epoch_and_topic_are_not_meant() -> None:
     )
 
 
-def test_of_two_names_for_one_event_the_first_counts() -> None:
+def test_the_first_of_two_references_to_an_event_counts() -> None:
     one = EventReferences(hash_of)
     one.add(PLACE, reference(event("right")))
     one.add(PLACE, reference(event("wrong")))
@@ -59,7 +59,7 @@ def test_of_two_names_for_one_event_the_first_counts() -> None:
     assert one.verify(PLACE, event("right"))
 
 
-def test_it_is_bounded_and_the_oldest_go(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_references_are_bounded_and_the_oldest_is_evicted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(named, "MAX_REFERENCES", 10)
     one = EventReferences(hash_of)
     for seq in range(1, 13):
@@ -68,7 +68,7 @@ def test_it_is_bounded_and_the_oldest_go(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 @given(st.integers(1, 2**53), st.lists(st.binary(max_size=3) | st.just((900, b"hash")), max_size=8))
-def test_a_batch_is_its_runs(first: int, frames: list[Frame]) -> None:
+def test_a_batch_splits_into_runs_and_references(first: int, frames: list[Frame]) -> None:
     back: list[Frame] = []
     for seq, run in split_runs(first, frames):
         assert seq == first + len(back)

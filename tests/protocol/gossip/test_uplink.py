@@ -1,4 +1,4 @@
-"""What readings of connections say of the hub's line."""
+"""The estimate of the hub's uplink from readings of its connections."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ PEERS = range(8)
 
 
 def is_full(*, rate=100_000, given=200_000, losing=8, queued=0, looks=10):
-    """Bytes a second for each subscriber, looked at ten times a second."""
+    """Return whether the uplink is found saturated, at these bytes a second per subscriber and ten updates a second."""
     line = UplinkEstimator()
     return any(
         line.update(
@@ -35,17 +35,17 @@ def is_full(*, rate=100_000, given=200_000, losing=8, queued=0, looks=10):
         pytest.param({"given": 1_000, "queued": 100_000}, False, id="a trickle beside them"),
     ],
 )
-def test_when_a_line_is_full(how, full):
+def test_when_the_uplink_counts_as_saturated(how, full):
     assert is_full(**how) is full
 
 
-def test_what_was_lost_long_ago_says_nothing():
+def test_old_packet_loss_is_ignored():
     line = UplinkEstimator()
     for now, lost in ((0, 0), (0.1, 0), (LOSS_WINDOW + 1, 5), (LOSS_WINDOW + 2, 5)):
         assert not line.update(dict.fromkeys(PEERS, ConnectionReading(0, lost, 0)), HEADROOM_BYTES, now)
 
 
-def test_room_doubles_with_the_middle_one_and_is_small_again_after_a_rest():
+def test_capacity_doubles_with_the_median_connection_and_resets_after_idling():
     line, sent, room = UplinkEstimator(), 0, 0
     for turn in range(6):
         sent += room

@@ -1,14 +1,21 @@
-"""What the tests of spokes in swarms share: a hub whose topics go by gossip, readers, and what to wait for."""
+"""Helpers for the tests of spokes in swarms: a hub whose topics use gossip, readers, and access to a
+spoke's internals."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import replace
 from typing import Any
 
 from broker import Hub, Spoke, SpokeOptions, connect
 from broker.spoke import Subscription
+from broker.spoke.gossip.repairs import RepairResponder
+from broker.spoke.gossip.swarms import SpokeSwarms
+from broker.spoke.link.link import Link
+from broker.spoke.topics.manager import SubscriptionManager
+from broker.spoke.topics.publisher import Publisher
 from tests.rig import FAST, PATIENCE, a_hub, until
 
 TOPIC = "flood"
@@ -27,7 +34,7 @@ class Reader:
             self.details.append(event.detail)
 
     async def expect(self, expected: Iterable[Any], patience: float = 2 * PATIENCE) -> None:
-        """All of it has come, in order, and nothing else."""
+        """Wait until the expected details have arrived, and assert that they came in order with nothing else."""
         wanted = list(expected)
         try:
             await until(lambda: len(self.details) >= len(wanted), patience)
@@ -39,9 +46,9 @@ class Reader:
 
 @asynccontextmanager
 async def reading(
-    spoke: Spoke, topic: str = TOPIC, *, carrier: str = "gossip", since: Any = None, patience: float = PATIENCE
+    spoke: Spoke, topic: str = TOPIC, *, carrier: str = "gossip", since: Any = None, max_block: float = PATIENCE
 ) -> AsyncIterator[Reader]:
-    async with spoke.subscribe(topic, carrier=carrier, since=since, patience=patience) as events:
+    async with spoke.subscribe(topic, carrier=carrier, since=since, max_block=max_block) as events:
         reader = Reader(events)
         try:
             yield reader
@@ -52,7 +59,7 @@ async def reading(
 
 @asynccontextmanager
 async def swarm_of(count: int, *, topic: str = TOPIC, **config: Any) -> AsyncIterator[tuple[Hub, list[Spoke]]]:
-    """A hub and connected spokes; nobody is in a swarm yet."""
+    """Yield a hub whose topics use gossip, and connected spokes that are in no swarm yet."""
     topics = {"carrier": "gossip"} | config.pop("topics", {})
     async with a_hub(topics=topics, **config) as hub, AsyncExitStack() as stack:
         spokes = [
@@ -70,12 +77,12 @@ async def publish(spoke: Spoke, details: Iterable[Any], topic: str = TOPIC, *, c
 
 
 def sent(spoke: Spoke) -> int:
-    """Events that it gave to swarms."""
+    """Return the number of events that a spoke has sent into swarms."""
     return spoke.gossip_counts().get("events_out", 0)
 
 
 def stop_receiving(spoke: Spoke) -> None:
-    """What comes for it stays where it is, as for a program that hangs."""
+    """Stop handling the spoke's incoming messages, as if its program had hung."""
     spoke._link._bound.detach()
 
 
@@ -84,3 +91,82 @@ def resume_receiving(spoke: Spoke) -> None:
 
     assert spoke._link.endpoint is not None
     attach(spoke._link.endpoint, spoke._link, spoke._swarms)
+
+
+# -- access to a spoke's internals
+
+
+def swarms_of(spoke: Spoke) -> SpokeSwarms:
+    return spoke._swarms
+
+
+def responder_of(spoke: Spoke) -> RepairResponder:
+    return spoke._repairs
+
+
+def link_of(spoke: Spoke) -> Link:
+    return spoke._link
+
+
+def publisher_of(spoke: Spoke) -> Publisher:
+    return spoke._publisher
+
+
+def subscriptions_of(spoke: Spoke) -> SubscriptionManager:
+    return spoke._subscriptions
+
+
+def outbox_of(spoke: Spoke, topic: str = TOPIC) -> Any:
+    """Return the publisher's outbox for a topic."""
+    return spoke._publisher._boxes[topic]
+
+
+def peer_connection_ids(spoke: Spoke) -> list[int]:
+    """Return the spoke's open connections to other spokes."""
+    return list(spoke._link.peer_connections._handlers)
+
+
+def set_publish_limits(spoke: Spoke, **limits: int) -> None:
+    """Change the buffer limits for topics that the spoke publishes to from now on."""
+    spoke._publisher._limits = replace(spoke._publisher._limits, **limits)
+
+
+def inject_control(spoke: Spoke, type: str, detail: Any) -> None:
+    """Handle a control message as if the hub had sent it."""
+    spoke._runtime.controls[type](detail)
+
+
+def inject_frame(spoke: Spoke, frame: bytes) -> None:
+    """Handle a frame as if the hub had sent it."""
+    assert spoke._link._conn is not None
+    spoke._link.frames(spoke._link._conn, [frame])
+    spoke._link.batch_done(1)
+
+
+def inject_overrun(spoke: Spoke) -> None:
+    """Notify the spoke that its first swarm has overrun it."""
+    spoke._swarms.lagged(next(iter(spoke._swarms._handles)))
+
+
+def capture_repair_responses(
+    spoke: Spoke, send: Callable[[list[bytes]], bool], control: Callable[[str, Any], None]
+) -> None:
+    """Divert the spoke's responses to the hub's repair requests."""
+    spoke._repairs._send, spoke._repairs._control = send, control
+
+
+def exhaust_repair_rate(spoke: Spoke) -> None:
+    """Put the spoke 1,000 bytes over its rate limit for repair responses."""
+    spoke._repairs._tokens = -1_000.0
+
+
+async def timer_is_set_after_a_tick_on_close(spoke: Spoke) -> bool:
+    """Close a spoke, fire its swarm timer with every topic due, and return whether the timer was set again."""
+    swarms = spoke._swarms
+    topics = dict(swarms._topics)
+    await spoke.close()
+    swarms._topics.update(topics)
+    for entry in topics.values():
+        entry.membership.next_due = lambda: 0.0  # type: ignore[method-assign]
+    swarms._tick()
+    return swarms._alarm._timer is not None

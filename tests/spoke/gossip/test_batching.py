@@ -1,4 +1,5 @@
-"""What a spoke publishes into a swarm is gathered while the hub is late to acknowledge it, and never kept for long."""
+"""A spoke batches the events that it publishes into a swarm while the hub is late to acknowledge, but never
+for long."""
 
 from __future__ import annotations
 
@@ -26,7 +27,7 @@ NEAR = 0.002
 
 
 class Swarm:
-    """The way into one swarm: which numbers it was given in one go."""
+    """A fake swarm that records the range of sequence numbers of each batch."""
 
     def __init__(self) -> None:
         self.given: list[range] = []
@@ -42,7 +43,7 @@ class Swarm:
         return MESSAGE_BYTES
 
     def max_event_bytes(self, topic: str) -> int:
-        """As in the swarm of a released hub, which carries no chunks."""
+        """Allow no more than one message, as in a legacy hub's swarm, which carries no chunks."""
         return MESSAGE_BYTES
 
 
@@ -58,7 +59,7 @@ class Author:
             send_topics=self._send,
             control=lambda kind, detail: self.control.append(kind),
             clock=clock,
-            chance=Random(1),
+            rng=Random(1),
             max_frame_bytes=1 << 20,
             node_id="author",
         )
@@ -73,7 +74,7 @@ class Author:
         return self.room
 
     async def publish(self, detail: Any = None) -> Published:
-        """The loop has had its turn after it."""
+        """Publish an event, and let the event loop run once."""
         place = await self.publisher.publish(TOPIC, detail, timeout=1.0)
         await asyncio.sleep(0)
         return place
@@ -83,7 +84,7 @@ class Author:
         await asyncio.sleep(0)
 
     async def is_late(self) -> Published:
-        """Two events are in the swarm, and the hub takes longer with the second than it has ever done."""
+        """Publish two events, and let the second stay unacknowledged for long enough to count as late."""
         first = await self.publish()
         self.now += NEAR
         await self.acknowledge(first)
@@ -109,7 +110,7 @@ async def test_lone_events_are_not_held(author: Author) -> None:
         author.now += 1.0
 
 
-async def test_what_gathers_while_the_hub_is_late_goes_as_one_when_it_is_not(author: Author) -> None:
+async def test_events_batched_while_the_hub_is_late_are_sent_together_on_its_ack(author: Author) -> None:
     late = await author.is_late()
     for _ in range(3):
         await author.publish()
@@ -118,7 +119,7 @@ async def test_what_gathers_while_the_hub_is_late_goes_as_one_when_it_is_not(aut
     assert author.swarm.given[2:] == [range(3, 6)]
 
 
-async def test_it_goes_soon_though_the_hub_says_nothing(author: Author) -> None:
+async def test_a_delayed_batch_is_sent_soon_without_an_ack(author: Author) -> None:
     await author.is_late()
     for turn in (0, 2):
         await author.publish()
@@ -129,7 +130,7 @@ async def test_it_goes_soon_though_the_hub_says_nothing(author: Author) -> None:
     assert author.publisher.unacknowledged == 5
 
 
-async def test_what_fills_a_message_does_not_wait(author: Author) -> None:
+async def test_a_full_message_is_not_delayed(author: Author) -> None:
     await author.is_late()
     await author.publish("x" * (MESSAGE_BYTES // 2))
     assert len(author.swarm.given) == 2
@@ -144,7 +145,7 @@ async def test_without_a_hub_nothing_waits(author: Author) -> None:
     assert author.swarm.given[-1] == range(3, 4)
 
 
-async def test_what_waits_goes_before_the_end(author: Author) -> None:
+async def test_a_delayed_batch_is_sent_on_close(author: Author) -> None:
     await author.is_late()
     await author.publish()
     author.publisher.close()

@@ -1,4 +1,4 @@
-"""Members repair holes among themselves while no hub can be reached: whom they ask and answer, what they believe."""
+"""Swarm members repair gaps among themselves while no hub is reachable."""
 
 from __future__ import annotations
 
@@ -15,7 +15,19 @@ from broker.protocol.topics.sequence import Repair
 from broker.spoke.gossip import peer_repair as members_module
 from broker.spoke.gossip.peer_repair import membership_proof
 from tests.rig import PATIENCE, a_hub, until
-from tests.spoke.gossip.rig import TOPIC, Reader, publish, reading, swarm_of
+from tests.spoke.gossip.rig import (
+    TOPIC,
+    Reader,
+    inject_control,
+    link_of,
+    peer_connection_ids,
+    publish,
+    reading,
+    responder_of,
+    subscriptions_of,
+    swarm_of,
+    swarms_of,
+)
 
 pytestmark = pytest.mark.timeout(180)
 
@@ -24,29 +36,29 @@ SLOW = SpokeOptions(backoff_first=1.0, backoff_most=2.0)
 
 @contextmanager
 def deaf(spoke: Spoke) -> Iterator[None]:
-    """What its swarm brings passes it by, as when gossip overran it; it hears of newest numbers all the same."""
-    take = spoke._swarms.accept_batch
-    spoke._swarms.accept_batch = lambda *_batch: None  # type: ignore[method-assign]
+    """Drop the batches that a spoke receives by gossip, as in an overrun. Heads still arrive."""
+    take = swarms_of(spoke).accept_batch
+    swarms_of(spoke).accept_batch = lambda *_batch: None  # type: ignore[method-assign]
     try:
         yield
     finally:
-        spoke._swarms.accept_batch = take  # type: ignore[method-assign]
+        swarms_of(spoke).accept_batch = take  # type: ignore[method-assign]
 
 
 @contextmanager
 def mute(spoke: Spoke) -> Iterator[None]:
-    """It asks nobody."""
-    ask = spoke._subscriptions.ask_members
-    spoke._subscriptions.ask_members = lambda _hole: False
+    """Prevent a spoke from requesting repairs from members."""
+    ask = subscriptions_of(spoke).ask_members
+    subscriptions_of(spoke).ask_members = lambda _hole: False
     try:
         yield
     finally:
-        spoke._subscriptions.ask_members = ask
+        subscriptions_of(spoke).ask_members = ask
 
 
 @asynccontextmanager
 async def without_a_hub(count: int) -> AsyncIterator[tuple[list[Spoke], list[Reader]]]:
-    """An author and readers in a swarm whose hub has gone after 100 events."""
+    """Yield a publisher and readers in a swarm whose hub has stopped after 100 events."""
     async with AsyncExitStack() as stack:
         async with a_hub(topics={"carrier": "gossip"}) as hub:
             spokes = [
@@ -67,7 +79,7 @@ def known(reader: Reader) -> int:
     return verdict.known
 
 
-async def test_the_author_fills_a_hole_while_there_is_no_hub() -> None:
+async def test_the_publisher_fills_a_gap_while_there_is_no_hub() -> None:
     async with without_a_hub(3) as ((author, holey, _), (reader, other)):
         with deaf(holey):
             await publish(author, range(100, 400))
@@ -81,7 +93,7 @@ async def test_the_author_fills_a_hole_while_there_is_no_hub() -> None:
         assert author.gossip_counts()["members_let_in"] >= 1
 
 
-async def test_a_neighbour_fills_it_when_the_author_has_left() -> None:
+async def test_a_neighbour_fills_it_when_the_publisher_has_left() -> None:
     async with without_a_hub(3) as ((author, holey, neighbour), (reader, other)):
         with deaf(holey), mute(holey):
             await publish(author, range(100, 400))
@@ -94,14 +106,14 @@ async def test_a_neighbour_fills_it_when_the_author_has_left() -> None:
         assert neighbour.gossip_counts()["repairs_answered"] >= 1
 
 
-async def test_what_no_member_has_stays_pending_and_is_never_named_lost_by_one(
+async def test_events_that_no_member_has_stay_pending_and_are_not_reported_lost(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Also after more questions than a hub that is silent gets."""
+    """This holds even after more requests than an unresponsive hub would get."""
     monkeypatch.setattr("broker.protocol.topics.tracker.REPAIR_WAITS", (0.02, 0.04, 0.08, 0.16, 0.28, 0.04))
     async with without_a_hub(3) as ((author, holey, other), (reader, _)):
         for spoke in (author, other):
-            monkeypatch.setattr(spoke._swarms, "batches", lambda *_range: [])
+            monkeypatch.setattr(swarms_of(spoke), "batches", lambda *_range: [])
         with deaf(holey):
             await publish(author, range(100, 200))
             await until(lambda: known(reader) == 200)
@@ -111,9 +123,9 @@ async def test_what_no_member_has_stays_pending_and_is_never_named_lost_by_one(
         assert reader.events.verdict == "pending"
 
 
-async def test_only_who_proves_to_be_a_member_is_let_in_and_few_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_only_proven_members_are_accepted_and_few_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     async with swarm_of(2) as (_, (a, b)), reading(a), reading(b):
-        door, (id,) = a._link.peer_connections.incoming, a._swarms.ids(TOPIC)
+        door, (id,) = link_of(a).peer_connections.incoming, swarms_of(a).ids(TOPIC)
 
         def member(proof: Any, topic: Any = TOPIC) -> Any:
             return door.admit(b.node_id, {"member": {"topic": topic, "proof": proof}})
@@ -132,44 +144,48 @@ async def test_only_who_proves_to_be_a_member_is_let_in_and_few_at_a_time(monkey
         assert a.gossip_counts()["members_refused"] == 1
 
 
-async def test_a_member_that_finds_no_room_asks_others_and_questions_are_proved_each_time(
+async def test_outgoing_connections_are_bounded_and_each_request_needs_a_proof(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with swarm_of(3) as (_, (a, b, c)), reading(b) as rb, reading(c):
         await publish(a, range(50))
         await rb.expect(range(50))
         hole = Repair(TOPIC, a.node_id, rb.events.verdicts[0].epoch, 1, 50)
-        assert b._subscriptions.ask_members(hole)
+        assert subscriptions_of(b).ask_members(hole)
         await until(lambda: a.gossip_counts().get("members_let_in") == 1)  # the author first
         await until(lambda: a.gossip_counts().get("repairs_answered", 0) >= 1)
-        (conn,) = b._link.peer_connections._handlers
-        b._link.peer_connections.send(conn, [encode("topic.repair", hole.to_json() | {"proof": "0" * 40})])
+        (conn,) = peer_connection_ids(b)
+        link_of(b).peer_connections.send(conn, [encode("topic.repair", hole.to_json() | {"proof": "0" * 40})])
         await until(lambda: a.gossip_counts().get("members_unproved") == 1)
-        await until(lambda: not b._link.peer_connections._handlers)
+        await until(lambda: not peer_connection_ids(b))
         monkeypatch.setattr(members_module, "MAX_OUTGOING", 0)
-        assert not b._subscriptions.ask_members(hole)
+        assert not subscriptions_of(b).ask_members(hole)
         assert b.gossip_counts()["members_full"] == 1
         assert c.gossip_counts().get("members_let_in", 0) == 0
 
 
-async def test_a_member_is_believed_for_the_signature_alone() -> None:
+async def test_a_members_batch_is_trusted_only_for_its_signature() -> None:
     async with swarm_of(2) as (_, (a, b)), reading(b) as rb:
         await publish(a, range(20))
         await rb.expect(range(20))
         epoch = rb.events.verdicts[0].epoch
-        (batch, *_) = a._swarms.batches(TOPIC, a.node_id, epoch, 1, 20, 100_000)
+        (batch, *_) = swarms_of(a).batches(TOPIC, a.node_id, epoch, 1, 20, 100_000)
         forged = bytearray(batch)
         forged[-1] ^= 1
-        assert b._repairs.accept_batch({"topic": TOPIC, "data": b64encode(forged).decode()}) is None
-        assert b._repairs.accept_batch({"topic": TOPIC, "data": b64encode(batch).decode()}) == (TOPIC, a.node_id, epoch)
+        assert responder_of(b).accept_batch({"topic": TOPIC, "data": b64encode(forged).decode()}) is None
+        assert responder_of(b).accept_batch({"topic": TOPIC, "data": b64encode(batch).decode()}) == (
+            TOPIC,
+            a.node_id,
+            epoch,
+        )
 
 
-async def test_who_is_no_peer_any_more_may_not_ask_either() -> None:
+async def test_a_removed_peer_may_not_request_repairs() -> None:
     async with swarm_of(3) as (hub, (a, b, c)), reading(b) as rb, reading(c):
         await publish(a, range(50))
         await rb.expect(range(50))
-        assert b._subscriptions.ask_members(Repair(TOPIC, a.node_id, rb.events.verdicts[0].epoch, 1, 50))
-        await until(lambda: bool(a._link.peer_connections._handlers))
-        a._runtime.controls["hub.peers"]({"remove": [b.node_id]})
-        await until(lambda: not a._link.peer_connections._handlers and not b._link.peer_connections._handlers)
+        assert subscriptions_of(b).ask_members(Repair(TOPIC, a.node_id, rb.events.verdicts[0].epoch, 1, 50))
+        await until(lambda: bool(peer_connection_ids(a)))
+        inject_control(a, "hub.peers", {"remove": [b.node_id]})
+        await until(lambda: not peer_connection_ids(a) and not peer_connection_ids(b))
         assert hub.node_id

@@ -1,4 +1,4 @@
-"""What a spoke answers when it is asked for events, and what it makes of answers; and of a hub that says nonsense."""
+"""A spoke's responses to repair requests, and its handling of valid and invalid repair batches."""
 
 from __future__ import annotations
 
@@ -13,7 +13,17 @@ from broker import Spoke
 from broker import _gossip_ext as ext
 from broker.spoke.gossip import repairs as repairs_module
 from tests.rig import PATIENCE, until
-from tests.spoke.gossip.rig import TOPIC, publish, reading, swarm_of
+from tests.spoke.gossip.rig import (
+    TOPIC,
+    capture_repair_responses,
+    exhaust_repair_rate,
+    link_of,
+    publish,
+    reading,
+    responder_of,
+    swarm_of,
+    swarms_of,
+)
 
 pytestmark = pytest.mark.timeout(60)
 
@@ -21,13 +31,12 @@ NODE = "a" * 64
 
 
 class Said:
-    """In the place of a spoke's way to its hub."""
+    """Captures the repair responses that a spoke would send to its hub."""
 
     def __init__(self, spoke: Spoke) -> None:
         self.frames: list[bytes] = []
         self.lost: list[tuple[int, int]] = []
-        spoke._repairs._send = self._send
-        spoke._repairs._control = self._control
+        capture_repair_responses(spoke, self._send, self._control)
 
     def _send(self, frames: list[bytes]) -> bool:
         self.frames += frames
@@ -45,27 +54,27 @@ def ask(author: str, epoch: str, a: int, b: int) -> dict[str, Any]:
     return {"topic": TOPIC, "author": author, "epoch": epoch, "from": a, "to": b}
 
 
-async def test_an_author_answers_with_its_events_and_names_what_it_never_had() -> None:
+async def test_a_publisher_responds_with_its_events_and_reports_unknown_ones_as_lost() -> None:
     async with swarm_of(2) as (_, (a, b)), reading(b) as rb:
         await publish(a, range(50))
         await rb.expect(range(50))
         epoch, said = rb.events.verdicts[0].epoch, Said(a)
-        a._repairs.on_hub_request(ask(a.node_id, epoch, 10, 14))
+        responder_of(a).on_hub_request(ask(a.node_id, epoch, 10, 14))
         assert [message["meta"]["seq"] for message in said.messages()] == [10, 11, 12, 13, 14]
         assert said.lost == []
-        a._repairs.on_hub_request(ask(a.node_id, epoch, 49, 60))
+        responder_of(a).on_hub_request(ask(a.node_id, epoch, 49, 60))
         assert [message["meta"]["seq"] for message in said.messages()][5:] == [49, 50]
         assert said.lost == [], "what is not published yet is not lost"
-        a._repairs.on_hub_request(ask(a.node_id, "0" * 16, 1, 3))
+        responder_of(a).on_hub_request(ask(a.node_id, "0" * 16, 1, 3))
         assert said.lost == [(1, 3)], "of an epoch that this process knows nothing of"
 
 
-async def test_a_member_answers_with_signed_batches_that_hold_and_names_what_it_has_not() -> None:
+async def test_a_member_responds_with_valid_signed_batches_and_reports_the_rest_as_lost() -> None:
     async with swarm_of(3) as (_, (a, b, c)), reading(b) as rb, reading(c) as rc:
         await publish(a, [*range(30), "x" * 40_000, *range(31, 40)])
         await until(lambda: len(rb.details) == len(rc.details) == 40)
         epoch, said = rb.events.verdicts[0].epoch, Said(b)
-        b._repairs.on_hub_request(ask(a.node_id, epoch, 5, 45))
+        responder_of(b).on_hub_request(ask(a.node_id, epoch, 5, 45))
         have: set[int] = set()
         for message in said.messages():
             assert message["type"] == "topic.batch"
@@ -74,16 +83,16 @@ async def test_a_member_answers_with_signed_batches_that_hold_and_names_what_it_
             assert (author, of_epoch) == (a.node_id, epoch)
             have |= {seq for seq, frame in enumerate(frames, first) if isinstance(frame, bytes)}
         assert set(range(5, 41)) - {31} <= have
-        assert said.lost == [(31, 31), (41, 45)], "what is only named in a batch is not had"
+        assert said.lost == [(31, 31), (41, 45)], "a reference is not the event"
 
 
-async def test_a_batch_goes_in_parts_to_a_hub_that_takes_small_frames() -> None:
+async def test_a_batch_is_chunked_for_a_hub_with_small_frames() -> None:
     async with swarm_of(3) as (_, (a, b, c)), reading(b) as rb, reading(c) as rc:
         await publish(a, [f"{number} {'x' * 300}" for number in range(60)])
         await until(lambda: len(rb.details) == len(rc.details) == 60)
         said = Said(b)
-        b._link.max_frame_bytes = 4_096
-        b._repairs.on_hub_request(ask(a.node_id, rb.events.verdicts[0].epoch, 1, 60))
+        link_of(b).max_frame_bytes = 4_096
+        responder_of(b).on_hub_request(ask(a.node_id, rb.events.verdicts[0].epoch, 1, 60))
         assert max(map(len, said.frames)) <= 4_096
         details = [message["detail"] for message in said.messages()]
         assert any(detail.get("more") for detail in details), "else nothing was cut"
@@ -104,35 +113,35 @@ async def test_a_batch_for_a_repair_is_checked_like_one_of_the_swarm() -> None:
         await publish(a, range(20))
         await rb.expect(range(20))
         epoch = rb.events.verdicts[0].epoch
-        (batch, *_) = b._swarms.batches(TOPIC, a.node_id, epoch, 1, 20, 100_000)
-        b._repairs.on_batch({"topic": TOPIC, "data": b64encode(batch).decode()})
+        (batch, *_) = swarms_of(b).batches(TOPIC, a.node_id, epoch, 1, 20, 100_000)
+        responder_of(b).on_batch({"topic": TOPIC, "data": b64encode(batch).decode()})
         assert rb.events.verdicts[0].duplicates > 0, "it went the way of all events"
         forged = bytearray(batch)
         forged[-1] ^= 1
         before = rb.events.verdicts[0].duplicates
         for data in (b64encode(forged).decode(), "no base64 !", ""):
-            b._repairs.on_batch({"topic": TOPIC, "data": data})
+            responder_of(b).on_batch({"topic": TOPIC, "data": data})
         assert b.gossip_counts()["bad_batches"] == 3
         assert rb.events.verdicts[0].duplicates == before
 
 
-async def test_answers_are_bounded_in_size_and_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_responses_are_bounded_in_size_and_rate(monkeypatch: pytest.MonkeyPatch) -> None:
     async with swarm_of(2) as (_, (a, b)), reading(b) as rb:
         await publish(a, ["x" * 1_000] * 600)
         await until(lambda: len(rb.details) == 600)
         epoch, said = rb.events.verdicts[0].epoch, Said(a)
-        a._repairs.on_hub_request(ask(a.node_id, epoch, 1, 600))
+        responder_of(a).on_hub_request(ask(a.node_id, epoch, 1, 600))
         assert 0 < sum(map(len, said.frames)) <= repairs_module.MAX_RESPONSE_BYTES
         assert said.lost == [], "what did not fit is asked again"
         answered = len(said.frames)
         monkeypatch.setattr(repairs_module, "MAX_BYTES_PER_SECOND", 1)
-        a._repairs._tokens = -1_000.0
-        a._repairs.on_hub_request(ask(a.node_id, epoch, 1, 600))
+        exhaust_repair_rate(a)
+        responder_of(a).on_hub_request(ask(a.node_id, epoch, 1, 600))
         assert len(said.frames) == answered
         assert a.gossip_counts()["repairs_refused"] == 1
 
 
-async def test_the_numbers_of_a_spoke_in_a_swarm() -> None:
+async def test_the_gossip_counters_of_a_spoke_in_a_swarm() -> None:
     from prometheus_client import CollectorRegistry
 
     from broker.monitoring.swarms import SwarmCollector

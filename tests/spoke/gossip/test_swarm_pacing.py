@@ -1,22 +1,22 @@
-"""Members of a swarm tell the hub how far they have heard an author, and no author gets out of their sight."""
+"""Swarm members report their positions to the hub, which keeps publishers from running too far ahead."""
 
 from __future__ import annotations
 
 from broker.protocol.gossip.pacing import REPORT_EVENTS
 from tests.rig import PATIENCE, until
-from tests.spoke.gossip.rig import TOPIC, publish, reading, resume_receiving, stop_receiving, swarm_of
+from tests.spoke.gossip.rig import TOPIC, outbox_of, publish, reading, resume_receiving, stop_receiving, swarm_of
 
 EVENTS = 20_000
 
 
-async def test_members_report_and_a_flood_stays_in_their_sight() -> None:
+async def test_members_report_progress_and_a_flood_stays_within_the_lead() -> None:
     async with swarm_of(3) as (hub, (author, one, two)), reading(one) as first, reading(two) as second:
         await publish(author, range(10))
         await first.expect(range(10))
         await second.expect(range(10))
         await until(lambda: [spoke.carrier(TOPIC) for spoke in (one, two)] == ["gossip"] * 2)
         pacing, ahead = hub.router.swarms.by_topic[TOPIC].pacing, []
-        box = author._publisher._boxes[TOPIC]
+        box = outbox_of(author)
         allowed, beyond = 0, list[int]()
         heard = type(pacing).on_report
 
@@ -32,25 +32,23 @@ async def test_members_report_and_a_flood_stays_in_their_sight() -> None:
         await author.flush(PATIENCE)
         await first.expect(range(EVENTS))
         await second.expect(range(EVENTS))
-        assert len(ahead) >= 2 * (EVENTS // (2 * REPORT_EVENTS)), "a word at least every other time that one is due"
+        assert len(ahead) >= 2 * (EVENTS // (2 * REPORT_EVENTS)), "at least every second report that is due arrives"
         assert max(beyond) <= 0, "as far as it has ever been let"
         for reader in (first, second):
             assert all(verdict.word == "complete" or verdict.lost == () for verdict in reader.events.verdicts)
 
 
 async def test_a_member_that_hangs_is_waited_for_and_then_left_behind_and_gets_all_of_it_in_the_end() -> None:
-    async with swarm_of(2) as (hub, (author, one)), reading(one, patience=1.0) as reader:
+    async with swarm_of(2) as (hub, (author, one)), reading(one, max_block=1.0) as reader:
         await publish(author, range(1_000))
         await reader.expect(range(1_000))
         pacing = hub.router.swarms.by_topic[TOPIC].pacing
-        await until(
-            lambda: bool(pacing.member_positions((author.node_id, author._publisher._boxes[TOPIC].publication.epoch)))
-        )
+        await until(lambda: bool(pacing.member_positions((author.node_id, outbox_of(author).publication.epoch))))
         stop_receiving(one)
         await publish(author, range(1_000, 8_000))
         await author.flush(2 * PATIENCE)
         assert pacing.left_behind == 1
-        assert author.carrier(TOPIC) == "gossip", "a hub that lets its author wait is no hub that has not heard it"
+        assert author.carrier(TOPIC) == "gossip", "flow control is not mistaken for a missing acknowledgement"
         resume_receiving(one)
         await reader.expect(range(8_000))
         assert reader.events.verdicts[0].lost == ()

@@ -1,4 +1,5 @@
-"""Topics over gossip, a real hub and real spokes on loopback: all arrives once, in order, and the verdicts are true."""
+"""Gossip topics with a real hub and spokes on loopback: every event arrives once and in order, and verdicts are
+correct."""
 
 from __future__ import annotations
 
@@ -18,7 +19,21 @@ from broker.protocol.ticket import Ticket
 from broker.spoke.topics.publisher import SWARM_ACK_TIMEOUT
 from tests.hub.gossip.rig import GossipPeer
 from tests.rig import FAST, PATIENCE, Numbers, a_hub, cut, spokes, until
-from tests.spoke.gossip.rig import NO_GOSSIP, TOPIC, publish, reading, resume_receiving, sent, stop_receiving, swarm_of
+from tests.spoke.gossip.rig import (
+    NO_GOSSIP,
+    TOPIC,
+    inject_overrun,
+    link_of,
+    publish,
+    publisher_of,
+    reading,
+    resume_receiving,
+    sent,
+    stop_receiving,
+    swarm_of,
+    swarms_of,
+    timer_is_set_after_a_tick_on_close,
+)
 
 pytestmark = pytest.mark.timeout(120)
 
@@ -47,14 +62,8 @@ async def test_all_of_a_flood_arrives_everywhere_and_not_by_the_hub() -> None:
 
 async def test_a_timer_that_a_hub_set_in_the_last_moment_finds_a_closed_spoke() -> None:
     async with swarm_of(2) as (_, (one, two)), reading(one), reading(two):
-        await until(lambda: one._swarms.counts().get("neighbours"))
-        topics = dict(one._swarms._topics)
-        await one.close()
-        one._swarms._topics.update(topics)
-        for entry in topics.values():
-            entry.membership.next_due = lambda: 0.0  # type: ignore[method-assign]
-        one._swarms._tick()
-        assert one._swarms._alarm._timer is None
+        await until(lambda: one.gossip_counts().get("neighbours"))
+        assert not await timer_is_set_after_a_tick_on_close(one)
 
 
 async def test_its_own_events_reach_a_publisher_that_subscribes() -> None:
@@ -65,18 +74,19 @@ async def test_its_own_events_reach_a_publisher_that_subscribes() -> None:
         assert mine.events.verdicts[0].received == 100
 
 
-async def test_who_is_back_and_in_no_swarm_lets_nobody_in_of_whom_it_was_told_before() -> None:
-    """The hub tells of peers with the first swarm of a connection; who was one on the last one may be banned by now."""
+async def test_a_reconnected_spoke_without_a_swarm_forgets_its_old_peers() -> None:
+    """The hub sends the peer list only with a connection's first swarm, and an earlier peer may have been
+    banned since."""
     async with swarm_of(1) as (hub, (spoke,)):
         assert spoke.endpoint is not None
         stranger = GossipPeer()
         try:
             stranger.endpoint.admit_peers([spoke.node_id])
             stranger.endpoint.learn(spoke.node_id, spoke.endpoint.addrs())
-            spoke._swarms.on_peers({"add": [stranger.node_id], "remove": [], "full": True})
-            connects = spoke._link.connects
+            swarms_of(spoke).on_peers({"add": [stranger.node_id], "remove": [], "full": True})
+            connects = link_of(spoke).connects
             cut(hub, "s0")
-            await until(lambda: spoke.connected and spoke._link.connects > connects)
+            await until(lambda: spoke.connected and link_of(spoke).connects > connects)
             stranger.swarms["t"] = stranger.endpoint.join("t", bytes(32), [spoke.node_id])
             endpoint = spoke.endpoint
             await until(lambda: endpoint.counters()["refused_not_admitted"])
@@ -84,7 +94,7 @@ async def test_who_is_back_and_in_no_swarm_lets_nobody_in_of_whom_it_was_told_be
             stranger.close()
 
 
-async def test_two_authors_on_one_topic_each_in_order() -> None:
+async def test_two_publishers_on_one_topic_each_in_order() -> None:
     async with swarm_of(4) as (_, (a, b, c, d)), reading(c) as rc, reading(d) as rd:
         await asyncio.gather(publish(a, range(0, 800)), publish(b, range(1_000, 1_800)))
         for reader in (rc, rd):
@@ -94,20 +104,20 @@ async def test_two_authors_on_one_topic_each_in_order() -> None:
             assert len(reader.events.verdicts) == 2
 
 
-async def test_a_batch_with_an_event_that_is_no_json_is_counted_and_nothing_of_it_taken() -> None:
+async def test_a_batch_with_invalid_json_is_counted_and_rejected_entirely() -> None:
     async with swarm_of(2) as (hub, (a, b)), reading(b) as rb:
         await publish(a, ["first"])
         await rb.expect(["first"])
         meta = {"author": a.node_id, "epoch": "f" * 16}
         right, wrong = (orjson.dumps({"type": TOPIC, "detail": 1, "meta": {**meta, "seq": seq}}) for seq in (1, 2))
         wrong = wrong.replace(b":1,", b":tru,", 1)
-        a._swarms.publish(TOPIC, "f" * 16, 1, [right, wrong])
+        swarms_of(a).publish(TOPIC, "f" * 16, 1, [right, wrong])
         await until(lambda: b.gossip_counts().get("unreadable") == 1)
         await until(lambda: hub.router.swarms.totals.contradicted == 1)
         assert rb.details == ["first"]
 
 
-async def test_who_counts_is_told_the_places_of_events_and_knows_of_holes() -> None:
+async def test_a_counting_subscriber_gets_sequence_numbers_and_detects_gaps() -> None:
     async with (
         swarm_of(1) as (hub, (a,)),
         connect(hub.ticket, options=replace(FAST, counts_gossip=True), timeout=PATIENCE) as b,
@@ -129,11 +139,11 @@ async def test_who_counts_is_told_the_places_of_events_and_knows_of_holes() -> N
 
 
 @pytest.mark.parametrize("counts", [False, True])
-async def test_a_reader_of_runs_gets_everything_in_runs_of_one_author(counts: bool) -> None:
+async def test_a_reader_of_runs_gets_everything_in_runs_of_one_publisher(counts: bool) -> None:
     async with (
         swarm_of(2) as (hub, (a, b)),
         connect(hub.ticket, options=replace(FAST, counts_gossip=counts), timeout=PATIENCE) as c,
-        c.subscribe(TOPIC, carrier="gossip", patience=PATIENCE) as events,
+        c.subscribe(TOPIC, carrier="gossip", max_block=PATIENCE) as events,
     ):
         await asyncio.gather(publish(a, range(300)), publish(b, range(300)))
         newest = {a.node_id: 0, b.node_id: 0}
@@ -152,11 +162,11 @@ async def test_a_reader_of_runs_gets_everything_in_runs_of_one_author(counts: bo
         assert max(lengths) > 1
 
 
-async def test_who_stops_reading_runs_loses_none_of_those_that_wait() -> None:
+async def test_a_consumer_that_stops_reading_runs_loses_no_queued_events() -> None:
     async with (
         swarm_of(1) as (hub, (a,)),
         connect(hub.ticket, options=FAST, timeout=PATIENCE) as b,
-        b.subscribe(TOPIC, carrier="gossip", patience=PATIENCE) as events,
+        b.subscribe(TOPIC, carrier="gossip", max_block=PATIENCE) as events,
     ):
         for number in range(3):
             await publish(a, [number])
@@ -169,12 +179,12 @@ async def test_who_stops_reading_runs_loses_none_of_those_that_wait() -> None:
         assert [event.detail for event in got] == [0, 1, 2]
 
 
-async def test_who_reads_in_bulk_gets_all_that_waits_or_its_details_alone() -> None:
+async def test_a_bulk_read_returns_all_queued_events_or_only_their_details() -> None:
     async with (
         swarm_of(1) as (hub, (a,)),
         connect(hub.ticket, options=FAST, timeout=PATIENCE) as b,
-        b.subscribe(TOPIC, carrier="gossip", patience=PATIENCE) as one,
-        b.subscribe(TOPIC, carrier="gossip", patience=PATIENCE) as other,
+        b.subscribe(TOPIC, carrier="gossip", max_block=PATIENCE) as one,
+        b.subscribe(TOPIC, carrier="gossip", max_block=PATIENCE) as other,
     ):
         await publish(a, range(300))
         await until(lambda: one.queued == other.queued == 300)
@@ -189,7 +199,7 @@ async def test_who_reads_in_bulk_gets_all_that_waits_or_its_details_alone() -> N
 
 
 async def test_a_thousand_identical_events_all_arrive() -> None:
-    """iroh-gossip knows messages by their content."""
+    """iroh-gossip deduplicates messages by their content."""
     async with swarm_of(3) as (_, (a, b, c)), reading(b) as rb, reading(c) as rc:
         await publish(a, ["same"] * 1_000)
         await rb.expect(["same"] * 1_000)
@@ -200,8 +210,8 @@ async def test_events_of_exactly_the_limit_one_byte_over_it_and_900_kib() -> Non
     async with swarm_of(3) as (_, (a, b, c)), reading(b) as rb, reading(c) as rc:
         await publish(a, ["first"])
         await rb.expect(["first"])
-        limit = a._swarms.message_bytes(TOPIC)
-        held = a._publisher.publication_of(TOPIC, (await a.publish(TOPIC, "")).epoch)
+        limit = swarms_of(a).message_bytes(TOPIC)
+        held = publisher_of(a).publication_of(TOPIC, (await a.publish(TOPIC, "")).epoch)
         assert held is not None
         ((_, (frame,)),) = held.runs(2, 2)
         sizes = [limit, limit + 1, limit + len(frame), 900 * 1024]
@@ -217,7 +227,7 @@ async def test_events_of_exactly_the_limit_one_byte_over_it_and_900_kib() -> Non
 
 
 async def test_a_subscriber_that_hangs_is_repaired_when_it_is_back() -> None:
-    """More than its inbox holds goes by meanwhile."""
+    """More is published meanwhile than the subscriber's inbox holds."""
     details = [f"{number:06}" + "x" * 1_200 for number in range(5_000)]
     async with swarm_of(4) as (_, (a, b, c, d)), reading(b) as rb, reading(c) as rc, reading(d) as rd:
         await publish(a, details[:100])
@@ -240,12 +250,12 @@ async def test_a_joiner_in_mid_flood_has_all_from_where_it_began() -> None:
             await flood
             await rb.expect(range(6_000))
             await until(lambda: rd.details and rd.details[-1] == 5_999, 2 * PATIENCE)
-            assert rd.details == list(range(rd.details[0], 6_000)), "no hole, nothing twice"
+            assert rd.details == list(range(rd.details[0], 6_000)), "no gap and no duplicate"
             (verdict,) = rd.events.verdicts
             assert (verdict.lost, verdict.missing) == ((), ())
 
 
-async def test_a_second_subscription_begins_after_what_its_spoke_has_heard() -> None:
+async def test_a_second_subscription_begins_after_what_its_spoke_has_received() -> None:
     async with swarm_of(2) as (_, (a, b)), reading(b) as first:
         await publish(a, range(10))
         await first.expect(range(10))
@@ -257,7 +267,7 @@ async def test_a_second_subscription_begins_after_what_its_spoke_has_heard() -> 
             assert events.verdict == "complete"
 
 
-async def test_an_author_that_comes_back_with_its_key_begins_a_new_epoch_without_a_gap() -> None:
+async def test_a_publisher_that_comes_back_with_its_key_begins_a_new_epoch_without_a_gap() -> None:
     secret = ext.generate_secret()
     async with swarm_of(3) as (hub, (b, c, _)), reading(b) as rb, reading(c) as rc:
         for first in (0, 1_000):
@@ -270,7 +280,7 @@ async def test_an_author_that_comes_back_with_its_key_begins_a_new_epoch_without
             assert reader.events.verdict.startswith(("complete", "repaired("))
 
 
-async def test_who_cannot_gossip_hears_all_and_is_heard_once_by_all() -> None:
+async def test_a_spoke_without_gossip_receives_all_and_its_events_arrive_once() -> None:
     async with (
         swarm_of(2) as (hub, (a, b)),
         connect(hub.ticket, name="plain", options=NO_GOSSIP, timeout=PATIENCE) as plain,
@@ -288,7 +298,7 @@ async def test_who_cannot_gossip_hears_all_and_is_heard_once_by_all() -> None:
         assert all(reader.events.verdict.startswith(("complete", "repaired(")) for reader in (ra, rb, rp))
 
 
-async def test_an_author_that_changes_its_way_loses_and_doubles_nothing() -> None:
+async def test_a_publisher_that_changes_delivery_mode_loses_and_duplicates_nothing() -> None:
     async with swarm_of(3) as (_, (a, b, c)), reading(b) as rb, reading(c) as rc:
         for part, carrier in enumerate(("gossip", "stream", "auto", "stream", "auto")):
             await publish(a, range(part * 400, part * 400 + 400), carrier=carrier)
@@ -299,8 +309,8 @@ async def test_an_author_that_changes_its_way_loses_and_doubles_nothing() -> Non
         assert 0 < sent(a) < 2_000
 
 
-async def test_programs_that_share_a_key_are_all_heard() -> None:
-    """Six that cannot gossip, in turn: the hub signs for them, as one author in six epochs."""
+async def test_events_of_programs_that_share_a_key_all_arrive() -> None:
+    """Six programs without gossip publish in turn. The hub signs for them, as one publisher with six epochs."""
     secret = ext.generate_secret()
     async with swarm_of(1) as (hub, [subscriber]), AsyncExitStack() as stack, reading(subscriber) as reader:
         authors = [
@@ -317,7 +327,7 @@ async def test_programs_that_share_a_key_are_all_heard() -> None:
         assert sorted(reader.details) == [[number, turn] for number in range(6) for turn in range(10)]
 
 
-async def test_an_author_whose_key_an_idle_program_has_too_is_acknowledged_and_the_log_names_both(
+async def test_a_publisher_whose_key_an_idle_program_has_too_is_acknowledged_and_the_log_names_both(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     secret = ext.generate_secret()
@@ -337,7 +347,7 @@ async def test_an_author_whose_key_an_idle_program_has_too_is_acknowledged_and_t
         assert all(word in line for word in ("author", "idle", author.node_id))
 
 
-async def test_an_author_that_ends_another_subscription_stays_in_its_swarm() -> None:
+async def test_a_publisher_that_ends_another_subscription_stays_in_its_swarm() -> None:
     async with swarm_of(2) as (hub, [author, subscriber]), reading(subscriber) as reader:
         await author.publish(TOPIC, 0, carrier="gossip")
         async with author.subscribe("another"):
@@ -349,7 +359,7 @@ async def test_an_author_that_ends_another_subscription_stays_in_its_swarm() -> 
         assert author.gossip_counts()["events_out"] == before + 9
 
 
-async def test_who_wants_streams_alone_is_left_out_of_the_swarm() -> None:
+async def test_a_spoke_that_wants_streams_only_stays_out_of_the_swarm() -> None:
     async with swarm_of(3) as (_, (a, b, c)), reading(b) as rb, reading(c, carrier="stream") as rc:
         await publish(a, range(200))
         await rb.expect(range(200))
@@ -358,7 +368,7 @@ async def test_who_wants_streams_alone_is_left_out_of_the_swarm() -> None:
         assert (b.carrier(TOPIC), c.carrier(TOPIC)) == ("gossip", "stream")
 
 
-async def test_a_topic_that_the_config_keeps_on_streams_is_refused_to_who_wants_gossip() -> None:
+async def test_gossip_is_refused_for_a_topic_configured_for_streams() -> None:
     async with a_hub(topics={"carrier": "stream"}) as hub, spokes(hub.ticket, "a") as (a,):
         with pytest.raises(TopicError, match=r"topics\.carrier"):
             await a.publish(TOPIC, 1, carrier="gossip")
@@ -397,14 +407,14 @@ async def test_cut_off_from_the_hub_and_back_it_misses_nothing() -> None:
             assert reader.events.verdicts[0].lost == ()
 
 
-async def test_what_the_hub_does_not_take_from_the_swarm_goes_to_it_by_stream(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As when an author's clock was set back between two of its lives: its batches are old news to everybody."""
+async def test_events_that_the_hub_misses_in_the_swarm_are_resent_by_stream(monkeypatch: pytest.MonkeyPatch) -> None:
+    """This happens if a publisher's clock is set back across a restart, so that its batches look stale to everybody."""
     monkeypatch.setattr("broker.spoke.topics.publisher.SWARM_ACK_TIMEOUT", 1.0)
     async with swarm_of(3) as (_, (a, b, c)), reading(b) as rb, reading(c) as rc:
         await publish(a, range(50))
         await rb.expect(range(50))
         await a.flush(PATIENCE)
-        monkeypatch.setattr(a._swarms, "publish", lambda *_batch: True)  # nobody takes it
+        monkeypatch.setattr(swarms_of(a), "publish", lambda *_batch: True)  # nobody takes it
         await publish(a, range(50, 900))
         await a.flush(PATIENCE)
         for reader in (rb, rc):
@@ -412,7 +422,7 @@ async def test_what_the_hub_does_not_take_from_the_swarm_goes_to_it_by_stream(mo
             assert reader.events.verdicts[0].lost == ()
 
 
-def test_who_has_no_ticket_takes_the_size_of_a_hub_that_was_not_told_otherwise() -> None:
+def test_a_spoke_without_a_ticket_uses_the_default_message_size() -> None:
     options, place = SpokeOptions(), Ticket("a" * 64)
     assert options.message_bytes(None) == GossipConfig().message_bytes == 32_768
     assert options.message_bytes(place) == 4_096, "a ticket that says nothing is from before there was another size"
@@ -420,24 +430,24 @@ def test_who_has_no_ticket_takes_the_size_of_a_hub_that_was_not_told_otherwise()
     assert SpokeOptions(gossip_message_bytes=1_024).message_bytes(place) == 1_024
 
 
-async def test_the_size_of_messages_is_the_tickets() -> None:
-    """Nobody tells the spokes of it but the ticket; a message that is too large without its word arrives by gossip."""
+async def test_the_gossip_message_size_comes_from_the_ticket() -> None:
+    """A message that would be too large for the default size arrives by gossip."""
     async with swarm_of(2, gossip={"message_bytes": 8_192}) as (hub, (one, two)), reading(two) as theirs:
         await publish(one, ["x" * 6_000])
         await theirs.expect(["x" * 6_000])
         assert Numbers(hub)("protocol_errors_total", code="no_swarm") == 0
         assert two.carrier(TOPIC) == "gossip"
-        assert one._swarms.message_bytes(TOPIC) > 6_000
+        assert swarms_of(one).message_bytes(TOPIC) > 6_000
 
 
-async def test_who_is_overrun_tells_the_hub() -> None:
+async def test_an_overrun_spoke_reports_it_to_the_hub() -> None:
     async with swarm_of(2) as (hub, (one, two)), reading(two) as theirs:
         await publish(one, [1])
         await theirs.expect([1])
         swarm = hub.router.swarms.by_topic[TOPIC]
         before = swarm.pacing.size
         await until(lambda: two.carrier(TOPIC) == "gossip")
-        two._swarms.lagged(next(iter(two._swarms._handles)))
+        inject_overrun(two)
         await until(lambda: swarm.pacing.size < before)
 
 
@@ -450,12 +460,12 @@ async def test_swarms_of_a_spoke_beyond_the_bound_are_counted_and_come_by_stream
         await a.expect([1])
         await one.publish("b", 2)
         await b.expect([2])
-        await until(lambda: two._swarms.counts().get("declined"))
+        await until(lambda: two.gossip_counts().get("declined"))
         assert two.carrier("b") != "gossip"
 
 
-async def test_a_large_event_overtakes_nothing_when_its_author_has_missed_the_end_of_the_swarm(monkeypatch):
-    """Without a swarm the hub takes a gap in a stream as it is, and acknowledges across it."""
+async def test_a_large_event_overtakes_nothing_when_its_publisher_has_missed_the_end_of_the_swarm(monkeypatch):
+    """Without a swarm the hub accepts a gap in a stream, and acknowledges across it."""
     values = [1, 2, 3, "x" * 40_000, "between", "y" * 40_000]
     async with swarm_of(1) as (hub, (author,)), spokes(hub.ticket, "late", options=NO_GOSSIP) as (late,):
         await publish(author, ["first"])

@@ -1,4 +1,4 @@
-"""Topics outlive the hub: killed, its spokes go on hearing each other, and when it is back they fill its history."""
+"""Gossip topics survive a killed hub: spokes keep receiving from each other, and refill its history when it returns."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ import signal
 import sys
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
-from dataclasses import replace
 from pathlib import Path
 
 import orjson
@@ -16,12 +15,12 @@ import pytest
 
 from broker import Spoke, connect
 from tests.rig import FAST, PATIENCE, until
-from tests.spoke.gossip.rig import TOPIC, Reader, publish, reading
+from tests.spoke.gossip.rig import TOPIC, Reader, publish, publisher_of, reading, set_publish_limits
 
 pytestmark = pytest.mark.timeout(180)
 
 NOTICE = 20.0
-"""Seconds that a spoke may take to notice; idle_timeout is 6 s."""
+"""Seconds that a spoke may take to notice that the hub is gone; idle_timeout is 6 s."""
 
 
 class Killable:
@@ -75,7 +74,8 @@ async def back(spokes: list[Spoke]) -> None:
 
 
 async def settled(reader: Reader, count: int) -> None:
-    """It has been told of all of them (by the author's heads at the latest), and each came or is named."""
+    """Wait until a reader knows of all events (from heads at the latest), and each has arrived or is
+    reported as lost."""
 
     def look() -> bool:
         (verdict,) = reader.events.verdicts
@@ -85,7 +85,7 @@ async def settled(reader: Reader, count: int) -> None:
 
 
 async def test_the_swarm_goes_on_without_the_hub_whose_history_is_filled_from_it(tmp_path: Path) -> None:
-    """Also of an author that has left before the hub is back."""
+    """This includes the events of a publisher that leaves before the hub returns."""
     async with swarm(tmp_path, 4) as (hub, [author, *subscribers]), AsyncExitStack() as stack:
         readers = [await stack.enter_async_context(reading(one)) for one in subscribers]
         await publish(author, range(300))
@@ -107,7 +107,7 @@ async def test_the_swarm_goes_on_without_the_hub_whose_history_is_filled_from_it
             await until_history(late, 1_200)
 
 
-async def test_what_an_author_publishes_and_leaves_at_once_reaches_the_swarm(tmp_path: Path) -> None:
+async def test_events_published_just_before_closing_reach_the_swarm(tmp_path: Path) -> None:
     async with swarm(tmp_path, 3) as (hub, [author, *subscribers]), AsyncExitStack() as stack:
         readers = [await stack.enter_async_context(reading(one)) for one in subscribers]
         await publish(author, range(100))
@@ -121,24 +121,23 @@ async def test_what_an_author_publishes_and_leaves_at_once_reaches_the_swarm(tmp
 
 
 async def until_history(late: Spoke, count: int) -> None:
-    """A subscriber that comes late gets all that the hub was given again."""
+    """Wait until a late subscriber gets all the events with which the hub was refilled."""
     async with reading(late, carrier="auto", since="start") as reader:
         await reader.expect(range(count))
         assert reader.events.verdicts[0].lost == ()
 
 
-async def test_an_author_goes_on_beyond_its_buffer_and_the_truth_is_told(tmp_path: Path) -> None:
-    """More than it keeps goes by while the hub is away: the swarm has had all of it."""
+async def test_a_publisher_continues_beyond_its_buffer_and_verdicts_stay_correct(tmp_path: Path) -> None:
+    """It publishes more than it can buffer while the hub is down, and the swarm carries all of it."""
     async with swarm(tmp_path, 3) as (hub, [author, *subscribers]), AsyncExitStack() as stack:
         readers = [await stack.enter_async_context(reading(one)) for one in subscribers]
-        publisher = author._publisher
-        publisher._limits = replace(publisher._limits, retained_events=10_000)
+        set_publish_limits(author, retained_events=10_000)
         await publish(author, range(100))
         await author.flush(PATIENCE)
         await hub.kill()
         await until(lambda: not author.connected, NOTICE)
         await publish(author, range(100, 14_000))
-        held = author._publisher.publication_of(TOPIC, readers[0].events.verdicts[0].epoch)
+        held = publisher_of(author).publication_of(TOPIC, readers[0].events.verdicts[0].epoch)
         assert held is not None
         assert held.first > 3_900, "what it keeps is bounded"
         for reader in readers:
@@ -150,15 +149,14 @@ async def test_an_author_goes_on_beyond_its_buffer_and_the_truth_is_told(tmp_pat
             await settled(reader, 14_000)
             (verdict,) = reader.events.verdicts
             lost = [n for a, b in verdict.lost for n in range(a - 1, b)]
-            assert sorted([*reader.details, *lost]) == list(range(14_000)), "it came, or it is named"
+            assert sorted([*reader.details, *lost]) == list(range(14_000)), "it arrived or is reported as lost"
             assert reader.details == sorted(set(reader.details))
 
 
-async def test_an_author_that_is_faster_than_its_swarm_throws_nothing_away(tmp_path: Path) -> None:
+async def test_a_publisher_that_is_faster_than_its_swarm_throws_nothing_away(tmp_path: Path) -> None:
     count = 300
     async with swarm(tmp_path, 2) as (hub, [author, subscriber]), reading(subscriber) as reader:
-        publisher = author._publisher
-        publisher._limits = replace(publisher._limits, unacked_bytes=250_000, retained_bytes=500_000)
+        set_publish_limits(author, unacked_bytes=250_000, retained_bytes=500_000)
         await author.publish(TOPIC, 0)
         await author.flush(PATIENCE)
         await hub.kill()
@@ -169,7 +167,7 @@ async def test_an_author_that_is_faster_than_its_swarm_throws_nothing_away(tmp_p
         assert [one[0] for one in reader.details[1:]] == list(range(1, count))
 
 
-async def test_killed_in_mid_flood_nothing_is_missing_unnamed(tmp_path: Path) -> None:
+async def test_after_a_hub_kill_in_mid_flood_every_missing_event_is_reported(tmp_path: Path) -> None:
     count = 20_000
     async with swarm(tmp_path, 3) as (hub, [author, *subscribers]), AsyncExitStack() as stack:
         readers = [await stack.enter_async_context(reading(one)) for one in subscribers]
