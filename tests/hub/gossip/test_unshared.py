@@ -79,7 +79,7 @@ async def test_a_topic_beyond_the_swarm_limit_is_unknown_at_the_other_hub_only(t
         assert [await verdict(second, one) for one in ("late.1", ">", "late.2")] == ["unknown", "unknown", "complete"]
         assert await verdict(first, "late.>", since="start") == "complete"
         assert "events of late.1 do not reach the other hubs" in caplog.text
-        assert "goes by stream" not in caplog.text
+        assert "is delivered by stream" not in caplog.text
 
 
 async def test_a_hub_that_joins_later_learns_which_topics_it_lacks(tmp_path, one_swarm):
