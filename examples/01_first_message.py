@@ -1,4 +1,6 @@
-"""The first message: a hub and two spokes in one file. One answers a call and publishes an event; the other hears both.
+"""An RPC call and an event, with a hub and two spokes (clients of the hub) in one program.
+
+The greeter serves an operation and publishes an event. The guest calls the operation and receives the event.
 
 python 01_first_message.py
 """
@@ -21,7 +23,7 @@ async def main() -> None:
         async with connect(hub.ticket, name="guest") as guest, guest.subscribe("guests.*") as events:
             print(await guest.call("greet", {"name": "Ada"}, timeout=5))
             event = await anext(events)
-            print(event.type, event.detail)
+            print(event.topic, event.detail)
         await greeter.close()
 
 

@@ -1,4 +1,4 @@
-"""A service with pydantic models, and a customer who learns from its errors what went wrong.
+"""An RPC service whose input and output are pydantic models, and a caller that handles its errors.
 
 broker hub --open --ticket-file hub.ticket &
 python 02_service.py @hub.ticket
@@ -14,7 +14,7 @@ from broker.errors import CallError, ExecutionFailed, ValidationFailed
 
 class Item(BaseModel):
     sku: str
-    pieces: PositiveInt = 1
+    quantity: PositiveInt = 1
 
 
 class Receipt(BaseModel):
@@ -28,11 +28,11 @@ stock = {"apple": 5}
 
 @shop.operation("stock.take")
 async def take(item: Item) -> Receipt:
-    """Takes pieces out of the stock."""
+    """Remove an item from the stock, and return how many are left."""
     left = stock.get(item.sku, 0)
-    if item.pieces > left:
+    if item.quantity > left:
         raise ExecutionFailed(f"not enough of {item.sku}", details={"left": left})
-    stock[item.sku] = left - item.pieces
+    stock[item.sku] = left - item.quantity
     return Receipt(taken=item, left=stock[item.sku])
 
 
@@ -40,13 +40,13 @@ async def main(ticket: str = "@hub.ticket") -> None:
     async with connect(ticket, name="customer") as customer:
         shop.start(ticket)
         await shop.wait_connected(timeout=10)
-        receipt = await customer.call("stock.take", {"item": Item(sku="apple", pieces=3)}, result=Receipt)
-        print(f"took {receipt.taken.pieces}, {receipt.left} left")
-        for pieces in 3, -1:
+        receipt = await customer.call("stock.take", {"item": Item(sku="apple", quantity=3)}, result=Receipt)
+        print(f"took {receipt.taken.quantity}, {receipt.left} left")
+        for quantity in 3, -1:
             try:
-                await customer.call("stock.take", {"item": {"sku": "apple", "pieces": pieces}})
+                await customer.call("stock.take", {"item": {"sku": "apple", "quantity": quantity}})
             except ValidationFailed as error:
-                print(f"wrong input: {error}")
+                print(f"invalid input: {error}")
             except CallError as error:
                 print(f"{error}: {error.details}")
     await shop.close()

@@ -1,4 +1,4 @@
-"""The progress of a long job: an operation that yields is a stream, and its caller sees each step as it is done.
+"""Progress reports from a long job. An operation that yields is a streaming RPC: the caller receives each item.
 
 broker hub --open --ticket-file hub.ticket &
 python 03_progress.py @hub.ticket
@@ -15,7 +15,7 @@ from broker import Spoke, connect, run
 
 class Progress(BaseModel):
     done: int
-    of: int
+    total: int
 
 
 worker = Spoke("worker")
@@ -24,8 +24,8 @@ worker = Spoke("worker")
 @worker.operation("report.make")
 async def make(pages: int) -> AsyncIterator[Progress]:
     for page in range(1, pages + 1):
-        await asyncio.sleep(0.1)  # the work; it ends here when the caller goes away
-        yield Progress(done=page, of=pages)
+        await asyncio.sleep(0.1)  # stands for the real work; cancelled if the caller cancels or disconnects
+        yield Progress(done=page, total=pages)
 
 
 async def main(ticket: str = "@hub.ticket") -> None:
@@ -33,7 +33,7 @@ async def main(ticket: str = "@hub.ticket") -> None:
         worker.start(ticket)
         await worker.wait_connected(timeout=10)
         async for progress in spoke.stream("report.make", {"pages": 10}, result=Progress):
-            print(f"{progress.done / progress.of:4.0%}")
+            print(f"{progress.done / progress.total:4.0%}")
     await worker.close()
 
 

@@ -1,4 +1,4 @@
-"""Live data for a dashboard: the newest value of every topic, and the hub's word on whether any is missing.
+"""Live data for a dashboard: the latest value of every topic, and a verdict on whether any event is missing.
 
 broker hub --open --ticket-file hub.ticket &
 python 04_dashboard.py @hub.ticket
@@ -20,12 +20,12 @@ async def measure(sensor: Spoke, room: str) -> None:
 
 
 async def show(dashboard: Spoke) -> None:
-    newest: dict[str, float] = {}
-    # From the start: a room whose sensor is quiet just now is shown too.
+    latest: dict[str, float] = {}
+    # Replay earlier events too, so that a room is shown even if its sensor is not publishing right now.
     async with dashboard.subscribe("temperature.*", since="start") as events:
-        async for batch in events.batches():  # all that came since the last look
-            newest |= {event.type: event.detail for event in batch}
-            print(*(f"{topic} {value}" for topic, value in sorted(newest.items())), events.verdict, sep="   ")
+        async for batch in events.batches():  # each batch has the events that arrived since the previous one
+            latest |= {event.topic: event.detail for event in batch}
+            print(*(f"{topic} {value}" for topic, value in sorted(latest.items())), events.verdict, sep="   ")
             await asyncio.sleep(1)
 
 

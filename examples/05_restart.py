@@ -1,4 +1,4 @@
-"""A consumer that misses nothing: kill it, start it again, and it goes on where it was.
+"""A consumer that saves its offsets in a file. Kill it and start it again: it resumes where it stopped.
 
 broker hub --open --ticket-file hub.ticket &
 python 05_restart.py @hub.ticket positions.json &
@@ -13,24 +13,24 @@ from typing import Any
 from broker import connect, run
 
 
-def read(file: Path) -> Any:
-    """How far it was. The first time it begins with the oldest event that the hub has."""
+def load_positions(file: Path) -> Any:
+    """Return the saved offsets. On the first run, return "start": the oldest event that the hub still has."""
     return json.loads(file.read_text()) if file.exists() else "start"
 
 
-def write(file: Path, positions: Any) -> None:
+def save_positions(file: Path, positions: Any) -> None:
     new = file.with_suffix(".new")
     new.write_text(json.dumps(positions))
-    new.replace(file)  # a reader sees the old positions or the new ones, and never half of them
+    new.replace(file)  # the rename is atomic, so a kill cannot leave a half-written file
 
 
 async def main(ticket: str = "@hub.ticket", positions: str = "positions.json") -> None:
     file = Path(positions)
-    async with connect(ticket) as spoke, spoke.subscribe("orders.*", since=read(file)) as events:
+    async with connect(ticket) as spoke, spoke.subscribe("orders.*", since=load_positions(file)) as events:
         async for event in events:
-            print(event.type, event.detail, flush=True)  # the work
-            # When the work is done: what it was doing when it was killed comes again.
-            write(file, events.positions())
+            print(event.topic, event.detail, flush=True)  # stands for the real work
+            # Save after the work, so that an event whose processing was interrupted is delivered again.
+            save_positions(file, events.positions())
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""A hub inside a web back end: what a browser asks for is answered by workers, wherever they run.
+"""A hub embedded in a web back end. HTTP requests become RPC calls to workers, which can run on any machine.
 
 python 07_web_back_end.py &
 broker serve @hub.ticket --exec 'count=wc -w' &
@@ -17,8 +17,8 @@ from broker.errors import CallError
 SPOKE = web.AppKey("spoke", Spoke)
 
 
-async def hub(app: web.Application) -> AsyncIterator[None]:
-    """It lives as long as the web application."""
+async def run_hub(app: web.Application) -> AsyncIterator[None]:
+    """Run a hub, and a spoke connected to it, for the lifetime of the web application."""
     config = HubConfig(open=True, http="", ticket_file=Path("hub.ticket"))
     async with Hub(config) as hub, connect(hub.ticket, name="web") as app[SPOKE]:
         yield
@@ -34,7 +34,7 @@ async def count(request: web.Request) -> web.Response:
 
 def main(port: str = "8080") -> None:
     app = web.Application()
-    app.cleanup_ctx.append(hub)
+    app.cleanup_ctx.append(run_hub)
     app.router.add_post("/count", count)
     web.run_app(app, host="127.0.0.1", port=int(port))
 

@@ -1,9 +1,9 @@
-"""Spokes behind NAT: a relay brings them to the hub, and then they speak to each other without either if they can.
+"""Spokes behind NAT reach the hub through a relay, and then connect to each other directly if the network allows it.
 
 broker relay --open &
 broker hub --open --relay http://127.0.0.1:3340 --ticket-file hub.ticket &
 python 08_behind_nat.py @hub.ticket camera &   # at home
-python 08_behind_nat.py @hub.ticket            # then anywhere else
+python 08_behind_nat.py @hub.ticket            # then from any other network
 """
 
 import sys
@@ -20,9 +20,9 @@ async def look() -> str:
 
 async def view(ticket: str) -> None:
     async with connect(ticket) as viewer:
-        print("by way of the hub:", await viewer.call("camera.look"))
-        # From now on the same call goes there by itself, and by way of the hub again if this connection ends.
-        print("connected with", (await viewer.direct("camera")).name)
+        print("through the hub:", await viewer.call("camera.look"))
+        # Later calls use this direct connection automatically, and fall back to the hub if it closes.
+        print("connected to", (await viewer.direct("camera")).name)
         print("directly:", await viewer.call("camera.look"))
 
 

@@ -1,4 +1,4 @@
-"""Work that is shared: start as many of these as you like, and kill any of them, or the hub. Every job gets done.
+"""A work queue. Start any number of workers, and kill any of them or the hub: each job is processed at least once.
 
 broker hub --open --data hub-data --ticket-file hub.ticket &
 python 09_worker.py @hub.ticket &
@@ -20,13 +20,15 @@ class Job(BaseModel):
     seconds: float = 0.0
 
 
-# All spokes with this name share the events, also those that came while none was running.
-@app.on("jobs.resize", name="resizers", at_once=4, since="start")
+# The members of a consumer group share the events, including those published while no member was running.
+@app.on("jobs.resize", group="resizers", concurrency=4, since="start")
 async def resize(event: Event) -> None:
-    job = event.read(Job)  # an exception is a failed try; after five the job is in hub.dead.resizers
-    # Whoever had it before may have done some of it, or all: the work must bear being done twice.
-    print("again" if event.again else "begun", job.picture, flush=True)
-    await asyncio.sleep(job.seconds)  # the work
+    # Returning acknowledges the event, like `await event.ack()`. An exception counts as a failed attempt, and after
+    # five of those the job goes to the dead-letter topic hub.dead.resizers.
+    job = event.read(Job)
+    # A redelivered job may already be partly or fully done, so the work must be idempotent.
+    print("redelivered" if event.redelivered else "started", job.picture, flush=True)
+    await asyncio.sleep(job.seconds)  # stands for the real work
     print("done", job.picture, flush=True)
 
 

@@ -1,4 +1,4 @@
-"""Push a configuration to a fleet, wait for receipts, and name the device that does not have it.
+"""Push a configuration to a fleet, wait for receipts, and list the devices that have not received it.
 
 broker hub --open --ticket-file hub.ticket &
 python 11_fleet_config.py @hub.ticket
@@ -19,17 +19,17 @@ async def start_device(stack: AsyncExitStack, device: Spoke, ticket: str) -> Non
     stack.push_async_callback(device.close)
     await device.wait_connected(timeout=10)
     configs = await stack.enter_async_context(device.subscribe(TOPIC, since="last"))
-    await configs.settle()  # the hub knows the subscription; a real device would now read `configs`
+    await configs.settle()  # wait for the hub to confirm the subscription; a real device would now read `configs`
 
 
 def show(receipts: Receipts) -> None:
-    print(f"{len(receipts.received)} of {len(receipts.subscribers)} have it")
+    print(f"{len(receipts.received)} of {len(receipts.subscribers)} received it")
     for subscriber in receipts.missing:
         print(f"{subscriber.name}: {subscriber.status}")
 
 
 async def main(ticket: str = "@hub.ticket") -> None:
-    # Receipts know a device by its NodeId. A real one keeps its key over restarts: Spoke(name, secret=...).
+    # Receipts identify a device by its NodeId. A real device reuses its key after a restart: Spoke(name, secret=...).
     berlin, lima, osaka = Spoke("berlin"), Spoke("lima"), Spoke("osaka")
     async with connect(ticket) as operator, AsyncExitStack() as stack:
         for device in (berlin, lima, osaka):

@@ -1,4 +1,4 @@
-"""Each example runs as a user runs it, and prints what it promises."""
+"""Runs the examples as a user would, and checks their output. tests/groups/test_processes.py runs 09 and 10."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ Example = Callable[..., Running]
 
 @pytest.fixture
 def example(tmp_path: Path) -> Iterator[Example]:
-    """Starts one; what still runs at the end is killed."""
+    """Provide a function that starts an example. Examples that still run when the test ends are killed."""
     with ExitStack() as stack:
 
         def example(name: str, *args: object) -> Running:
@@ -33,7 +33,7 @@ def example(tmp_path: Path) -> Iterator[Example]:
 
 @pytest.fixture
 def hub(tmp_path: Path) -> Iterator[None]:
-    """Its ticket is in hub.ticket."""
+    """Run a hub that writes its ticket to hub.ticket."""
     with Running(
         "hub", "--open", "--http", "off", "--ticket-file", "hub.ticket", cwd=tmp_path, errors=tmp_path / "hub.err"
     ):
@@ -41,7 +41,7 @@ def hub(tmp_path: Path) -> Iterator[None]:
 
 
 def printed(running: Running) -> list[str]:
-    """All lines of one that ends by itself."""
+    """Wait for an example to exit successfully, and return its lines of output."""
     lines = running.stdout.read().decode().splitlines()
     assert running.end() == 0, running.errors
     assert "Traceback" not in running.errors
@@ -54,7 +54,7 @@ def line(running: Running) -> str:
     return text.rstrip()
 
 
-def test_the_readme_lists_each() -> None:
+def test_the_readme_lists_every_example() -> None:
     text = (ROOT / "examples" / "README.md").read_text()
     assert [name for name in sorted(EXAMPLES) if f"[{name}.py]({name}.py)" not in text] == []
 
@@ -65,10 +65,10 @@ def test_first_message(example: Example) -> None:
 
 @pytest.mark.usefixtures("hub")
 def test_service(example: Example) -> None:
-    took, sold_out, wrong = printed(example("02_service", "@hub.ticket"))
+    took, sold_out, invalid = printed(example("02_service", "@hub.ticket"))
     assert took == "took 3, 2 left"
     assert sold_out == "not enough of apple: {'left': 2}"
-    assert wrong.startswith("wrong input: stock.take: item.pieces")
+    assert invalid.startswith("invalid input: stock.take: item.quantity")
 
 
 @pytest.mark.usefixtures("hub")
@@ -79,7 +79,7 @@ def test_progress(example: Example) -> None:
 @pytest.mark.usefixtures("hub")
 def test_dashboard(example: Example) -> None:
     running = example("04_dashboard")
-    while "kitchen" not in (text := line(running)):  # the first look may come before the last sensor
+    while "kitchen" not in (text := line(running)):  # the first line may precede the last sensor's event
         pass
     assert text.startswith("temperature.attic ")
     assert text.endswith("   complete")
@@ -88,27 +88,27 @@ def test_dashboard(example: Example) -> None:
 
 
 @pytest.mark.usefixtures("hub")
-def test_a_consumer_that_is_killed_has_every_event(example: Example, tmp_path: Path) -> None:
+def test_a_consumer_that_is_killed_receives_every_event(example: Example, tmp_path: Path) -> None:
     def publish(*ids: int) -> None:
         lines = "".join(f"{id}\n" for id in ids)
         assert broker("pub", "@hub.ticket", "orders.created", "--file", "-", input=lines, cwd=tmp_path).returncode == 0
 
-    heard: list[int] = []
+    received: list[int] = []
 
     def consume(until: int) -> Running:
         running = example("05_restart", "@hub.ticket", "positions.json")
-        while until not in heard:
-            heard.append(int(line(running).removeprefix("orders.created ")))
+        while until not in received:
+            received.append(int(line(running).removeprefix("orders.created ")))
         return running
 
     publish(*range(300))
     killed = consume(until=40)
     killed.end(signal.SIGKILL)
-    heard += [int(text.split()[-1]) for text in killed.stdout.read().decode().splitlines()]  # until it was killed
+    received += [int(text.split()[-1]) for text in killed.stdout.read().decode().splitlines()]  # up to the kill
     publish(*range(300, 600))
     running = consume(until=599)
-    assert sorted(set(heard)) == list(range(600))
-    assert len(heard) <= 601, "but for the one in which it was killed each came once"
+    assert sorted(set(received)) == list(range(600))
+    assert len(received) <= 601, "only the event that the kill interrupted may be delivered twice"
     assert running.end(signal.SIGTERM) == 143
     assert "Traceback" not in running.errors
 
@@ -121,7 +121,7 @@ def test_roll_call(example: Example) -> None:
 
 @pytest.mark.usefixtures("hub")
 def test_fleet_config(example: Example) -> None:
-    assert printed(example("11_fleet_config")) == ["2 of 3 have it", "osaka: offline", "3 of 3 have it"]
+    assert printed(example("11_fleet_config")) == ["2 of 3 received it", "osaka: offline", "3 of 3 received it"]
 
 
 def test_web_back_end(example: Example, tmp_path: Path) -> None:
@@ -147,6 +147,6 @@ def test_behind_nat(example: Example, tmp_path: Path) -> None:
             by_hub, connected, directly = printed(example("08_behind_nat", "@hub.ticket"))
             assert camera.end(signal.SIGINT) == 130
     assert (by_hub, connected, directly) == (
-        "by way of the hub: a cat", "connected with camera", "directly: a cat"
+        "through the hub: a cat", "connected to camera", "directly: a cat"
     )  # fmt: skip
     assert "Traceback" not in camera.errors
