@@ -31,7 +31,11 @@ def test_an_id_that_hubs_refuse_is_refused_where_it_is_declared(id: str) -> None
 
 async def test_a_name_that_hubs_refuse_is_refused_before_it_connects() -> None:
     async with a_hub() as hub:
-        for name, says in (("x" * 129, "at most 128 characters"), ("\x1b[2J", "printed"), ("caf\udce9", "half a")):
+        for name, says in (
+            ("x" * 129, "at most 128 characters"),
+            ("\x1b[2J", "printed"),
+            ("caf\udce9", "lone surrogate"),
+        ):
             spoke = Spoke(name)
             with pytest.raises(DeclarationError, match=f"this spoke cannot register with a hub: its name .*{says}"):
                 spoke.start(hub.ticket)
@@ -50,7 +54,7 @@ async def test_operations_over_the_limit_are_left_out_and_logged(
     app = Spoke("many", options=FAST)
     for number in range(MAX_OPERATIONS + 2):
         app.operation(f"t.{number}")(answer)
-    assert [line for line in caplog.messages if f"let another offer t.{MAX_OPERATIONS}" in line] == caplog.messages
+    assert [line for line in caplog.messages if f"offer t.{MAX_OPERATIONS} and later" in line] == caplog.messages
     assert app.denied == {f"t.{MAX_OPERATIONS}", f"t.{MAX_OPERATIONS + 1}"}
     async with a_hub() as hub, spokes(hub.ticket, "caller") as (caller,):
         app.start(hub.ticket)
@@ -128,8 +132,8 @@ def of_nobody_knows_what(one: Unknown) -> None: ...  # type: ignore[name-defined
         (of_a_database, "of_a_database: its parameter db is Database, which is not JSON"),
         (gives_a_database, "gives_a_database: it returns Database, which is not JSON"),
         (of_nobody_knows_what, "of_nobody_knows_what: the type Unknown is not known here"),
-        (7, "7 cannot be called: an operation is a function"),
-        (dict, "dict does not tell its parameters"),
+        (7, "7 cannot be called: an operation must be a function"),
+        (dict, "dict has no inspectable signature"),
     ],
     ids=["hidden", "parameter", "return", "unknown", "number", "builtin"],
 )

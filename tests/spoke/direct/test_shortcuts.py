@@ -134,8 +134,8 @@ async def test_streams_and_roll_calls_stay_at_the_hub():
 async def test_no_peer_is_dialled_where_shortcuts_are_disabled(why, monkeypatch):
     config = {"limit": {"limits": {"calls_in_flight_per_node": 9}}, "timeout": {"calls": {"max_timeout": 60}}}
     patches = {
-        "older": ("broker.spoke.direct.shortcuts.Shortcuts.describe", lambda *_: None),
-        "seldom": ("broker.spoke.direct.shortcuts.WITHIN", 0),
+        "older": ("broker.spoke.direct.shortcuts.Shortcuts.extend_registration", lambda *_: None),
+        "seldom": ("broker.spoke.direct.shortcuts.TRIGGER_WINDOW", 0),
         "full": ("broker.spoke.direct.peers.MAX_SHORTCUTS", 0),
     }
     if why in patches:

@@ -31,7 +31,7 @@ class Stuck:
         self.endpoint = Paths()
         self.link: Link = link_to_a_hub(self.endpoint, idle_timeout=PATIENCE)
         self.link.frames(1, [HELLO])
-        (self.watch,) = (part for part in listener_of(self.link).parts if isinstance(part, StallWatch))
+        (self.watch,) = (one for one in listener_of(self.link).components if isinstance(one, StallWatch))
         self.now = 0.0
         self.endpoint.sent.clear()
 
