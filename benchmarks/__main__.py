@@ -16,14 +16,15 @@ import typer
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks import fleet, fleet_plot, fleet_report, kept, transports
+from benchmarks import durable, fleet, fleet_plot, fleet_report, transports
 from benchmarks.console import measure as measure_console
 from benchmarks.gossip import PARTS, GossipBench, build_bare
 from benchmarks.instructions import count_instructions
 from benchmarks.measure import Bench
 from benchmarks.processes import AGAINST
-from benchmarks.report import goals, machine, markdown
+from benchmarks.report import machine, markdown, summary_rows
 from benchmarks.servers import OURS, certificates
+from benchmarks.table import COLUMNS
 from broker.errors import UsageError
 
 RESULTS = Path(__file__).parent / "results"
@@ -131,7 +132,7 @@ def main(
             if bare is not None:
                 asyncio.run(gossip.run(parts, _numbers(gossip_spokes), _numbers(gossip_cost), bare))
             if "kept" in chosen:
-                asyncio.run(kept.measure(files, Path(directory), rounds, scale, tell))
+                asyncio.run(durable.measure(files, Path(directory), rounds, scale, tell))
             if "console" in chosen:
                 asyncio.run(measure_console(spokes, rounds, tell))
             if "transports" in chosen:
@@ -150,8 +151,8 @@ def main(
                 stem = RESULTS / f"{datetime.now(UTC):%Y-%m-%d}-{keep}"
                 stem.with_suffix(".json").write_bytes(b"".join(orjson.dumps(one) + b"\n" for one in lines))
                 stem.with_suffix(".md").write_text(markdown(lines))
-    table = Table("what", "goal", "reached", "ratio")
-    for row in goals(lines):
+    table = Table(*COLUMNS)
+    for row in summary_rows(lines):
         table.add_row(*row)
     console.print(table)
     if plans:

@@ -18,6 +18,7 @@ from playwright.async_api import Page
 from websockets import Subprotocol
 from websockets.asyncio.client import ClientConnection, connect
 
+from benchmarks.table import SummaryRow
 from broker import Hub, HubConfig
 from scripts.chromium import chromium
 
@@ -93,12 +94,13 @@ async def measure(spokes: int, rounds: int, tell: Callable[[dict[str, Any]], Non
     )
 
 
-def goals(figures: Iterable[dict[str, Any]]) -> Iterator[tuple[str, str, str, str]]:
+def summary_rows(figures: Iterable[dict[str, Any]]) -> Iterator[SummaryRow]:
+    """Yield the console's rows of the summary table."""
     for one in figures:
         if one["figure"] == "console":
             for page in ("now", "spokes"):
-                took = one[f"{page}_ms"]
-                ratio = f"{took / 1000:.2f}{'  MISSED' * (took > 1000)}"
-                yield f"console, {page}, {one['spokes']} spokes: usable after", "<= 1 s", f"{took:.0f} ms", ratio
-            frames = f"{one['frame_ms']:.0f} ms; unfolded {one['unfolded_frame_ms']:.0f} ms"
-            yield "console: longest frame, scrolling while every row changes", "(none)", frames, ""
+                yield SummaryRow(
+                    f"console, {page}, {one['spokes']} spokes: usable after", f"{one[f'{page}_ms']:.0f} ms"
+                )
+            frames = f"{one['frame_ms']:.0f} ms; with all rows shown {one['unfolded_frame_ms']:.0f} ms"
+            yield SummaryRow("console: longest frame, scrolling while every row changes", frames)

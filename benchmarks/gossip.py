@@ -15,8 +15,8 @@ from typing import Any
 
 import orjson
 
-from benchmarks.gossip_goals import NATIVE, READERS
 from benchmarks.gossip_peer import WARM_PAUSE
+from benchmarks.gossip_report import NATIVE, SUBSCRIBER_KINDS
 from benchmarks.processes import Cpu, Worker
 
 __all__ = ["PARTS", "GossipBench", "build_bare"]
@@ -160,7 +160,7 @@ class GossipBench:
 
     async def _beside_bare(self, figure: str, bare: Path, count: int, events: int, rate: float) -> None:
         for turn in range(self._rounds):
-            for system in READERS if not rate else ("gossip",):
+            for system in SUBSCRIBER_KINDS if not rate else ("gossip",):
                 async with self._swarm("gossip", count, native=system == NATIVE) as swarm:
                     self._tell(figure, system, count, turn=turn, events=events, **await swarm.carry(events, rate))
             self._tell(figure, "bare", count, turn=turn, events=events, **await self._bare(bare, count, events, rate))

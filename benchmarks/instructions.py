@@ -20,14 +20,15 @@ from typing import Any, Final
 
 import broker
 from benchmarks.load import call_value, event_value
+from benchmarks.table import SummaryRow, format_ratio
 from broker.config import HubConfig, LimitsConfig, TopicsConfig
 from broker.runtime.clock import SystemClock, Timer
 from broker.spoke import SpokeOptions
 
-__all__ = ["count_instructions", "instruction_rows"]
+__all__ = ["count_instructions", "summary_rows"]
 
-MOST: Final = {"call": 300_000, "delivery": 35_000}
-"""A twentieth above what CPython 3.11.7 takes on x86-64. Whoever makes it less lowers them."""
+RECORDED: Final = {"call": 285_000, "delivery": 34_750}
+"""The instruction counts in README.md, measured with CPython 3.11.7 on x86-64. Update both together."""
 IN_FLIGHT, SUBSCRIBERS, TURNS = 64, 10, 20
 TIMES: Final = {"call": TURNS * IN_FLIGHT, "delivery": TURNS * IN_FLIGHT * SUBSCRIBERS}
 PATIENCE: Final = 300.0
@@ -56,12 +57,13 @@ def count_instructions(directory: Path) -> Iterator[dict[str, Any]]:
         yield {"figure": "instructions", "system": "driven", "of": of, "count": count, "load": os.getloadavg()}
 
 
-def instruction_rows(figures: list[dict[str, Any]]) -> Iterator[tuple[str, str, str, str]]:
+def summary_rows(figures: list[dict[str, Any]]) -> Iterator[SummaryRow]:
+    """Yield rows of the summary table that compare the instruction counts with the recorded ones."""
     for one in figures:
         if one["figure"] == "instructions":
-            count, most = one["count"], MOST[one["of"]]
-            ratio = f"{count / most:.2f}{'' if count <= most else '  MISSED'}"
-            yield f"instructions a {one['of']}, hub and spokes together", f"<= {most:,}", f"{count:,}", ratio
+            count, recorded = one["count"], RECORDED[one["of"]]
+            name = f"instructions per {one['of']}, hub and spokes together"
+            yield SummaryRow(name, f"{count:,}", f"{recorded:,} (recorded)", format_ratio(count, recorded))
 
 
 def _callgrind(order: str) -> None:

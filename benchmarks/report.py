@@ -1,4 +1,4 @@
-"""Where the figures go: one JSON line each, and a table of the goals for people."""
+"""Where the figures go: one JSON line each, and a summary table for people."""
 
 from __future__ import annotations
 
@@ -14,18 +14,14 @@ from typing import Any
 
 import psutil
 
-from benchmarks import fleet_report
-from benchmarks.console import goals as console_goals
-from benchmarks.gossip_goals import READERS, gossip_rows
-from benchmarks.instructions import instruction_rows
-from benchmarks.kept import goals as kept_goals
-from benchmarks.transports import goals as transport_goals
+from benchmarks import console, durable, fleet_report, gossip_report, instructions, transports
+from benchmarks.table import COLUMNS, SummaryRow, format_ratio
 
-__all__ = ["goals", "machine", "markdown"]
+__all__ = ["machine", "markdown", "summary_rows"]
 
 Figures = list[dict[str, Any]]
-CARRIERS = (*READERS, "stream", "auto")
-"""What the figures of gossip name as their system, when it is ours."""
+GOSSIP_SYSTEMS = (*gossip_report.SUBSCRIBER_KINDS, "stream", "auto")
+"""The values of ``system`` in gossip results that were measured with our hub and spokes."""
 
 
 def machine() -> dict[str, Any]:
@@ -108,116 +104,87 @@ NAMES = {
 }
 
 
-def goals(figures: Figures) -> list[tuple[str, str, str, str]]:
-    """(what, goal, reached, ratio) for each of the goals that the run has figures for."""
-    rows = [*kept_goals(figures), *console_goals(figures)]
+def summary_rows(figures: Figures) -> list[SummaryRow]:
+    """Return the summary table of a run. The last row counts the delivery errors of our systems in all benchmarks."""
+    rows = [*durable.summary_rows(figures), *console.summary_rows(figures)]
 
-    def compare(
-        what: str, goal: str, key: str, least: bool, bound: float, peer: str, figure: str, **context: Any
-    ) -> None:
+    def compare(name: str, key: str, peer: str, figure: str, **context: Any) -> None:
         theirs = _find(figures, figure, peer, **context)
         for system in OURS:
-            mine = _find(figures, figure, system, **context)
-            if mine is None or theirs is None or not theirs[key]:
+            ours = _find(figures, figure, system, **context)
+            if ours is None or theirs is None or not theirs[key]:
                 continue
-            ratio = mine[key] / theirs[key]
-            met = ratio >= bound if least else ratio <= bound
-            reached = f"{mine[key]:,.0f} beside {theirs[key]:,.0f} ({NAMES[system]})"
-            rows.append((what, goal, reached, f"{ratio:.2f}{'' if met else '  MISSED'}"))
+            result, baseline = f"{ours[key]:,.0f} ({NAMES[system]})", f"{theirs[key]:,.0f} ({NAMES[peer]})"
+            rows.append(SummaryRow(name, result, baseline, format_ratio(ours[key], theirs[key])))
 
-    compare("calls/s by the hub, 64 in flight", ">= 1.5 × NATS", "per_second", True, 1.5, "nats", "calls", inflight=64)
-    compare("calls/s with defaults, 64 in flight", "(none)", "per_second", True, 0, "nats", "direct", inflight=64)
-    compare("call p50, us, with defaults", "<= 0.6 × NATS", "p50_us", False, 0.6, "nats", "direct", inflight=1)
-    compare("call p50, us, by the hub", "(none)", "p50_us", False, 1e9, "nats", "calls", inflight=1)
-    compare("call p99, us, by the hub", "(none)", "p99_us", False, 1e9, "nats", "calls", inflight=1)
+    compare("calls/s through the hub, 64 in flight", "per_second", "nats", "calls", inflight=64)
+    compare("calls/s with defaults, 64 in flight", "per_second", "nats", "direct", inflight=64)
+    compare("call p50, us, with defaults", "p50_us", "nats", "direct", inflight=1)
+    compare("call p50, us, through the hub", "p50_us", "nats", "calls", inflight=1)
+    compare("call p99, us, through the hub", "p99_us", "nats", "calls", inflight=1)
     for count in (10, 100, 1000):
-        bounds = (1.5, 1.5) if count == 100 else (0.0, 0.0)
-        for peer, bound in zip(("nats", "redis"), bounds, strict=True):
-            goal = (
-                f">= {bound:g} × {NAMES[peer].split(' +')[0]}"
-                if bound
-                else f"(none; beside {NAMES[peer].split(' +')[0]})"
-            )
-            what = f"deliveries/s, {count} Python subscribers"
-            compare(what, goal, "per_second", True, bound, peer, "fanout", subscribers=count)
-            if peer == "nats":
-                what = f"deliveries/s, {count} native subscribers"
-                compare(what, "(none; beside NATS)", "per_second", True, 0, peer, "fanout-native", subscribers=count)
-        what, goal = f"deliveries/s, {count} native subscribers", ">= 0.8 × the extension alone"
-        compare(what, goal, "per_second", True, 0.8, "bare", "fanout-native", subscribers=count)
-    rows += instruction_rows(figures)
+        for peer in ("nats", "redis"):
+            compare(f"deliveries/s, {count} Python subscribers", "per_second", peer, "fanout", subscribers=count)
+        for peer in ("nats", "bare"):
+            compare(f"deliveries/s, {count} native subscribers", "per_second", peer, "fanout-native", subscribers=count)
+    rows += instructions.summary_rows(figures)
     rows += _cost_rows(figures)
-    rows += gossip_rows(figures)
-    rows += transport_goals(figures)
+    rows += gossip_report.summary_rows(figures)
+    rows += transports.summary_rows(figures)
     for system in OURS:
         if (one := _find(figures, "memory", system)) is not None:
-            kib = one["kib_per_spoke"]
-            met = "" if kib <= 80 else "  MISSED"
-            rows.append(
-                (
-                    f"hub KiB per idle spoke at {one['spokes']:,}",
-                    "<= 80",
-                    f"{kib:.0f} ({NAMES[system]})",
-                    f"{kib / 80:.2f}{met}",
-                )
-            )
+            name = f"hub KiB per idle spoke, {one['spokes']:,} spokes"
+            rows.append(SummaryRow(name, f"{one['kib_per_spoke']:.0f} ({NAMES[system]})"))
     for one in figures:
         if one["figure"] == "scrape":
-            ms = one["held_ms"]
-            what = f"ms that a scrape holds a hub of {one['spokes']:,} spokes up, {one['labels']} labels in use"
-            reached = f"{ms:.1f}, {one['series']:,} series ({NAMES[one['system']]})"
-            rows.append((what, "< 20", reached, f"{ms / 20:.2f}{'' if ms < 20 else '  MISSED'}"))
-    lost = sum(
+            name = f"ms that a scrape blocks the hub, {one['spokes']:,} spokes, {one['labels']} labels in use"
+            rows.append(SummaryRow(name, f"{one['held_ms']:.1f}, {one['series']:,} series ({NAMES[one['system']]})"))
+    errors = sum(
         one.get("missing", 0) + one.get("doubled", 0) + one.get("faults", 0)
         for one in figures
-        if one.get("system") in (*OURS, *CARRIERS, "ours")
+        if one.get("system") in (*OURS, *GOSSIP_SYSTEMS, "ours")
     )
-    ends = sum(len(one.get("disconnected", ())) for one in figures if one.get("system") in OURS)
-    if ends:
-        rows.append(("native readers whose connection ended", "0", f"{ends}", "MISSED"))
-    rows.append(("events lost, doubled or out of order in any run", "0", f"{lost}", "" if not lost else "MISSED"))
+    if disconnected := sum(len(one.get("disconnected", ())) for one in figures if one.get("system") in OURS):
+        rows.append(SummaryRow("native subscribers that were disconnected", str(disconnected)))
+    rows.append(SummaryRow("events lost, duplicated or out of order in any run", str(errors)))
     return rows
 
 
-def _cost_rows(figures: Figures) -> Iterable[tuple[str, str, str, str]]:
+def _cost_rows(figures: Figures) -> Iterable[SummaryRow]:
+    """Yield rows that show how the hub's cost per event grows with the number of subscribers."""
     for system in OURS:
         costs = {
             one["subscribers"]: one for one in figures if one["figure"] == "event-cost" and one["system"] == system
         }
         if len(costs) < 2:
             continue
-        least, most = min(costs), max(costs)
-        counted = []
+        few, many = min(costs), max(costs)
+        baseline = f"{many} subscribers against {few}"
+        functions = []
         for count in sorted(costs):
             one = costs[count]
             sizes = f"{min(one['events_per_batch']):g} to {max(one['events_per_batch']):g}"
-            counted.append(f"{count}: {one['functions_per_event']:g} (batches of {sizes})")
-        counts = ", ".join(counted)
-        ratio = costs[most]["functions_per_event"] / costs[least]["functions_per_event"]
-        met = "" if ratio < 1.1 else "  MISSED"
-        yield (
-            "Python functions run in the hub per event, by N",
-            "flat",
-            f"{counts} ({NAMES[system]})",
-            f"{ratio:.2f}{met}",
+            functions.append(f"{count}: {one['functions_per_event']:g} (batches of {sizes})")
+        yield SummaryRow(
+            "Python function calls in the hub per event, by number of subscribers",
+            f"{', '.join(functions)} ({NAMES[system]})",
+            baseline,
+            format_ratio(costs[many]["functions_per_event"], costs[few]["functions_per_event"]),
         )
-        for name, what in (
-            ("python_thread_cpu_us", "CPU us of the Python thread"),
-            ("hub_cpu_us", "CPU us of the hub in all"),
-        ):
-            if name == "python_thread_cpu_us" and system == "driven":
-                continue  # there the network is on it too
-            counts = ", ".join(f"{count}: {costs[count][name]:.1f}" for count in sorted(costs))
-            yield (
-                f"{what} per event, by N",
-                "(none)",
-                f"{counts} ({NAMES[system]})",
-                f"{costs[most][name] / costs[least][name]:.2f}",
+        for key, name in (("python_thread_cpu_us", "CPU us of the Python thread"), ("hub_cpu_us", "total hub CPU us")):
+            if key == "python_thread_cpu_us" and system == "driven":
+                continue  # in this mode the Python thread also runs the network
+            values = ", ".join(f"{count}: {costs[count][key]:.1f}" for count in sorted(costs))
+            yield SummaryRow(
+                f"{name} per event, by number of subscribers",
+                f"{values} ({NAMES[system]})",
+                baseline,
+                format_ratio(costs[many][key], costs[few][key]),
             )
 
 
 def markdown(figures: Figures) -> str:
-    """The run for people: machine, goals, and every figure with its load."""
+    """The run for people: machine, summary, and every figure with its load."""
     head = figures[0]
     lines = [
         f"# Run of {head['date']}",
@@ -229,9 +196,9 @@ def markdown(figures: Figures) -> str:
         f"redis-py {head['redis']} with "
         f"hiredis {head['hiredis']}; uvloop {head['uvloop']}. Over loopback with TLS 1.3, except fleet and sweep.",
         "",
-        "| what | goal | reached | ratio |",
+        "| " + " | ".join(COLUMNS) + " |",
         "|---|---|---|---|",
-        *("| " + " | ".join(row) + " |" for row in goals(figures)),
+        *("| " + " | ".join(row) + " |" for row in summary_rows(figures)),
         "",
         *_fleet_table(figures),
         "| figure | system | result | load |",

@@ -16,9 +16,10 @@ from benchmarks.load import WARM_CALLS
 from benchmarks.measure import fan_out
 from benchmarks.processes import Cpu, Worker
 from benchmarks.servers import Server
+from benchmarks.table import SummaryRow, format_ratio
 from broker.lab.network import run_command
 
-__all__ = ["goals", "measure"]
+__all__ = ["measure", "summary_rows"]
 
 Start = Callable[..., Awaitable[Worker]]
 Turn = Callable[[], Awaitable[dict[str, Any]]]
@@ -27,7 +28,8 @@ WAYS = ("iroh", "websocket")
 CLIENTS, IDLE, SUBSCRIBERS = 500, 300, 20
 P50, CROWD, MEMORY = "call p50, us", f"deliveries/s, {CLIENTS} clients that count", "KiB an idle spoke"
 LOSSY = ", 1 % loss"
-GOALS = ((P50, "bare_aiohttp", "<=", 1.2), (CROWD, "bare_websockets", ">=", 3.0), (MEMORY, "", "<=", 48.0))
+BASELINES = {P50: "bare_aiohttp", CROWD: "bare_websockets"}
+"""For each measurement, the bare hub that the summary table compares ``/ws`` with."""
 
 
 def _hub(name: str) -> tuple[str, str]:
@@ -147,17 +149,15 @@ async def measure(files: dict[str, str], log: Path, rounds: int, tell: Callable[
             await run.to_spokes(2_000)
 
 
-def goals(lines: Sequence[dict[str, Any]]) -> Iterator[tuple[str, str, str, str]]:
-    """What, goal, reached, ratio: the comparison, then the goals."""
+def summary_rows(lines: Sequence[dict[str, Any]]) -> Iterator[SummaryRow]:
+    """Yield one row for each measurement with the values of all systems, then the ratios of ``/ws`` to bare hubs."""
     table: dict[str, dict[str, float]] = {}
     for line in lines:
         if line.get("figure") == "transports":
             table.setdefault(line["what"], {})[line["system"]] = line["value"]
     for what, row in table.items():
-        yield what, "", ", ".join(f"{name} {value:,.0f}" for name, value in row.items()), ""
-    for what, beside, sign, goal in GOALS:
-        if row := table.get(what, {}):
-            ratio = row["websocket"] / row.get(beside, 1)
-            missed = "" if (ratio <= goal if sign == "<=" else ratio >= goal) else "  MISSED"
-            wanted = f"{sign} {goal:g} × {beside}".removesuffix(" × ")
-            yield f"/ws: {what}", wanted, f"{row['websocket']:,.0f}", f"{ratio:.2f}{missed}"
+        yield SummaryRow(what, ", ".join(f"{name} {value:,.0f}" for name, value in row.items()))
+    for what, peer in BASELINES.items():
+        if {"websocket", peer} <= table.get(what, {}).keys():
+            ours, theirs = table[what]["websocket"], table[what][peer]
+            yield SummaryRow(f"/ws: {what}", f"{ours:,.0f}", f"{theirs:,.0f} ({peer})", format_ratio(ours, theirs))

@@ -1,11 +1,13 @@
-"""What a benchmark's table says of gossip: each goal met and missed, and nothing of what was not measured."""
+"""The summary table of a benchmark run shows every result with its baseline and ratio, favourable or not."""
 
 from __future__ import annotations
 
 from typing import Any
 
-from benchmarks.gossip_goals import crossing
-from benchmarks.report import goals
+from benchmarks.gossip_report import break_even
+from benchmarks.instructions import RECORDED
+from benchmarks.report import summary_rows
+from benchmarks.table import SummaryRow
 
 
 def figure(name: str, system: str, subscribers: int, **values: Any) -> dict[str, Any]:
@@ -16,7 +18,7 @@ def cost(system: str, subscribers: int, spent: float) -> dict[str, Any]:
     return figure("gossip-cost", system, subscribers, hub_bytes=spent, hub_cpu_us=spent)
 
 
-GOOD = [
+FAVOURABLE = [
     *(
         figure("gossip-flat", "gossip", 10, per_second=rate, delivered_percent=100.0)
         for rate in (9_000, 10_000, 11_000)
@@ -34,7 +36,7 @@ GOOD = [
         "gossip-repair", "gossip", 100, seconds=2.7, holes=100, hole_events=1_000, repairs_served=100, repairs_merged=95
     ),
 ]
-BAD = [
+UNFAVOURABLE = [
     figure("gossip-flat", "gossip", 10, per_second=8_000, delivered_percent=99.9),
     figure("gossip-flat", "gossip-native", 10, per_second=8_900, delivered_percent=100.0),
     figure("gossip-flat", "bare", 10, per_second=3_000, delivered_percent=98.0),
@@ -49,36 +51,56 @@ BAD = [
 ]
 
 
-def rows(figures: list[dict[str, Any]]) -> list[tuple[str, str, str, str]]:
-    """Without the last, which is of all figures."""
-    return goals([{"figure": "machine"}, *figures])[:-1]
+def rows(figures: list[dict[str, Any]]) -> list[SummaryRow]:
+    """Return the table without its last row, which counts the delivery errors of all benchmarks."""
+    return summary_rows([{"figure": "machine"}, *figures])[:-1]
 
 
-def test_goals_that_are_met() -> None:
-    found = rows(GOOD)
+def test_gossip_rows_show_the_median_with_its_baseline_and_ratio() -> None:
+    found = rows(FAVOURABLE)
     assert len(found) == 15
-    assert not any("MISSED" in row[3] for row in found), found
     assert (
-        "gossip, 1 author flat out, 10 spokes: deliveries/s",
-        ">= 3 × bare iroh-gossip",
-        "10,000 beside 3,000",
+        "gossip, 1 publisher at full speed, 10 Python subscribers: deliveries/s",
+        "10,000",
+        "3,000 (bare iroh-gossip)",
         "3.33",
     ) in found
-    assert [row[2] for row in found if "cheaper from" in row[0]] == ["12 spokes", "12 spokes"]
+    assert [row.result for row in found if "cheaper from" in row.measurement] == ["12 spokes", "12 spokes"]
 
 
-def test_goals_that_are_missed() -> None:
-    found = [row[0] for row in rows(BAD) if "MISSED" in row[3]]
-    assert len(found) == 9, rows(BAD)
+def test_unfavourable_results_are_shown_too() -> None:
+    assert [(row.result, row.ratio) for row in rows(UNFAVOURABLE)] == [
+        ("99.9 %", ""),
+        ("8,000", "2.67"),
+        ("100 %", ""),
+        ("8,900", "2.97"),
+        ("3.10", "1.55"),
+        ("50: 2,000, 200: 2,500", "1.25"),
+        ("50: 2,000, 200: 2,500", "1.25"),
+        ("gossip", ""),
+        ("1.10", ""),
+        ("0.70", ""),
+        ("0 for 100 requests", ""),
+    ]
 
 
-def test_what_was_not_measured_is_no_row() -> None:
+def test_instruction_counts_are_compared_with_the_recorded_ones() -> None:
+    (row,) = rows([{"figure": "instructions", "system": "driven", "of": "call", "count": RECORDED["call"] * 11 // 10}])
+    assert row.ratio == "1.10"
+
+
+def test_the_last_row_counts_the_delivery_errors_of_our_systems() -> None:
+    ours = figure("fanout", "driven", 3, missing=1, doubled=2, faults=4)
+    assert summary_rows([ours, figure("fanout", "nats", 3, missing=100)])[-1].result == "7"
+
+
+def test_an_incomplete_comparison_has_no_row() -> None:
     assert (
         rows([figure("gossip-flat", "gossip", 10, per_second=1, delivered_percent=1.0), cost("gossip", 50, 1.0)]) == []
     )
 
 
-def test_where_streams_begin_to_cost_more() -> None:
-    assert crossing({10: 5, 50: 5}, {10: 3, 50: 7}) == "30 spokes"
-    assert crossing({10: 5, 50: 5}, {10: 9, 50: 7}) == "10 spokes or fewer"
-    assert crossing({10: 5, 50: 5}, {10: 1, 50: 2}) == "more than 50 spokes"
+def test_break_even_is_where_streams_begin_to_cost_more() -> None:
+    assert break_even({10: 5, 50: 5}, {10: 3, 50: 7}) == "30 spokes"
+    assert break_even({10: 5, 50: 5}, {10: 9, 50: 7}) == "10 spokes or fewer"
+    assert break_even({10: 5, 50: 5}, {10: 1, 50: 2}) == "more than 50 spokes"

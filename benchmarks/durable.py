@@ -18,12 +18,13 @@ import orjson
 from benchmarks.processes import Process, Worker, WorkerIO
 from benchmarks.redis_peer import KEY, _client
 from benchmarks.servers import start_server
+from benchmarks.table import SummaryRow, format_ratio
 from broker import Hub, HubConfig, connect
 from broker.hub import store
 from broker.hub.store.sqlite import FILE, SqliteStore
 from broker.protocol.codec import encode
 
-__all__ = ["goals", "measure"]
+__all__ = ["measure", "summary_rows"]
 
 DETAIL = "x" * 254
 """256 bytes of JSON."""
@@ -182,27 +183,25 @@ async def _start(data: Path) -> float:
         await process.wait()
 
 
-def goals(lines: Sequence[Order]) -> Iterator[tuple[str, str, str, str]]:
-    """What, goal, reached, ratio."""
+def summary_rows(lines: Sequence[Order]) -> Iterator[SummaryRow]:
+    """Yield the rows of the summary table for durable topics; none if their benchmark did not finish."""
     turns = [line for line in lines if line["figure"] == "kept"]
     if not any(line["system"] == "empty" for line in turns):
         return
 
-    def both(what: str, *systems: str) -> list[float]:
-        return [median(one["value"] for one in turns if (one["what"], one["system"]) == (what, of)) for of in systems]
-
-    def judged(ratio: float, reached: bool) -> str:
-        return f"{ratio:.2f}{'' if reached else '  MISSED'}"
+    def compare(name: str, what: str, systems: tuple[str, str], baseline_name: str, spec: str) -> SummaryRow:
+        ours, baseline = (
+            median(one["value"] for one in turns if (one["what"], one["system"]) == (what, system))
+            for system in systems
+        )
+        return SummaryRow(
+            name, format(ours, spec), f"{baseline:{spec}} ({baseline_name})", format_ratio(ours, baseline)
+        )
 
     for count in UNDER_WAY:
-        ours, other = both(f"rate {count}", "disk", "redis")
-        what = f"acknowledged events/s on disk, {count} under way"
-        yield what, ">= 1.5 × Redis", f"{ours:,.0f} beside {other:,.0f}", judged(ours / other, ours >= 1.5 * other)
-    ours, other = both("latency", "disk", "memory")
-    reached = f"{ours:.0f} µs beside {other:.0f}"
-    yield "fan-out of a kept topic, p50", "<= 1.1 × in memory", reached, judged(ours / other, ours <= 1.1 * other)
-    ours, other = both("late", "disk", "memory")
-    yield "loop late, p99", "<= 10 ms", f"{ours:.1f} ms; in memory {other:.1f}", judged(ours / 10, ours <= 10)
-    ours, other = both("start", "full", "empty")
-    what = f"ready with {turns[-1]['events']:,} kept events"
-    yield what, "<= 2 s", f"{ours:.2f} s; with none {other:.2f}", judged(ours / 2, ours <= 2)
+        name = f"acknowledged events/s on disk, {count} in flight"
+        yield compare(name, f"rate {count}", ("disk", "redis"), "Redis Streams", ",.0f")
+    yield compare("delivery p50, us, durable topic", "latency", ("disk", "memory"), "in memory", ".0f")
+    yield compare("event loop lag p99, ms, durable topic", "late", ("disk", "memory"), "in memory", ".1f")
+    name = f"seconds until ready with {turns[-1]['events']:,} stored events"
+    yield compare(name, "start", ("full", "empty"), "empty store", ".2f")
