@@ -98,7 +98,7 @@ async def test_the_ring_of_a_topic_and_the_publishers_that_wait_for_it() -> None
         while full is None:
             full = await refusal(publishers[0].publish("a", "x" * 500, timeout=0.2))
             published += full is None
-        assert f"no room for another event on a within 0.2 s: {MAX_UNACKED_EVENTS} wait" in full
+        assert f"no room for another event on a within 0.2 s: {MAX_UNACKED_EVENTS} events wait" in full
         assert "a slow subscriber holds publishers back" in full
         assert capacity < Numbers(hub)("ring_events") <= 2 * capacity, "it grows for who blocks and has patience"
         assert Numbers(hub)("events_lost_total") == 0

@@ -66,7 +66,10 @@ async def test_events_that_the_hub_has_not_acknowledged() -> None:
         await until(lambda: not pub.connected)
         for _ in range(MAX_UNACKED_EVENTS):
             await pub.publish("a", 1, timeout=0.1)
-        with pytest.raises(CallTimeout, match=f"{MAX_UNACKED_EVENTS} wait for the hub's acknowledgement; it is away"):
+        with pytest.raises(
+            CallTimeout,
+            match=f"{MAX_UNACKED_EVENTS} events wait for the hub's acknowledgement; the hub is disconnected",
+        ):
             await pub.publish("a", 1, timeout=0.1)
         with pytest.raises(CallTimeout, match=f"has not acknowledged {MAX_UNACKED_EVENTS} events"):
             await pub.flush(0.1)
@@ -89,7 +92,7 @@ async def test_topics_of_one_publisher(monkeypatch: pytest.MonkeyPatch) -> None:
         await until(lambda: not pub.connected)
         for number in range(3):
             await pub.publish(f"away.{number}", number)
-        with pytest.raises(CallTimeout, match=r"no room for another topic, away.3, within 0.1 s: 3 wait for"):
+        with pytest.raises(CallTimeout, match=r"no room for another topic, away.3, within 0.1 s: 3 events wait for"):
             await pub.publish("away.3", 3, timeout=0.1)
         waiting = [asyncio.create_task(pub.publish("away.3", number)) for number in range(2)]
         await asyncio.sleep(0)

@@ -13,7 +13,7 @@ from broker.protocol.calls.table import HUB
 from tests.fuzz.script import Drawn, Script, act
 from tests.protocol.calls.rig import ANN, BOB, CARL, NOW_MS
 from tests.protocol.calls.test_caller_through_a_hub import Streams
-from tests.protocol.calls.test_calls_model import VERBS, Everything
+from tests.protocol.calls.test_calls_model import VERBS, CallTableMachine
 from tests.protocol.calls.test_result_cache_model import Calling
 from tests.protocol.topics.test_ring_model import BLOCK, CUT, DROP
 from tests.protocol.topics.test_ring_model import Against as RingMachine
@@ -37,14 +37,14 @@ MORE: Final[dict[str, tuple[Any, ...]]] = {
 CREDITS: Final = (1, 2, 50, 10**30, 0, -3, "x", True)
 
 
-def _request(machine: Everything, script: Script) -> None:
+def _request(machine: CallTableMachine, script: Script) -> None:
     peer, id, operation = script.one(PEERS), script.one("12345"), script.one(OPERATIONS)
     more = {key: script.one(MORE[key]) for key in script.some(tuple(MORE))}
     parent = script.number(0, 30) if script.flag() else None
     machine.request(peer=peer, request_id=id, operation=operation, more=more, parent=parent)
 
 
-def _answer(machine: Everything, script: Script) -> None:
+def _answer(machine: CallTableMachine, script: Script) -> None:
     peer, which, verb = script.one(PEERS), script.number(0, 30), script.one(VERBS[1:5])
     machine.answer(peer=peer, which=which, verb=verb, output=script.byte())
 
@@ -66,7 +66,12 @@ CALLS: Final[tuple[Move, ...]] = (
 
 def calls(data: bytes) -> None:
     """A call that was accepted ends exactly once, nothing outlives it, and every bound holds."""
-    act(Everything(), CALLS, (Everything.agree, Everything.no_child_of_an_aborted_call_lives), Script(data))
+    act(
+        CallTableMachine(),
+        CALLS,
+        (CallTableMachine.agree, CallTableMachine.no_child_of_an_aborted_call_lives),
+        Script(data),
+    )
 
 
 # A spoke that asks, the hub between, and a spoke that answers.
@@ -168,7 +173,7 @@ def _pause(machine: RingMachine, script: Script) -> None:
 def _append(machine: RingMachine, script: Script) -> None:
     author, epoch, skip = script.one("ab"), script.one("123"), script.one((0, 0, 0, 0, 1, 2, -1, 30))
     machine.append(
-        author=author, epoch=epoch, skip=skip, size=script.one((10, 10, 10, 50, 200)), count=script.number(1, 4)
+        publisher=author, epoch=epoch, skip=skip, size=script.one((10, 10, 10, 50, 200)), count=script.number(1, 4)
     )
 
 
@@ -182,7 +187,7 @@ RING: Final[tuple[Move, ...]] = (
     _pause,
     lambda m, s: m.tick(seconds=s.one((0.0, 0.3, 1.0, 5.0))),
     lambda m, s: m.acknowledge(),
-    lambda m, s: m.repair(author=s.one("ab"), epoch=s.one("123"), a=s.number(1, 12), count=s.number(1, 8)),
+    lambda m, s: m.repair(publisher=s.one("ab"), epoch=s.one("123"), a=s.number(1, 12), count=s.number(1, 8)),
 )
 
 

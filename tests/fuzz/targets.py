@@ -130,7 +130,7 @@ DETAILS: Final[tuple[Callable[..., Any], ...]] = (
     test_registration.test_any_json_gives_a_registration_or_one_frame_error,
     test_caller.test_any_json_gives_effects_or_one_frame_error,
     test_answering.test_any_json_gives_effects_or_one_frame_error,
-    test_registration.test_what_is_written_is_read,
+    test_registration.test_a_registration_round_trips,
 )
 
 
@@ -216,7 +216,7 @@ def access(data: bytes) -> None:
     if script.flag():
         allowed = script.many(6, lambda: _of_two(script))
         pattern = _of_two(script)
-        body(test_access.test_containment_is_what_counting_all_topics_says)(allowed, pattern)
+        body(test_access.test_containment_agrees_with_enumerating_all_topics)(allowed, pattern)
         body(test_access.test_containment_at_full_depth_lets_nothing_through)(allowed, pattern)
     else:
         _named(script.rest().decode(errors="replace"))

@@ -15,7 +15,6 @@ from broker.hub.groups.manager import GroupManager
 from broker.hub.groups.presence import PresenceTracker
 from broker.hub.topics.lagging import LaggingSubscribers
 from broker.protocol import codec, registration, ticket
-from broker.protocol.access import policy as access
 from broker.protocol.calls import balancing, result_cache
 from broker.protocol.calls import table as calls
 from broker.protocol.calls.caller import OutgoingCalls
@@ -30,7 +29,7 @@ MAX_FILES, MAX_BYTES = 400, 500_000
 
 FAULTS: Final[dict[tuple[str, str], tuple[object, str, Any]]] = {
     ("messages", "nesting"): (codec, "_check_nesting", lambda _value: None),
-    ("messages", "twice"): (registration, "_bad", lambda *_: ValueError("not a FrameError")),
+    ("messages", "twice"): (registration, "_invalid", lambda *_: ValueError("not a FrameError")),
     ("frames", "cut-short"): (codec.FrameReader, "finish", lambda _reader: None),
     ("batches", "other-events"): (place, "parse_origin", lambda _meta: None),
     ("details", "no-request-id"): (calls, "request_id_of", lambda detail, _type: str(detail["requestId"])),
@@ -51,7 +50,7 @@ FAULTS: Final[dict[tuple[str, str], tuple[object, str, Any]]] = {
     ("subscriptions", "left-in-the-trie"): (routing.SubscriptionTable, "_prune", lambda *_: None),
     ("ring", "pauses-forgotten"): (ring.Ring, "pause", lambda *_: None),
     ("sequence", "losses-forgotten"): (tracker, "add_range", lambda *_: None),
-    ("access", "all-match"): (access, "matches", lambda _one, _pattern: True),
+    ("access", "all-match"): (routing, "matches", lambda _one, _pattern: True),
     ("tickets", "unchecked"): (ticket, "_fault", lambda *_: None),
     ("hub", "left-in-the-rings"): (LaggingSubscribers, "on_disconnected", lambda *_: None),
     ("hub", "unlimited"): (NodeLimits, "filter_subscriptions", lambda _limits, _session, patterns: patterns),

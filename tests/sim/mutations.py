@@ -185,7 +185,7 @@ def anybody_may_answer(patch: pytest.MonkeyPatch) -> None:
 def nobody_tells_the_end_of_a_sequence(patch: pytest.MonkeyPatch) -> None:
     """A last event that gossip lost is seen by nothing else."""
     patch.setattr(HeadSchedule, "on_publish", lambda self, now: None)
-    patch.setattr(HeadTimers, "on_event", lambda self, key, seq, now, *, gossips: [])
+    patch.setattr(HeadTimers, "on_event", lambda self, key, seq, now, *, in_swarm: [])
 
 
 def what_the_swarm_announces_is_not_heard(patch: pytest.MonkeyPatch) -> None:

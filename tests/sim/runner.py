@@ -435,7 +435,7 @@ class Run:
         for hub in self.hubs.values():
             for topic, channel in hub.router.topics.by_name.items():
                 for author, epoch, _, seq in channel.beginnings("start"):
-                    given_up = 0 if channel.ingress.name == "stream" else channel.ingress.top((author, epoch))
+                    given_up = 0 if channel.ingress.name == "stream" else channel.ingress.newest_known((author, epoch))
                     far.setdefault((topic, author, epoch), set()).add(max(seq, given_up))
         for key, newest in far.items():
             if len(newest) > 1 and not self.spokes[self.names[key[1]]].banned:

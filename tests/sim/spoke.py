@@ -141,7 +141,7 @@ class SimSpoke(Process):
         self._receivers: dict[str, Callable[[Any], None]] = {
             "hub.register": self._registered,
             "hub.error": self._complaint,
-            "hub.realm": self.hubs.on_cluster_update,
+            "hub.realm": lambda detail: self.hubs.on_cluster_update(detail["hubs"]),
             **merge_controls(self._parts),
             **{type: self._to(self.calls.receive, type) for type in ANSWERS},
             **{type: self._to(self.answers.receive, type) for type in QUESTIONS},

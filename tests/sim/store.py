@@ -32,7 +32,7 @@ class Disk(MemoryStore):
             self._checker.stored.setdefault(tuple(key), set()).add(int(seq))
         self._checker.unlisted.update(key for key, row in batch.sequences.items() if row is None)
         for run in batch.runs:
-            key, numbers = (run.topic, run.author, run.epoch), range(run.first, run.last + 1)
+            key, numbers = (run.topic, run.publisher, run.epoch), range(run.first, run.last + 1)
             self.ever.update((key, seq) for seq in numbers)
             self._checker.stored.setdefault(key, set()).update(numbers)
             self._checker.count("stored", run.events)

@@ -14,8 +14,8 @@ SEEDS = 60
 BUGS = {
     "acknowledged before the commit": (Ring, "_safe", lambda _ring, source: source.newest),
     "repairs from the ring alone": (Backlog, "_repair", LaggingSubscribers._repair),
-    "marks are used again after a kill": (marks, "LEAP", 0),
-    "what was not kept is no gap": (marks, "keeps_all", lambda _rules, _pattern: True),
+    "marks are used again after a kill": (marks, "RESTART_INCREMENT", 0),
+    "what was not kept is no gap": (marks, "all_durable", lambda _rules, _pattern: True),
 }
 
 

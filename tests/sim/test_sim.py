@@ -92,9 +92,9 @@ def test_a_failing_seed_is_printed_with_what_replays_it(tmp_path: Path) -> None:
     broken.write_text(
         "import os, sys\n"
         "from broker.protocol.topics.tracker import Tracker\n"
-        "take = Tracker.take\n"
+        "take = Tracker.on_event\n"
         "again = lambda self, seq, item: [item] if seq < self.next else []\n"
-        "Tracker.take = lambda self, seq, item, now: take(self, seq, item, now) or again(self, seq, item)\n"
+        "Tracker.on_event = lambda self, seq, item, now: take(self, seq, item, now) or again(self, seq, item)\n"
         "from tests.sim.__main__ import many, once\n"
         "from tests.sim.shrink import numbers\n"
         "if len(sys.argv) > 1:\n"
