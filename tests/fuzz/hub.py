@@ -40,7 +40,7 @@ FEW: Final = LimitsConfig(
     calls_in_flight_per_peer=5,
     subscriptions_per_node=5,
 )
-RINGS: Final = TopicsConfig(ring_events=16, most_topics=3, carriers={"a.x": "gossip", "b": "stream"})
+RINGS: Final = TopicsConfig(ring_events=16, max_topics=3, carriers={"a.x": "gossip", "b": "stream"})
 ADMINS: Final = AdmissionConfig(admins=(NODES[0],))
 SCOPES: Final = AccessConfig(
     scopes={
@@ -216,7 +216,7 @@ class Play:
         self.watch.look()
         assert not self.router.sessions._out
         assert self.router.sessions.keys() <= self.endpoint.live.keys()
-        assert len(self.router.topics.by_name) <= RINGS.most_topics
+        assert len(self.router.topics.by_name) <= RINGS.max_topics
         for node_id, sessions in self.router.sessions.by_node.items():
             held = sum(self.router.topics.subscriptions.count(conn) for conn in sessions)
             assert held <= FEW.subscriptions_per_node, node_id

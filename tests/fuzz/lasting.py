@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import orjson
 
-from broker.config import HubConfig, KeepConfig, LimitsConfig, NamesConfig
+from broker.config import GroupsConfig, HubConfig, LimitsConfig, RetentionConfig
 from broker.protocol.codec import Message, decode, encode
 from broker.protocol.groups.messages import GroupJoin, MemberReport
 from broker.protocol.reconnect import RECONNECT_TIME
@@ -31,8 +31,8 @@ CHANGES: Final = ({"retryDead": True}, {"forget": True}, *({"rewind": to} for to
 USUAL: Final = LimitsConfig(subscriptions_per_node=FEW.subscriptions_per_node)
 """With lower limits on calls a hub gives no shortcuts."""
 SETTINGS: Final = {
-    "names": NamesConfig(most=2, tries=2, delay=0.005, grace=1),
-    "topics": RINGS.model_copy(update={"keep": {"a.y": KeepConfig(age=20, events=2), "c": None}}),
+    "groups": GroupsConfig(max_groups=2, max_attempts=2, delay=0.005, grace=1),
+    "topics": RINGS.model_copy(update={"retention": {"a.y": RetentionConfig(age=20, events=2), "c": None}}),
 }
 
 

@@ -61,5 +61,5 @@ async def test_topics_that_end_in_the_batch_they_began_in_leave_no_bytes_behind(
             says(play, ANN, topic, "x" * 100)
         play.router.batch_done(1)
     channels = play.router.topics.by_name
-    assert len(channels) == RINGS.most_topics
+    assert len(channels) == RINGS.max_topics
     assert play.router.topics.ring_bytes == sum(channel.ring.bytes for channel in channels.values()) > 0

@@ -50,18 +50,17 @@ REPAIR = b'{"type":"topic.repair"'
 
 def config(rings: Rings, scopes: Mapping[str, ScopeConfig], nodes: Mapping[str, tuple[str, ...]]) -> HubConfig:
     """Smaller than a file may ask for: what is at a bound is what is looked at here."""
-    topics = TopicsConfig.model_construct(
-        **{
-            **TopicsConfig().model_dump(),
-            "ring_events": rings.events,
-            "ring_bytes": rings.bytes,
-            "patience": rings.patience,
-            "carrier": rings.carrier,
-            "uplink_bytes": rings.uplink,
-            "most_topics": rings.topics,
-            "keep": TopicsConfig(keep=dict(rings.disk.keep if rings.disk else ())).keep,
-        }
-    )
+    values = {
+        "ring_events": rings.events,
+        "ring_bytes": rings.bytes,
+        "max_block": rings.patience,
+        "carrier": rings.carrier,
+        "uplink_bytes": rings.uplink,
+        "max_topics": rings.topics,
+        "retention": TopicsConfig(retention=dict(rings.disk.keep if rings.disk else ())).retention,
+    }
+    assert values.keys() <= TopicsConfig.model_fields.keys(), "model_construct silently ignores unknown keys"
+    topics = TopicsConfig.model_construct(**TopicsConfig().model_dump() | values)
     return HubConfig.model_construct(
         **{
             **dict(HubConfig()),

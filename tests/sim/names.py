@@ -50,15 +50,15 @@ class Work:
         spoke._receivers |= memberships.controls
         for name, (patterns, in_order) in NAMES.items():
             if spoke.host == "s1" or (spoke.host in ("s2", "s3", "s4") and chance.random() < 0.6):
-                at_once = 1 if in_order else chance.choice((1, 4))
-                one = memberships.subscribe(patterns, name, since="start", in_order=in_order, at_once=at_once)
+                concurrency = 1 if in_order else chance.choice((1, 4))
+                one = memberships.subscribe(patterns, name, since="start", in_order=in_order, concurrency=concurrency)
                 self._employ(spoke, one, chance)
                 spoke.run(memberships.begin, one)
 
     def _employ(self, spoke, one, chance):
         """In place of the tasks that wait for the subscription."""
         self._members.append((spoke, one))
-        moved = one.on_event
+        moved = one.moved
 
         def work():
             moved()
@@ -74,7 +74,7 @@ class Work:
                 self._checker.count("names handled")
             one.ended(job, Retry(after=0.05) if fails else None)
 
-        one.on_event = work
+        one.moved = work
 
     def _begins(self, spoke, one, job):
         sequence, seq = _which(job.event.type, job.event.meta)
