@@ -78,7 +78,7 @@ MIN_INVITATION_INTERVAL: Final = 1.0
 """The minimum seconds between answers to one spoke's requests for bootstrap peers. A correct spoke asks every two; this
 bounds the work that a faulty one can cause."""
 SMALL_SWARM_SIZE: Final = 3
-"""The most members of a swarm in which all can be the hub's direct neighbours (gossip_ext/src/gossip/node.rs)."""
+"""The most members of a swarm in which all can be the hub's direct neighbours (gossip_ext/src/gossip/protocol.rs)."""
 MAX_JOIN_ATTEMPTS: Final = 3
 """The number of failed attempts to join after which a spoke is first left on the stream. After each backoff it gets
 one."""

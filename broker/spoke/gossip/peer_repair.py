@@ -24,10 +24,9 @@ from broker.protocol.messages import LostMessage, PeerList, RepairMessage
 from broker.protocol.topics.sequence import Repair
 from broker.protocol.wire import CloseCode
 from broker.runtime.clock import Timer
-from broker.spoke.component import Component
+from broker.spoke.component import Acceptor, Component
 from broker.spoke.gossip.repairs import RepairResponder, Requester
 from broker.spoke.gossip.swarms import SpokeSwarms
-from broker.spoke.link.incoming import Acceptor
 from broker.spoke.link.link import Link
 
 __all__ = ["PeerRepair", "membership_proof"]
