@@ -342,7 +342,7 @@ async def test_an_input_that_does_not_fit(input: Any, says: str) -> None:
 @pytest.mark.parametrize(
     ("asks", "says"),
     [
-        (lambda spoke: spoke.call(later), "the operation id must be a string\\? Its id is a text"),
+        (lambda spoke: spoke.call(later), "the operation id must be a string such as"),
         (lambda spoke: spoke.call(["t.op"]), "the operation id must be a string"),
         (lambda spoke: spoke.call("t.op", timeout="5"), "timeout must be a number, not '5'"),
         (lambda spoke: spoke.roll_call(None), "the operation id must be a string"),
