@@ -113,14 +113,14 @@ def an_unlisted_publisher_is_assumed_to_be_new(patch: pytest.MonkeyPatch) -> Non
     """A subscription from now on that is opened beside another one receives the whole history."""
     beginnings = TopicState.beginnings
 
-    def silent(self: TopicState, since: Any, after: int | None = None, *, moved: bool = False) -> list[SequenceStart]:
-        return [] if since is None and after is None else beginnings(self, since, after, moved=moved)
+    def silent(self: TopicState, since: Any, after: int | None = None, **options: bool) -> list[SequenceStart]:
+        return [] if since is None and after is None else beginnings(self, since, after, **options)
 
     patch.setattr(TopicState, "beginnings", silent)
 
 
 def an_evicted_topic_leaves_no_trace(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Watermarks, "on_topic_evicted", lambda self, channel: None)
+    patch.setattr(Watermarks, "on_topic_evicted", lambda self, state: None)
 
 
 def an_ended_subscription_resumes_after_its_pause(patch: pytest.MonkeyPatch) -> None:
@@ -133,10 +133,10 @@ def an_ended_subscription_resumes_after_its_pause(patch: pytest.MonkeyPatch) -> 
 
 
 def the_end_of_a_sequence_is_told_of_few_authors(patch: pytest.MonkeyPatch) -> None:
-    moved = HeadTimers.on_event
+    on_event = HeadTimers.on_event
 
-    def few(self: HeadTimers, key: Key, seq: int, now: float, *, gossips: bool) -> list[tuple[Key, int]]:
-        moved(self, key, seq, now, gossips=gossips)
+    def few(self: HeadTimers, key: Key, seq: int, now: float, *, in_swarm: bool) -> list[tuple[Key, int]]:
+        on_event(self, key, seq, now, in_swarm=in_swarm)
         while len(self._known) > 1:
             del self._known[next(iter(self._known))]
         return []
