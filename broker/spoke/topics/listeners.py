@@ -15,7 +15,7 @@ from functools import partial
 from broker.errors import BrokerError
 from broker.events import Event
 from broker.spoke.component import Component, ConnectedHub
-from broker.spoke.groups.subscription import NamedSubscription, check_handler
+from broker.spoke.groups.subscription import GroupSubscription, check_handler
 from broker.spoke.topics.subscription import Subscription
 
 __all__ = ["Listener", "TopicListeners"]
@@ -42,7 +42,7 @@ class TopicListeners(Component):
     def patterns(self) -> tuple[str, ...]:
         return tuple(pattern for pattern, _ in self._all)
 
-    def add(self, pattern: str, listener: Listener, join_group: Callable[[], NamedSubscription] | None = None) -> None:
+    def add(self, pattern: str, listener: Listener, join_group: Callable[[], GroupSubscription] | None = None) -> None:
         """Register a listener for a pattern. For a consumer group, ``join_group`` creates its subscription."""
         if not inspect.iscoroutinefunction(listener):
             raise TypeError(f"a listener must be an async function, and {listener!r} is not")
@@ -83,7 +83,7 @@ class TopicListeners(Component):
             await self._reconnected.wait()
 
     async def _deliver_events(
-        self, pattern: str, listener: Listener, join_group: Callable[[], NamedSubscription] | None
+        self, pattern: str, listener: Listener, join_group: Callable[[], GroupSubscription] | None
     ) -> None:
         if join_group is not None:
             await join_group().serve(listener)
