@@ -38,7 +38,7 @@ def test_a_stream_only_hub_refuses_gossip_with_a_reason(start: Start, tmp_path: 
     for command in (("pub", hub.ticket, "a.b", "1"), ("sub", hub.ticket, "a.b", "--seconds", "1")):
         done = broker(*command, "--carrier", "gossip")
         assert done.returncode == 2
-        assert "a.b: the hub will have no swarm for it" in done.stderr
+        assert "a.b: the hub refused gossip delivery" in done.stderr
 
 
 def test_bench_says_which_carrier_it_measured(hub: Running) -> None:

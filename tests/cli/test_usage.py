@@ -50,7 +50,7 @@ def test_an_input_that_would_be_changed_is_not_sent(capfd: pytest.CaptureFixture
     for command in (("call", NOBODY, "t.op"), ("pub", NOBODY, "t.events")):
         done = Outcome(capfd, *command, f'{{"sum": {2**64}}}')
         assert (done.status, done.out) == (2, "")
-        assert f"{2**64} is a whole number over 64 bits, which would be changed: send it as a text" in done.err
+        assert f"{2**64} is a whole number over 64 bits, which would be changed: send it as a string" in done.err
 
 
 def test_an_invite_without_a_key_is_refused_on_a_terminal() -> None:

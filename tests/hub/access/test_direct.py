@@ -289,10 +289,10 @@ async def test_a_ban_made_while_the_hub_was_down_applies_when_it_is_back(tmp_pat
 
 
 async def test_reported_peers_do_not_use_up_grants_and_their_bans_are_announced(
-    alteredpatch: pytest.MonkeyPatch,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    alteredpatch.setattr("broker.hub.spokes.introductions.MAX_GRANTS", 2)
-    alteredpatch.setattr("broker.hub.spokes.introductions.MAX_REPORTED_PEERS", 4)
+    monkeypatch.setattr("broker.hub.spokes.introductions.MAX_GRANTS", 2)
+    monkeypatch.setattr("broker.hub.spokes.introductions.MAX_REPORTED_PEERS", 4)
     names = [identity()[1] for _ in range(5)]
     async with a_hub() as hub, serving(hub.ticket, "sells", shop__get=Shop().get), a_peer(hub.ticket) as names_many:
         names_many.say("hub.introduced", {"with": names})
@@ -341,9 +341,9 @@ async def test_a_change_of_scopes_revokes_grants(tmp_path: Path) -> None:
         assert (await asks.direct("sells")).operations == ("shop.get",)
 
 
-async def test_grants_are_renewed_while_there_is_a_hub_and_end_without_one(alteredpatch: pytest.MonkeyPatch) -> None:
-    alteredpatch.setattr("broker.hub.spokes.introductions.GRANT_SECONDS", 4.0)
-    alteredpatch.setattr("broker.spoke.direct.peers.EXPIRY_MARGIN_MS", 100)
+async def test_grants_are_renewed_while_there_is_a_hub_and_end_without_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("broker.hub.spokes.introductions.GRANT_SECONDS", 4.0)
+    monkeypatch.setattr("broker.spoke.direct.peers.EXPIRY_MARGIN_MS", 100)
     async with (
         a_hub() as hub,
         serving(hub.ticket, "sells", options=QUIET, shop__get=Shop().get) as sells,
@@ -364,9 +364,9 @@ async def test_grants_are_renewed_while_there_is_a_hub_and_end_without_one(alter
 
 
 async def test_an_introduction_fails_if_the_callee_is_silent_or_disconnects(
-    alteredpatch: pytest.MonkeyPatch,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    alteredpatch.setattr("broker.hub.spokes.introductions.ANSWER_TIMEOUT", 0.05)
+    monkeypatch.setattr("broker.hub.spokes.introductions.ANSWER_TIMEOUT", 0.05)
     async with a_hub() as hub, serving(hub.ticket, "asks", options=FAST) as asks:
         async with a_peer(hub.ticket, hello=False) as mute:
             rows = [{"id": "mute.get", "kind": "query"}]
@@ -377,7 +377,7 @@ async def test_an_introduction_fails_if_the_callee_is_silent_or_disconnects(
             assert error.value.retryable
             told = await mute.hears("hub.introduce")
             mute.say("hub.introduced", {"ref": told["ref"]})  # too late
-            alteredpatch.setattr("broker.hub.spokes.introductions.ANSWER_TIMEOUT", PATIENCE)
+            monkeypatch.setattr("broker.hub.spokes.introductions.ANSWER_TIMEOUT", PATIENCE)
             asked = asyncio.create_task(asks.direct("mute"))
             told = await mute.hears("hub.introduce")
             async with a_peer(hub.ticket) as other:
