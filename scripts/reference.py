@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import re
+import tempfile
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import EnumType
 from pathlib import Path
@@ -165,6 +166,8 @@ def _parameter_row(parameter: Any, variable_prefix: str | None) -> list[str]:
     default = "required" if parameter.required else ""
     if parameter.default is not None and parameter.default is not False:
         default = _code(str(parameter.default))
+    if isinstance(parameter.default, Path) and parameter.default.parent == Path(tempfile.gettempdir()):
+        default = _code(f"$TMPDIR/{parameter.default.name}")  # the real path depends on the machine
     # A help text ends with its default or variable in brackets where typer cannot know them.
     if (found := re.search(r"\s*\\\[default: (.*)\]$", text)) is not None:
         text, default = text[: found.start()], _prose(found[1])

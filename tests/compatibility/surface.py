@@ -159,7 +159,7 @@ async def metrics(address):
 
     def recording(registry):
         for family in collect(registry):
-            declared[family.name] = getattr(family, "_labelnames", ())
+            declared[family.name] = _declared_labels(family)
             yield family
 
     with mock.patch.object(CollectorRegistry, "collect", recording):
@@ -175,6 +175,13 @@ async def metrics(address):
             family.documentation,
         )
     return found
+
+
+def _declared_labels(family):
+    """Return the label names of a family from prometheus_client or from broker.monitoring.exposition."""
+    if hasattr(family, "_label"):
+        return [family._label]
+    return getattr(family, "_labelnames", getattr(family, "_names", ()))
 
 
 async def metric_lines():
