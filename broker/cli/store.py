@@ -81,7 +81,7 @@ def store(
 
 def _is_stale(directory: Path, state: StoreState) -> bool:
     """Return whether the directory's last hub recorded another incarnation id than this store has."""
-    from broker.hub.topics.watermarks import INCARNATION_RECORD
+    from broker.hub.store import INCARNATION_RECORD
 
     try:
         last = read_state(directory)
@@ -146,9 +146,8 @@ def _check_space(source: Path, state: StoreState, target: Path) -> None:
 def _mark_restored(path: Path) -> None:
     """Remove the store's incarnation ids, so that a hub that starts from it knows that newer events may be missing."""
     from broker.hub.groups.manager import STORE_RECORD
-    from broker.hub.store import WriteBatch
+    from broker.hub.store import INCARNATION_RECORD, WriteBatch
     from broker.hub.store.sqlite import SqliteStore
-    from broker.hub.topics.watermarks import INCARNATION_RECORD
 
     with contextlib.closing(SqliteStore(path)) as opened:
         opened.write(WriteBatch(records={INCARNATION_RECORD: None, STORE_RECORD: None}))

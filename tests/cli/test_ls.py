@@ -21,7 +21,7 @@ def test_a_list_larger_than_a_frame_is_read_in_pages(start: Start) -> None:
     topics = [f"t.{number:04}" for number in range(300)]
     asyncio.run(publish(ticket, topics))
     refused = broker("call", ticket, "hub.topics")
-    assert (refused.returncode, "longer than a frame takes" in refused.stderr) == (1, True)
+    assert (refused.returncode, "exceeds the frame limit" in refused.stderr) == (1, True)
     listed = broker("ls", ticket, "topics", "--json")
     assert [row["topic"] for row in rows(listed.stdout)] == topics, listed.stderr
     shown = broker("ls", ticket).stdout

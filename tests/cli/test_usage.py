@@ -179,7 +179,7 @@ def test_a_spoke_without_its_hub_logs_why_and_retries(start: Start, tmp_path: Pa
     ticket = hub.row()["ticket"]
     assert hub.end(signal.SIGTERM) == 0
     spoke = start("serve", ticket, "--exec", "a.b=cat", "--json")
-    eventually(lambda: "not connected yet, trying on: the hub did not answer" in spoke.errors)
+    eventually(lambda: "not connected yet, still trying: the hub did not answer" in spoke.errors)
     start(*line)
     assert spoke.row()["event"] == "ready"
 
@@ -223,7 +223,7 @@ def test_a_refused_spoke_retries_until_it_is_admitted(start: Start, tmp_path: Pa
     ticket = start("hub", "--http", "off", "--json", "--config", tmp_path / "hub.toml").row()["ticket"]
     assert broker("ban", ticket, node_id, "--key", boss).returncode == 0
     spoke = start("serve", ticket, "--exec", "a.b=cat", "--key", key, "--json")
-    eventually(lambda: "not connected yet, trying on: the hub refused this spoke" in spoke.errors)
+    eventually(lambda: "not connected yet, still trying: the hub refused this spoke" in spoke.errors)
     assert broker("unban", ticket, node_id, "--key", boss).returncode == 0
     assert spoke.row()["node_id"] == node_id
     assert spoke.errors.count("not connected yet") == 1

@@ -51,7 +51,7 @@ async def run_worker(hub, style):
 
 @pytest.mark.parametrize("style", ["handler", "subtask", "loop"])
 async def test_sys_exit_in_a_job_fails_that_job_alone(style):
-    async with stage({"tries": 1}) as (hub, admin), admin.subscribe("hub.dead.w") as letters:
+    async with stage({"max_attempts": 1}) as (hub, admin), admin.subscribe("hub.dead.w") as letters:
         await publish(admin, ["exit", *["healthy"] * 7])
         assert await run_worker(hub, style) == 3
         assert (row(hub)["waiting"], row(hub)["failed"]) == (7, 0)
@@ -60,7 +60,7 @@ async def test_sys_exit_in_a_job_fails_that_job_alone(style):
 
 
 async def test_a_keyboard_interrupt_counts_no_attempt():
-    async with stage({"tries": 1}) as (hub, admin):
+    async with stage({"max_attempts": 1}) as (hub, admin):
         await publish(admin, ["interrupt", *["healthy"] * 7])
         assert await run_worker(hub, "handler") == -signal.SIGINT
         assert (row(hub)["waiting"], row(hub)["failed"], row(hub)["dead"]) == (8, 0, 0)
@@ -93,7 +93,7 @@ async def test_a_command_and_its_children_die_with_their_worker(tmp_path):
 
 async def test_the_stderr_of_a_command_is_passed_through_and_explains_a_dead_letter():
     command = """sh -c 'n=$(cat); echo "log of $n" >&2; exit $n'"""
-    async with stage({"tries": 1}) as (hub, admin), admin.subscribe("hub.dead.w") as letters:
+    async with stage({"max_attempts": 1}) as (hub, admin), admin.subscribe("hub.dead.w") as letters:
         await publish(admin, [1, 0])
         ended = await asyncio.to_thread(broker, *member(hub), "--count", 1, "--exec", command)
         assert "log of 0\n" in ended.stderr

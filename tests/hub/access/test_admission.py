@@ -114,7 +114,7 @@ async def test_admissions_larger_than_a_frame_are_paged(tmp_path: Path) -> None:
         admin_of(hub) as admin,
     ):
         invites = [hub.router.admission.create_invite((), ttl)[1] for ttl in (60.0, 30.0)]
-        with pytest.raises(ValidationFailed, match=r"longer than a frame takes \(8192 bytes\).*\"limit\""):
+        with pytest.raises(ValidationFailed, match=r"exceeds the frame limit \(8192 bytes\).*\"limit\""):
             await admin.call("hub.admissions")
         rows, after = [], ""
         while after is not None:

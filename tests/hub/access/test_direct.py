@@ -259,7 +259,10 @@ async def test_a_revoked_grant_is_refused_even_by_a_listening_spoke() -> None:
             await peer.hears("hub.register", granted=True)
             hub.router.admission.ban(node_id)
             hub.router.flush_all()
-            assert await peer.end() == (CloseCode.BANNED, "the hub says that this is over: it is not admitted any more")
+            assert await peer.end() == (
+                CloseCode.BANNED,
+                "the hub revoked the direct connection: it is not admitted any more",
+            )
         async with dialled(sells, secret) as peer:
             hello(peer, grant)
             assert (await peer.end())[0] == CloseCode.NOT_ADMITTED
@@ -372,7 +375,7 @@ async def test_an_introduction_fails_if_the_callee_is_silent_or_disconnects(
             rows = [{"id": "mute.get", "kind": "query"}]
             mute.say("hub.register", {"name": "mute", "operations": rows, "capabilities": ["direct/1"]})
             await mute.hears("hub.register")
-            with pytest.raises(ExecutionFailed, match="did not say") as error:
+            with pytest.raises(ExecutionFailed, match="did not reply") as error:
                 await asks.direct("mute")
             assert error.value.retryable
             told = await mute.hears("hub.introduce")
@@ -386,7 +389,7 @@ async def test_an_introduction_fails_if_the_callee_is_silent_or_disconnects(
                 other.say("hub.introduced", {"with": ["x", 7, "f" * 64]})
                 await asks.call("hub.spokes")
             assert not asked.done(), "another spoke's answer is ignored"
-        with pytest.raises(ExecutionFailed, match="went away"):
+        with pytest.raises(ExecutionFailed, match="disconnected"):
             await asked
         assert Numbers(hub)("grants_refused_total") == 2
 
