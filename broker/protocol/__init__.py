@@ -1,10 +1,10 @@
-"""The pure core: what hub and spoke say to each other and what each message does, as machines without IO.
+"""The pure core: the messages between hub and spoke, and the state machines that handle them without doing I/O.
 
-Each machine is a plain object: a message, a time or a departure goes in, a list of effects comes out. Time is float
-seconds of any monotonic clock, given as ``now``; Unix milliseconds are given as ``now_ms`` where the wire has them;
-ids and randomness are given too. What a peer sends is arbitrary JSON: the answer is an effect or one FrameError, whose
-close code ends that peer's connection, and never another exception.
+Each state machine is a plain object that takes a message, a time or a disconnection and returns a list of effects.
+Callers pass in the time (``now``, in seconds of any monotonic clock, or ``now_ms``, in Unix milliseconds where the wire
+uses those), ids and randomness. A peer may send arbitrary JSON: the result is an effect or a FrameError, whose close
+code ends that peer's connection, and never any other exception.
 
-Not here: sockets, asyncio, clocks, random, logging, metrics, the extension; tests/protocol/test_purity.py holds us to
-it. Import from the modules; nothing is re-exported.
+The core must not use sockets, asyncio, clocks, random numbers, logging, metrics or the Rust extension;
+tests/protocol/test_purity.py enforces that. This package re-exports nothing, so import from its modules.
 """

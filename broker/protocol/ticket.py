@@ -1,12 +1,13 @@
-"""The one string that a spoke needs to find a hub: who it is, where it may be, and a secret if it asks for one.
+"""Tickets: connection strings that contain a hub's NodeId, its addresses and optionally an invite's secret.
 
 Rules:
-1. ``hub1`` + lower-case base32 without padding of version byte, JSON, and the first 8 bytes of their BLAKE2b. Case,
-   blanks and line breaks from copying do no harm; anything else wrong is told apart and named.
-2. One ticket has one spelling: decoding accepts nothing that `encode` would not write.
-3. A ticket with a secret is itself a secret; ``repr`` does not show it.
 
-Not here: files (``@FILE`` is the CLI's business) and whether the addresses work.
+1. A ticket is ``hub1`` followed by the unpadded lower-case base32 of a version byte, a JSON object, and an 8-byte
+BLAKE2b checksum of both. Decoding ignores case and whitespace, and names any other damage in its error.
+2. The base32 must be canonical, so that no changed character goes unnoticed.
+3. A ticket that contains a secret must itself be kept secret. ``repr`` omits the secret.
+
+Ticket files (``@FILE``) are read in broker/discovery/ticket_file.py.
 """
 
 from __future__ import annotations
@@ -27,23 +28,25 @@ __all__ = ["ANYBODY", "MAX_ADDRS", "MAX_RELAYS", "MAX_TICKET", "MESSAGE_BYTES", 
 PREFIX: Final = "hub1"
 VERSION: Final = 1
 CHECKSUM_BYTES: Final = 8
-"""A mistyped ticket passes once in 2**64; base32 leaves no shorter form worth having."""
+"""Length of a ticket's checksum. A mistyped ticket passes it with a probability of 1 in 2**64."""
 MAX_TICKET: Final = 8_192
-"""Characters. Long enough for every bound below, short enough to paste."""
+"""Maximum number of characters in an encoded ticket, so that it stays short enough to paste."""
 MAX_ADDRS: Final = 32
+"""Maximum number of socket addresses in a ticket."""
 MAX_RELAYS: Final = 8
+"""Maximum number of relay URLs in a ticket."""
 MAX_OTHERS: Final = 8
-"""Further hubs of the realm."""
+"""Maximum number of other hubs of the cluster that a ticket lists."""
 MAX_TEXT: Final = 256
-"""One address, relay URL or secret."""
+"""Maximum number of characters in one address, relay URL or secret of a ticket."""
 MESSAGE_BYTES: Final = 4_096
-"""Of a gossip message, where a ticket says nothing of it: iroh-gossip's own default."""
+"""Size limit of a gossip message, in bytes, if the ticket states none. This is iroh-gossip's default."""
 REALM_BYTES: Final = 32_768
-"""The same in a realm that was not told otherwise; its tickets say so."""
-LEAST_MESSAGE, MOST_MESSAGE = 512, 65_536
-"""Bytes of a gossip message."""
+"""Size limit of a gossip message, in bytes, in a cluster that does not configure one. Its tickets state this size."""
+MIN_MESSAGE_BYTES, MAX_MESSAGE_BYTES = 512, 65_536
+"""The range of gossip message size limits that a ticket may state."""
 ANYBODY: Final = "0" * 64
-"""In place of a NodeId: whichever hub is at a URL."""
+"""Placeholder NodeId of a ticket made from a URL. It matches whichever hub answers at that URL."""
 
 _ALPHABET: Final = frozenset("abcdefghijklmnopqrstuvwxyz234567")
 _NODE_ID: Final = re.compile(r"[0-9a-f]{64}")
@@ -52,9 +55,20 @@ _ADVICE: Final = "Copy the whole ticket again from where the hub printed it, or 
 
 @dataclass(frozen=True, slots=True)
 class Ticket:
-    """``addrs`` are ``host:port``, ``relays`` URLs, in the order to try. ``others`` are further hubs of the same realm,
-    to go to when this one is away; they have neither a secret nor others. ``message_bytes`` is the size of the realm's
-    gossip messages; None: `MESSAGE_BYTES`, which is what programs take that do not know of it."""
+    """The information that a spoke needs to connect to a hub.
+
+    Attributes:
+        node_id: The hub's NodeId, as 64 lower-case hex digits.
+        addrs: The hub's ``host:port`` addresses, in the order in which to try them.
+        relays: The URLs of the hub's relays, in the order in which to try them.
+        secret: The secret of an invite, or None.
+        others: Other hubs of the same cluster, for failover. They must not have a secret or ``others`` themselves.
+        message_bytes: The cluster's size limit for gossip messages. None means `MESSAGE_BYTES`, which is also what
+            programs assume that do not know this field.
+
+    Raises:
+        TicketError: A field is invalid or exceeds its limit.
+    """
 
     node_id: str
     addrs: tuple[str, ...] = ()
@@ -64,17 +78,31 @@ class Ticket:
     message_bytes: int | None = None
 
     def __post_init__(self) -> None:
-        if fault := _fault(self.node_id, self.addrs, self.relays, self.secret):
-            raise TicketError(f"not a ticket: {fault}")
+        if problem := _find_problem(self.node_id, self.addrs, self.relays, self.secret):
+            raise TicketError(f"not a ticket: {problem}")
         if len(self.others) > MAX_OTHERS or any(one.secret is not None or one.others for one in self.others):
-            raise TicketError(f"not a ticket: at most {MAX_OTHERS} others, without secrets and others of their own")
+            raise TicketError(
+                f"not a ticket: it may list at most {MAX_OTHERS} other hubs, which must have no secret or other hubs "
+                f"of their own; got {len(self.others)}"
+            )
         size = self.message_bytes
-        if size is not None and not (type(size) is int and LEAST_MESSAGE <= size <= MOST_MESSAGE):
-            raise TicketError(f"not a ticket: its gossip messages have {LEAST_MESSAGE} to {MOST_MESSAGE} bytes")
+        if size is not None and not (type(size) is int and MIN_MESSAGE_BYTES <= size <= MAX_MESSAGE_BYTES):
+            raise TicketError(
+                f"not a ticket: the gossip message size must be {MIN_MESSAGE_BYTES} to {MAX_MESSAGE_BYTES} bytes; "
+                f"got {size!r:.40}"
+            )
 
     @staticmethod
     def read(text: str) -> Ticket:
-        """What a spoke is given: a ticket, or a hub's URL. Raises :class:`TicketError`."""
+        """Parse a hub's address in either form that a spoke accepts: a ticket or a URL.
+
+        Args:
+            text: An encoded ticket, a WebSocket URL such as ``wss://hub.example.org/ws``, or an invite link.
+        Returns:
+            The ticket. For a URL, its NodeId is `ANYBODY` and its only address is the WebSocket URL.
+        Raises:
+            TicketError: The text is neither a valid ticket nor a valid URL.
+        """
         if not is_url(text):
             return Ticket.decode(text)
         try:
@@ -85,11 +113,12 @@ class Ticket:
 
     @property
     def url(self) -> str | None:
-        """Of one that was read from a URL."""
+        """The hub's WebSocket URL if this ticket was read from a URL, and otherwise None."""
         return self.addrs[0] if self.addrs and is_url(self.addrs[0]) else None
 
     def place(self) -> dict[str, Any]:
-        """Who it is and where, as JSON."""
+        """Return the hub's NodeId and addresses as a JSON object with ``id`` and, unless empty, ``addrs`` and
+        ``relays``."""
         body: dict[str, Any] = {"id": self.node_id}
         if self.addrs:
             body["addrs"] = self.addrs
@@ -99,15 +128,30 @@ class Ticket:
 
     @staticmethod
     def at(place: Any) -> Ticket:
-        """The ticket of a :meth:`place`. TicketError when it is none."""
+        """Build a ticket from a hub's NodeId and addresses.
+
+        Args:
+            place: A JSON object as returned by :meth:`place`.
+        Returns:
+            A ticket without a secret or other hubs.
+        Raises:
+            TicketError: The object is malformed.
+        """
         if not isinstance(place, dict):
-            raise TicketError("not a ticket: a place is an object")
+            raise TicketError("not a ticket: a hub's address must be a JSON object")
         addrs, relays = place.get("addrs", []), place.get("relays", [])
-        if fault := _fault(place.get("id"), addrs, relays, None):
-            raise TicketError(f"not a ticket: {fault}")
+        if problem := _find_problem(place.get("id"), addrs, relays, None):
+            raise TicketError(f"not a ticket: {problem}")
         return Ticket(place["id"], tuple(addrs), tuple(relays))
 
     def encode(self) -> str:
+        """Encode the ticket as text.
+
+        Returns:
+            A string that starts with ``hub1``. It includes the secret, if there is one.
+        Raises:
+            TicketError: The result would be longer than `MAX_TICKET` characters.
+        """
         body = self.place()
         if self.secret is not None:
             body["secret"] = self.secret
@@ -118,16 +162,26 @@ class Ticket:
         payload = bytes([VERSION]) + orjson.dumps(body)
         text = PREFIX + b32encode(payload + _checksum(payload)).decode().rstrip("=").lower()
         if len(text) > MAX_TICKET:
-            raise TicketError(f"a ticket of {len(text)} characters, at most {MAX_TICKET} go: leave out some addresses")
+            raise TicketError(
+                f"the ticket would have {len(text)} characters, but the limit is {MAX_TICKET}; leave out some addresses"
+            )
         return text
 
     @staticmethod
     def decode(text: str) -> Ticket:
-        """Raises :class:`TicketError`, which says what is wrong and what to do."""
-        payload = _payload(_cleaned(text))
+        """Parse an encoded ticket. Use :meth:`read` to accept URLs as well.
+
+        Args:
+            text: A string that starts with ``hub1``. Case and whitespace are ignored.
+        Returns:
+            The ticket.
+        Raises:
+            TicketError: The text is not a valid ticket. The message names the problem and what to do about it.
+        """
+        payload = _decode_payload(_normalize(text))
         if payload[0] != VERSION:
             raise TicketError(
-                f"this ticket is of version {payload[0]}, this program reads version {VERSION}. Upgrade it."
+                f"this ticket has version {payload[0]}, but this program reads version {VERSION}. Upgrade the program."
             )
         try:
             body = orjson.loads(payload[1:])
@@ -136,53 +190,61 @@ class Ticket:
         if not isinstance(body, dict):
             raise TicketError("the ticket's content is not an object, though its checksum is right")
         addrs, relays = body.get("addrs", []), body.get("relays", [])
-        if fault := _fault(body.get("id"), addrs, relays, body.get("secret")):
-            raise TicketError(f"the ticket's checksum is right, but {fault}. The hub that made it is at fault.")
+        if problem := _find_problem(body.get("id"), addrs, relays, body.get("secret")):
+            raise TicketError(f"the ticket's checksum is right, but {problem}. The hub that made it is at fault.")
         others = body.get("others", [])
         if not isinstance(others, list):
-            raise TicketError("the ticket's checksum is right, but its others are no list. Who made it is at fault.")
+            raise TicketError(
+                "the ticket's checksum is right, but `others` must be a list. The hub that made it is at fault."
+            )
         known = tuple(map(Ticket.at, others))
         return Ticket(body["id"], tuple(addrs), tuple(relays), body.get("secret"), known, body.get("max"))
 
 
-def _cleaned(text: str) -> str:
+def _normalize(text: str) -> str:
+    """Return a ticket's text in lower case and without whitespace. Raise TicketError if its length or
+    prefix is wrong."""
     if not isinstance(text, str):
-        raise TicketError(f"a ticket is a string that starts with {PREFIX!r}")
+        raise TicketError(f"a ticket must be a string that starts with {PREFIX!r}")
     text = "".join(text.split()).lower()
     if not text:
         raise TicketError(f"the ticket is empty. {_ADVICE}")
     if len(text) > MAX_TICKET:
-        raise TicketError(f"{len(text)} characters are no ticket (at most {MAX_TICKET}). {_ADVICE}")
+        raise TicketError(f"a ticket has at most {MAX_TICKET} characters, but this has {len(text)}. {_ADVICE}")
     if not text.startswith(PREFIX):
-        raise TicketError(_foreign(text))
+        raise TicketError(_describe_wrong_prefix(text))
     return text
 
 
-def _foreign(text: str) -> str:
+def _describe_wrong_prefix(text: str) -> str:
     if re.match(r"hub\d", text):
-        return f"this ticket starts with {text[:4]!r}, this program reads {PREFIX!r}. Upgrade it, or make a new ticket."
+        return (
+            f"this ticket starts with {text[:4]!r}, but this program reads only {PREFIX!r}. "
+            "Upgrade the program, or make a new ticket."
+        )
     if is_url(text):
-        return f"this is a URL, and only iroh will do here: a ticket starts with {PREFIX!r}. {_ADVICE}"
+        return f"this is a URL, but only iroh tickets work here: a ticket starts with {PREFIX!r}. {_ADVICE}"
     if _NODE_ID.fullmatch(text):
         return f"this is a bare NodeId, not a ticket: a ticket starts with {PREFIX!r}. {_ADVICE}"
-    return f"a ticket starts with {PREFIX!r}, this starts with {text[:8]!r}. {_ADVICE}"
+    return f"a ticket starts with {PREFIX!r}, but this starts with {text[:8]!r}. {_ADVICE}"
 
 
-def _payload(text: str) -> bytes:
+def _decode_payload(text: str) -> bytes:
+    """Decode a ticket's base32, verify its checksum, and return the version byte followed by the JSON."""
     digits = text[len(PREFIX) :]
-    for place, digit in enumerate(digits, len(PREFIX) + 1):
+    for position, digit in enumerate(digits, len(PREFIX) + 1):
         if digit not in _ALPHABET:
-            raise TicketError(f"{digit!r} at character {place} cannot be in a ticket. {_ADVICE}")
-    # 1, 3 or 6 digits over a multiple of 8 encode no whole number of bytes.
-    cut = f"the ticket is cut off or mistyped ({len(text)} characters, checksum wrong). {_ADVICE}"
+            raise TicketError(f"{digit!r} at character {position} is not valid in a ticket. {_ADVICE}")
+    # A length of 1, 3 or 6 digits more than a multiple of 8 does not encode a whole number of bytes.
+    damaged = f"the ticket is cut off or mistyped ({len(text)} characters, checksum wrong). {_ADVICE}"
     if len(digits) % 8 in (1, 3, 6):
-        raise TicketError(cut)
+        raise TicketError(damaged)
     raw = b32decode(digits.upper() + "=" * (-len(digits) % 8))
     payload, checksum = raw[:-CHECKSUM_BYTES], raw[-CHECKSUM_BYTES:]
-    # Base32 ignores the spare bits of the last digit: compare the spelling too, or one character could differ unseen.
-    spelling = b32encode(raw).decode().rstrip("=").lower()
-    if not payload or _checksum(payload) != checksum or spelling != digits:
-        raise TicketError(cut)
+    # Base32 ignores the spare bits of the last digit, so only comparing the text detects every changed character.
+    canonical = b32encode(raw).decode().rstrip("=").lower()
+    if not payload or _checksum(payload) != checksum or canonical != digits:
+        raise TicketError(damaged)
     return payload
 
 
@@ -190,16 +252,17 @@ def _checksum(payload: bytes) -> bytes:
     return blake2b(payload, digest_size=CHECKSUM_BYTES, person=b"hub-ticket").digest()
 
 
-def _fault(node_id: object, addrs: object, relays: object, secret: object) -> str | None:
+def _find_problem(node_id: object, addrs: object, relays: object, secret: object) -> str | None:
+    """Describe the first invalid field of a ticket, or return None if all are valid."""
     if not isinstance(node_id, str) or not _NODE_ID.fullmatch(node_id):
-        return "its NodeId is not 64 hex digits"
-    for name, value, most in (("addrs", addrs, MAX_ADDRS), ("relays", relays, MAX_RELAYS)):
+        return "its NodeId must be 64 lower-case hex digits"
+    for name, value, limit in (("addrs", addrs, MAX_ADDRS), ("relays", relays, MAX_RELAYS)):
         if not isinstance(value, (list, tuple)) or not all(_is_text(one) for one in value):
-            return f"its {name} are not a list of strings of 1 to {MAX_TEXT} printable characters"
-        if len(value) > most:
-            return f"it has {len(value)} {name}, at most {most} go"
+            return f"its {name} must be a list of strings of 1 to {MAX_TEXT} printable characters"
+        if len(value) > limit:
+            return f"it has {len(value)} {name}, and the limit is {limit}"
     if secret is not None and not _is_text(secret):
-        return f"its secret is not a string of 1 to {MAX_TEXT} printable characters"
+        return f"its secret must be a string of 1 to {MAX_TEXT} printable characters"
     return None
 
 

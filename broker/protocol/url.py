@@ -1,4 +1,4 @@
-"""The URL of a hub, in the one spelling that browsers give it. Not here: tickets (ticket.py)."""
+"""Parses a hub's HTTP or WebSocket URL, and normalizes it as browsers do."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ def is_url(text: object) -> bool:
 
 
 class HubUrl(NamedTuple):
-    """``host`` has its port unless that is the scheme's own."""
+    """The parts of a hub's URL. ``host`` includes the port unless that is the scheme's default, and ``invite`` is the
+    secret of an invite link."""
 
     secure: bool
     host: str
@@ -24,18 +25,21 @@ class HubUrl(NamedTuple):
 
     @staticmethod
     def read(text: str) -> HubUrl:
-        """Of ``wss://hub.example.org/ws``, or of the console's ``https://hub.example.org/#invite=...``. ValueError."""
+        """Parse a WebSocket URL (``wss://hub.example.org/ws``) or a console link
+        (``https://hub.example.org/#invite=...``). Raise ValueError if it is invalid."""
         url = urlsplit(text.strip())
         if url.scheme not in ("ws", "wss", "http", "https") or not url.hostname:
-            raise ValueError("it begins with wss://, ws://, https:// or http://, and a host")
+            raise ValueError("it must start with wss://, ws://, https:// or http://, followed by a host")
         if url.query or "@" in url.netloc:
-            raise ValueError("it has no user and no query: tokens never stand in URLs")
+            raise ValueError("it must not have a user or a query; never put a token in a URL")
         if ":" in url.hostname:
             host = f"[{ipaddress.IPv6Address(url.hostname)}]"
         elif not re.fullmatch(r"[a-z0-9._-]+", host := url.hostname.encode("idna").decode()):
-            raise ValueError(f"{url.hostname[:80]!r} is not the name of one host")
+            raise ValueError(f"{url.hostname[:80]!r} is not a valid host name")
         if not re.fullmatch(r"[!-~]*", url.path) or not re.fullmatch(r"(invite=[0-9a-f]{64})?", url.fragment):
-            raise ValueError("after the host come a path without blanks, and perhaps #invite= with 64 hex digits")
+            raise ValueError(
+                "the host may be followed only by a path without spaces and by #invite= with 64 hex digits"
+            )
         secure = url.scheme in ("wss", "https")
         if url.port not in (None, 443 if secure else 80):
             host += f":{url.port}"
@@ -46,14 +50,16 @@ class HubUrl(NamedTuple):
         return f"{'https' if self.secure else 'http'}://{self.host}"
 
     @property
-    def _folder(self) -> str:
+    def _base_path(self) -> str:
+        """The path under which the hub is served, without a final ``/ws`` or slash."""
         return self.path.rstrip("/").removesuffix("/ws")
 
     @property
     def socket(self) -> str:
-        """What is dialled."""
-        return f"{'wss' if self.secure else 'ws'}://{self.host}{self._folder}/ws"
+        """The URL of the hub's WebSocket endpoint, which clients connect to."""
+        return f"{'wss' if self.secure else 'ws'}://{self.host}{self._base_path}/ws"
 
     def link(self, invite: str) -> str:
-        """To the console. No server sees what stands behind ``#``."""
-        return f"{self.origin}{self._folder}/#invite={invite}"
+        """Return a link to the hub's console that carries an invite's secret. The secret is in the fragment, which
+        browsers do not send to servers."""
+        return f"{self.origin}{self._base_path}/#invite={invite}"

@@ -1,4 +1,5 @@
-"""The seam between a program and its transport: event targets, and publish/subscribe on top of any of them."""
+"""Event targets: one small interface for sending and receiving events over memory, iroh, WebSocket or Redis, and a
+publish/subscribe layer that works on any of them."""
 
 from broker.redis import Missed, RedisFails
 from broker.targets.event_target import CLOSE, DRAIN, ERROR, Close, Event, EventTarget, Listener

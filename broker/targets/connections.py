@@ -1,5 +1,5 @@
-"""The connections of a transport as carriers of event targets: dialling and accepting are awaited, and what comes
-before anybody listens is kept. Not here: which transport (iroh_endpoint.py, websocket.py)."""
+"""Adapts an iroh or WebSocket transport for event targets: connecting and accepting become awaitable, and input is
+buffered until a target has a listener."""
 
 from __future__ import annotations
 
@@ -20,21 +20,30 @@ from broker.targets.remote import Receiver
 from broker.transport import Handler, Stats
 
 if TYPE_CHECKING:
-    from broker.transport.websocket.connection import WebSockets
+    from broker.transport.websocket.connection import WebSocketTransport
 
 __all__ = ["Connection", "Connections"]
 
 ACCEPT_BACKLOG = 1_024
-"""Accepted connections, one endpoint, that nobody has taken with ``accept`` yet; one more is closed."""
-HELD_BYTES = 33_554_432
-"""Frames, one endpoint, on connections whose target has no listener yet. They have left the extension's bounds, so what
-would go over this closes its connection."""
+"""Maximum number of incoming connections of one endpoint that wait for ``accept``. Further ones are closed."""
+MAX_BUFFERED_BYTES = 33_554_432
+"""Maximum bytes that one endpoint buffers for connections whose target has no listener yet. The extension's flow
+control no longer covers these frames, so a connection that would exceed the limit is closed."""
 CLOSE_TIMEOUT = 3.0
-"""Longer than the extension takes to hand over what is queued (1 s) and close; it always reports the end."""
+"""Seconds to wait for a connection to close. The extension needs at most 1 s to send queued data, and always reports
+the end."""
 
 
 class Connection:
-    """One connection with its stream, from :meth:`Connections.connect` or :meth:`Connections.accept`."""
+    """An open connection to a peer, as returned by ``IrohEndpoint.connect`` and ``IrohEndpoint.accept``.
+
+    Pass it to `create_spoke_iroh_event_target` if it was dialled, or to `create_hub_iroh_event_target` if it was
+    accepted.
+
+    Attributes:
+        incoming: Whether the peer opened the connection.
+        max_frame_bytes: The size limit of one encoded event.
+    """
 
     def __init__(self, owner: Connections, conn: int, node_id: str, *, incoming: bool, max_frame_bytes: int) -> None:
         self.max_frame_bytes = max_frame_bytes
@@ -42,133 +51,187 @@ class Connection:
         self.sends_from_any_thread = isinstance(owner.transport, ext.Endpoint)
         self._owner, self._conn, self._node_id = owner, conn, node_id
         self._receiver: Receiver | None = None
-        self._listens = False
-        self._held: deque[list[bytes] | bytes] = deque()  # bounded by HELD_BYTES; a list is frames, bytes a datagram
+        self._listening = False
+        self._buffered: deque[list[bytes] | bytes] = deque()  # a list holds frames, and bytes are a datagram
         self._close: Close | None = None
-        self._own_end: Close | None = None
-        self._gone = asyncio.Event()
+        self._local_close: Close | None = None
+        self._finished = asyncio.Event()
 
     def __del__(self) -> None:
-        # One that nobody ever listened on: what it holds goes with it.
-        self._owner.release(sum(map(_size, self._held)))
+        # If the connection never had a listener, return its buffered bytes to the endpoint's budget.
+        self._owner.release(sum(map(_size, self._buffered)))
 
     def remote_node_id(self) -> str:
-        """The peer's NodeId, as upstream names it."""
+        """Return the peer's NodeId. This equals :attr:`node_id`, under the name that the base specification uses."""
         return self._node_id
 
     @property
     def node_id(self) -> str:
+        """The peer's NodeId, as 64 hex digits."""
         return self._node_id
 
     def max_datagram_size(self) -> int | None:
-        """None when the peer or the path takes none, or the connection is gone."""
+        """Return the size limit of a datagram in bytes, or None if datagrams are unsupported or the connection is
+        closed."""
         return self._owner.transport.max_datagram_size(self._conn)
 
     def stats(self) -> Stats | None:
-        """None when the connection is gone."""
+        """Return the connection's network path, round-trip time and traffic counters, or None if it is closed."""
         return self._owner.transport.stats(self._conn)
 
     def close(self, code: int = CloseCode.NORMAL, reason: str = "") -> None:
-        """Ends the connection; one that has an event target is closed by that."""
+        """Start closing the connection. If it has an event target, close that instead.
+
+        Args:
+            code: The close code to send to the peer; 0 is a normal close.
+            reason: An explanation for the peer.
+        """
         self._end(Close(code, reason, remote=False, error=None))
 
-    # As broker.targets.remote.Carrier.
+    # Methods called by the event target (broker.targets.remote.FrameTransport).
 
     def attach(self, receiver: Receiver) -> None:
+        """Set the event target that receives this connection's input. Called by that target.
+
+        Args:
+            receiver: The event target.
+        Raises:
+            ValueError: The connection already has an event target.
+        """
         if self._receiver is not None:
-            raise ValueError("this connection has an event target already; one stream has one")
+            raise ValueError("this connection already has an event target, and can have only one")
         self._receiver = receiver
 
     def listen(self) -> None:
-        asyncio.get_running_loop().call_soon(self._begin)
+        """Start passing input to the event target in the next event loop iteration, beginning with the
+        buffered input."""
+        asyncio.get_running_loop().call_soon(self._start_delivery)
 
     def send(self, payload: bytes) -> bool:
+        """Queue one frame for sending.
+
+        Args:
+            payload: The encoded event, without a length prefix.
+        Returns:
+            False if the send queue is full or the connection is closed.
+        """
         return self._owner.transport.send(self._conn, [payload])
 
     def send_datagram(self, payload: bytes) -> None:
+        """Send one datagram, without a delivery guarantee.
+
+        Args:
+            payload: The encoded event.
+        Raises:
+            EventTooLarge: The payload exceeds :meth:`max_datagram_size`.
+        """
         self._owner.transport.send_datagram(self._conn, payload)
 
     def fail(self, error: FrameError) -> None:
+        """Close the connection immediately because the peer violated the protocol.
+
+        Args:
+            error: The violation. Its close code and message are sent to the peer.
+        """
         self._end(close := Close(error.close_code, str(error), remote=False, error=error))
-        self._finish(self._own_end or close)
+        self._finish(self._local_close or close)
 
     async def end(self, code: int, reason: str) -> None:
+        """Close the connection after sending the queued frames, and wait up to 3 s until it has ended.
+
+        Args:
+            code: The close code to send to the peer.
+            reason: An explanation for the peer.
+        """
         self._end(Close(code, reason, remote=False, error=None))
-        self._begin()
+        self._start_delivery()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(CLOSE_TIMEOUT):
-                await self._gone.wait()
+                await self._finished.wait()
         self.abandon(code, reason)
 
-    # What the endpoint tells.
+    # Callbacks from the endpoint.
 
     def frames(self, frames: list[bytes]) -> None:
-        if self._listens and self._receiver is not None:
+        """Pass received frames to the event target, or buffer them until it has a listener. Called by the endpoint."""
+        if self._listening and self._receiver is not None:
             if self._close is None:
-                self._receiver.received(frames)
+                self._receiver.on_frames(frames)
         else:
-            self._hold(frames)
+            self._buffer(frames)
 
     def datagram(self, payload: bytes) -> None:
-        if self._listens and self._receiver is not None:
+        """Pass a received datagram to the event target, or buffer it until it has a listener. Called by the
+        endpoint."""
+        if self._listening and self._receiver is not None:
             if self._close is None:
-                self._receiver.received_datagram(payload)
+                self._receiver.on_datagram(payload)
         else:
-            self._hold(payload)
+            self._buffer(payload)
 
     def drained(self) -> None:
+        """Notify the event target that the full send queue has capacity again. Called by the endpoint."""
         if self._receiver is not None and self._close is None:
-            self._receiver.drained()
+            self._receiver.on_drained()
 
     def closed(self, code: int | None, reason: str, remote: bool) -> None:
-        self._finish(self._own_end if self._own_end is not None and not remote else _close(code, reason, remote=remote))
+        """Notify the event target that the connection has ended. Called by the endpoint."""
+        self._finish(
+            self._local_close
+            if self._local_close is not None and not remote
+            else _make_close(code, reason, remote=remote)
+        )
 
     def abandon(self, code: int, reason: str) -> None:
-        """It ends here without the extension's word."""
-        self._finish(self._own_end or Close(code, reason, remote=False, error=None))
+        """Mark the connection as ended with this close code and reason, without waiting for the transport to confirm
+        it."""
+        self._finish(self._local_close or Close(code, reason, remote=False, error=None))
 
-    # Inside.
+    # Internals.
 
-    def _hold(self, item: list[bytes] | bytes) -> None:
-        """Frames come as many as there are: those before the one that has no room are kept, and none after it."""
-        if self._own_end is not None:
+    def _buffer(self, item: list[bytes] | bytes) -> None:
+        """Buffer frames or a datagram until the target has a listener. At the first frame that does not fit, close the
+        connection and keep only the frames before it."""
+        if self._local_close is not None:
             return
         parts = [item] if isinstance(item, bytes) else item
-        kept = list(itertools.takewhile(lambda part: self._owner.hold(len(part)), parts))
-        if kept:
-            self._held.append(item if kept == parts else kept)
-        if kept != parts:
-            self.close(CloseCode.SLOW_CONSUMER, "nobody listens on this connection yet")
+        fitting = list(itertools.takewhile(lambda part: self._owner.hold(len(part)), parts))
+        if fitting:
+            self._buffered.append(item if fitting == parts else fitting)
+        if fitting != parts:
+            self.close(CloseCode.SLOW_CONSUMER, "too much data arrived before the event target had a listener")
 
-    def _begin(self) -> None:
-        """Hands over what came before there was a listener, the end too."""
+    def _start_delivery(self) -> None:
+        """Pass the buffered input to the event target, followed by the close if the connection has already ended."""
         receiver = self._receiver
-        if self._listens or receiver is None:
+        if self._listening or receiver is None:
             return
-        self._listens, close = True, self._close
-        held, self._held = self._held, deque()
-        for item in held:
+        self._listening, close = True, self._close
+        buffered, self._buffered = self._buffered, deque()
+        for item in buffered:
             self._owner.release(_size(item))
             if self._close is not close:
-                continue  # an earlier one was bad and ended the connection
+                continue  # an earlier frame was invalid and closed the connection
             if isinstance(item, bytes):
-                receiver.received_datagram(item)
+                receiver.on_datagram(item)
             else:
-                receiver.received(item)
+                receiver.on_frames(item)
         if close is not None:
-            receiver.ended(close)
+            receiver.on_closed(close)
 
     def _end(self, close: Close) -> None:
-        if self._own_end is None and self._close is None:
-            self._own_end = close
+        """Ask the transport to close the connection, unless it is already closing."""
+        if self._local_close is None and self._close is None:
+            self._local_close = close
             self._owner.transport.close_connection(self._conn, int(close.code or 0), close.reason)
 
     def _finish(self, close: Close) -> None:
+        """Record how the connection ended and notify a listening event target. Only the first call has an effect."""
         if self._close is None:
             self._close = close
-            self._gone.set()
-            if self._listens and self._receiver is not None:
-                self._receiver.ended(close)
+            self._finished.set()
+            if self._listening and self._receiver is not None:
+                self._receiver.on_closed(close)
 
 
 def _size(item: list[bytes] | bytes) -> int:
@@ -176,11 +239,17 @@ def _size(item: list[bytes] | bytes) -> int:
 
 
 class Connections:
-    """Those of one transport, whose handler this becomes by ``attach``."""
+    """Opens, accepts and owns the connections of one transport. Use it as an async context manager to close them all.
+
+    Args:
+        transport: The iroh endpoint or WebSocket transport.
+        attach: A function that installs this object as the transport's handler, and returns a function to remove it.
+        max_frame_bytes: The size limit of one encoded event.
+    """
 
     def __init__(
         self,
-        transport: ext.Endpoint | WebSockets,
+        transport: ext.Endpoint | WebSocketTransport,
         attach: Callable[[Handler], Callable[[], None]],
         *,
         max_frame_bytes: int,
@@ -192,15 +261,28 @@ class Connections:
         self._dials: dict[int, asyncio.Future[Connection]] = {}
         self._tokens = itertools.count(1)
         self._arrival = asyncio.Event()
-        self._held = 0
+        self._buffered = 0
         self._closed = False
         self._detach: Callable[[], None] = attach(self)
 
     async def connect(
         self, peer: str, addrs: Sequence[str] = (), relay_urls: Sequence[str] = (), *, dial_timeout: float = 10.0
     ) -> Connection:
-        """Dials a ticket, or a NodeId at ``addrs``, and opens the stream. Raises TicketError, Unreachable or
-        Refused."""
+        """Connect to a peer and open the connection's stream.
+
+        Args:
+            peer: The peer's ticket, or its NodeId if ``addrs`` or ``relay_urls`` is given.
+            addrs: The peer's ``host:port`` addresses.
+            relay_urls: The URLs of the peer's relays.
+            dial_timeout: Seconds to wait for the connection.
+        Returns:
+            The connection, to pass to `create_spoke_iroh_event_target`.
+        Raises:
+            TicketError: No address was given, and ``peer`` is not a valid ticket.
+            Unreachable: The peer did not answer.
+            Refused: The peer refused the connection.
+            Closed: The endpoint is closed.
+        """
         if not addrs and not relay_urls:
             ticket = Ticket.decode(peer)
             peer, addrs, relay_urls = ticket.node_id, ticket.addrs, ticket.relays
@@ -216,7 +298,13 @@ class Connections:
             del self._dials[token]
 
     async def accept(self) -> Connection:
-        """The next connection that brought its stream. Raises Closed when the endpoint is."""
+        """Wait for the next incoming connection. A connection arrives only when its peer has sent something on it.
+
+        Returns:
+            The connection, to pass to `create_hub_iroh_event_target`.
+        Raises:
+            Closed: The endpoint is closed.
+        """
         while not self._accepted:
             if self._closed:
                 raise Closed("the endpoint was closed")
@@ -225,7 +313,7 @@ class Connections:
         return self._accepted.popleft()
 
     async def close(self) -> None:
-        """Closes every connection (code 1, ``going away``) and the socket. A second call does nothing."""
+        """Close every connection, with code 1 (``going away``), and the socket. A second call does nothing."""
         if self._closed:
             return
         self._closed = True
@@ -247,21 +335,25 @@ class Connections:
     ) -> None:
         await self.close()
 
-    # What its connections ask.
+    # Methods called by the endpoint's connections.
 
     def hold(self, size: int) -> bool:
-        """Whether there is room to keep ``size`` bytes that nobody listens to yet."""
-        if self._held + size > HELD_BYTES:
+        """Reserve ``size`` bytes of the buffer for connections without a listener, and return False if they
+        do not fit."""
+        if self._buffered + size > MAX_BUFFERED_BYTES:
             return False
-        self._held += size
+        self._buffered += size
         return True
 
     def release(self, size: int) -> None:
-        self._held -= size
+        """Free ``size`` bytes of the buffer that :meth:`hold` reserved."""
+        self._buffered -= size
 
-    # What the border tells (broker.runtime.ffi.Handler).
+    # Callbacks from the transport (broker.runtime.ffi.Handler).
 
     def opened(self, conn: int, node_id: str, incoming: bool, token: int) -> None:
+        """Hand a new connection to the ``connect`` call that dialled it, or queue it for ``accept``. Called by the
+        transport."""
         connection = Connection(self, conn, node_id, incoming=incoming, max_frame_bytes=self._max_frame_bytes)
         if not incoming:
             future = self._dials.get(token)
@@ -278,28 +370,34 @@ class Connections:
         self._connections[conn] = connection
 
     def frames(self, conn: int, frames: list[bytes]) -> None:
+        """Pass received frames to the connection numbered ``conn``. Called by the transport."""
         if (connection := self._connections.get(conn)) is not None:
             connection.frames(frames)
 
     def closed(self, conn: int, code: int | None, reason: str, remote: bool) -> None:
+        """Remove the connection numbered ``conn`` and notify it that it has ended. Called by the transport."""
         if (connection := self._connections.pop(conn, None)) is not None:
             connection.closed(code, reason, remote)
 
     def drained(self, conn: int) -> None:
+        """Notify the connection numbered ``conn`` that its send queue has capacity again. Called by the transport."""
         if (connection := self._connections.get(conn)) is not None:
             connection.drained()
 
     def dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
+        """Make the ``connect`` call identified by ``token`` raise Refused or Unreachable. Called by the transport."""
         future = self._dials.get(token)
         if future is not None and not future.done():
             future.set_exception(_dial_error(kind, code, message))
 
     def datagram(self, conn: int, payload: bytes) -> None:
+        """Pass a received datagram to the connection numbered ``conn``. Called by the transport."""
         if (connection := self._connections.get(conn)) is not None:
             connection.datagram(payload)
 
     def batch_done(self, size: int) -> None:
-        """Nothing is gathered over a batch."""
+        """Do nothing at the end of a batch of input, since each item is delivered immediately. Called by
+        the transport."""
 
 
 def _dial_error(kind: str, code: int | None, message: str) -> ConnectError:
@@ -308,12 +406,13 @@ def _dial_error(kind: str, code: int | None, message: str) -> ConnectError:
     return Unreachable(f"the peer did not answer: {message}; is it running, and is this its current address?")
 
 
-def _close(code: int | None, reason: str, *, remote: bool) -> Close:
-    """What the extension says, with whose fault it is: its own closes are for a peer that broke the rules."""
+def _make_close(code: int | None, reason: str, *, remote: bool) -> Close:
+    """Build the `Close` for a connection that the transport reports as ended. If the transport itself closed it with a
+    code above INTERNAL, the peer violated the protocol."""
     if code == CloseCode.NORMAL:
         return Close(code, reason, remote, None)
     if not remote and code is not None and code > CloseCode.INTERNAL:
         return Close(code, reason, remote, FrameError(f"the peer broke the protocol: {reason}", close_code=code))
-    who = "the peer closed the connection" if remote and code is not None else "the connection was lost"
-    said = reason if code is None else f"{reason} (code {code})"
-    return Close(code, reason, remote, ConnectionLost(f"{who}: {said}", close_code=code, reason=reason))
+    what = "the peer closed the connection" if remote and code is not None else "the connection was lost"
+    details = reason if code is None else f"{reason} (code {code})"
+    return Close(code, reason, remote, ConnectionLost(f"{what}: {details}", close_code=code, reason=reason))

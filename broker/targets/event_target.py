@@ -1,15 +1,15 @@
-"""The seam itself: three methods that every transport has, the event they carry, and the table of who listens.
+"""The event target interface, its events, and the listener table that all implementations share.
 
-A type is a topic (``orders.created``), a pattern of topics when it is listened for (``orders.*``, ``orders.>``), or
-one of the wire's own words (``call.requested``); a pattern matches topics only. Three types in the wire's reserved
-space never travel. A target dispatches them to its own listeners, and what a peer sends under these names is refused:
+An event's type is a topic (``orders.created``) or a protocol message type (``call.requested``). A listener may also
+name a pattern (``orders.*``, ``orders.>``), which matches only topics. Three reserved types are local: a target emits
+them to its own listeners, never sends them, and refuses them from a peer.
 
-* ``ERROR`` (``__error``): something went wrong; ``detail`` is the exception, a :class:`broker.errors.BrokerError`.
-* ``CLOSE`` (``__close``): the target's last event; ``detail`` is a :class:`Close`. Who asks later is told at once.
-* ``DRAIN`` (``__drain``): a target that refused an event has room again; ``detail`` is None.
+* ``ERROR`` (``__error``): something failed. ``detail`` is the exception, a :class:`broker.errors.BrokerError`.
+* ``CLOSE`` (``__close``): the target's last event. ``detail`` is a :class:`Close`. A listener that is added afterwards
+  is called immediately.
+* ``DRAIN`` (``__drain``): a target that refused an event has capacity again. ``detail`` is None.
 
-They are not called ``error`` and ``close`` as upstream's are, since those are names that any peer may give to a topic.
-Not here: any transport.
+They are not named ``error`` and ``close``, because any peer may use those names for topics.
 """
 
 from __future__ import annotations
@@ -31,26 +31,36 @@ __all__ = [
     "Event",
     "EventTarget",
     "Listener",
-    "Listeners",
-    "after_the_end",
+    "ListenerTable",
     "check_event",
-    "too_large",
+    "closed_error",
+    "too_large_error",
 ]
 
 log = logging.getLogger("broker.targets")
 
 ERROR: Final = "__error"
+"""The type of the local event by which a target reports a failure. Its ``detail`` is the exception."""
 CLOSE: Final = "__close"
+"""The type of a target's last event. Its ``detail`` is a :class:`Close`. A listener added later is called
+immediately."""
 DRAIN: Final = "__drain"
+"""The type of the local event by which a target that refused an event reports that it has capacity again."""
 LOCAL_TYPES: Final = frozenset((ERROR, CLOSE, DRAIN))
 
-CHECKED_TYPES = 4_096
-"""Types that were found good are remembered, so that a busy topic's name is read once."""
+TYPE_CACHE_SIZE = 4_096
+"""The number of valid event types that are cached, so that a busy topic's name is validated only once."""
 
 
 class Event:
-    """What is dispatched and heard. ``meta`` is the wire's routing data (author, epoch, seq ...), or None: upstream's
-    events have none. Listeners share one event: they read it, and change nothing in it."""
+    """An event that is dispatched to an event target. All listeners receive the same object and must not modify it.
+
+    Args:
+        type: A topic, or a protocol message type such as ``call.requested``.
+        detail: The payload. It must be serialisable as JSON unless the target is in memory.
+        meta: Routing data such as ``author``, ``epoch`` and ``seq``. Events of peers that implement only the base
+            specification have None.
+    """
 
     __slots__ = ("detail", "meta", "type")
 
@@ -62,7 +72,7 @@ class Event:
             return NotImplemented
         return (self.type, self.detail, self.meta) == (other.type, other.detail, other.meta)
 
-    __hash__ = None  # type: ignore[assignment]  # equal by value, and the value is JSON, which can be changed
+    __hash__ = None  # type: ignore[assignment]  # events compare by value, and the value is mutable
 
     def __repr__(self) -> str:
         meta = "" if self.meta is None else f", {self.meta!r}"
@@ -70,54 +80,81 @@ class Event:
 
 
 Listener = Callable[[Event], None]
+"""A function that an event target calls with each matching event."""
 
 
 class EventTarget(Protocol):
-    """Where events are sent to, and heard from.
+    """The interface for dispatching events and listening for them, which is the same over every transport.
 
-    The methods can be called from any thread. A target with a peer hands them to the event loop that created it, and
-    calls its listeners there; the memory target calls them in the dispatching thread."""
+    The methods can be called from any thread. A target with a peer runs them, and calls its listeners, on the event
+    loop that created it. The memory target calls its listeners in the dispatching thread.
+    """
 
     def add_event_listener(self, type: str, listener: Listener) -> None:
-        """``listener`` is called with each event of that type, or whose topic matches that pattern, in order. Adding it
-        again changes nothing. Raises TopicError for a type that nobody may publish."""
+        """Register a function to be called with each matching event, in order. Adding it again has no effect.
+
+        Args:
+            type: A topic, a topic pattern, a protocol message type, or one of ``ERROR``, ``CLOSE`` and ``DRAIN``.
+            listener: The function to call. An exception that it raises is logged.
+        Raises:
+            TopicError: ``type`` is not a valid topic or pattern.
+        """
 
     def remove_event_listener(self, type: str, listener: Listener) -> None:
-        """From now on it hears nothing more of that type. Unknown ones are ignored."""
+        """Stop calling a listener for one event type. An unknown listener is ignored.
+
+        Args:
+            type: The type or pattern with which the listener was added.
+            listener: The function to remove.
+        """
 
     def dispatch_event(self, event: Event, *, reliable: bool = True) -> bool:
-        """Takes the event, or returns False: the path is full, nothing was sent, and ``DRAIN`` (or ``CLOSE``) follows
-        when there is room. ``reliable=False`` may lose or reorder it. Raises TopicError, EventTooLarge, ValueError
-        (not JSON), and Closed or ConnectionLost after the end."""
+        """Send an event without waiting for its delivery.
+
+        Args:
+            event: The event to send.
+            reliable: If False, the event may be lost or reordered.
+        Returns:
+            False if the send queue is full and the event was not sent. ``DRAIN`` is emitted when the queue has capacity
+            again, or ``CLOSE`` if the target ends first.
+        Raises:
+            TopicError: The event's type is not a valid topic.
+            EventTooLarge: The encoded event exceeds the frame or datagram limit.
+            ValueError: The event cannot be serialised as JSON, or has one of the local types.
+            Closed: The target is closed.
+            ConnectionLost: The target has lost its connection.
+        """
 
 
 class Close(NamedTuple):
-    """How a target ended. ``error`` is None when somebody meant it to end (code 0)."""
+    """A description of how an event target ended, which is the ``detail`` of its ``CLOSE`` event."""
 
     code: int | None
-    """The close code; None when the path died without a word."""
+    """The close code, or None if the connection failed without one."""
     reason: str
+    """The explanation that accompanied the close. It may be empty."""
     remote: bool
-    """Whether the other side ended it."""
+    """Whether the peer ended the connection."""
     error: BrokerError | None
+    """The failure that ended the target. It is None if the target was closed locally, or by the peer with code 0."""
 
 
-@lru_cache(CHECKED_TYPES)
+@lru_cache(TYPE_CACHE_SIZE)
 def _check_topic(type: str) -> None:
     if not type.startswith(RESERVED_PREFIXES):
         check_topic(type)
 
 
 def check_event(event: Event) -> None:
-    """Raises TopicError unless the event's type is a topic or one of the wire's words, ValueError for the local
-    types."""
+    """Check that an event may be dispatched. Raise TopicError unless its type is a topic or a protocol message type,
+    and ValueError if it is a local type."""
     if event.type in LOCAL_TYPES:
-        raise ValueError(f"{event.type} is what a target tells its own listeners; it is not dispatched")
+        raise ValueError(f"{event.type} cannot be dispatched: only the event target itself emits this type")
     _check_topic(event.type)
 
 
-def after_the_end(close: Close | None) -> BrokerError:
-    """What is raised for an event that is dispatched when its target is closing, or closed."""
+def closed_error(close: Close | None) -> BrokerError:
+    """Return the exception to raise when an event is dispatched to a target that is closing or closed."""
     if close is not None and isinstance(close.error, ConnectionLost):
         return ConnectionLost(str(close.error), close_code=close.code, reason=close.reason)
     return Closed(
@@ -125,8 +162,8 @@ def after_the_end(close: Close | None) -> BrokerError:
     )
 
 
-def too_large(type: str, size: int, limit: int) -> EventTooLarge:
-    """What is raised for an event that has ``size`` bytes as a frame."""
+def too_large_error(type: str, size: int, limit: int) -> EventTooLarge:
+    """Return the exception to raise for an event whose encoded ``size`` exceeds the frame ``limit``, both in bytes."""
     return EventTooLarge(
         f"the event {type} is {size} bytes as a frame and the limit is {limit}; send less, or a reference to it",
         size=size,
@@ -134,13 +171,14 @@ def too_large(type: str, size: int, limit: int) -> EventTooLarge:
     )
 
 
-class Listeners:
-    """Who listens to what, for one target. Calls are made on the caller's stack, in the order of addition."""
+class ListenerTable:
+    """The listeners of one event target, by event type or pattern. The listeners of a type are called synchronously, in
+    the order in which they were added."""
 
     __slots__ = ("_exact", "_patterns")
 
     def __init__(self) -> None:
-        # Tuples are replaced, never changed: a listener may add and remove while an event goes round.
+        # The tuples are immutable, so a listener may add and remove listeners while an event is being emitted.
         self._exact: dict[str, tuple[Listener, ...]] = {}
         self._patterns: dict[str, tuple[Listener, ...]] = {}
 
@@ -151,7 +189,7 @@ class Listeners:
         return type in self._exact or type in self._patterns
 
     def add(self, type: str, listener: Listener) -> bool:
-        """False when it was there already."""
+        """Add a listener for an event type or pattern, and return False if it was already registered."""
         if not type.startswith(RESERVED_PREFIXES):
             check_pattern(type)
         table = self._table(type)
@@ -162,7 +200,7 @@ class Listeners:
         return True
 
     def remove(self, type: str, listener: Listener) -> bool:
-        """False when it was not there."""
+        """Remove a listener of an event type or pattern, and return False if it was not registered."""
         table = self._table(type)
         before = table.get(type, ())
         after = tuple(other for other in before if other != listener)
@@ -173,9 +211,10 @@ class Listeners:
         return len(after) < len(before)
 
     def emit(self, event: Event) -> None:
-        """Calls whoever listens. One that raises is logged; it stops neither the others nor the connection."""
+        """Call every listener that matches an event. An exception is logged, and affects neither the other listeners
+        nor the connection."""
         for listener in self._exact.get(event.type, ()):
-            if listener in self._exact.get(event.type, ()):  # not removed by an earlier one
+            if listener in self._exact.get(event.type, ()):  # an earlier listener may have removed it
                 _call(listener, event)
         if self._patterns and not event.type.startswith(RESERVED_PREFIXES):
             for pattern, listeners in list(self._patterns.items()):
@@ -192,4 +231,4 @@ def _call(listener: Listener, event: Event) -> None:
     try:
         listener(event)
     except Exception:
-        log.exception("a listener of %s raised", event.type)
+        log.exception("a listener of %s raised an exception", event.type)

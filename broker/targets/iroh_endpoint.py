@@ -1,10 +1,8 @@
-"""Our own endpoint and connection for programs that use event targets directly, without a Hub or Spoke around them.
+"""An asyncio wrapper of the Rust extension's iroh endpoint, for programs that use event targets without a Hub or Spoke.
 
-A thin asyncio form of the extension's Endpoint: dialling and accepting are awaited, and each connection is a carrier.
-The extension opens and accepts the one stream of a connection and frames it in Rust, so an :class:`IrohConnection` has
-no ``open_bi`` or ``accept_bi``: the two factories (iroh.py) take it as it is. All of a target's events go through one
-lane, in order. Not here: policy beyond the admission sets, reconnecting (broker/spoke/), or streams of other libraries
-(iroh_streams.py).
+The extension opens or accepts each connection's single stream and does the framing, so an :class:`IrohConnection` has
+no ``open_bi`` or ``accept_bi``; the factories in iroh.py accept it as it is. All events of a target share one send
+queue and stay in order. The endpoint does not reconnect, and has no access control beyond admission.
 """
 
 from __future__ import annotations
@@ -24,7 +22,10 @@ __all__ = ["IrohConnection", "IrohEndpoint"]
 
 
 class IrohEndpoint(Connections):
-    """One UDP socket and one identity. ``async with await IrohEndpoint.bind(...) as endpoint: ...``"""
+    """An iroh endpoint, with one UDP socket and one NodeId, that opens and accepts connections for event targets.
+
+    Create it with :meth:`bind`: ``async with await IrohEndpoint.bind(...) as endpoint: ...``
+    """
 
     def __init__(self, endpoint: ext.Endpoint, *, max_frame_bytes: int) -> None:
         super().__init__(endpoint, partial(attach, endpoint), max_frame_bytes=max_frame_bytes)
@@ -43,8 +44,23 @@ class IrohEndpoint(Connections):
         open_timeout: float = 10.0,
         frame_timeout: float = 30.0,
     ) -> Self:
-        """Binds on the running loop; the parameters are the extension's. Without ``secret`` the identity is a new one.
-        ``accept`` takes connections, ``open`` from anybody. Raises BindError."""
+        """Bind a new endpoint on the running event loop.
+
+        Args:
+            secret: The 32-byte secret key. None generates a new identity.
+            bind: The UDP address, as ``ip:port``. Port 0 picks a free one.
+            relay_urls: The URLs of the relays to use.
+            accept: Accept incoming connections.
+            open: Admit incoming connections from every NodeId.
+            max_frame_bytes: The size limit of one encoded event.
+            open_timeout: Seconds within which an incoming connection must open its stream and start its first frame.
+            frame_timeout: Seconds for which a partly received frame may stall.
+        Returns:
+            The endpoint. Close it with :meth:`close` or ``async with``.
+        Raises:
+            BindError: The address cannot be bound.
+            ValueError: An argument is invalid.
+        """
         endpoint = ext.Endpoint.bind(
             ext.generate_secret() if secret is None else secret,
             bind=bind,
@@ -59,13 +75,14 @@ class IrohEndpoint(Connections):
 
     @property
     def node_id(self) -> str:
+        """This endpoint's NodeId, as 64 hex digits."""
         return self.ext.node_id
 
     def addrs(self) -> list[str]:
-        """Where it can be dialled."""
+        """Return the ``ip:port`` addresses at which peers can connect to this endpoint."""
         return self.ext.addrs()
 
     @property
     def ticket(self) -> str:
-        """All that a peer needs to dial it."""
+        """A ticket with this endpoint's NodeId, addresses and relays, which a peer can pass to :meth:`connect`."""
         return Ticket(self.node_id, tuple(self.addrs()), tuple(self.ext.relay_urls()), None).encode()

@@ -1,14 +1,13 @@
-"""The carrier on a connection of another library: framing, a writer and eager reading over its streams.
+"""Sends and receives frames for an event target on a connection of another iroh library, such as PyPI's ``iroh``.
 
-It asks for upstream's small surface: ``open_bi``/``accept_bi`` giving a ``(send, recv)`` pair or an object with
-``send()`` and ``recv()``, ``write_all`` and ``read_exact`` on these, ``remote_node_id()`` or ``remote_id()``. What
-PyPI's iroh has beyond it is used when it is there: ``read`` (large reads), ``close``, ``closed``, ``close_reason``,
-``finish``, ``stopped``, and datagrams.
+The connection must have the minimal interface of the base specification: ``open_bi`` and ``accept_bi``, which return a
+``(send, recv)`` pair or an object with ``send()`` and ``recv()``; ``write_all`` and ``read_exact`` on those streams;
+and ``remote_node_id()`` or ``remote_id()``. These are used if present: ``read`` (for large reads), ``close``,
+``closed``, ``close_reason``, ``finish``, ``stopped`` and datagrams.
 
-Bytes are read as they come and written in large pieces, because of what was measured on PyPI's iroh 1.2.0: a write
-costs 100 ns a byte under the GIL plus two thread hand-overs, and its reader dies of some 4,100 small writes that it
-has not read yet. Everything that the peer controls has a deadline. Not here: our own connections (iroh_endpoint.py),
-JSON (remote.py).
+Data is read eagerly and written in large chunks, because of measurements on PyPI's iroh 1.2.0: a write costs 100 ns per
+byte under the GIL plus two thread switches, and its reader fails once about 4,100 small writes are unread. Every wait
+that the peer controls has a deadline.
 """
 
 from __future__ import annotations
@@ -26,52 +25,54 @@ from broker.protocol.wire import CloseCode
 from broker.targets.event_target import Close
 from broker.targets.remote import Receiver
 
-__all__ = ["StreamCarrier", "open_stream"]
+__all__ = ["StreamTransport", "open_stream"]
 
 log = logging.getLogger("broker.targets")
 
 OPEN_TIMEOUT = 10.0
-"""A peer that takes the connection brings, or lets us open, the stream within this time."""
+"""Seconds within which the peer of a new connection must open the stream, or allow this side to open it."""
 FRAME_TIMEOUT = 30.0
-"""Seconds of silence allowed inside a frame. On an accepted connection the first frame begins with the stream."""
+"""Seconds for which a partly received frame may stall. On an accepted connection, the first frame counts as started
+when the stream opens."""
 MIN_FRAME_RATE = 1_000
-"""Bytes a second at which a frame must arrive on average, after a start of one frame timeout. It bounds how long a peer
-that trickles holds a buffer (the same rule as in gossip_ext/src/net/stream.rs)."""
+"""The minimum average rate, in bytes per second, at which a frame must arrive after a grace period of one frame
+timeout. It limits how long a slow sender can occupy a buffer. The Rust extension applies the same rule."""
 WRITE_TIMEOUT = 30.0
-"""A piece of the stream is taken within this time; a peer that reads nothing for so long is gone."""
+"""Seconds within which the peer must accept one written chunk. Otherwise its connection is closed."""
 CLOSE_TIMEOUT = 1.0
-"""What closing waits for at most: our last bytes being taken, and then their word on how it ended."""
+"""Seconds for which closing waits for the peer to acknowledge the last bytes, or to send its close code."""
 
 WRITE_QUEUE_BYTES = 1_048_576
-"""One queue a connection. An empty one takes any single frame, so that the largest frame always fits."""
-WRITE_PIECE = 32_768
-"""Bytes a write: 3 ms of the loop's thread in PyPI's iroh (its buffer builder copies byte by byte)."""
-READ_BYTES = 262_144
-"""Bytes a read at most, where the library can read what is there."""
-REASON_BYTES = 256
+"""Capacity of a connection's send queue. An empty queue accepts any single frame, so the largest frame always fits."""
+MAX_WRITE_BYTES = 32_768
+"""Maximum size of one write. It blocks the event loop for 3 ms in PyPI's iroh, which copies byte by byte."""
+MAX_READ_BYTES = 262_144
+"""Maximum size of one read, if the library can return whatever data is available."""
+MAX_REASON_BYTES = 256
 
 _CLOSED_BY_PEER = re.compile(r"closed by peer: (?:(?P<reason>.*) \(code (?P<code>\d+)\)|(?P<bare>\d+))", re.DOTALL)
 
 
-class _Over(Exception):
-    """Raised in one of a carrier's tasks to end them all."""
+class _Terminate(Exception):
+    """Raised in one of a connection's tasks to stop all of them. ``close`` describes how the connection ended."""
 
     def __init__(self, close: Close) -> None:
         self.close = close
 
 
 async def open_stream(connection: Any, *, accepted: bool, open_timeout: float) -> tuple[Any, Any]:
-    """(send, recv). ConnectionLost with code 37 when the peer does not bring or take the stream in time."""
+    """Open or accept a connection's bidirectional stream, and return its (send, recv) halves. Raise ConnectionLost if
+    the connection ends first, or, with code 37, after ``open_timeout`` seconds."""
     try:
         async with asyncio.timeout(open_timeout):
             stream = await (connection.accept_bi() if accepted else connection.open_bi())
     except TimeoutError:
-        what = "opened no stream" if accepted else "let no stream be opened"
-        reason = f"the peer {what} within {open_timeout:g} s"
-        _close(connection, CloseCode.NO_STREAM, reason)
+        problem = "opened no stream" if accepted else "allowed no stream to be opened"
+        reason = f"the peer {problem} within {open_timeout:g} s"
+        _close_connection(connection, CloseCode.NO_STREAM, reason)
         raise ConnectionLost(reason, close_code=CloseCode.NO_STREAM, reason=reason) from None
     except Exception as error:
-        close = _how_it_ended(connection, error)
+        close = _describe_close(connection, error)
         raise ConnectionLost(
             f"the connection ended before its stream was open: {close.reason}",
             close_code=close.code,
@@ -80,8 +81,9 @@ async def open_stream(connection: Any, *, accepted: bool, open_timeout: float) -
     return stream if isinstance(stream, tuple) else (stream.send(), stream.recv())
 
 
-class StreamCarrier:
-    """A :class:`~broker.targets.remote.Carrier` of tasks over one stream. It lives until :meth:`end` or the peer's."""
+class StreamTransport:
+    """A :class:`~broker.targets.remote.FrameTransport` over one stream of another iroh library. Its reader and writer
+    tasks run until either side closes the connection."""
 
     def __init__(
         self,
@@ -101,12 +103,12 @@ class StreamCarrier:
         self._node_id = _node_id(connection)
         self._out = bytearray()
         self._unread = 0
-        """Bytes that are still to come of the current frame, where the library has only ``read_exact``."""
+        """The bytes of the current frame that remain to be read, if the library has only ``read_exact``."""
         self._writing = 0
         self._refused = False
         self._ending: Close | None = None
         self._work = asyncio.Event()
-        self._listens = asyncio.Event()
+        self._listening = asyncio.Event()
         self._ended = False
 
     def attach(self, receiver: Receiver) -> None:
@@ -114,7 +116,7 @@ class StreamCarrier:
         self._runner = asyncio.create_task(self._run(), name=f"iroh-event-target-{self._node_id[:8]}")
 
     def listen(self) -> None:
-        self._listens.set()
+        self._listening.set()
 
     @property
     def node_id(self) -> str:
@@ -135,15 +137,15 @@ class StreamCarrier:
         limit = self._datagram_limit()
         if limit is not None and len(payload) > limit:
             raise EventTooLarge(
-                f"the event is {len(payload)} bytes and a datagram here holds {limit}; send it reliably, or send less",
+                f"the event is {len(payload)} bytes and the datagram limit is {limit}; send it reliably, or send less",
                 size=len(payload),
                 limit=limit,
             )
         try:
             self._connection.send_datagram(payload)
         except Exception as error:
-            # The connection went, or the path's size shrank just now: either way it was a datagram.
-            log.debug("a datagram was not sent: %s", _words(error))
+            # The connection has closed or the path's size limit has just shrunk; a datagram may be lost anyway.
+            log.debug("a datagram was not sent: %s", _error_text(error))
 
     def fail(self, error: FrameError) -> None:
         self._finish(Close(error.close_code, str(error), remote=False, error=error))
@@ -159,7 +161,7 @@ class StreamCarrier:
             self._runner.cancel()
             await asyncio.wait([self._runner])
 
-    # The tasks.
+    # Reader and writer tasks.
 
     async def _run(self) -> None:
         jobs = [self._read(), self._write(), self._refuse_streams()]
@@ -169,144 +171,151 @@ class StreamCarrier:
             async with asyncio.TaskGroup() as group:
                 for job in jobs:
                     group.create_task(job)
-        except* _Over as over:
-            self._finish(_first(over))
+        except* _Terminate as group_error:
+            self._finish(_first_close(group_error))
         except* asyncio.CancelledError:
-            self._finish(_internal("cancelled"))
+            self._finish(_internal_close("cancelled"))
         except* Exception:
             log.exception("an event target failed; its connection is closed")
-            self._finish(_internal("internal error"))
+            self._finish(_internal_close("internal error"))
 
     async def _read(self) -> None:
-        await self._listens.wait()
+        await self._listening.wait()
         loop = asyncio.get_running_loop()
-        reader, inside = FrameReader(self.max_frame_bytes), 0
+        reader, partial_bytes = FrameReader(self.max_frame_bytes), 0
         began = loop.time() if self._accepted else None
         while True:
             deadline = None
             if began is not None:
-                deadline = min(began + inside / MIN_FRAME_RATE, loop.time()) + self._frame_timeout
-            data = await self._take(deadline)
+                deadline = min(began + partial_bytes / MIN_FRAME_RATE, loop.time()) + self._frame_timeout
+            data = await self._read_some(deadline)
             if not data:
-                await self._stream_ended(reader)
-            frames = self._checked(reader.feed, data)
-            inside += len(data) - sum(len(frame) + 4 for frame in frames)
+                await self._on_stream_end(reader)
+            frames = self._parse_or_terminate(reader.feed, data)
+            partial_bytes += len(data) - sum(len(frame) + 4 for frame in frames)
             if frames:
-                self._receiver.received(frames)
+                self._receiver.on_frames(frames)
             if reader.fault is not None:
-                self._over(reader.fault)
+                self._raise_protocol_error(reader.fault)
             if frames or began is None:
-                began = loop.time() if inside else None
+                began = loop.time() if partial_bytes else None
 
-    async def _take(self, deadline: float | None) -> bytes:
-        """What has come, or with a plain ``read_exact`` the next header or piece of a frame."""
+    async def _read_some(self, deadline: float | None) -> bytes:
+        """Read the available bytes before ``deadline``. If the library has only ``read_exact``, read the next header or
+        chunk of a frame."""
         try:
             async with asyncio.timeout_at(deadline):
                 if hasattr(self._recv, "read"):
-                    return bytes(await self._recv.read(READ_BYTES))
-                return await self._take_exactly()
+                    return bytes(await self._recv.read(MAX_READ_BYTES))
+                return await self._read_exact()
         except TimeoutError:
-            what = f"a frame was silent for {self._frame_timeout:g} s, or slower than {MIN_FRAME_RATE} bytes a second"
-            self._over(FrameError(what, close_code=CloseCode.FRAME_TOO_SLOW))
-        except _Over:
+            problem = (
+                f"a frame was silent for {self._frame_timeout:g} s, or slower than {MIN_FRAME_RATE} bytes a second"
+            )
+            self._raise_protocol_error(FrameError(problem, close_code=CloseCode.FRAME_TOO_SLOW))
+        except _Terminate:
             raise
         except Exception as error:
-            raise _Over(_how_it_ended(self._connection, error)) from error
+            raise _Terminate(_describe_close(self._connection, error)) from error
 
-    async def _take_exactly(self) -> bytes:
+    async def _read_exact(self) -> bytes:
         if not self._unread:
             header = bytes(await self._recv.read_exact(4))
-            self._unread = int.from_bytes(header, "big")  # the reader refuses a bad size before more is read
+            self._unread = int.from_bytes(header, "big")  # FrameReader rejects an invalid size before the next read
             return header
-        # Progress shows only between reads, so a piece is what the slowest peer allowed sends in half the timeout.
+        # Progress is visible only between reads, so read what the slowest allowed peer sends in half the timeout.
         size = int(min(self._unread, max(MIN_FRAME_RATE, MIN_FRAME_RATE * self._frame_timeout / 2)))
         self._unread -= size
         return bytes(await self._recv.read_exact(size))
 
-    async def _stream_ended(self, reader: FrameReader) -> NoReturn:
-        """The peer's side of the stream is over. Its close code, if any, is on the way."""
-        self._checked(lambda _: reader.finish(), b"")
+    async def _on_stream_end(self, reader: FrameReader) -> NoReturn:
+        """Terminate the connection after the peer has finished its stream, waiting briefly for the peer's
+        close code."""
+        self._parse_or_terminate(lambda _: reader.finish(), b"")
         if hasattr(self._connection, "closed"):
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(CLOSE_TIMEOUT):
                     await self._connection.closed()
-                raise _Over(_how_it_ended(self._connection, None))
-        raise _Over(Close(CloseCode.NORMAL, "the peer ended its stream", remote=True, error=None))
+                raise _Terminate(_describe_close(self._connection, None))
+        raise _Terminate(Close(CloseCode.NORMAL, "the peer ended its stream", remote=True, error=None))
 
-    def _checked(self, read: Callable[[bytes], Any], data: bytes) -> Any:
+    def _parse_or_terminate(self, read: Callable[[bytes], Any], data: bytes) -> Any:
         try:
             return read(data)
         except FrameError as error:
-            self._over(error)
+            self._raise_protocol_error(error)
 
-    def _over(self, error: FrameError) -> NoReturn:
-        raise _Over(Close(error.close_code, str(error), remote=False, error=error)) from error
+    def _raise_protocol_error(self, error: FrameError) -> NoReturn:
+        raise _Terminate(Close(error.close_code, str(error), remote=False, error=error)) from error
 
     async def _write(self) -> None:
         while True:
             await self._work.wait()
             self._work.clear()
             while self._out:
-                await self._write_piece()
+                await self._write_chunk()
             if self._ending is not None:
-                await self._say_goodbye()
-                raise _Over(self._ending)
+                await self._finish_stream()
+                raise _Terminate(self._ending)
 
-    async def _write_piece(self) -> None:
-        piece = bytes(self._out[:WRITE_PIECE])
-        del self._out[:WRITE_PIECE]
-        self._writing = len(piece)
+    async def _write_chunk(self) -> None:
+        chunk = bytes(self._out[:MAX_WRITE_BYTES])
+        del self._out[:MAX_WRITE_BYTES]
+        self._writing = len(chunk)
         try:
             async with asyncio.timeout(self._write_timeout):
-                await self._send.write_all(piece)
+                await self._send.write_all(chunk)
         except TimeoutError:
-            what = f"the peer read nothing for {self._write_timeout:g} s"
-            self._over(FrameError(what, close_code=CloseCode.SLOW_CONSUMER))
+            problem = f"the peer read nothing for {self._write_timeout:g} s"
+            self._raise_protocol_error(FrameError(problem, close_code=CloseCode.SLOW_CONSUMER))
         except Exception as error:
-            raise _Over(_how_it_ended(self._connection, error)) from error
+            raise _Terminate(_describe_close(self._connection, error)) from error
         self._writing = 0
         if self._refused and len(self._out) <= self._queue_bytes // 2:
             self._refused = False
-            self._receiver.drained()
+            self._receiver.on_drained()
 
-    async def _say_goodbye(self) -> None:
-        """QUIC's close throws away what is still under way, so the stream is finished first and its end
-        acknowledged."""
+    async def _finish_stream(self) -> None:
+        """Finish the send stream and wait for the peer's acknowledgement, because closing a QUIC connection discards
+        data in flight."""
         with contextlib.suppress(Exception):
             async with asyncio.timeout(CLOSE_TIMEOUT):
                 await self._send.finish()
                 await self._send.stopped()
 
     async def _refuse_streams(self) -> None:
-        """One stream a connection."""
+        """Close the connection if the peer opens a second stream."""
         try:
             await self._connection.accept_bi()
         except Exception as error:
-            log.debug("no more streams: %s", _words(error))  # the reader says how the connection ended
+            log.debug("no more streams: %s", _error_text(error))  # the reader task reports how the connection ended
         else:
-            self._over(FrameError("a second stream on one connection", close_code=CloseCode.SECOND_STREAM))
+            self._raise_protocol_error(
+                FrameError("a second stream on one connection", close_code=CloseCode.SECOND_STREAM)
+            )
 
     async def _read_datagrams(self) -> None:
-        await self._listens.wait()
+        await self._listening.wait()
         while True:
             try:
                 payload = bytes(await self._connection.read_datagram())
             except Exception as error:
-                log.debug("no more datagrams: %s", _words(error))
+                log.debug("no more datagrams: %s", _error_text(error))
                 return
-            self._receiver.received_datagram(payload)
+            self._receiver.on_datagram(payload)
 
-    # The end.
+    # Closing.
 
     def _finish(self, close: Close) -> None:
         if self._ended:
             return
         self._ended = True
-        _close(self._connection, close.code or CloseCode.NORMAL, close.reason)
-        self._receiver.ended(close)
+        _close_connection(self._connection, close.code or CloseCode.NORMAL, close.reason)
+        self._receiver.on_closed(close)
 
     def _datagram_limit(self) -> int | None:
-        """None: the library does not tell."""
+        """Return the size limit of a datagram in bytes: 0 if datagrams are unsupported, or None if the library does not
+        report a limit."""
         if not hasattr(self._connection, "send_datagram"):
             return 0
         if not hasattr(self._connection, "max_datagram_size"):
@@ -314,15 +323,15 @@ class StreamCarrier:
         return int(self._connection.max_datagram_size() or 0)
 
 
-def _internal(reason: str) -> Close:
+def _internal_close(reason: str) -> Close:
     return Close(CloseCode.INTERNAL, reason, remote=False, error=Closed(f"the event target was closed: {reason}"))
 
 
-def _first(over: BaseExceptionGroup[_Over]) -> Close:
-    error: BaseException = over
+def _first_close(group_error: BaseExceptionGroup[_Terminate]) -> Close:
+    error: BaseException = group_error
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
-    assert isinstance(error, _Over)
+    assert isinstance(error, _Terminate)
     return error.close
 
 
@@ -331,29 +340,31 @@ def _node_id(connection: Any) -> str:
     return str(getattr(connection, name)())
 
 
-def _close(connection: Any, code: int, reason: str) -> None:
-    """Best effort: upstream's surface has no close, and it may be gone already."""
+def _close_connection(connection: Any, code: int, reason: str) -> None:
+    """Close another library's connection, ignoring errors. The base specification has no ``close``, and the connection
+    may already be closed."""
     if hasattr(connection, "close"):
         with contextlib.suppress(Exception):
-            connection.close(int(code), reason.encode()[:REASON_BYTES])
+            connection.close(int(code), reason.encode()[:MAX_REASON_BYTES])
 
 
-def _how_it_ended(connection: Any, error: Exception | None) -> Close:
-    """PyPI's iroh tells code and reason in one line of words; without them the path is taken to have died."""
-    words = ""
+def _describe_close(connection: Any, error: Exception | None) -> Close:
+    """Build the `Close` for an ended connection by parsing the close reason text of PyPI's iroh. Without a close code
+    in it, assume that the network path failed."""
+    text = ""
     if hasattr(connection, "close_reason"):
         with contextlib.suppress(Exception):
-            words = str(connection.close_reason() or "")
-    if (match := _CLOSED_BY_PEER.fullmatch(words)) is not None:
+            text = str(connection.close_reason() or "")
+    if (match := _CLOSED_BY_PEER.fullmatch(text)) is not None:
         code = int(match["code"] or match["bare"])
         reason = match["reason"] or ""
         lost = ConnectionLost(f"the peer closed the connection: {reason} (code {code})", close_code=code, reason=reason)
         return Close(code, reason, remote=True, error=None if code == CloseCode.NORMAL else lost)
-    reason = words or (_words(error) if error is not None else "the connection is gone")
+    reason = text or (_error_text(error) if error is not None else "the connection is gone")
     return Close(None, reason, remote=True, error=ConnectionLost(f"the connection was lost: {reason}", reason=reason))
 
 
-def _words(error: Exception) -> str:
-    """IrohError has no text of its own; its ``message()`` does."""
+def _error_text(error: Exception) -> str:
+    """Return an exception's message. PyPI's IrohError provides it only through ``message()``."""
     message = getattr(error, "message", None)
     return str(message()) if callable(message) else str(error) or type(error).__name__

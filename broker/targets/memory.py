@@ -1,27 +1,27 @@
-"""The target that stays in the process: what is dispatched is heard before ``dispatch_event`` returns.
+"""The in-process event target, for tests and for programs that need no network.
 
-The twin of the others in tests and the default of a program that needs no network. Events are not copied and need not
-be JSON.
+Listeners are called before ``dispatch_event`` returns. Events are not copied, and need not be serialisable as JSON.
 """
 
 from __future__ import annotations
 
 from broker.errors import Closed
-from broker.targets.event_target import CLOSE, Close, Event, Listener, Listeners, check_event
+from broker.targets.event_target import CLOSE, Close, Event, Listener, ListenerTable, check_event
 
 __all__ = ["MemoryEventTarget", "create_memory_event_target"]
 
 
 class MemoryEventTarget:
-    """An event target without a wire. It is never full, so it never refuses."""
+    """An event target that calls its own listeners directly. It has no queue, so ``dispatch_event`` never returns
+    False."""
 
     def __init__(self) -> None:
-        self._listeners = Listeners()
+        self._listeners = ListenerTable()
         self._close: Close | None = None
 
     @property
     def closed(self) -> Close | None:
-        """How it ended, or None while it lives."""
+        """A description of how the target ended, or None while it is open."""
         return self._close
 
     def add_event_listener(self, type: str, listener: Listener) -> None:
@@ -39,12 +39,16 @@ class MemoryEventTarget:
         return True
 
     async def close(self, code: int = 0, reason: str = "") -> None:
-        """Tells the listeners of ``CLOSE``; a second call does nothing."""
+        """Close the target and emit ``CLOSE`` to its listeners. A second call does nothing."""
         if self._close is None:
             self._close = Close(code, reason, remote=False, error=None)
             self._listeners.emit(Event(CLOSE, self._close))
 
 
 def create_memory_event_target() -> MemoryEventTarget:
-    """A new target, connected to nothing but itself."""
+    """Create an event target that works within this process.
+
+    Returns:
+        A target that calls its listeners before ``dispatch_event`` returns. It does not copy events.
+    """
     return MemoryEventTarget()

@@ -1,11 +1,12 @@
-"""Publish and subscribe on any event target, and three operators on what comes out.
+"""Publish/subscribe on any event target, and the stream operators ``filter``, ``map`` and ``pipe``.
 
-A subscription is an async iterator with a bounded queue. Stopping it (``aclose``, leaving ``async with``, or dropping
-the last reference to it, as ``break`` in ``async for x in pubsub.subscribe(...)`` does) takes its listener away; a
-remote target says ``__subscribe`` for the first listener of a topic and ``__unsubscribe`` after the last one, whoever
-they are. A reader that does not keep up reads what was queued and then gets SlowConsumer; one whose target failed gets
-that error. Not here: order, repair and resumption across reconnects, which are the spoke's subscriptions
-(broker/spoke/).
+A subscription is an async iterator with a bounded queue. Its listener is removed by ``aclose``, by leaving ``async
+with``, or by dropping the last reference to it, as ``break`` does in ``async for x in pubsub.subscribe(...)``. A remote
+target sends ``__subscribe`` for the first listener of a topic and ``__unsubscribe`` after the last, whichever
+subscriptions they belong to.
+
+A consumer that falls behind reads the queued events and then gets SlowConsumer. If the target fails, the consumer gets
+the target's error. Only a spoke's subscriptions order and repair events, and resume after a reconnect.
 """
 
 from __future__ import annotations
@@ -23,21 +24,21 @@ from broker.errors import BrokerError, SlowConsumer
 from broker.runtime.owner_loop import OwnerLoop
 from broker.targets.event_target import CLOSE, Event, EventTarget
 
-__all__ = ["SUBSCRIPTION_EVENTS", "PubSub", "Stream", "Subscription", "create_pubsub", "filter", "map", "pipe"]
+__all__ = ["SUBSCRIPTION_EVENTS", "PubSub", "Stream", "TargetSubscription", "create_pubsub", "filter", "map", "pipe"]
 
 SUBSCRIPTION_EVENTS = 1_024
-"""Default bound of a subscription's queue: unread events, one queue a subscription. graphql-yoga's Repeater has the
-same number, and drops beyond it without a word."""
+"""The default limit on a subscription's unread events. graphql-yoga's Repeater has the same limit, but drops further
+events silently."""
 
 T = TypeVar("T")
 U = TypeVar("U")
 
 
 class Stream(AsyncIterator[T]):
-    """An async iterator that can be stopped. It has one reader."""
+    """An async iterator for a single consumer, which can be stopped with ``aclose`` or ``async with``."""
 
     async def aclose(self) -> None:
-        """Stops it; reading on ends at once. A second call does nothing."""
+        """Stop the stream, so that iteration ends immediately. A second call does nothing."""
         raise NotImplementedError
 
     async def __aenter__(self) -> Self:
@@ -50,23 +51,23 @@ class Stream(AsyncIterator[T]):
 
 
 class _Queue(Generic[T]):
-    """What a subscription's listener fills. Apart from the subscription, so that the target does not keep that
-    alive."""
+    """The bounded queue that a subscription's listener fills. It is a separate object so that the event target's
+    reference to the listener does not keep the subscription alive."""
 
-    __slots__ = ("_limit", "_pick", "_reader", "error", "items", "over", "stop", "waiter")
+    __slots__ = ("_extract", "_limit", "_reader", "error", "finished", "items", "stop", "waiter")
 
-    def __init__(self, pick: Callable[[Event], T], limit: int) -> None:
+    def __init__(self, extract: Callable[[Event], T], limit: int) -> None:
         self.items: deque[T] = deque()
-        self.over = False
+        self.finished = False
         self.error: BrokerError | None = None
         self.waiter: asyncio.Future[None] | None = None
-        self.stop: Callable[[], None] = _nothing
-        self._pick, self._limit = pick, limit
+        self.stop: Callable[[], None] = _noop
+        self._extract, self._limit = extract, limit
         self._reader = OwnerLoop("this subscription").claim()
 
-    def event(self, event: Event) -> None:
+    def on_event(self, event: Event) -> None:
         if len(self.items) < self._limit:
-            self.items.append(self._pick(event))
+            self.items.append(self._extract(event))
             self.wake()
             return
         self.finish(
@@ -77,18 +78,19 @@ class _Queue(Generic[T]):
             )
         )
 
-    def target_closed(self, event: Event) -> None:
+    def on_target_closed(self, event: Event) -> None:
         self.finish(event.detail.error)
 
     def finish(self, error: BrokerError | None) -> None:
-        if not self.over:
-            self.over, self.error = True, error
+        """Stop listening. The consumer reads the queued items and then gets ``error``, if there is one."""
+        if not self.finished:
+            self.finished, self.error = True, error
             self.stop()
-            self.stop = _nothing  # it knows this queue: a circle
+            self.stop = _noop  # break the reference cycle through the closure
             self.wake()
 
     def wake(self) -> None:
-        """Wake the reader. Listeners may be called in another thread than the reader's."""
+        """Wake the consumer, which may run in another thread than the listener."""
         self._reader.post(self._wake)
 
     def _wake(self) -> None:
@@ -96,18 +98,19 @@ class _Queue(Generic[T]):
             self.waiter.set_result(None)
 
 
-def _nothing() -> None:
-    """There is no listener to take away, or no more."""
+def _noop() -> None:
+    """Do nothing. This is a queue's ``stop`` function while it has no listener to remove."""
 
 
-class Subscription(Stream[T]):
-    """What ``subscribe`` returns. It listens from then on, before the first read."""
+class TargetSubscription(Stream[T]):
+    """An async iterator over the events of one topic or pattern on an event target. It queues events from its creation,
+    before the first read."""
 
-    def __init__(self, target: EventTarget, type: str, pick: Callable[[Event], T], limit: int) -> None:
+    def __init__(self, target: EventTarget, type: str, extract: Callable[[Event], T], limit: int) -> None:
         if limit < 1:
-            raise ValueError("limit: a subscription holds at least one event")
-        queue = self._queue = _Queue(pick, limit)
-        on_event, on_close = queue.event, queue.target_closed
+            raise ValueError(f"limit must be at least 1; got {limit}")
+        queue = self._queue = _Queue(extract, limit)
+        on_event, on_close = queue.on_event, queue.on_target_closed
         target.add_event_listener(type, on_event)
         target.add_event_listener(CLOSE, on_close)
 
@@ -116,23 +119,25 @@ class Subscription(Stream[T]):
             target.remove_event_listener(CLOSE, on_close)
 
         queue.stop = stop
-        if queue.over:  # the target was closed already
+        if queue.finished:  # the target was closed already
             stop()
-        weakref.finalize(self, _run_in, asyncio.get_running_loop(), threading.get_ident(), stop).atexit = False
+        weakref.finalize(self, _stop_on_loop, asyncio.get_running_loop(), threading.get_ident(), stop).atexit = False
 
     @property
     def queued(self) -> int:
-        """Events that came and were not read."""
+        """The number of events that have been received but not yet read."""
         return len(self._queue.items)
 
     async def __anext__(self) -> T:
         queue = self._queue
         while not queue.items:
-            if queue.over and not queue.items:  # another thread may just have added the last one
+            if queue.finished and not queue.items:  # another thread may just have added the last one
                 error, queue.error = queue.error, None
                 raise error or StopAsyncIteration
             if queue.waiter is not None:
-                raise RuntimeError("one subscription has one reader; subscribe twice for two")
+                raise RuntimeError(
+                    "a subscription can have only one reader at a time; subscribe again for a second reader"
+                )
             queue.waiter = asyncio.get_running_loop().create_future()
             try:
                 await queue.waiter
@@ -146,8 +151,8 @@ class Subscription(Stream[T]):
         self._queue.error = None
 
 
-def _run_in(loop: asyncio.AbstractEventLoop, thread: int, stop: Callable[[], None]) -> None:
-    """A finalizer may run on any thread; listeners are the loop's."""
+def _stop_on_loop(loop: asyncio.AbstractEventLoop, thread: int, stop: Callable[[], None]) -> None:
+    """Call ``stop`` in the event loop's thread, which owns the listeners. A finalizer may run in any thread."""
     if threading.get_ident() == thread:
         stop()
     elif not loop.is_closed():
@@ -155,32 +160,81 @@ def _run_in(loop: asyncio.AbstractEventLoop, thread: int, stop: Callable[[], Non
 
 
 class PubSub:
-    """Publish and subscribe on one target."""
+    """Publishes events to an event target, and subscribes to its events as async iterators.
+
+    Args:
+        event_target: The target that carries the events.
+    """
 
     def __init__(self, event_target: EventTarget) -> None:
         self.event_target = event_target
 
     def publish(self, type: str, detail: Any = None, *, reliable: bool = True) -> bool:
-        """False: the path is full and the event was not taken; the target's ``DRAIN`` says when to try again."""
+        """Publish an event without waiting for its delivery.
+
+        Args:
+            type: The topic.
+            detail: The payload.
+            reliable: If False, the event may be lost or reordered.
+        Returns:
+            False if the send queue is full and the event was not sent. Try again after the target's ``DRAIN`` event.
+        Raises:
+            TopicError: The topic is invalid.
+            EventTooLarge: The encoded event exceeds the frame or datagram limit.
+            ValueError: The payload cannot be serialised as JSON.
+            Closed: The target is closed.
+            ConnectionLost: The target has lost its connection.
+        """
         return self.event_target.dispatch_event(Event(type, detail), reliable=reliable)
 
-    def subscribe(self, type: str, *, limit: int = SUBSCRIPTION_EVENTS) -> Subscription[Any]:
-        """The details of the events of a topic or pattern."""
-        return Subscription(self.event_target, type, lambda event: event.detail, limit)
+    def subscribe(self, type: str, *, limit: int = SUBSCRIPTION_EVENTS) -> TargetSubscription[Any]:
+        """Subscribe to the payloads of a topic's events.
 
-    def events(self, type: str, *, limit: int = SUBSCRIPTION_EVENTS) -> Subscription[Event]:
-        """The same, as whole events: a pattern's reader wants the topic too."""
-        return Subscription(self.event_target, type, lambda event: event, limit)
+        Args:
+            type: A topic or pattern.
+            limit: The maximum number of unread events. Beyond it the subscription ends, and raises SlowConsumer after
+                the queued events have been read.
+        Returns:
+            An async iterator of each event's ``detail``. Stop it with ``aclose`` or ``async with``.
+        Raises:
+            TopicError: The topic or pattern is invalid.
+            ValueError: ``limit`` is less than 1.
+        """
+        return TargetSubscription(self.event_target, type, lambda event: event.detail, limit)
+
+    def events(self, type: str, *, limit: int = SUBSCRIPTION_EVENTS) -> TargetSubscription[Event]:
+        """Subscribe to whole events rather than payloads, for example to see which topic matched a pattern.
+
+        Args:
+            type: A topic or pattern.
+            limit: The maximum number of unread events, as in :meth:`subscribe`.
+        Returns:
+            An async iterator of events. Stop it with ``aclose`` or ``async with``.
+        Raises:
+            TopicError: The topic or pattern is invalid.
+            ValueError: ``limit`` is less than 1.
+        """
+        return TargetSubscription(self.event_target, type, lambda event: event, limit)
 
 
 def create_pubsub(event_target: EventTarget) -> PubSub:
-    """Any target will do; several on one target share its subscriptions."""
+    """Add ``publish`` and ``subscribe`` to an event target.
+
+    Args:
+        event_target: Any event target. Several `PubSub` objects on one target share its subscriptions at the peer.
+    Returns:
+        A `PubSub` that uses the target.
+    """
     return PubSub(event_target)
 
 
-class _Operated(Stream[U], Generic[T, U]):
-    """A stream made of another. ``step`` gives a result and whether it counts. No generator: one that is dropped is
-    closed a loop turn later, and so would its source be."""
+class _OperatorStream(Stream[U], Generic[T, U]):
+    """A stream that applies ``step`` to each value of another stream. ``step`` returns whether to yield a result, and
+    the result.
+
+    It is not an async generator, because a dropped generator, and therefore its source, would be closed only in a later
+    event loop iteration.
+    """
 
     def __init__(self, source: AsyncIterable[T], step: Callable[[T], Awaitable[tuple[bool, U]]]) -> None:
         self._source, self._step = source.__aiter__(), step
@@ -188,8 +242,8 @@ class _Operated(Stream[U], Generic[T, U]):
 
     async def __anext__(self) -> U:
         while not self._stopped:
-            counts, result = await self._step(await self._source.__anext__())
-            if counts:
+            keep, result = await self._step(await self._source.__anext__())
+            if keep:
                 return result
         raise StopAsyncIteration
 
@@ -201,35 +255,55 @@ class _Operated(Stream[U], Generic[T, U]):
 
 
 def filter(predicate: Callable[[T], bool | Awaitable[bool]]) -> Callable[[AsyncIterable[T]], Stream[T]]:
-    """An operator that lets through what ``predicate`` (plain or async) says yes to."""
+    """Create a stream operator that keeps only the values that satisfy a condition.
+
+    Args:
+        predicate: A plain or async function that returns True for the values to keep.
+    Returns:
+        An operator for `pipe`.
+    """
 
     async def step(value: T) -> tuple[bool, T]:
-        return await _value(predicate(value)), value
+        return await _maybe_await(predicate(value)), value
 
-    return lambda source: _Operated(source, step)
+    return lambda source: _OperatorStream(source, step)
 
 
 def map(function: Callable[[T], U | Awaitable[U]]) -> Callable[[AsyncIterable[T]], Stream[U]]:
-    """An operator that puts ``function`` (plain or async) of each value in its place."""
+    """Create a stream operator that transforms each value.
+
+    Args:
+        function: A plain or async function whose result replaces the value.
+    Returns:
+        An operator for `pipe`.
+    """
 
     async def step(value: T) -> tuple[bool, U]:
-        return True, await _value(function(value))
+        return True, await _maybe_await(function(value))
 
-    return lambda source: _Operated(source, step)
+    return lambda source: _OperatorStream(source, step)
 
 
-async def _value(result: U | Awaitable[U]) -> U:
+async def _maybe_await(result: U | Awaitable[U]) -> U:
     return await result if inspect.isawaitable(result) else result
 
 
 def pipe(source: AsyncIterable[Any], *operators: Callable[[AsyncIterable[Any]], Stream[Any]]) -> Stream[Any]:
-    """``source`` through the operators from left to right; stopping the result stops the source. Untyped on purpose:
-    the typed form costs upstream 288 lines of overloads."""
+    """Apply stream operators to an async iterable, from left to right.
+
+    The value types are deliberately ``Any``: the typed equivalent in ``@alkdev/pubsub`` takes 288 lines of overloads.
+
+    Args:
+        source: A subscription or any other async iterable.
+        *operators: Operators such as those made by `filter` and `map`.
+    Returns:
+        The resulting stream. Stopping it also stops ``source``.
+    """
     stream: AsyncIterable[Any] = source
     for operator in operators:
         stream = operator(stream)
-    return stream if isinstance(stream, Stream) else _Operated(stream, _same)
+    return stream if isinstance(stream, Stream) else _OperatorStream(stream, _identity)
 
 
-async def _same(value: Any) -> tuple[bool, Any]:
+async def _identity(value: Any) -> tuple[bool, Any]:
     return True, value

@@ -1,7 +1,8 @@
-"""The target of a Redis server: each target of one server hears what any of them dispatches.
+"""The Redis event target: every target on one Redis server receives the events that any of them dispatches.
 
-An event is the wire's JSON, ``{"type", "detail", "meta"?}``. This file has the listeners, the queue and the tries; the
-two ways through Redis are redis/channels.py and redis/stream.py. Not here: verdicts, which are a hub's.
+Events are encoded as on the wire, ``{"type", "detail", "meta"?}``. This module implements the listeners, the send queue
+and reconnection; broker/redis/channels.py implements Pub/Sub, and broker/redis/stream.py Redis Streams. There are no
+verdicts, because those require a hub.
 """
 
 from __future__ import annotations
@@ -28,10 +29,10 @@ from broker.targets.event_target import (
     Close,
     Event,
     Listener,
-    Listeners,
-    after_the_end,
+    ListenerTable,
     check_event,
-    too_large,
+    closed_error,
+    too_large_error,
 )
 
 if TYPE_CHECKING:
@@ -42,33 +43,39 @@ __all__ = ["RedisEventTarget", "create_redis_event_target", "event_of"]
 log = logging.getLogger("broker.targets")
 
 QUEUE_BYTES: Final = 1_048_576
-"""Events that the server has not taken yet. An empty queue takes any single one."""
+"""Maximum bytes of dispatched events that Redis has not accepted yet. An empty queue accepts any single event."""
 
 
 class RedisEventTarget:
-    """See :func:`create_redis_event_target`."""
+    """An event target that exchanges events through Redis Pub/Sub or a Redis stream. :func:`create_redis_event_target`
+    describes its arguments."""
 
     def __init__(
         self, client: str | Redis, *, history: int = 0, since: Literal["start"] | None = None, stream: str = KEY
     ) -> None:
         if type(history) is not int or history < 0:
-            raise ValueError(f"history {history!r}: the number of events that Redis keeps, or 0 for Pub/Sub")
+            raise ValueError(f"history must be the number of events to retain, or 0 for Pub/Sub; got {history!r}")
         if since not in (None, "start") or (not history and (since or stream != KEY)):
-            raise ValueError("since is None or 'start'; since and stream need a history, as Pub/Sub keeps nothing")
+            raise ValueError(
+                "since must be None or 'start', and both since and stream require history > 0, because Pub/Sub retains "
+                f"no events; got since={since!r}, stream={stream!r}, history={history}"
+            )
         self._server = server = Server(client)
-        self._way = (
-            RedisStream(server, self._hear, self._tell, key=stream, length=history, since=START if since else END)
+        self._backend = (
+            RedisStream(
+                server, self._on_message, self._report_error, key=stream, length=history, since=START if since else END
+            )
             if history
-            else RedisChannels(server, self._hear, self._tell)
+            else RedisChannels(server, self._on_message, self._report_error)
         )
         self._reconnects = isinstance(client, str) or history > 0
-        self._pauses: Iterator[float] | None = None
-        """While Redis fails."""
-        self._listeners = Listeners()
-        self._wanted = set[str]()
+        self._backoff: Iterator[float] | None = None
+        """The delays between reconnection attempts during an outage; None while Redis works."""
+        self._listeners = ListenerTable()
+        self._patterns = set[str]()
         self._queue: list[tuple[str, bytes]] = []
         self._batch: list[tuple[str, bytes]] = []
-        """What is being sent."""
+        """The topics and payloads that are currently being sent to Redis."""
         self._queued = 0
         self._refused = False
         self._work = asyncio.Event()
@@ -79,13 +86,27 @@ class RedisEventTarget:
 
     @property
     def closed(self) -> Close | None:
-        """How it ended, or None while it lives."""
+        """A description of how the target ended, or None while it is open."""
         return self._close
 
     def add_event_listener(self, type: str, listener: Listener) -> None:
+        """Register a function to be called with each matching event, and subscribe at Redis if necessary.
+
+        Args:
+            type: A topic, a topic pattern, a protocol message type, or one of ``ERROR``, ``CLOSE`` and ``DRAIN``.
+            listener: The function to call. Adding it again has no effect.
+        Raises:
+            TopicError: ``type`` is not a valid topic or pattern.
+        """
         self._owner.call(partial(self._add, type, listener))
 
     def remove_event_listener(self, type: str, listener: Listener) -> None:
+        """Stop calling a listener for one event type. An unknown listener is ignored.
+
+        Args:
+            type: The type or pattern with which the listener was added.
+            listener: The function to remove.
+        """
         self._owner.call(partial(self._remove, type, listener))
 
     def _add(self, type: str, listener: Listener) -> None:
@@ -95,25 +116,39 @@ class RedisEventTarget:
         if type == CLOSE and self._close is not None:
             listener(Event(CLOSE, self._close))
         if new and type not in LOCAL_TYPES:
-            self._wanted.add(type)
+            self._patterns.add(type)
             self._work.set()
 
     def _remove(self, type: str, listener: Listener) -> None:
         if self._listeners.remove(type, listener) and type not in self._listeners and type not in LOCAL_TYPES:
-            self._wanted.remove(type)
+            self._patterns.remove(type)
             self._work.set()
 
     def dispatch_event(self, event: Event, *, reliable: bool = True) -> bool:
-        """As every target's. ``reliable`` changes nothing: Redis has one way."""
+        """Queue an event for sending to Redis.
+
+        Args:
+            event: The event to send.
+            reliable: Ignored, because Redis has only one delivery mode.
+        Returns:
+            False if the send queue is full and the event was not queued. ``DRAIN`` is emitted when it has capacity
+            again.
+        Raises:
+            TopicError: The event's type is not a valid topic.
+            EventTooLarge: The encoded event exceeds 1 MiB.
+            ValueError: The event cannot be serialised as JSON, or has one of the local types.
+            Closed: The target is closed.
+            ConnectionLost: The target has lost its connection for good.
+        """
         return self._owner.call(partial(self._dispatch, event)) if self._owner.is_foreign() else self._dispatch(event)
 
     def _dispatch(self, event: Event) -> bool:
         check_event(event)
         if self._ending is not None or self._close is not None:
-            raise after_the_end(self._close)
+            raise closed_error(self._close)
         payload = encode(event.type, event.detail, event.meta)
         if len(payload) > MAX_FRAME_BYTES:
-            raise too_large(event.type, len(payload), MAX_FRAME_BYTES)
+            raise too_large_error(event.type, len(payload), MAX_FRAME_BYTES)
         if self._queued and self._queued + len(payload) > QUEUE_BYTES:
             self._refused = True
             return False
@@ -123,8 +158,13 @@ class RedisEventTarget:
         return True
 
     async def close(self, code: int = CloseCode.NORMAL, reason: str = "") -> None:
-        """Ends it when the server has taken what was dispatched, and the listeners have heard what was theirs of it. A
-        second call changes nothing."""
+        """Close the target, after Redis has accepted all dispatched events and this target's own listeners have
+        received those that match. A second call has no further effect.
+
+        Args:
+            code: The close code for the ``CLOSE`` event.
+            reason: The explanation for the ``CLOSE`` event.
+        """
         if self._owner.is_foreign():
             return await self._owner.run_anywhere(partial(self.close, code, reason), may_wait=True)
         if self._ending is None:
@@ -143,54 +183,55 @@ class RedisEventTarget:
     async def _run(self) -> None:
         close = Close(CloseCode.INTERNAL, "cancelled", remote=False, error=ConnectionLost("the target was cancelled"))
         try:
-            close = await self._keep_trying()
+            close = await self._run_with_retries()
         finally:
             self._close = close
             self._queue, self._batch = [], []
             await self._server.aclose()
             if close.error is not None:
-                self._tell(close.error)
+                self._report_error(close.error)
             self._listeners.emit(Event(CLOSE, close))
 
-    async def _keep_trying(self) -> Close:
+    async def _run_with_retries(self) -> Close:
         while True:
             try:
-                async with self._way.receiving():
+                async with self._backend.receiving():
                     return await self._write()
             except Exception as errors:
                 error = unwrap_group(errors)
             if not (isinstance(error, RedisFails) and error.retryable and self._reconnects) or self._ending:
-                why, left = str(error), len(self._batch) + len(self._queue)
-                unsent = f"\n{left} that were dispatched here may not have arrived" if left else ""
-                what = f"the connection to Redis was lost, and events may be missing: {why}{unsent}"
-                return Close(None, why, remote=True, error=ConnectionLost(what, reason=why))
-            if self._pauses is None:
-                self._pauses = pauses()
-                self._tell(error)
-            await asyncio.sleep(next(self._pauses))
+                reason, pending = str(error), len(self._batch) + len(self._queue)
+                unsent = f"\n{pending} that were dispatched here may not have arrived" if pending else ""
+                message = f"the connection to Redis was lost, and events may be missing: {reason}{unsent}"
+                return Close(None, reason, remote=True, error=ConnectionLost(message, reason=reason))
+            if self._backoff is None:
+                self._backoff = pauses()
+                self._report_error(error)
+            await asyncio.sleep(next(self._backoff))
 
     async def _write(self) -> Close:
-        """Tells the server what is listened for, then what was dispatched: who listened by then hears it."""
+        """Send subscription changes and queued events to Redis until the target closes. Subscriptions go first, so that
+        a listener receives every event dispatched after it was added."""
         while True:
             self._work.clear()
             if not self._batch:
                 self._batch, self._queue = self._queue, []
-            await self._way.listen(self._wanted)
+            await self._backend.listen(self._patterns)
             if self._batch:
-                await self._way.send(self._batch)
+                await self._backend.send(self._batch)
             self._queued -= sum(len(payload) for _, payload in self._batch)
-            self._batch, self._pauses = [], None
+            self._batch, self._backoff = [], None
             if self._refused and self._queued <= QUEUE_BYTES // 2:
                 self._refused = False
                 self._listeners.emit(Event(DRAIN))
             if self._queue:
                 continue
             if self._ending is not None:
-                await self._way.finish()
+                await self._backend.finish()
                 return self._ending
             await self._work.wait()
 
-    def _hear(self, data: bytes, channel: str | None = None) -> None:
+    def _on_message(self, data: bytes, channel: str | None = None) -> None:
         try:
             event = event_of(data, channel)
         except FrameError as error:
@@ -198,27 +239,41 @@ class RedisEventTarget:
         else:
             self._listeners.emit(event)
 
-    def _tell(self, error: BrokerError) -> None:
+    def _report_error(self, error: BrokerError) -> None:
         if ERROR not in self._listeners:
             log.warning("%s", error)
         self._listeners.emit(Event(ERROR, error))
 
 
 def event_of(data: bytes, channel: str | None) -> Event:
-    """Of a channel, or of a stream. Anybody may write anything there: FrameError."""
+    """Decode a message from the Pub/Sub ``channel``, or from a stream if that is None. Any Redis client can write
+    there, so raise FrameError if it is malformed, has a local type, or does not match its channel."""
     event = Event(*decode(data))
     if channel not in (None, event.type) or event.type in LOCAL_TYPES:
         where = "in the stream" if channel is None else f"on the channel {channel[:80]!r}"
-        raise FrameError(f"an event of type {event.type[:80]!r} {where}", close_code=CloseCode.BAD_MESSAGE)
+        raise FrameError(
+            f"an event of type {event.type[:80]!r} is not allowed {where}", close_code=CloseCode.BAD_MESSAGE
+        )
     return event
 
 
 def create_redis_event_target(
     client: str | Redis, *, history: int = 0, since: Literal["start"] | None = None, stream: str = KEY
 ) -> RedisEventTarget:
-    """The target of a URL, or of a ``redis.asyncio.Redis``, which stays the caller's.
+    """Create an event target that exchanges events with all other targets on a Redis server.
 
-    Events go by Pub/Sub; with ``history`` by the Redis Stream ``stream``, which keeps so many, and ``since="start"``
-    begins with those. It connects by itself, and again after a break: ``ERROR`` tells of that (``RedisFails``) and of
-    each gap (``Missed``). A refusal ends it, and so does the first break of Pub/Sub on the caller's client."""
+    The target connects in the background and reconnects after an outage. It emits ``ERROR`` with ``RedisFails`` for the
+    outage and with ``Missed`` for each gap. It closes if Redis refuses it, or when a Pub/Sub connection of a client
+    passed in by the caller breaks.
+
+    Args:
+        client: A Redis URL, or a ``redis.asyncio.Redis``, which the caller remains responsible for closing.
+        history: 0 to use Pub/Sub. Otherwise a Redis stream is used, which retains this many events.
+        since: ``"start"`` to begin with the events that the stream has retained; None for new events only.
+        stream: The key of the Redis stream.
+    Returns:
+        The event target. Close it with ``close`` or ``async with``.
+    Raises:
+        ValueError: An argument is invalid, such as ``since`` or ``stream`` without ``history``.
+    """
     return RedisEventTarget(client, history=history, since=since, stream=stream)

@@ -1,9 +1,10 @@
-"""A spoke that carries events out to Redis and in from it, by Pub/Sub or by a stream.
+"""The Redis bridge behind ``broker bridge``: a spoke that forwards events from a hub to Redis (outbound) and from Redis
+to the hub (inbound), over Pub/Sub or a stream.
 
-Of the bridges of one name the holder of a lease works, from positions that Redis keeps. Outwards, events and position
-are one script, so nothing is doubled. Inwards, the position follows the hub's acknowledgement, and what comes twice has
-one ``meta.id``. Nothing circles: what has a ``meta.author`` is not taken in, and what has this bridge's id is not taken
-out. Not here: the command (cli/bridge.py).
+Among the bridges with one name, the holder of a lease is active, and resumes from positions stored in Redis. Outbound,
+one script writes both the events and the position, so there are no duplicates. Inbound, the position is stored after
+the hub's acknowledgement, and a duplicate has the same ``meta.id`` as the original. Events cannot loop: those with a
+``meta.author`` are not forwarded to the hub, and those with this bridge's id prefix are not forwarded to Redis.
 """
 
 from __future__ import annotations
@@ -39,15 +40,17 @@ log = logging.getLogger("broker.bridge")
 T = TypeVar("T")
 
 INBOX_BYTES: Final = 16 * 1_048_576
-"""What came by Pub/Sub and waits for the hub. What comes beyond it is dropped."""
-ENTRY_BYTES: Final = 200
-"""What each of them costs beside its text."""
-WARN_AGAIN: Final = 10.0
-LOOK: Final = 1.0
-"""Seconds after which the outward position is written although no event came."""
+"""Maximum bytes of Pub/Sub messages that wait to be published to the hub. Further messages are dropped."""
+ENTRY_OVERHEAD_BYTES: Final = 200
+"""The bytes of memory that each buffered Pub/Sub message is counted for, in addition to its payload."""
+WARNING_INTERVAL: Final = 10.0
+"""Minimum number of seconds between two log warnings of the same kind."""
+POSITION_INTERVAL: Final = 1.0
+"""Seconds after which a changed outbound position is written to Redis even though no event has arrived."""
 
-# Batches are numbered. Redis has this one already, or has forgotten the one before: then the term ends.
-_OUT: Final = f"""{FENCE}
+# Batches are numbered. The script skips a batch that Redis already has. If Redis has lost the previous batch, it
+# returns nil, which ends the term.
+_OUTBOUND_SCRIPT: Final = f"""{FENCE}
 local behind = ARGV[2] - (redis.call('HGET', KEYS[2], 'batch') or 0)
 if behind ~= 1 then return behind < 1 end
 for i = 5, #ARGV, 2 do
@@ -56,15 +59,20 @@ for i = 5, #ARGV, 2 do
 end
 return redis.call('HSET', KEYS[2], 'batch', ARGV[2], 'out', ARGV[3])
 """
-_IN: Final = f"{FENCE}return redis.call('HSET', KEYS[2], 'in', ARGV[2])"
+_INBOUND_SCRIPT: Final = f"{FENCE}return redis.call('HSET', KEYS[2], 'in', ARGV[2])"
 
 
-class _TermOver(Exception):
-    """Another bridge may be working, or Redis has gone back: the positions are to be read anew."""
+class _LeaseLost(Exception):
+    """Raised when another bridge may be active or Redis has lost writes, so that the positions must be read again."""
 
 
 class Bridge:
-    """``tell`` hears ``working`` and ``waiting`` as they change."""
+    """Forwards events that match the ``outward`` patterns from a hub to Redis, and those that match ``inward`` from
+    Redis to the hub.
+
+    With ``history``, it uses the Redis stream ``stream`` instead of Pub/Sub. The status callback is awaited with
+    ``"working"`` when this bridge becomes active, and with ``"waiting"`` when it stands by.
+    """
 
     def __init__(
         self,
@@ -78,146 +86,173 @@ class Bridge:
         stream: str = KEY,
         tell: Callable[[str], Awaitable[None]],
     ) -> None:
-        self._spoke, self._server, self._tell = spoke, server, tell
+        self._spoke, self._server, self._on_status = spoke, server, tell
         self._outward, self._inward, self._history, self._stream = outward, inward, history, stream
-        self._key, self._mark = f"broker:bridge:{name}", f"redis:{name}:"
+        self._key, self._id_prefix = f"broker:bridge:{name}", f"redis:{name}:"
         self._lease = Lease(server, f"{self._key}:lease", secrets.token_hex(8))
-        self._channels = RedisChannels(server, self._hear, self._missed)
+        self._channels = RedisChannels(server, self._on_message, self._record_loss)
         self._inbox: deque[tuple[bytes, str]] = deque()
         self._inbox_bytes = 0
-        self._came, self._listening = asyncio.Event(), asyncio.Event()
-        self._taking_in = asyncio.Lock()
+        self._inbox_filled, self._listening = asyncio.Event(), asyncio.Event()
+        self._inbound_lock = asyncio.Lock()
         self._batch = 0
-        self._out_at, self._in_at = b"null", END
-        """As Redis has them; they count when it has come back empty."""
-        self._quiet: dict[str, float] = {}
+        self._outbound_position, self._inbound_position = b"null", END
+        """The positions last stored in Redis. The bridge resumes from these copies if Redis comes back empty."""
+        self._next_warning: dict[str, float] = {}
         self.counts = Counter({"out": 0, "in": 0, "lost": 0, "gaps": 0, "bad": 0})
-        """Events; ``gaps`` are losses of which nobody knows the size."""
+        """The numbers of events forwarded (``out``, ``in``), ``lost`` and invalid (``bad``). ``gaps`` counts losses of
+        unknown size."""
 
     async def run(self) -> None:
-        """Until it is cancelled, or hub or Redis refuse."""
+        """Compete for the lease and forward events while holding it, until cancelled or refused by the hub or Redis."""
         try:
             while True:
-                if not await self._insist(self._lease.acquire):
-                    await self._tell("waiting")
-                    while not await self._insist(self._lease.acquire):
+                if not await self._retry(self._lease.acquire):
+                    await self._on_status("waiting")
+                    while not await self._retry(self._lease.acquire):
                         await self._lease.wait_poll_interval()
                 try:
-                    await self._term()
-                except* _TermOver:
-                    log.warning("the lease in %s is over: the bridge asks for it again", self._server.name)
+                    await self._run_term()
+                except* _LeaseLost:
+                    log.warning("the bridge's lease in %s is over; trying to acquire it again", self._server.name)
         finally:
             if self._inbox:
-                self._missed(Missed(f"{len(self._inbox)} events still waited for the hub", count=len(self._inbox)))
+                self._record_loss(
+                    Missed(
+                        f"{len(self._inbox)} events from Redis were not forwarded before the bridge stopped",
+                        count=len(self._inbox),
+                    )
+                )
             await self._lease.release()
 
     async def drain(self) -> None:
-        """Takes no more in, and returns when nothing that was would come twice."""
-        await self._taking_in.acquire()
+        """Stop forwarding from Redis to the hub, and wait for the inbound work in progress, so that a restart repeats
+        none of it."""
+        await self._inbound_lock.acquire()
 
-    async def _term(self) -> None:
+    async def _run_term(self) -> None:
+        """Load the stored positions and forward events in both directions for as long as this bridge holds
+        the lease."""
         async with AsyncExitStack() as stack, asyncio.TaskGroup() as group:
-            group.create_task(self._keep_lease())
-            asking = partial(self._server.execute, ("HMGET", self._key, "batch", "out", "in"))
-            batch, out_at, in_at = await self._insist(asking)
-            self._batch, self._out_at = int(batch or 0), out_at or self._out_at
+            group.create_task(self._hold_lease())
+            read_positions = partial(self._server.execute, ("HMGET", self._key, "batch", "out", "in"))
+            batch, outbound, inbound = await self._retry(read_positions)
+            self._batch, self._outbound_position = int(batch or 0), outbound or self._outbound_position
             if self._outward:
-                subscription = self._spoke.subscribe(*self._outward, since=orjson.loads(self._out_at))
+                subscription = self._spoke.subscribe(*self._outward, since=orjson.loads(self._outbound_position))
                 events = await stack.enter_async_context(subscription)
-                group.create_task(self._carry_out(events, placed := asyncio.Event()))
-                await placed.wait()
+                group.create_task(self._forward_outbound(events, position_saved := asyncio.Event()))
+                await position_saved.wait()
             if self._inward and self._history:
-                self._in_at = StreamPosition(*orjson.loads(in_at)) if in_at else self._in_at
-                await self._take_page(wait=False)
+                self._inbound_position = StreamPosition(*orjson.loads(inbound)) if inbound else self._inbound_position
+                await self._forward_page(wait=False)
                 group.create_task(self._follow_stream())
             elif self._inward:
                 self._listening.clear()
-                group.create_task(self._insist(self._listen))
-                group.create_task(self._empty_inbox())
+                group.create_task(self._retry(self._listen))
+                group.create_task(self._forward_inbox())
                 await self._listening.wait()
-            await self._tell("working")
+            await self._on_status("working")
 
-    async def _keep_lease(self) -> None:
+    async def _hold_lease(self) -> None:
         await self._lease.hold()
-        raise _TermOver
+        raise _LeaseLost
 
-    async def _insist(self, work: Callable[[], Awaitable[T]]) -> T:
-        """Tries until Redis does it, or refuses."""
-        waits = pauses()
+    async def _retry(self, work: Callable[[], Awaitable[T]]) -> T:
+        """Run a Redis operation, retrying with backoff until it succeeds or fails with an error that is not
+        retryable."""
+        delays = pauses()
         while True:
             try:
                 return await work()
             except Exception as errors:
                 if not isinstance(error := unwrap_group(errors), RedisFails) or not error.retryable:
                     raise
-                self._warn("fails", f"{error}; the bridge goes on trying")
-            await asyncio.sleep(next(waits))
+                self._warn("fails", f"{error}; the bridge keeps retrying")
+            await asyncio.sleep(next(delays))
 
-    async def _write(self, text: str, *words: Argument, grows: bool) -> None:
+    async def _run_script(self, text: str, *arguments: Argument, grows: bool) -> None:
+        """Run a Lua script that checks the lease, and raise _LeaseLost if it returns nil. Unless it ``grows`` the data,
+        it may run even when Redis is out of memory."""
         head = "#!lua\n" if grows else "#!lua flags=allow-oom\n"
-        command = script(head + text, [self._lease.key, self._key, self._stream], self._lease.token, *words)
-        if await self._insist(partial(self._server.execute, command)) is None:
-            raise _TermOver
+        command = script(head + text, [self._lease.key, self._key, self._stream], self._lease.token, *arguments)
+        if await self._retry(partial(self._server.execute, command)) is None:
+            raise _LeaseLost
 
-    # Out.
+    # Outbound: from the hub to Redis.
 
-    async def _carry_out(self, events: Subscription, placed: asyncio.Event) -> None:
-        """``placed``: Redis has a position, so whatever comes from now on will go out."""
-        lost, why, words = 0, "", list[Argument]()
-        await events.settle(LOOK)
+    async def _forward_outbound(self, events: Subscription, position_saved: asyncio.Event) -> None:
+        """Forward a subscription's events to Redis in batches. Set ``position_saved`` once Redis has a position, after
+        which no new event can be skipped."""
+        lost, reason, arguments = 0, "", list[Argument]()
+        await events.settle(POSITION_INTERVAL)
         while True:
             if events.placed:
-                if words or not placed.is_set() or orjson.dumps(events.positions()) != self._out_at:
-                    await self._send(words, events)
-                placed.set()
-            words = await self._gather(events)
-            if (more := events.summary.lost - lost) > 0:  # of which the subscription tells the log
-                lost += more
-                self.counts["lost"] += more
-            if why != events.why:
-                why = events.why
-                self._missed(Missed(f"events may be missing on their way out: {why}"))
+                if (
+                    arguments
+                    or not position_saved.is_set()
+                    or orjson.dumps(events.positions()) != self._outbound_position
+                ):
+                    await self._send(arguments, events)
+                position_saved.set()
+            arguments = await self._collect_batch(events)
+            if (newly_lost := events.summary.lost - lost) > 0:  # the subscription logs these losses itself
+                lost += newly_lost
+                self.counts["lost"] += newly_lost
+            if reason != events.why:
+                reason = events.why
+                self._record_loss(Missed(f"events from the hub to Redis may be missing: {reason}"))
 
-    async def _gather(self, events: Subscription) -> list[Argument]:
-        """Topic and payload of each event that is there, or comes soon."""
-        words, size = list[Argument](), 0
+    async def _collect_batch(self, events: Subscription) -> list[Argument]:
+        """Return the next outbound batch as a flat list of topics and payloads, waiting up to POSITION_INTERVAL seconds
+        for an event."""
+        arguments, size = list[Argument](), 0
         with suppress(TimeoutError):
-            async with asyncio.timeout(LOOK):
+            async with asyncio.timeout(POSITION_INTERVAL):
                 async for event in events:
-                    if not str(event.meta.get("id")).startswith(self._mark):
-                        words += event.type, (payload := encode(event.type, event.detail, event.meta))
+                    if not str(event.meta.get("id")).startswith(self._id_prefix):
+                        arguments += event.type, (payload := encode(event.type, event.detail, event.meta))
                         size += len(payload)
-                    if not events.queued or size >= PAGE_BYTES or len(words) >= 2 * PAGE_EVENTS:
-                        return words
+                    if not events.queued or size >= PAGE_BYTES or len(arguments) >= 2 * PAGE_EVENTS:
+                        return arguments
                 raise Closed("the bridge's spoke was closed")
-        return words
+        return arguments
 
-    async def _send(self, words: list[Argument], events: Subscription) -> None:
-        at = orjson.dumps(events.positions())
-        await self._write(_OUT, self._batch + 1, at, self._history, *words, grows=bool(self._history and words))
-        self._batch, self._out_at = self._batch + 1, at
-        self.counts["out"] += len(words) // 2
+    async def _send(self, arguments: list[Argument], events: Subscription) -> None:
+        position = orjson.dumps(events.positions())
+        await self._run_script(
+            _OUTBOUND_SCRIPT,
+            self._batch + 1,
+            position,
+            self._history,
+            *arguments,
+            grows=bool(self._history and arguments),
+        )
+        self._batch, self._outbound_position = self._batch + 1, position
+        self.counts["out"] += len(arguments) // 2
 
-    # In.
+    # Inbound: from Redis to the hub.
 
     async def _follow_stream(self) -> None:
         while True:
-            await self._take_page(wait=True)
+            await self._forward_page(wait=True)
 
-    async def _take_page(self, *, wait: bool) -> None:
-        page = await self._insist(partial(read, self._server, self._stream, self._in_at, wait=wait))
+    async def _forward_page(self, *, wait: bool) -> None:
+        """Publish the next page of the Redis stream to the hub, and store the position once the hub has acknowledged
+        it."""
+        page = await self._retry(partial(read, self._server, self._stream, self._inbound_position, wait=wait))
         if not self._lease.held:
-            raise _TermOver
-        if wait and page.position == self._in_at:
+            raise _LeaseLost
+        if wait and page.position == self._inbound_position:
             return
-        async with self._taking_in:
+        async with self._inbound_lock:
             if page.missed is not None:
-                self._missed(page.missed)
+                self._record_loss(page.missed)
             for id, data in page.entries:
-                await self._take_in(data, None, id.decode())
+                await self._publish_inbound(data, None, id.decode())
             await self._flush()
-            self._in_at = page.position
-            await self._write(_IN, orjson.dumps(list(page.position)), grows=False)
+            self._inbound_position = page.position
+            await self._run_script(_INBOUND_SCRIPT, orjson.dumps(list(page.position)), grows=False)
 
     async def _flush(self) -> None:
         while True:
@@ -232,46 +267,46 @@ class Bridge:
             self._listening.set()
             await asyncio.Future[Any]()
 
-    def _hear(self, data: bytes, channel: str) -> None:
-        if not self._lease.held or not self._wants(channel):
+    def _on_message(self, data: bytes, channel: str) -> None:
+        if not self._lease.held or not self._matches_inbound(channel):
             return
         if self._inbox_bytes + len(data) > INBOX_BYTES:
             self.counts["lost"] += 1
             self._warn("full", f"the hub does not keep up with Pub/Sub: {self.counts['lost']} events are lost so far")
             return
         self._inbox.append((data, channel))
-        self._inbox_bytes += len(data) + ENTRY_BYTES
-        self._came.set()
+        self._inbox_bytes += len(data) + ENTRY_OVERHEAD_BYTES
+        self._inbox_filled.set()
 
-    async def _empty_inbox(self) -> None:
+    async def _forward_inbox(self) -> None:
         while True:
-            self._came.clear()
-            async with self._taking_in:
+            self._inbox_filled.clear()
+            async with self._inbound_lock:
                 while self._inbox:
-                    await self._take_in(*self._inbox[0], secrets.token_hex(8))
-                    self._inbox_bytes -= len(self._inbox.popleft()[0]) + ENTRY_BYTES
-            await self._came.wait()
+                    await self._publish_inbound(*self._inbox[0], secrets.token_hex(8))
+                    self._inbox_bytes -= len(self._inbox.popleft()[0]) + ENTRY_OVERHEAD_BYTES
+            await self._inbox_filled.wait()
 
-    def _wants(self, topic: str) -> bool:
+    def _matches_inbound(self, topic: str) -> bool:
         return any(matches(pattern, topic) for pattern in self._inward)
 
-    async def _take_in(self, data: bytes, channel: str | None, id: str) -> None:
+    async def _publish_inbound(self, data: bytes, channel: str | None, id: str) -> None:
         try:
             event = event_of(data, channel)
-            if self._wants(event.type) and "author" not in (event.meta or ()):
-                await self._spoke.publish(event.type, event.detail, id=self._mark + id)
+            if self._matches_inbound(event.type) and "author" not in (event.meta or ()):
+                await self._spoke.publish(event.type, event.detail, id=self._id_prefix + id)
                 self.counts["in"] += 1
         except (FrameError, TopicError, EventTooLarge, NotJson) as error:
             self.counts["bad"] += 1
             where = f"the entry {id}" if channel is None else f"a message on {channel[:80]!r}"
-            self._warn("bad", f"{where} is left out ({self.counts['bad']} so far): {error}")
+            self._warn("bad", f"{where} was skipped ({self.counts['bad']} so far): {error}")
 
-    def _missed(self, missed: Missed) -> None:
+    def _record_loss(self, missed: Missed) -> None:
         self.counts.update({"gaps": 1} if missed.count is None else {"lost": missed.count})
         log.warning("%s", missed)
 
     def _warn(self, kind: str, message: str) -> None:
-        """Of what may happen thousands of times."""
-        if (now := time.monotonic()) >= self._quiet.get(kind, now):
-            self._quiet[kind] = now + WARN_AGAIN
+        """Log a warning that could repeat thousands of times, at most once per WARNING_INTERVAL for each ``kind``."""
+        if (now := time.monotonic()) >= self._next_warning.get(kind, now):
+            self._next_warning[kind] = now + WARNING_INTERVAL
             log.warning("%s", message)

@@ -1,8 +1,8 @@
-"""An event target with a peer behind it, whatever carries the frames: JSON in and out, listeners, subscriptions by
-reference.
+"""The event target for a connection to a peer, over any transport. It encodes and decodes JSON, calls listeners, and
+subscribes at the peer to each topic that has a listener.
 
-Nothing is delivered before the first listener is there, and then not before the loop's next turn: add all that
-belong together in one go. Not here: how bytes travel (iroh_endpoint.py, iroh_streams.py).
+Nothing is delivered until the event loop iteration after the first listener was added. Add related listeners without
+awaiting in between, so that none of them misses an event.
 """
 
 from __future__ import annotations
@@ -25,31 +25,35 @@ from broker.targets.event_target import (
     Close,
     Event,
     Listener,
-    Listeners,
-    after_the_end,
+    ListenerTable,
     check_event,
-    too_large,
+    closed_error,
+    too_large_error,
 )
 
-__all__ = ["Carrier", "Receiver", "RemoteEventTarget"]
+__all__ = ["FrameTransport", "Receiver", "RemoteEventTarget"]
 
-TELL_PATTERNS = 256
-"""Patterns in one ``__subscribe``: 256 of the longest topics are 64 KiB, far below the frame limit."""
+MAX_PATTERNS_PER_MESSAGE = 256
+"""Maximum number of patterns in one ``__subscribe``. 256 of the longest topics take 64 KiB, far below the
+frame limit."""
 
 
 class Receiver(Protocol):
-    """What a carrier tells. Nothing comes before :meth:`Carrier.listen`, and nothing after ``ended``."""
+    """The callbacks through which a connection passes its input to an event target. None is called before
+    :meth:`FrameTransport.listen` or after ``on_closed``."""
 
-    def received(self, frames: list[bytes]) -> None: ...
-    def received_datagram(self, payload: bytes) -> None: ...
-    def drained(self) -> None: ...
-    def ended(self, close: Close) -> None: ...
+    def on_frames(self, frames: list[bytes]) -> None: ...
+    def on_datagram(self, payload: bytes) -> None: ...
+    def on_drained(self) -> None: ...
+    def on_closed(self, close: Close) -> None: ...
 
 
-class Carrier(Protocol):
-    """One connection that carries frames. ``send`` is False when its bounded queue is full, and ``drained`` follows.
+class FrameTransport(Protocol):
+    """One connection that carries an event target's frames. ``send`` returns False if its queue is full, and the
+    receiver's ``on_drained`` is called when it has capacity again.
 
-    One whose ``send`` and ``send_datagram`` are thread-safe may say so by a true ``sends_from_any_thread``."""
+    An implementation whose ``send`` and ``send_datagram`` are thread-safe may set ``sends_from_any_thread`` to True.
+    """
 
     max_frame_bytes: int
 
@@ -60,36 +64,38 @@ class Carrier(Protocol):
     def send(self, payload: bytes) -> bool: ...
     def send_datagram(self, payload: bytes) -> None: ...
     def fail(self, error: FrameError) -> None:
-        """Ends the connection now: the peer broke the rules."""
+        """Close the connection immediately because the peer violated the protocol."""
 
     async def end(self, code: int, reason: str) -> None:
-        """Ends it when what is queued has been sent, or a second later. Returns when it is gone."""
+        """Close the connection once the queued frames have been sent, or after a second, and wait until it
+        has ended."""
 
 
 class RemoteEventTarget:
-    """The :class:`~broker.targets.event_target.EventTarget` of one connection, which it owns."""
+    """An :class:`~broker.targets.event_target.EventTarget` that exchanges events with a peer over a connection that it
+    owns."""
 
-    def __init__(self, carrier: Carrier, *, subscribe: bool) -> None:
-        self._carrier, self._subscribe = carrier, subscribe
-        self._listeners = Listeners()
-        self._told: set[str] = set()
-        # Patterns whose first listener came or last one left since the peer was told; a dict for its order.
-        self._untold: dict[str, None] = {}
+    def __init__(self, transport: FrameTransport, *, subscribe: bool) -> None:
+        self._transport, self._subscribe = transport, subscribe
+        self._listeners = ListenerTable()
+        self._subscribed: set[str] = set()
+        # Patterns that gained their first or lost their last listener since the peer was notified (an ordered set).
+        self._unsynced: dict[str, None] = {}
         self._close: Close | None = None
         self._closing = False
         self._listening = False
         self._owner = OwnerLoop("this event target").claim()
-        self._sends_from_any_thread: bool = getattr(carrier, "sends_from_any_thread", False)
-        carrier.attach(self)
+        self._sends_from_any_thread: bool = getattr(transport, "sends_from_any_thread", False)
+        transport.attach(self)
 
     @property
     def remote_node_id(self) -> str:
-        """The peer's NodeId: its Ed25519 public key, proven by the handshake."""
-        return self._carrier.node_id
+        """The peer's NodeId: its Ed25519 public key. Over iroh, the handshake has proven it."""
+        return self._transport.node_id
 
     @property
     def closed(self) -> Close | None:
-        """How it ended, or None while it lives."""
+        """A description of how the target ended, or None while it is open."""
         return self._close
 
     def add_event_listener(self, type: str, listener: Listener) -> None:
@@ -105,12 +111,12 @@ class RemoteEventTarget:
             listener(Event(CLOSE, self._close))
         if not self._listening:
             self._listening = True
-            self._carrier.listen()
-        self._changed(type)
+            self._transport.listen()
+        self._on_listeners_changed(type)
 
     def _remove(self, type: str, listener: Listener) -> None:
         if self._listeners.remove(type, listener):
-            self._changed(type)
+            self._on_listeners_changed(type)
 
     def dispatch_event(self, event: Event, *, reliable: bool = True) -> bool:
         if self._sends_from_any_thread or not self._owner.is_foreign():
@@ -120,22 +126,23 @@ class RemoteEventTarget:
     def _dispatch(self, event: Event, reliable: bool) -> bool:
         check_event(event)
         if self._closing or self._close is not None:
-            raise after_the_end(self._close)
+            raise closed_error(self._close)
         payload = encode(event.type, event.detail, event.meta)
         if not reliable:
-            self._carrier.send_datagram(payload)
+            self._transport.send_datagram(payload)
             return True
-        if len(payload) > self._carrier.max_frame_bytes:
-            raise too_large(event.type, len(payload), self._carrier.max_frame_bytes)
-        return self._carrier.send(payload)
+        if len(payload) > self._transport.max_frame_bytes:
+            raise too_large_error(event.type, len(payload), self._transport.max_frame_bytes)
+        return self._transport.send(payload)
 
     async def close(self, code: int = CloseCode.NORMAL, reason: str = "") -> None:
-        """Ends the connection after what was dispatched has left. A second call does nothing."""
+        """Send the queued events, and then close the connection with a close code and reason. A second call does
+        nothing."""
         if self._close is None:
             if self._owner.is_foreign():
                 return await self._owner.run_anywhere(partial(self.close, code, reason), may_wait=True)
             self._closing = True
-            await self._carrier.end(code, reason)
+            await self._transport.end(code, reason)
 
     async def __aenter__(self) -> Self:
         return self
@@ -145,77 +152,79 @@ class RemoteEventTarget:
     ) -> None:
         await self.close()
 
-    # What the carrier tells.
+    # Callbacks from the connection (Receiver).
 
-    def received(self, frames: list[bytes]) -> None:
+    def on_frames(self, frames: list[bytes]) -> None:
         for frame in frames:
             if self._close is not None:
                 return  # a listener closed it
             try:
                 message = decode(frame)
             except FrameError as error:
-                self._carrier.fail(error)
+                self._transport.fail(error)
                 return
             self._deliver(Event(*message))
 
-    def received_datagram(self, payload: bytes) -> None:
+    def on_datagram(self, payload: bytes) -> None:
         try:
             message = decode(payload)
         except FrameError as error:
-            # It came without a promise: whoever listens hears of it, and the stream goes on.
+            # Datagrams are unreliable anyway, so report a malformed one and keep the connection.
             self._listeners.emit(Event(ERROR, error))
         else:
             self._deliver(Event(*message))
 
-    def drained(self) -> None:
-        self._tell()
+    def on_drained(self) -> None:
+        self._sync_subscriptions()
         self._listeners.emit(Event(DRAIN))
 
-    def ended(self, close: Close) -> None:
+    def on_closed(self, close: Close) -> None:
         self._close = close
-        self._untold.clear()
+        self._unsynced.clear()
         if close.error is not None:
             self._listeners.emit(Event(ERROR, close.error))
         self._listeners.emit(Event(CLOSE, close))
 
-    # Inside.
+    # Internals.
 
     def _deliver(self, event: Event) -> None:
         if event.type in LOCAL_TYPES:
-            about = {"code": "UNKNOWN_TYPE", "message": "this type does not travel", "about": event.type}
-            # A peer that sends such and does not read either finds the queue full: then it is not told.
-            self._carrier.send(encode("hub.error", about))
+            error = {"code": "UNKNOWN_TYPE", "message": "this type is local and must not be sent", "about": event.type}
+            # If the peer does not read and the queue is full, this reply is dropped.
+            self._transport.send(encode("hub.error", error))
         else:
             self._listeners.emit(event)
 
-    def _changed(self, type: str) -> None:
-        """A listener came or left: the peer is told when it was the type's first or last."""
+    def _on_listeners_changed(self, type: str) -> None:
+        """Subscribe or unsubscribe at the peer if a topic has gained its first listener or lost its last one."""
         if (
             self._subscribe
             and not type.startswith(RESERVED_PREFIXES)
-            and (type in self._listeners) != (type in self._told)
+            and (type in self._listeners) != (type in self._subscribed)
         ):
-            self._untold[type] = None
-            self._tell()
+            self._unsynced[type] = None
+            self._sync_subscriptions()
 
-    def _tell(self) -> None:
-        """Says ``__subscribe`` and ``__unsubscribe`` for what has changed. What the full path refuses stays to be
-        said."""
+    def _sync_subscriptions(self) -> None:
+        """Send ``__subscribe`` and ``__unsubscribe`` for the changed patterns. Changes that do not fit into the send
+        queue are sent when it has drained."""
         if self._closing or self._close is not None:
             return
-        for patterns in _chunks(self._untold):
-            came = [pattern for pattern in patterns if pattern in self._listeners and pattern not in self._told]
-            left = [pattern for pattern in patterns if pattern not in self._listeners and pattern in self._told]
-            if came and not self._carrier.send(encode("__subscribe", {"topics": came})):
+        for patterns in _chunks(self._unsynced):
+            added = [pattern for pattern in patterns if pattern in self._listeners and pattern not in self._subscribed]
+            removed = [
+                pattern for pattern in patterns if pattern not in self._listeners and pattern in self._subscribed
+            ]
+            if added and not self._transport.send(encode("__subscribe", {"topics": added})):
                 return
-            self._told.update(came)
-            if left and not self._carrier.send(encode("__unsubscribe", {"topics": left})):
+            self._subscribed.update(added)
+            if removed and not self._transport.send(encode("__unsubscribe", {"topics": removed})):
                 return
-            self._told.difference_update(left)
+            self._subscribed.difference_update(removed)
             for pattern in patterns:
-                del self._untold[pattern]
+                del self._unsynced[pattern]
 
 
 def _chunks(patterns: dict[str, None]) -> Iterator[list[str]]:
-    while chunk := list(islice(patterns, TELL_PATTERNS)):
+    while chunk := list(islice(patterns, MAX_PATTERNS_PER_MESSAGE)):
         yield chunk

@@ -1,7 +1,8 @@
-"""What carries frames between hub and spokes. It decides nothing.
+"""The interface of transports, which carry frames between a hub and its spokes and make no routing decisions.
 
-The extension's ``Endpoint`` is a :class:`Transport` as it stands, so iroh pays for no layer here; ``_gossip_ext.pyi``
-has the small print that all of them keep. What arrives is told to a :class:`Handler`, a batch at a time.
+The Rust extension's ``Endpoint`` implements :class:`Transport` directly, so iroh needs no adapter. ``_gossip_ext.pyi``
+documents the exact behaviour that every transport must match. A transport passes what it receives to a
+:class:`Handler`, in batches.
 """
 
 from __future__ import annotations
@@ -15,12 +16,13 @@ from broker.runtime.ffi import Handler
 __all__ = ["CALLS", "TOPICS", "Group", "Handler", "Stats", "Transport"]
 
 CALLS: Final = ext.CALLS
-"""The lane of calls and control messages: it goes before the other."""
+"""The lane (a connection's send queue) for calls and control messages. It has priority over the TOPICS lane."""
 TOPICS: Final = ext.TOPICS
+"""The lane (a connection's send queue) for events."""
 
 
 class Stats(Protocol):
-    """A reading of one connection."""
+    """A snapshot of one connection's network path, round-trip time in seconds, traffic counters and queue sizes."""
 
     path: str
     remote_addr: str
@@ -36,7 +38,7 @@ class Stats(Protocol):
 
 
 class Group(Protocol):
-    """Connections that get the same bytes. One that ends leaves by itself."""
+    """A set of connections that are all sent the same frames. A connection is removed automatically when it closes."""
 
     def add(self, conn: int) -> bool: ...
     def remove(self, conn: int) -> bool: ...
@@ -44,43 +46,60 @@ class Group(Protocol):
     def __len__(self) -> int: ...
     def __contains__(self, conn: int, /) -> bool: ...
     def send(self, frames: Sequence[bytes]) -> list[int]:
-        """Returns the members whose lane was full: they got nothing and have left, and ``drained`` follows."""
+        """Queue frames for every member, and return the members whose lane was full.
+
+        Those members get none of the frames and are removed from the set. The handler's ``drained`` is called for each
+        when its lane has capacity again.
+        """
 
     def datagram(self, payload: bytes) -> tuple[int, int]:
-        """To how many it went, and how many were left out."""
+        """Send a datagram to every member, and return the numbers of members to which it was and was not sent."""
 
 
 class Transport(Protocol):
-    """One identity's connections, by number."""
+    """Opens, accepts and sends on the connections of one NodeId. Each connection is identified by a number,
+    ``conn``."""
 
     @property
     def node_id(self) -> str: ...
     def dial(
         self, token: int, node_id: str, addrs: Sequence[str], relay_urls: Sequence[str] = ..., timeout: float = ...
     ) -> None:
-        """Ends in ``opened`` or ``dial_failed``, with ``token``."""
+        """Start connecting to a peer. The outcome is passed to the handler's ``opened`` or ``dial_failed``, together
+        with ``token``."""
 
     def send(self, conn: int, frames: Any, lane: int = ...) -> bool:
-        """A list of frames, or what :meth:`pack` made; all or none. False: full, and ``drained`` follows; or gone."""
+        """Queue a list of frames, or the result of :meth:`pack`, on one lane of a connection: either all frames or
+        none.
+
+        Returns False if the connection is closed or the lane is full. In the latter case, the handler's ``drained`` is
+        called when the lane has capacity again.
+        """
 
     def send_datagram(self, conn: int, payload: bytes) -> bool:
-        """Once, and it may be lost. False: no room, or gone. EventTooLarge names what the path takes."""
+        """Send a datagram once, without a delivery guarantee. Return False if the buffer is full or the connection is
+        closed, and raise EventTooLarge if it exceeds the network path's limit."""
 
     def pack(self, frames: Sequence[bytes]) -> Any:
-        """Frames once what is sent to one connection after the other."""
+        """Encode frames once, so that :meth:`send` can queue the result on many connections."""
 
-    def group(self) -> Group: ...
+    def group(self) -> Group:
+        """Create an empty set of connections for fan-out."""
+
     def close_connection(self, conn: int, code: int, reason: str) -> None:
-        """``closed`` follows."""
+        """Start closing a connection with a close code and reason. The handler's ``closed`` is called when it has
+        ended."""
 
     def write_at_once(self, conn: int) -> None:
-        """The peer takes any number of small writes: none has to wait for others."""
+        """Stop delaying small writes on a connection to combine them, because its peer can handle any
+        number of them."""
 
     def stats(self, conn: int) -> Stats | None:
-        """None when the connection is gone."""
+        """Return a connection's statistics, or None if it is closed."""
 
     def queued(self) -> list[tuple[int, int]]:
-        """(conn, bytes that wait) of every connection that has any."""
+        """Return (connection number, queued bytes) for every connection that has unsent data."""
 
     def admit(self, *, open: bool, allow: Sequence[str], deny: Sequence[str], draining: bool = False) -> list[int]:
-        """Who may connect from now on. Closes and returns the connections of the others."""
+        """Set which NodeIds may connect. Close the connections of peers that are no longer admitted, and return their
+        numbers."""

@@ -1,7 +1,8 @@
-"""What transports written in Python share: numbers, lanes, groups, admission and batches, as the extension has them.
+"""Base classes for transports written in Python. They implement connection numbers, lanes (send queues), fan-out sets,
+admission and batching in the same way as the Rust extension.
 
-Nothing is told to the handler from within one of its own calls, and what it sends during a batch leaves after it, in
-one write a connection. Not here: how bytes travel (memory.py, websocket.py).
+The handler is never called from within one of its own calls. What it sends during a batch is written after the batch,
+in one write for each connection. memory.py and websocket/ implement the I/O.
 """
 
 from __future__ import annotations
@@ -20,13 +21,14 @@ from broker.protocol.wire import CloseCode
 from broker.runtime.clock import Clock
 from broker.transport import CALLS, TOPICS, Handler
 
-__all__ = ["BaseTransport", "Bounds", "Connection", "Packed", "Reading"]
+__all__ = ["BaseConnection", "BaseTransport", "Bounds", "PackedFrames", "StatsSnapshot"]
 
 log = logging.getLogger("broker.transport")
 
 
 class Bounds(NamedTuple):
-    """Bytes, of one connection."""
+    """The size limits of one connection, in bytes: the largest frame, and the capacity of each of its two
+    send queues."""
 
     max_frame_bytes: int = MAX_FRAME_BYTES
     calls_queue_bytes: int = 8_388_608
@@ -34,8 +36,9 @@ class Bounds(NamedTuple):
 
 
 @dataclass(slots=True)
-class Packed:
-    """Payloads in the form in which a transport writes them. Connections share it."""
+class PackedFrames:
+    """Frames encoded for writing, which many connections can share. ``size`` is the total of their payload bytes, and
+    ``frames`` their number."""
 
     data: Any
     size: int
@@ -43,8 +46,9 @@ class Packed:
 
 
 @dataclass(slots=True)
-class Reading:
-    """A :class:`~broker.transport.Stats`."""
+class StatsSnapshot:
+    """The network path, traffic counters and queue sizes of one connection. It implements
+    :class:`~broker.transport.Stats`."""
 
     path: str
     remote_addr: str
@@ -59,28 +63,30 @@ class Reading:
     inbox_bytes: int = 0
 
 
-class Connection:
-    """One end. Who derives from it says how to write and how to hang up, and tells it what happens."""
+class BaseConnection:
+    """One end of a connection, with its two send queues. A subclass implements :meth:`write` and :meth:`start_close`,
+    and reports input by calling :meth:`on_frame` and :meth:`on_closed`."""
 
-    def __init__(self, owner: BaseTransport, reading: Reading) -> None:
-        self.owner, self.reading = owner, reading
+    def __init__(self, owner: BaseTransport, stats: StatsSnapshot) -> None:
+        self.owner, self.stats = owner, stats
         self.number = 0
-        """0 until it is opened."""
+        """The number that identifies this connection in its transport; 0 until it has been registered."""
         self.node_id = ""
         self.incoming = False
-        self.over = False
+        self.closing = False
         self.paused = False
-        """The way out is full: what is sent waits in the lanes."""
-        self.groups: WeakSet[Members] = WeakSet()
-        self._lanes: tuple[list[Packed], list[Packed]] = ([], [])
+        """Whether the socket's write buffer is full, so that outgoing frames stay in the send queues."""
+        self.groups: WeakSet[MemberSet] = WeakSet()
+        self._lanes: tuple[list[PackedFrames], list[PackedFrames]] = ([], [])
         self._sizes = [0, 0]
-        self._refused = False
+        self._send_refused = False
 
     def write(self, data: list[Any]) -> None:
+        """Write to the peer. Each item of ``data`` is a result of :meth:`BaseTransport.encode_frames`."""
         raise NotImplementedError
 
-    def hang_up(self, code: int, reason: str) -> None:
-        """Tells the peer, after what was written, and calls :meth:`ended` within a second."""
+    def start_close(self, code: int, reason: str) -> None:
+        """Send the close code and reason after the data already written, and call :meth:`on_closed` within a second."""
         raise NotImplementedError
 
     def queued_bytes(self) -> int:
@@ -89,74 +95,81 @@ class Connection:
     def queued_frames(self) -> int:
         return sum(packed.frames for lane in self._lanes for packed in lane)
 
-    def queue(self, packed: Packed, lane: int) -> bool:
-        if self.over:
+    def queue(self, packed: PackedFrames, lane: int) -> bool:
+        """Add frames to a send queue, and return False if it is full or the connection is closing. An empty queue
+        accepts any size."""
+        if self.closing:
             return False
         owner, size = self.owner, self._sizes[lane]
         if size and size + packed.size > owner.lane_bytes[lane]:
-            self._refused = True
+            self._send_refused = True
             owner.lane_full += 1
             return False
         self._lanes[lane].append(packed)
         self._sizes[lane] = size + packed.size
-        owner.unwritten[self] = None
-        if not owner.awake:
-            owner.wake()
+        owner.unflushed[self] = None
+        if not owner.batch_scheduled:
+            owner.schedule_batch()
         return True
 
     def flush(self) -> None:
+        """Write all queued frames, calls before events, unless writing is paused. Report ``drained`` if a send had been
+        refused."""
         calls, topics = self._lanes[CALLS], self._lanes[TOPICS]
         if self.paused or not (calls or topics):
             return
-        reading, data = self.reading, []
+        stats, data = self.stats, []
         for packed in calls + topics:
             data.append(packed.data)
-            reading.bytes_sent += packed.size
-            reading.frames_sent += packed.frames
+            stats.bytes_sent += packed.size
+            stats.frames_sent += packed.frames
         self._lanes, self._sizes = ([], []), [0, 0]
         self.write(data)
-        if self._refused:
-            self._refused = False
-            self.owner.tell("drained", self.number)
+        if self._send_refused:
+            self._send_refused = False
+            self.owner.post("drained", self.number)
 
-    def wake(self) -> None:
-        """It is paused no more."""
-        self.owner.unwritten[self] = None
-        self.owner.wake()
+    def schedule_flush(self) -> None:
+        """Schedule the queued frames to be written, after writing has been resumed."""
+        self.owner.unflushed[self] = None
+        self.owner.schedule_batch()
 
-    def received(self, frame: bytes) -> None:
-        self.reading.bytes_received += len(frame)
-        self.reading.frames_received += 1
+    def on_frame(self, frame: bytes) -> None:
+        """Queue a received frame for the handler. Consecutive frames of one connection are passed in one call."""
+        self.stats.bytes_received += len(frame)
+        self.stats.frames_received += 1
         inbox = self.owner.inbox
         if inbox and (last := inbox[-1])[1] == self.number and last[0] == "frames":
             last[2].append(frame)
         else:
-            self.owner.tell("frames", self.number, [frame])
+            self.owner.post("frames", self.number, [frame])
 
     def close(self, code: int, reason: str) -> None:
-        """Calls go out before, events are left behind. Only the first counts."""
-        if not self.over:
-            self.over, self.paused, self._refused = True, False, False
+        """Write the queued calls, discard the queued events, and start closing. Further calls do nothing."""
+        if not self.closing:
+            self.closing, self.paused, self._send_refused = True, False, False
             self._lanes[TOPICS].clear()
             self.flush()
-            self.hang_up(code, reason)
+            self.start_close(code, reason)
 
-    def ended(self, code: int | None, reason: str, remote: bool) -> None:
-        self.over, self._lanes, self._sizes = True, ([], []), [0, 0]
+    def on_closed(self, code: int | None, reason: str, remote: bool) -> None:
+        """Remove the ended connection from its transport and fan-out sets, and report ``closed`` if it had been
+        registered."""
+        self.closing, self._lanes, self._sizes = True, ([], []), [0, 0]
         for group in list(self.groups):
             group.remove(self.number)
         if self.owner.connections.pop(self.number, None) is not None:
-            self.owner.tell("closed", self.number, code, reason, remote)
+            self.owner.post("closed", self.number, code, reason, remote)
 
 
-class Members:
-    """A :class:`~broker.transport.Group`."""
+class MemberSet:
+    """A set of connections of a Python transport that are all sent the same frames (a fan-out set)."""
 
     __slots__ = ("__weakref__", "_members", "_owner")
 
     def __init__(self, owner: BaseTransport) -> None:
         self._owner = owner
-        self._members: dict[int, Connection] = {}
+        self._members: dict[int, BaseConnection] = {}
 
     def add(self, conn: int) -> bool:
         if (connection := self._owner.connections.get(conn)) is None:
@@ -182,7 +195,7 @@ class Members:
 
     def send(self, frames: Sequence[bytes]) -> list[int]:
         packed = self._owner.pack(frames)
-        full = [conn for conn, one in self._members.items() if not one.queue(packed, TOPICS) and not one.over]
+        full = [conn for conn, one in self._members.items() if not one.queue(packed, TOPICS) and not one.closing]
         for conn in full:
             self.remove(conn)
         return full
@@ -196,21 +209,24 @@ class Members:
 
 
 class BaseTransport(ABC):
-    """A :class:`~broker.transport.Transport`. It admits nobody before :meth:`admit`."""
+    """Base class for implementations of :class:`~broker.transport.Transport` in Python. It admits no peer until
+    :meth:`admit` has been called."""
 
     def __init__(self, node_id: str, clock: Clock, bounds: Bounds, *, first_number: int = 1) -> None:
         self.node_id, self.clock, self.max_frame_bytes = node_id, clock, bounds.max_frame_bytes
         self.lane_bytes = {CALLS: bounds.calls_queue_bytes, TOPICS: bounds.topics_queue_bytes}
-        self.connections: dict[int, Connection] = {}
+        self.connections: dict[int, BaseConnection] = {}
         self.inbox: list[tuple[Any, ...]] = []
-        """What one turn of the loop has brought: a method of the handler and its arguments."""
-        self.unwritten: dict[Connection, None] = {}
-        self.awake = False
-        """A turn is coming, or under way."""
-        self.crowded = False
-        """The last turn wrote to many: it pays to gather what comes from several peers."""
+        """The next batch for the handler. Each item is the name of a handler method, followed by its arguments."""
+        self.unflushed: dict[BaseConnection, None] = {}
+        """The connections to flush after the next batch, as an ordered set."""
+        self.batch_scheduled = False
+        """Whether :meth:`process_batch` is scheduled or running."""
+        self.wrote_to_many = False
+        """Whether the last batch wrote to more than two connections, in which case it pays to collect input from
+        several peers into the next one."""
         self.lane_full = 0
-        """Sends that were refused."""
+        """The number of sends that were refused because a send queue was full."""
         self._numbers = itertools.count(first_number)
         self._handler: Handler | None = None
         self._open = self._draining = False
@@ -223,69 +239,74 @@ class BaseTransport(ABC):
 
     @abstractmethod
     def send_datagram(self, conn: int, payload: bytes) -> bool:
-        """False: it was dropped."""
+        """Send a datagram, and return False if it was dropped."""
 
-    def framed(self, frames: Sequence[bytes]) -> Any:
-        """What :meth:`Connection.write` gets of them."""
+    def encode_frames(self, frames: Sequence[bytes]) -> Any:
+        """Convert frame payloads to the form that :meth:`BaseConnection.write` receives."""
         return tuple(frames)
 
     def attach(self, handler: Handler) -> Callable[[], None]:
-        """Tells ``handler`` what arrives. Returns what stops it."""
+        """Start passing connection events and frames to ``handler``, and return a function that stops it."""
         self._handler = handler
-        self.wake()
+        self.schedule_batch()
         return self._detach
 
     def _detach(self) -> None:
         self._handler = None
 
-    def pack(self, frames: Sequence[bytes]) -> Packed:
+    def pack(self, frames: Sequence[bytes]) -> PackedFrames:
         size = 0
         for frame in frames:
             if not 0 < len(frame) <= self.max_frame_bytes:
-                raise ValueError(f"a frame has 1 to {self.max_frame_bytes} bytes, not {len(frame)}")
+                raise ValueError(f"a frame must have 1 to {self.max_frame_bytes} bytes; got {len(frame)}")
             size += len(frame)
-        return Packed(self.framed(frames), size, len(frames))
+        return PackedFrames(self.encode_frames(frames), size, len(frames))
 
     def send(self, conn: int, frames: Any, lane: int = CALLS) -> bool:
-        packed = frames if type(frames) is Packed else self.pack(frames)
+        packed = frames if type(frames) is PackedFrames else self.pack(frames)
         return (connection := self.connections.get(conn)) is not None and connection.queue(packed, lane)
 
-    def group(self) -> Members:
-        return Members(self)
+    def group(self) -> MemberSet:
+        return MemberSet(self)
 
     def close_connection(self, conn: int, code: int, reason: str) -> None:
         if (connection := self.connections.get(conn)) is not None:
             connection.close(code, reason)
 
     def close(self, timeout: float = 0.0) -> None:
-        """Ends all connections and takes no more. It does not wait."""
+        """Start closing all connections and refuse new ones. Return without waiting; ``timeout`` is ignored."""
         self.admit(open=False, allow=(), deny=(), draining=True)
         for connection in list(self.connections.values()):
             connection.close(CloseCode.GOING_AWAY, "going away")
 
     def write_at_once(self, conn: int) -> None:  # noqa: B027
-        """It always does."""
+        """Do nothing, because Python transports never delay small writes."""
 
-    def stats(self, conn: int) -> Reading | None:
+    def stats(self, conn: int) -> StatsSnapshot | None:
         if (one := self.connections.get(conn)) is None:
             return None
-        return replace(one.reading, queued_bytes=one.queued_bytes(), queued_frames=one.queued_frames())
+        return replace(one.stats, queued_bytes=one.queued_bytes(), queued_frames=one.queued_frames())
 
     def queued(self) -> list[tuple[int, int]]:
         return [(conn, size) for conn, one in self.connections.items() if (size := one.queued_bytes())]
 
     def admit(self, *, open: bool, allow: Sequence[str], deny: Sequence[str], draining: bool = False) -> list[int]:
         self._open, self._allow, self._deny, self._draining = open, frozenset(allow), frozenset(deny), draining
-        ended = []
-        for conn, one in list(self.connections.items()):
-            if (one.incoming or one.node_id in self._deny) and not one.over and (why := self.refusal(one.node_id)):
-                one.close(*why)
-                ended.append(conn)
-        return ended
+        closed = []
+        for conn, connection in list(self.connections.items()):
+            if (
+                (connection.incoming or connection.node_id in self._deny)
+                and not connection.closing
+                and (refusal := self.check_admission(connection.node_id))
+            ):
+                connection.close(*refusal)
+                closed.append(conn)
+        return closed
 
-    # What its connections use.
+    # Methods called by the transport's connections.
 
-    def refusal(self, node_id: str) -> tuple[CloseCode, str] | None:
+    def check_admission(self, node_id: str) -> tuple[CloseCode, str] | None:
+        """Return the close code and reason with which to refuse a NodeId, or None if it is admitted."""
         if node_id in self._deny:
             return CloseCode.BANNED, "banned: this NodeId is on the deny list"
         if self._open or node_id in self._allow:
@@ -294,42 +315,46 @@ class BaseTransport(ABC):
             return CloseCode.GOING_AWAY, "going away"
         return CloseCode.NOT_ADMITTED, "not admitted: this NodeId is not on the allow list"
 
-    def opened(self, connection: Connection, node_id: str, token: int | None) -> None:
-        """``token``: of the dial; None for who came."""
+    def register(self, connection: BaseConnection, node_id: str, token: int | None) -> None:
+        """Give a new connection its number and report it as ``opened``. ``token`` identifies the dial, and is None for
+        an incoming connection."""
         connection.number, connection.node_id, connection.incoming = next(self._numbers), node_id, token is None
         self.connections[connection.number] = connection
-        self.tell("opened", connection.number, node_id, connection.incoming, token or 0)
+        self.post("opened", connection.number, node_id, connection.incoming, token or 0)
 
-    def tell(self, *item: Any) -> None:
+    def post(self, *item: Any) -> None:
+        """Queue a call of the handler for the next batch. ``item`` is the method's name, followed by its arguments."""
         self.inbox.append(item)
-        self.wake()
+        self.schedule_batch()
 
-    def wake(self) -> None:
-        if not self.awake:
-            self.awake = True
-            self.clock.call_soon(self.turn)
+    def schedule_batch(self) -> None:
+        if not self.batch_scheduled:
+            self.batch_scheduled = True
+            self.clock.call_soon(self.process_batch)
 
-    def turn(self) -> None:
-        """Hands on a batch, and writes what was sent."""
+    def process_batch(self) -> None:
+        """Pass the queued input to the handler, and then write the frames that are queued on each connection."""
         if self.inbox and self._handler is not None:
             items, self.inbox = self.inbox, []
-            self._hand_on(self._handler, items)
-        unwritten, self.unwritten, self.awake = self.unwritten, {}, False
-        self.crowded = len(unwritten) > 2
-        for connection in unwritten:
+            self._dispatch(self._handler, items)
+        unflushed, self.unflushed, self.batch_scheduled = self.unflushed, {}, False
+        self.wrote_to_many = len(unflushed) > 2
+        for connection in unflushed:
             connection.flush()
         if self.inbox and self._handler is not None:
-            self.wake()
+            self.schedule_batch()
 
-    def _hand_on(self, handler: Handler, items: list[tuple[Any, ...]]) -> None:
+    def _dispatch(self, handler: Handler, items: list[tuple[Any, ...]]) -> None:
+        """Call the handler for each item of a batch. An exception closes only the connection that the item
+        belongs to."""
         for item in items:
             try:
                 getattr(handler, item[0])(*item[1:])
-            except Exception:  # a bug of ours: its connection must not go on as if nothing were lost
+            except Exception:  # a bug in the handler: input was lost, so the connection must not continue
                 log.exception("handling an item from the network failed; its connection, if it has one, is closed")
                 if item[0] != "dial_failed":
                     self.close_connection(item[1], CloseCode.INTERNAL, "internal error")
         try:
             handler.batch_done(len(items))
         except Exception:
-            log.exception("what follows a batch from the network failed; the next batch tries again")
+            log.exception("flushing after a batch of network input failed; it is retried after the next batch")

@@ -1,4 +1,5 @@
-"""Iroh and WebSocket as one transport, which is what a hub holds. A connection's number says whose it is."""
+"""Combines iroh and WebSocket into the one transport that a hub uses. A connection's number shows which of the two it
+belongs to."""
 
 from __future__ import annotations
 
@@ -11,33 +12,36 @@ from broker.transport.websocket.connection import FIRST_NUMBER
 __all__ = ["Both"]
 
 
-class _Packs:
-    """Frames as each transport packs them, when it first needs them."""
+class _LazyPackedFrames:
+    """Frames that are encoded for each transport when that transport first sends them."""
 
     def __init__(self, frames: Sequence[bytes]) -> None:
         self._frames = tuple(frames)
         self._packed: dict[Transport, Any] = {}
 
-    def by(self, transport: Transport) -> Any:
+    def packed_for(self, transport: Transport) -> Any:
         if transport not in self._packed:
             self._packed[transport] = transport.pack(self._frames)
         return self._packed[transport]
 
 
-class _Groups:
+class _CombinedFanOutSet:
+    """A fan-out set whose members may be iroh or WebSocket connections."""
+
     __slots__ = ("_iroh", "_web")
 
     def __init__(self, iroh: Group, web: Group) -> None:
         self._iroh, self._web = iroh, web
 
-    def _of(self, conn: int) -> Group:
+    def _route(self, conn: int) -> Group:
+        """Return the iroh or the WebSocket set, whichever the connection number belongs to."""
         return self._iroh if conn < FIRST_NUMBER else self._web
 
     def add(self, conn: int) -> bool:
-        return self._of(conn).add(conn)
+        return self._route(conn).add(conn)
 
     def remove(self, conn: int) -> bool:
-        return self._of(conn).remove(conn)
+        return self._route(conn).remove(conn)
 
     def members(self) -> list[int]:
         return self._iroh.members() + self._web.members()
@@ -46,7 +50,7 @@ class _Groups:
         return len(self._iroh) + len(self._web)
 
     def __contains__(self, conn: int, /) -> bool:
-        return conn in self._of(conn)
+        return conn in self._route(conn)
 
     def send(self, frames: Sequence[bytes]) -> list[int]:
         full = self._iroh.send(frames)
@@ -58,40 +62,44 @@ class _Groups:
 
 
 class Both:
-    """A :class:`~broker.transport.Transport`. It dials by iroh."""
+    """A :class:`~broker.transport.Transport` that serves both iroh and WebSocket connections. It dials only
+    with iroh."""
 
     def __init__(self, iroh: Transport, web: Transport) -> None:
         self._iroh, self._web = iroh, web
         self.node_id, self.dial = iroh.node_id, iroh.dial
 
-    def _of(self, conn: int) -> Transport:
+    def _route(self, conn: int) -> Transport:
+        """Return the transport that the connection number belongs to."""
         return self._iroh if conn < FIRST_NUMBER else self._web
 
     def send(self, conn: int, frames: Any, lane: int = CALLS) -> bool:
-        one = self._iroh if conn < FIRST_NUMBER else self._web
-        return one.send(conn, frames.by(one) if type(frames) is _Packs else frames, lane)
+        transport = self._iroh if conn < FIRST_NUMBER else self._web
+        return transport.send(conn, frames.packed_for(transport) if type(frames) is _LazyPackedFrames else frames, lane)
 
     def send_datagram(self, conn: int, payload: bytes) -> bool:
-        return self._of(conn).send_datagram(conn, payload)
+        return self._route(conn).send_datagram(conn, payload)
 
     def pack(self, frames: Sequence[bytes]) -> Any:
-        return _Packs(frames)
+        return _LazyPackedFrames(frames)
 
     def group(self) -> Group:
-        return _Groups(self._iroh.group(), self._web.group())
+        return _CombinedFanOutSet(self._iroh.group(), self._web.group())
 
     def close_connection(self, conn: int, code: int, reason: str) -> None:
-        self._of(conn).close_connection(conn, code, reason)
+        self._route(conn).close_connection(conn, code, reason)
 
     def write_at_once(self, conn: int) -> None:
-        self._of(conn).write_at_once(conn)
+        self._route(conn).write_at_once(conn)
 
     def stats(self, conn: int) -> Stats | None:
-        return self._of(conn).stats(conn)
+        return self._route(conn).stats(conn)
 
     def queued(self) -> list[tuple[int, int]]:
         return self._iroh.queued() + self._web.queued()
 
     def admit(self, *, open: bool, allow: Sequence[str], deny: Sequence[str], draining: bool = False) -> list[int]:
         both = self._iroh, self._web
-        return [conn for one in both for conn in one.admit(open=open, allow=allow, deny=deny, draining=draining)]
+        return [
+            conn for transport in both for conn in transport.admit(open=open, allow=allow, deny=deny, draining=draining)
+        ]

@@ -1,5 +1,5 @@
-"""A transport within one process, on any clock: for tests of what stands on a transport. A NodeId is all the address
-there is, and nobody has to prove one."""
+"""An in-process transport for tests, which works with any clock. Peers are addressed by NodeId alone, and are not
+authenticated."""
 
 from __future__ import annotations
 
@@ -7,45 +7,48 @@ from collections.abc import Sequence
 
 from broker.protocol.wire import CloseCode
 from broker.runtime.clock import Clock, SystemClock
-from broker.transport.base import BaseTransport, Bounds, Connection, Reading
+from broker.transport.base import BaseConnection, BaseTransport, Bounds, StatsSnapshot
 
 __all__ = ["MemoryTransport", "Network"]
 
 
 class Network:
-    """Transports that can dial each other."""
+    """A set of in-memory transports that can connect to each other."""
 
     def __init__(self, clock: Clock | None = None) -> None:
         self.clock = clock or SystemClock()
         self.transports: dict[str, MemoryTransport] = {}
 
     def transport(self, node_id: str, *, open: bool = False, **bounds: int) -> MemoryTransport:
-        """``open``: it admits everybody. ``bounds`` are those of :class:`~broker.transport.base.Bounds`."""
-        made = self.transports[node_id] = MemoryTransport(self, node_id, Bounds(**bounds))
-        made.admit(open=open, allow=(), deny=())
-        return made
+        """Create a transport in this network. With ``open``, it admits every peer. ``bounds`` overrides its
+        connections' size limits, such as ``max_frame_bytes``."""
+        transport = self.transports[node_id] = MemoryTransport(self, node_id, Bounds(**bounds))
+        transport.admit(open=open, allow=(), deny=())
+        return transport
 
 
-class _End(Connection):
-    def __init__(self, owner: MemoryTransport, far: MemoryTransport | _End) -> None:
-        super().__init__(owner, Reading("direct", "memory"))
-        self.far: _End = far if isinstance(far, _End) else _End(far, self)
+class _MemoryConnection(BaseConnection):
+    """One end of an in-memory connection. Given a transport as ``peer``, it creates the other end there."""
+
+    def __init__(self, owner: MemoryTransport, peer: MemoryTransport | _MemoryConnection) -> None:
+        super().__init__(owner, StatsSnapshot("direct", "memory"))
+        self.peer: _MemoryConnection = peer if isinstance(peer, _MemoryConnection) else _MemoryConnection(peer, self)
 
     def write(self, data: list[tuple[bytes, ...]]) -> None:
-        far = self.far
+        peer = self.peer
         for frame in (frame for frames in data for frame in frames):
-            if len(frame) > (most := far.owner.max_frame_bytes):
-                far.close(CloseCode.FRAME_TOO_LARGE, f"frame too large: {len(frame)} bytes, at most {most} go")
-            if not far.over:
-                far.received(frame)
+            if len(frame) > (limit := peer.owner.max_frame_bytes):
+                peer.close(CloseCode.FRAME_TOO_LARGE, f"frame too large: {len(frame)} bytes, the limit is {limit}")
+            if not peer.closing:
+                peer.on_frame(frame)
 
-    def hang_up(self, code: int | None, reason: str) -> None:
-        self.ended(code, reason, False)
-        self.far.ended(code, reason, code is not None)
+    def start_close(self, code: int | None, reason: str) -> None:
+        self.on_closed(code, reason, False)
+        self.peer.on_closed(code, reason, code is not None)
 
 
 class MemoryTransport(BaseTransport):
-    """From :meth:`Network.transport`."""
+    """A transport that passes frames to other transports in the same process, and can simulate network faults."""
 
     def __init__(self, network: Network, node_id: str, bounds: Bounds) -> None:
         super().__init__(node_id, network.clock, bounds)
@@ -55,19 +58,19 @@ class MemoryTransport(BaseTransport):
         self, token: int, node_id: str, addrs: Sequence[str], relay_urls: Sequence[str] = (), timeout: float = 10.0
     ) -> None:
         if (other := self._network.transports.get(node_id)) is None:
-            self.tell("dial_failed", token, "unreachable", None, f"{node_id[:10]} is not in this network")
+            self.post("dial_failed", token, "unreachable", None, f"{node_id[:10]} is not in this network")
             return
-        near = _End(self, other)
-        self.opened(near, node_id, token)
-        if (why := other.refusal(self.node_id)) is None:
-            other.opened(near.far, self.node_id, None)
+        local = _MemoryConnection(self, other)
+        self.register(local, node_id, token)
+        if (refusal := other.check_admission(self.node_id)) is None:
+            other.register(local.peer, self.node_id, None)
         else:
-            near.far.close(*why)
+            local.peer.close(*refusal)
 
     def send_datagram(self, conn: int, payload: bytes) -> bool:
-        if not isinstance(end := self.connections.get(conn), _End) or end.paused:
+        if not isinstance(end := self.connections.get(conn), _MemoryConnection) or end.paused:
             return False
-        end.far.owner.tell("datagram", end.far.number, payload)
+        end.peer.owner.post("datagram", end.peer.number, payload)
         return True
 
     def close(self, timeout: float = 0.0) -> None:
@@ -75,17 +78,17 @@ class MemoryTransport(BaseTransport):
         if self._network.transports.get(self.node_id) is self:
             del self._network.transports[self.node_id]
 
-    # Faults.
+    # Fault injection.
 
     def stall(self, conn: int) -> None:
-        """Nothing that is sent from here leaves, until :meth:`resume`."""
+        """Hold back all frames that this end sends on a connection, until :meth:`resume` is called."""
         self.connections[conn].paused = True
 
     def resume(self, conn: int) -> None:
         self.connections[conn].paused = False
-        self.connections[conn].wake()
+        self.connections[conn].schedule_flush()
 
     def cut(self, conn: int) -> None:
-        """The path dies, with what was queued."""
-        if isinstance(end := self.connections.get(conn), _End):
-            end.hang_up(None, "idle timeout")
+        """Simulate a failed network path: end the connection without a close code, and discard its queued frames."""
+        if isinstance(end := self.connections.get(conn), _MemoryConnection):
+            end.start_close(None, "idle timeout")

@@ -1,9 +1,8 @@
-"""A spoke and a hub written on PyPI's ``iroh`` alone: what somebody has who knows upstream's document and none of our
-code.
+"""A spoke and a hub written with PyPI's ``iroh`` alone, as by someone who knows only the base specification.
 
-Messages are ``{"type", "detail"}`` (``meta`` where a test asks for it), frames are a 4-byte length and JSON. Of topics
-they know ``__subscribe`` and ``__unsubscribe``: no acknowledgement, no sequence, no credit. Nothing of ours may be
-imported here.
+Messages are ``{"type", "detail"}`` (with ``meta`` where a test asks for it), and frames are a 4-byte length and JSON.
+For topics they support only ``__subscribe`` and ``__unsubscribe``: no acknowledgements, sequence numbers or credit.
+This module must not import ``broker``.
 """
 
 from __future__ import annotations
@@ -19,15 +18,15 @@ from typing import Any
 import iroh
 
 ALPN = b"alkhub/1"
-PATIENCE = 20.0
-MAX_KEPT = 10_000
+TIMEOUT = 20.0
+MAX_RECEIVED = 10_000
 
 Operation = Callable[[Any], Awaitable[Any]]
 
 
 @asynccontextmanager
 async def endpoint() -> AsyncIterator[iroh.Endpoint]:
-    """On loopback, no relay, no lookup."""
+    """Bind an endpoint on loopback, without relays or address lookup."""
     options = iroh.EndpointOptions(
         preset=iroh.preset_minimal(), relay_mode=iroh.RelayMode.disabled(), alpns=[ALPN], bind_addr="127.0.0.1:0"
     )
@@ -54,7 +53,8 @@ async def accept(bound: iroh.Endpoint) -> iroh.Connection:
 
 
 class Peer:
-    """One connection with its stream: sends messages, keeps those that come, answers calls of its operations."""
+    """One connection and its stream. It sends messages, records those that arrive, and answers calls of its
+    operations."""
 
     def __init__(self, connection: iroh.Connection, stream: iroh.BiStream, operations: dict[str, Operation]) -> None:
         self.connection, self.operations = connection, operations
@@ -80,32 +80,33 @@ class Peer:
         await self.send("hub.register", {"operations": operations, **({"name": name} if name else {})})
 
     async def call(self, operation: str, input: Any, **others: Any) -> dict[str, Any]:
-        """The message that ends the call: call.responded or call.error."""
+        """Call an operation, and return the ``call.responded`` or ``call.error`` message."""
         request_id = f"foreign-{next(self._ids)}"
         await self.send("call.requested", {"requestId": request_id, "operationId": operation, "input": input, **others})
-        answer: dict[str, Any] = await self.hears(
+        answer: dict[str, Any] = await self.wait_for(
             lambda message: (
                 message["type"] in ("call.responded", "call.error") and message["detail"]["requestId"] == request_id
             )
         )
         return answer
 
-    async def hears(self, wanted: Callable[[dict[str, Any]], bool], count: int = 1) -> Any:
-        """The first message that fits, or with ``count`` a list of so many. What has come already counts."""
-        async with asyncio.timeout(PATIENCE), self._more:
-            found = [message for message in self.received if wanted(message)]
+    async def wait_for(self, predicate: Callable[[dict[str, Any]], bool], count: int = 1) -> Any:
+        """Return the first matching message, or a list of the first ``count``. Messages that have already arrived are
+        included."""
+        async with asyncio.timeout(TIMEOUT), self._more:
+            found = [message for message in self.received if predicate(message)]
             while len(found) < count:
                 if self._reader.done():
                     raise EOFError(f"the connection is over: {self.connection.close_reason()}")
                 await self._more.wait()
-                found = [message for message in self.received if wanted(message)]
+                found = [message for message in self.received if predicate(message)]
             return found[0] if count == 1 else found[:count]
 
-    async def hears_type(self, type: str, count: int = 1) -> Any:
-        return await self.hears(lambda message: message["type"] == type, count)
+    async def wait_for_type(self, type: str, count: int = 1) -> Any:
+        return await self.wait_for(lambda message: message["type"] == type, count)
 
-    async def ended(self) -> str:
-        async with asyncio.timeout(PATIENCE):
+    async def wait_closed(self) -> str:
+        async with asyncio.timeout(TIMEOUT):
             return await self.connection.closed()
 
     async def close(self) -> None:
@@ -118,16 +119,16 @@ class Peer:
         try:
             while True:
                 (size,) = struct.unpack(">I", await self._recv.read_exact(4))
-                await self._take(json.loads(await self._recv.read_exact(size)))
+                await self._on_received(json.loads(await self._recv.read_exact(size)))
         except iroh.IrohError:
             pass
         finally:
             async with self._more:
                 self._more.notify_all()
 
-    async def _take(self, message: dict[str, Any]) -> None:
+    async def _on_received(self, message: dict[str, Any]) -> None:
         async with self._more:
-            assert len(self.received) < MAX_KEPT
+            assert len(self.received) < MAX_RECEIVED
             self.received.append(message)
             self._more.notify_all()
         if message["type"] == "call.requested":
@@ -151,7 +152,7 @@ class Peer:
 async def foreign_spoke(
     node_id: str, addresses: list[str], operations: dict[str, Operation] | None = None, *, name: str | None = None
 ) -> AsyncIterator[Peer]:
-    """Dials, opens the stream, registers."""
+    """Connect to a hub, open the stream and register."""
     async with endpoint() as bound:
         connection = await dial(bound, node_id, addresses)
         peer = Peer(connection, await connection.open_bi(), operations or {})
@@ -164,7 +165,7 @@ async def foreign_spoke(
 
 
 class ForeignHub:
-    """A hub of upstream's kind in its smallest form: registration both ways, calls by operation, topics by equal
+    """A minimal hub by the base specification: it registers, routes calls by operation id, and matches topics by exact
     name."""
 
     def __init__(self, bound: iroh.Endpoint) -> None:
@@ -179,11 +180,11 @@ class ForeignHub:
         self._acceptor = asyncio.create_task(self._accept())
 
     async def spoke(self, number: int = 0) -> Peer:
-        """The spoke that came as that, once it has registered."""
-        async with asyncio.timeout(PATIENCE), self._arrived:
+        """Return the spoke with this index in order of arrival, once it has registered."""
+        async with asyncio.timeout(TIMEOUT), self._arrived:
             while len(self.spokes) <= number:
                 await self._arrived.wait()
-        await self.spokes[number].hears_type("hub.register")
+        await self.spokes[number].wait_for_type("hub.register")
         return self.spokes[number]
 
     async def close(self) -> None:
@@ -214,7 +215,7 @@ class ForeignHub:
             for topic in detail["topics"]:
                 self.subscribers[topic].pop(peer, None)
         elif type == "call.requested":
-            await self._pass_call(peer, detail)
+            await self._forward_call(peer, detail)
         elif type in ("call.responded", "call.error"):
             if (caller := self.callers.pop(detail["requestId"], None)) is not None:
                 await caller.send(type, detail)
@@ -222,7 +223,7 @@ class ForeignHub:
             for subscriber in list(self.subscribers.get(type, ())):
                 await subscriber.send(type, detail)
 
-    async def _pass_call(self, peer: Peer, detail: dict[str, Any]) -> None:
+    async def _forward_call(self, peer: Peer, detail: dict[str, Any]) -> None:
         operation, request_id = detail["operationId"], detail["requestId"]
         if operation in self.offers:
             self.callers[request_id] = peer

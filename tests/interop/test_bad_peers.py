@@ -1,6 +1,7 @@
-"""A peer written on PyPI's ``iroh`` that breaks the rules, against whoever listens: each fault has its close code, and
-a word that names it. Listeners are our event target on our connection, the same on a foreign connection, and the
-hub."""
+"""Each protocol violation by a peer on PyPI's ``iroh`` closes its connection with a specific code and a reason.
+
+The listening side is an event target on an IrohEndpoint, an event target on a PyPI ``iroh`` connection, or the hub.
+"""
 
 from __future__ import annotations
 
@@ -26,46 +27,46 @@ from broker.targets import (
     create_spoke_iroh_event_target,
 )
 from tests.interop import foreign
-from tests.targets.links import Ear
+from tests.targets.rig import EventRecorder
 
 SHORT = 0.3
-"""Seconds that the listeners here give a peer."""
+"""The listeners' timeouts, in seconds."""
 
 Listening = tuple[str, list[str]]
 
 
-async def keep(accept: Callable[[], Awaitable[object]], open_timeout: float, **limits: Any) -> None:
-    """A program that holds each target that comes."""
+async def accept_forever(accept: Callable[[], Awaitable[object]], open_timeout: float, **limits: Any) -> None:
+    """Create an event target for each incoming connection, and keep it open."""
     targets = []
     while True:
         try:
             target = await create_hub_iroh_event_target(await accept(), open_timeout=open_timeout, **limits)
         except ConnectionLost:
-            continue  # it brought no stream
-        Ear(target, "hub.register")
+            continue  # the peer opened no stream
+        EventRecorder(target, "hub.register")
         targets.append(target)
 
 
 @asynccontextmanager
-async def kept(accept: Callable[[], Awaitable[object]], **limits: Any) -> AsyncIterator[None]:
-    keeper = asyncio.create_task(keep(accept, SHORT, **limits))
+async def accepting_targets(accept: Callable[[], Awaitable[object]], **limits: Any) -> AsyncIterator[None]:
+    acceptor = asyncio.create_task(accept_forever(accept, SHORT, **limits))
     try:
         yield
     finally:
-        keeper.cancel()
-        await asyncio.gather(keeper, return_exceptions=True)
+        acceptor.cancel()
+        await asyncio.gather(acceptor, return_exceptions=True)
 
 
 @asynccontextmanager
 async def our_target() -> AsyncIterator[Listening]:
     endpoint = await IrohEndpoint.bind(accept=True, open=True, open_timeout=SHORT, frame_timeout=SHORT)
-    async with endpoint, kept(endpoint.accept):
+    async with endpoint, accepting_targets(endpoint.accept):
         yield endpoint.node_id, endpoint.addrs()
 
 
 @asynccontextmanager
 async def target_on_foreign() -> AsyncIterator[Listening]:
-    async with foreign.endpoint() as bound, kept(lambda: foreign.accept(bound), frame_timeout=SHORT):
+    async with foreign.endpoint() as bound, accepting_targets(lambda: foreign.accept(bound), frame_timeout=SHORT):
         yield str(bound.id()), foreign.addrs(bound)
 
 
@@ -79,7 +80,7 @@ async def our_hub() -> AsyncIterator[Listening]:
 
 @pytest.fixture(params=[our_target, target_on_foreign, our_hub], ids=["our connection", "foreign connection", "hub"])
 async def connection(request: pytest.FixtureRequest) -> AsyncIterator[iroh.Connection]:
-    """Dialled to one of the listeners; nothing has been sent."""
+    """A connection to one of the listeners, on which nothing has been sent."""
     async with request.param() as (node_id, addrs), foreign.endpoint() as bound:
         yield await foreign.dial(bound, node_id, addrs)
 
@@ -88,8 +89,8 @@ def framed(payload: bytes) -> bytes:
     return struct.pack(">I", len(payload)) + payload
 
 
-async def ended(connection: iroh.Connection) -> str:
-    async with asyncio.timeout(foreign.PATIENCE):
+async def close_reason(connection: iroh.Connection) -> str:
+    async with asyncio.timeout(foreign.TIMEOUT):
         return await connection.closed()
 
 
@@ -116,41 +117,41 @@ async def test_a_bad_frame_after_a_good_one(connection: iroh.Connection, data: b
     stream = await connection.open_bi()
     await stream.send().write_all(REGISTER)
     await stream.send().write_all(data)
-    words = await ended(connection)
-    assert words.startswith("closed by peer: ")
-    assert words.endswith(f" (code {code})")
-    assert len(words) > len("closed by peer:  (code 16)"), "the reason names the fault"
+    reason = await close_reason(connection)
+    assert reason.startswith("closed by peer: ")
+    assert reason.endswith(f" (code {code})")
+    assert len(reason) > len("closed by peer:  (code 16)"), "the reason names the fault"
 
 
 async def test_a_stream_that_ends_inside_a_frame(connection: iroh.Connection) -> None:
     stream = await connection.open_bi()
     await stream.send().write_all(REGISTER + struct.pack(">I", 100) + b"{")
     await stream.send().finish()
-    assert (await ended(connection)).endswith(" (code 18)")
+    assert (await close_reason(connection)).endswith(" (code 18)")
 
 
 async def test_a_second_stream(connection: iroh.Connection) -> None:
     first, second = await connection.open_bi(), await connection.open_bi()
     await first.send().write_all(REGISTER)
     await second.send().write_all(REGISTER)
-    assert (await ended(connection)).endswith(" (code 36)")
+    assert (await close_reason(connection)).endswith(" (code 36)")
 
 
 async def test_no_stream(connection: iroh.Connection) -> None:
-    assert (await ended(connection)).endswith(" (code 37)")
+    assert (await close_reason(connection)).endswith(" (code 37)")
 
 
 async def test_a_stream_without_a_first_frame(connection: iroh.Connection) -> None:
     stream = await connection.open_bi()
     await stream.send().write_all(b"\x00")
-    assert (await ended(connection)).endswith((" (code 37)", " (code 39)"))
+    assert (await close_reason(connection)).endswith((" (code 37)", " (code 39)"))
 
 
 async def test_a_dialler_that_may_open_no_stream_gives_up() -> None:
     async with foreign.endpoint() as hub, foreign.endpoint() as spoke:
         accepting = asyncio.create_task(foreign.accept(hub))
         dialled = await foreign.dial(spoke, str(hub.id()), foreign.addrs(hub))
-        for _ in range(1_000):  # the peer allows so many at first, and no more while they are open
+        for _ in range(1_000):  # use up the peer's limit on concurrent streams
             try:
                 async with asyncio.timeout(SHORT):
                     await dialled.open_bi()
@@ -159,19 +160,19 @@ async def test_a_dialler_that_may_open_no_stream_gives_up() -> None:
         with pytest.raises(ConnectionLost, match="no stream") as caught:
             await create_spoke_iroh_event_target(dialled, open_timeout=SHORT)
         assert caught.value.close_code == 37
-        assert (await ended(await accepting)).endswith(" (code 37)")
+        assert (await close_reason(await accepting)).endswith(" (code 37)")
 
 
-async def test_a_peer_that_reads_nothing_is_given_up() -> None:
-    """On a foreign connection; on ours it is the hub's policy that decides."""
+async def test_a_peer_that_reads_nothing_is_disconnected() -> None:
+    """This applies to another library's connection; on an IrohEndpoint's, the hub's policy decides."""
     async with foreign.endpoint() as hub, foreign.endpoint() as spoke:
         accepting = asyncio.create_task(foreign.accept(hub))
         dialled = await foreign.dial(spoke, str(hub.id()), foreign.addrs(hub))
         target = await create_spoke_iroh_event_target(dialled, write_timeout=SHORT, queue_bytes=10_000_000)
-        errors, closes = Ear(target, ERROR), Ear(target, CLOSE)
+        errors, closes = EventRecorder(target, ERROR), EventRecorder(target, CLOSE)
         (await accepting).set_receive_window(100_000)
 
         while target.dispatch_event(Event("t", "x" * 100_000)):
             pass
-        [close] = await closes.hears()
+        [close] = await closes.wait_for()
         assert (close.detail.code, errors.details[0].close_code) == (38, 38)

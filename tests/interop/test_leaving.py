@@ -1,4 +1,5 @@
-"""A hub of upstream's kind acknowledges nothing; what was published has reached it when a spoke has left."""
+"""A hub by the base specification sends no acknowledgements, yet it has all published events once a spoke
+has closed."""
 
 from __future__ import annotations
 
@@ -6,16 +7,16 @@ import asyncio
 
 from broker import connect
 from broker.protocol.ticket import Ticket
-from tests.interop.foreign import PATIENCE, foreign_hub
+from tests.interop.foreign import TIMEOUT, foreign_hub
 
 BURST = 3_000
 
 
-async def test_who_publishes_and_leaves_at_once_is_heard() -> None:
-    async with foreign_hub({}) as hub, asyncio.timeout(PATIENCE):
+async def test_events_published_just_before_closing_are_delivered() -> None:
+    async with foreign_hub({}) as hub, asyncio.timeout(TIMEOUT):
         async with connect(Ticket(hub.node_id, tuple(hub.addrs)).encode()) as spoke:
             peer = await hub.spoke()
             for n in range(BURST):
                 await spoke.publish("notes", {"n": n, "text": "x" * 500})
-        heard = await peer.hears_type("notes", BURST)
-        assert [message["detail"]["n"] for message in heard] == list(range(BURST))
+        received = await peer.wait_for_type("notes", BURST)
+        assert [message["detail"]["n"] for message in received] == list(range(BURST))

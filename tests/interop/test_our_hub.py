@@ -1,5 +1,5 @@
-"""A spoke written on PyPI's ``iroh`` alone against our hub, beside a spoke of ours: all that upstream's contract
-promises it."""
+"""A spoke written with PyPI's ``iroh`` alone gets from our hub and spokes everything that the base specification
+promises."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import pytest
 from broker import Hub, HubConfig, Spoke, connect
 from broker.errors import ExecutionFailed
 from broker.protocol.ticket import Ticket
-from tests.interop.foreign import PATIENCE, Operation, Peer, foreign_spoke
+from tests.interop.foreign import TIMEOUT, Operation, Peer, foreign_spoke
 
 BURST = 3_000
 
@@ -34,10 +34,10 @@ async def ours(hub: Hub) -> AsyncIterator[Spoke]:
 
 @asynccontextmanager
 async def joined(hub: Hub, operations: dict[str, Operation] | None = None) -> AsyncIterator[Peer]:
-    """A foreign spoke that the hub has answered."""
+    """Connect a foreign spoke, and wait for the hub's registration."""
     ticket = Ticket.decode(hub.ticket)
     async with foreign_spoke(ticket.node_id, list(ticket.addrs), operations, name="theirs") as peer:
-        await peer.hears_type("hub.register")
+        await peer.wait_for_type("hub.register")
         yield peer
 
 
@@ -51,13 +51,13 @@ async def refuse(input: Any) -> Any:
 
 async def test_both_register(hub: Hub) -> None:
     async with joined(hub, {"their.double": double}) as peer:
-        answer = await peer.hears_type("hub.register")
+        answer = await peer.wait_for_type("hub.register")
         assert {"hub.operations", "hub.spokes", "hub.topics"} <= {item["id"] for item in answer["detail"]["operations"]}
         listed = await peer.call("hub.operations", {})
         assert "their.double" in str(listed["detail"]["output"])
 
 
-async def test_it_calls_an_operation_of_ours(hub: Hub, ours: Spoke) -> None:
+async def test_a_foreign_spoke_calls_our_operation(hub: Hub, ours: Spoke) -> None:
     seen: list[Any] = []
 
     async def shout(input: Any, call: Any) -> Any:
@@ -75,17 +75,17 @@ async def test_it_calls_an_operation_of_ours(hub: Hub, ours: Spoke) -> None:
         assert (missing["type"], missing["detail"]["code"]) == ("call.error", "OPERATION_NOT_FOUND")
 
 
-async def test_it_serves_an_operation_to_ours(hub: Hub, ours: Spoke) -> None:
+async def test_a_foreign_spoke_serves_an_operation(hub: Hub, ours: Spoke) -> None:
     async with joined(hub, {"their.double": double, "their.refusal": refuse}):
         assert await ours.call("their.double", {"n": 21}) == {"doubled": 42}
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             answers = await asyncio.gather(*(ours.call("their.double", {"n": n}) for n in range(100)))
         assert answers == [{"doubled": 2 * n} for n in range(100)]
         with pytest.raises(ExecutionFailed, match="not today"):
             await ours.call("their.refusal")
 
 
-async def test_when_it_goes_its_callers_hear_so_at_once(hub: Hub, ours: Spoke) -> None:
+async def test_calls_fail_immediately_when_a_foreign_provider_disconnects(hub: Hub, ours: Spoke) -> None:
     never, asked = asyncio.Event(), asyncio.Event()
 
     async def hang(input: Any) -> Any:
@@ -93,15 +93,15 @@ async def test_when_it_goes_its_callers_hear_so_at_once(hub: Hub, ours: Spoke) -
         await never.wait()
 
     async with joined(hub, {"their.hang": hang}):
-        call = asyncio.create_task(ours.call("their.hang", timeout=PATIENCE))
-        await asyncio.wait_for(asked.wait(), PATIENCE)
+        call = asyncio.create_task(ours.call("their.hang", timeout=TIMEOUT))
+        await asyncio.wait_for(asked.wait(), TIMEOUT)
     with pytest.raises(ExecutionFailed) as caught:
-        await asyncio.wait_for(call, PATIENCE / 2)
+        await asyncio.wait_for(call, TIMEOUT / 2)
     assert caught.value.retryable
 
 
-async def test_its_streams_need_no_credit(hub: Hub, ours: Spoke) -> None:
-    """It asks for a stream of ours and never sends call.credit: the hub keeps the window open for it."""
+async def test_a_foreign_caller_needs_no_stream_credit(hub: Hub, ours: Spoke) -> None:
+    """The caller never sends call.credit, so the hub grants credit on its behalf."""
 
     @ours.operation("our.count")
     async def count(to: int) -> AsyncIterator[int]:
@@ -112,31 +112,31 @@ async def test_its_streams_need_no_credit(hub: Hub, ours: Spoke) -> None:
     async with joined(hub) as peer:
         detail = {"requestId": "s1", "operationId": "our.count", "input": {"to": 1_000}, "stream": True}
         await peer.send("call.requested", detail)
-        end = await peer.hears(lambda message: message["type"] in ("call.completed", "call.error"))
+        end = await peer.wait_for(lambda message: message["type"] in ("call.completed", "call.error"))
         assert end["type"] == "call.completed", end
         numbers = [m["detail"]["output"] for m in peer.received if m["type"] == "call.responded"]
         assert numbers == list(range(1_000))
 
 
-async def test_it_publishes_without_meta_and_the_hub_gives_each_event_its_place(hub: Hub, ours: Spoke) -> None:
+async def test_the_hub_numbers_events_published_without_meta(hub: Hub, ours: Spoke) -> None:
     async with ours.subscribe("their.events") as events, ours.subscribe("their.*") as all_events:
         await ours.call("hub.topics", {})  # the subscriptions came before this on the same lane
-        async with joined(hub) as peer, asyncio.timeout(PATIENCE):
+        async with joined(hub) as peer, asyncio.timeout(TIMEOUT):
             for i in range(BURST):
                 await peer.send("their.events", {"i": i})
-            heard = [await anext(events) for _ in range(BURST)]
-            assert [event.detail["i"] for event in heard] == list(range(BURST))
-            assert [event.seq for event in heard] == list(range(1, BURST + 1))
-            assert len({(event.author, event.meta["epoch"]) for event in heard}) == 1
+            received = [await anext(events) for _ in range(BURST)]
+            assert [event.detail["i"] for event in received] == list(range(BURST))
+            assert [event.seq for event in received] == list(range(1, BURST + 1))
+            assert len({(event.author, event.meta["epoch"]) for event in received}) == 1
             assert len([await anext(all_events) for _ in range(BURST)]) == BURST
             assert (events.verdict, all_events.verdict) == ("complete", "complete")
-            await peer.hears_type("topic.ack")  # which it does not know, and need not
+            await peer.wait_for_type("topic.ack")  # the foreign spoke can ignore it
 
 
-async def test_it_publishes_with_a_place_of_its_own_and_cannot_use_anothers_name(hub: Hub, ours: Spoke) -> None:
+async def test_a_foreign_publisher_may_number_its_events_but_cannot_impersonate_another(hub: Hub, ours: Spoke) -> None:
     async with ours.subscribe("t") as events:
         await ours.call("hub.topics", {})
-        async with joined(hub) as peer, asyncio.timeout(PATIENCE):
+        async with joined(hub) as peer, asyncio.timeout(TIMEOUT):
             await peer.send("t", 0)
             me = (await anext(events)).author
             for seq in (5, 6, 6, 7):
@@ -151,16 +151,16 @@ async def test_it_publishes_with_a_place_of_its_own_and_cannot_use_anothers_name
             assert forged.meta["epoch"] != "00000000000000bb"
 
 
-async def test_it_subscribes_and_leaves(hub: Hub, ours: Spoke) -> None:
-    async with joined(hub) as peer, asyncio.timeout(PATIENCE):
+async def test_a_foreign_spoke_subscribes_and_unsubscribes(hub: Hub, ours: Spoke) -> None:
+    async with joined(hub) as peer, asyncio.timeout(TIMEOUT):
         await peer.send("__subscribe", {"topics": ["our.events", "our.patterns.*"]})
-        await peer.call("hub.topics", {})  # answered after the subscription was heard
+        await peer.call("hub.topics", {})  # answered after the hub has handled the subscription
         for i in range(BURST):
             await ours.publish("our.events", {"i": i})
         await ours.publish("our.patterns.x", "p")
-        events = await peer.hears_type("our.events", BURST)
+        events = await peer.wait_for_type("our.events", BURST)
         assert [event["detail"]["i"] for event in events] == list(range(BURST))
-        assert (await peer.hears_type("our.patterns.x"))["detail"] == "p"
+        assert (await peer.wait_for_type("our.patterns.x"))["detail"] == "p"
         await ours.flush()
 
         await peer.send("__unsubscribe", {"topics": ["our.events"]})
@@ -168,18 +168,18 @@ async def test_it_subscribes_and_leaves(hub: Hub, ours: Spoke) -> None:
         await ours.publish("our.events", "unheard")
         await ours.flush()
         await ours.publish("our.patterns.x", "last")
-        await peer.hears(lambda message: message["detail"] == "last")
+        await peer.wait_for(lambda message: message["detail"] == "last")
         assert not any(message["detail"] == "unheard" for message in peer.received)
 
 
-async def test_what_the_hub_takes_ill_does_not_end_the_connection(hub: Hub, ours: Spoke) -> None:
+async def test_an_invalid_message_type_gets_an_error_and_keeps_the_connection(hub: Hub, ours: Spoke) -> None:
     async with joined(hub) as peer:
-        wrongs = [("not a topic", "BAD_TOPIC"), ("hub.unknown", "UNKNOWN_TYPE"), ("__unknown", "RESERVED_TOPIC")]
-        for number, (type, code) in enumerate(wrongs, 1):
+        invalid = [("not a topic", "BAD_TOPIC"), ("hub.unknown", "UNKNOWN_TYPE"), ("__unknown", "RESERVED_TOPIC")]
+        for number, (type, code) in enumerate(invalid, 1):
             await peer.send(type, {})
-            await peer.hears_type("hub.error", number)
-            complaint = [message for message in peer.received if message["type"] == "hub.error"][-1]
-            assert (complaint["detail"]["code"], complaint["detail"]["about"]) == (code, type)
+            await peer.wait_for_type("hub.error", number)
+            error = [message for message in peer.received if message["type"] == "hub.error"][-1]
+            assert (error["detail"]["code"], error["detail"]["about"]) == (code, type)
         assert (await peer.call("hub.topics", {}))["type"] == "call.responded"
 
 
@@ -207,22 +207,22 @@ def flooding() -> Iterator[subprocess.Popen[str]]:
     command = [sys.executable, "-c", FLOODING]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, bufsize=1) as process:
         yield process
-        process.communicate("\n", timeout=PATIENCE)
+        process.communicate("\n", timeout=TIMEOUT)
     assert process.returncode == 0
 
 
-async def test_a_flood_that_it_does_not_read_at_once_does_not_end_its_connection(
+async def test_a_foreign_subscriber_survives_a_flood_of_unread_events(
     flooding: subprocess.Popen[str],
 ) -> None:
-    """The flood is of another process, and nothing is read until it is over: small writes, all of them unread."""
+    """Another process sends the flood, and nothing is read until it ends, so many small writes are unread."""
     assert flooding.stdin is not None
     assert flooding.stdout is not None
     ticket = Ticket.decode(flooding.stdout.readline().strip())
-    async with foreign_spoke(ticket.node_id, list(ticket.addrs)) as peer, asyncio.timeout(2 * PATIENCE):
-        await peer.hears_type("hub.register")
+    async with foreign_spoke(ticket.node_id, list(ticket.addrs)) as peer, asyncio.timeout(2 * TIMEOUT):
+        await peer.wait_for_type("hub.register")
         await peer.send("__subscribe", {"topics": ["our.events"]})
         await peer.call("hub.topics", {})
         flooding.stdin.write("\n")
-        assert flooding.stdout.readline() == "published\n"  # the loop stands still meanwhile
-        events = await peer.hears_type("our.events", FLOOD)
+        assert flooding.stdout.readline() == "published\n"  # this blocks the event loop
+        events = await peer.wait_for_type("our.events", FLOOD)
         assert [event["detail"] for event in events] == list(range(FLOOD))

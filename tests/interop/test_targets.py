@@ -1,4 +1,4 @@
-"""The contract of event targets over connections of PyPI's ``iroh``: on either side, and on both."""
+"""Runs the event target contract over connections of PyPI's ``iroh``, on either side and on both."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ import pytest
 from broker.targets import Event, IrohEndpoint
 from tests.interop import foreign
 from tests.targets.contract import RemoteEventTargetContract
-from tests.targets.links import Ear, RemoteLink, RemoteMaker, dispatch, join
+from tests.targets.rig import EventRecorder, RemoteMaker, RemoteTargetPair, dispatch, join
 
 
 @asynccontextmanager
-async def foreign_spoke_link() -> AsyncIterator[RemoteLink]:
+async def foreign_spoke_link() -> AsyncIterator[RemoteTargetPair]:
     hub = await IrohEndpoint.bind(accept=True, open=True)
     async with hub, foreign.endpoint() as spoke:
         dialled = await foreign.dial(spoke, hub.node_id, hub.addrs())
@@ -25,16 +25,16 @@ async def foreign_spoke_link() -> AsyncIterator[RemoteLink]:
 
 
 @asynccontextmanager
-async def foreign_hub_link() -> AsyncIterator[RemoteLink]:
+async def foreign_hub_link() -> AsyncIterator[RemoteTargetPair]:
     async with foreign.endpoint() as hub, await IrohEndpoint.bind() as spoke:
-        accepting = asyncio.create_task(foreign.accept(hub))  # a dial waits for it
+        accepting = asyncio.create_task(foreign.accept(hub))  # the dial completes only when it is accepted
         dialled = await spoke.connect(str(hub.id()), foreign.addrs(hub))
         async with join(dialled, lambda: accepting) as link:
             yield link
 
 
 @asynccontextmanager
-async def foreign_link() -> AsyncIterator[RemoteLink]:
+async def foreign_link() -> AsyncIterator[RemoteTargetPair]:
     async with foreign.endpoint() as hub, foreign.endpoint() as spoke:
         accepting = asyncio.create_task(foreign.accept(hub))
         dialled = await foreign.dial(spoke, str(hub.id()), foreign.addrs(hub))
@@ -43,45 +43,45 @@ async def foreign_link() -> AsyncIterator[RemoteLink]:
 
 
 class TestForeignSpoke(RemoteEventTargetContract):
-    def make(self) -> AbstractAsyncContextManager[RemoteLink]:
+    def make(self) -> AbstractAsyncContextManager[RemoteTargetPair]:
         return foreign_spoke_link()
 
 
 class TestForeignHub(RemoteEventTargetContract):
-    def make(self) -> AbstractAsyncContextManager[RemoteLink]:
+    def make(self) -> AbstractAsyncContextManager[RemoteTargetPair]:
         return foreign_hub_link()
 
 
 class TestForeignBoth(RemoteEventTargetContract):
-    def make(self) -> AbstractAsyncContextManager[RemoteLink]:
+    def make(self) -> AbstractAsyncContextManager[RemoteTargetPair]:
         return foreign_link()
 
 
 BURST = 20_000
-"""Several times the small writes that kill a reader of PyPI's ``iroh`` 1.2.0 which lags behind them: some 2,050."""
+"""Several times the number of unread small writes (about 2,050) at which a reader of PyPI's ``iroh`` 1.2.0 fails."""
 
 
 @pytest.mark.parametrize("make", [foreign_spoke_link, foreign_hub_link, foreign_link])
 async def test_a_burst_of_small_events_survives(make: RemoteMaker) -> None:
     async with make() as link:
         for sender, receiver in ((link.spoke, link.hub), (link.hub, link.spoke)):
-            ear = Ear(receiver, "t")
+            recorder = EventRecorder(receiver, "t")
             for i in range(BURST):
                 await dispatch(sender, Event("t", i))
-            await ear.hears(BURST)
-            assert ear.details == list(range(BURST))
+            await recorder.wait_for(BURST)
+            assert recorder.details == list(range(BURST))
 
 
-def stand_still() -> None:
-    """The loop and its reader do, while what was dispatched is written by itself."""
+def block_event_loop() -> None:
+    """Stall the event loop and its reader, while the extension writes the dispatched event separately."""
     time.sleep(1e-5)
 
 
 async def test_small_writes_to_a_reader_that_lags_survive() -> None:
     async with foreign_hub_link() as link:
-        ear = Ear(link.hub, "t")
+        recorder = EventRecorder(link.hub, "t")
         for i in range(BURST // 4):
             await dispatch(link.spoke, Event("t", [i, "x" * 50]))
-            stand_still()
-        await ear.hears(BURST // 4)
-        assert [number for number, _ in ear.details] == list(range(BURST // 4))
+            block_event_loop()
+        await recorder.wait_for(BURST // 4)
+        assert [number for number, _ in recorder.details] == list(range(BURST // 4))

@@ -1,4 +1,4 @@
-"""The core imports nothing that does IO, reads a clock, draws randomness or logs: see broker/protocol/__init__.py."""
+"""The protocol core imports nothing that does I/O, reads a clock, generates random numbers or logs."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import broker.protocol
 
 CORE = Path(broker.protocol.__path__[0])
 
-# Everything that a core module may import. What is not here is refused, so that a new way out cannot be overlooked.
+# An allow list, so that a new source of I/O cannot be overlooked.
 ALLOWED = frozenset(
     {
         *(
@@ -33,12 +33,12 @@ ALLOWED = frozenset(
         *("orjson", "pydantic", "pydantic_core", "broker.errors", "broker.protocol"),
     }
 )
-CALLS_OUT = frozenset({"open", "print", "input", "exec", "eval", "__import__", "breakpoint"})
+FORBIDDEN_BUILTINS = frozenset({"open", "print", "input", "exec", "eval", "__import__", "breakpoint"})
 CLOCKS = frozenset({"date.today", "datetime.today", "datetime.now", "datetime.utcnow"})
 
 
 def violations(source: str) -> list[str]:
-    """What a module's source does that the core must not."""
+    """Return the forbidden imports, calls and async constructs in a module's source."""
     found = []
     for node in ast.walk(ast.parse(source)):
         match node:
@@ -48,7 +48,7 @@ def violations(source: str) -> list[str]:
                 found.append("a relative import")
             case ast.ImportFrom(module=str(module), names=names):
                 found += [full for alias in names if not allowed(full := f"{module}.{alias.name}")]
-            case ast.Call(func=ast.Name(id=name)) if name in CALLS_OUT:
+            case ast.Call(func=ast.Name(id=name)) if name in FORBIDDEN_BUILTINS:
                 found.append(f"{name}()")
             case ast.Attribute(value=ast.Name(id=owner), attr=name) if f"{owner}.{name}" in CLOCKS:
                 found.append(f"{owner}.{name}")
@@ -66,7 +66,7 @@ def test_the_core_is_pure(path: Path) -> None:
     assert violations(path.read_text()) == []
 
 
-def test_the_core_is_where_we_look() -> None:
+def test_the_checked_directory_is_the_core() -> None:
     assert {"__init__.py", "codec.py", "calls", "topics", "gossip", "access"} <= {path.name for path in CORE.iterdir()}
 
 
@@ -115,5 +115,5 @@ def test_the_check_can_fail(snippet: str) -> None:
         ),
     ],
 )
-def test_the_check_lets_through_what_is_pure(snippet: str) -> None:
+def test_the_check_accepts_pure_imports(snippet: str) -> None:
     assert violations(snippet) == []

@@ -1,9 +1,10 @@
-"""Tickets: what goes in comes out, and whatever happened to one on its way is named."""
+"""Tickets survive a round trip, and decoding names any damage to one."""
 
 from __future__ import annotations
 
 import re
 from base64 import b32encode
+from hashlib import blake2b
 from typing import Any
 
 import orjson
@@ -12,7 +13,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from broker.errors import TicketError
-from broker.protocol import ticket as ticket_module
 from broker.protocol.ticket import MAX_ADDRS, MAX_RELAYS, Ticket
 
 ID = "0123456789abcdef" * 4
@@ -29,7 +29,7 @@ tickets = st.builds(
 )
 
 
-def fault(given: Any) -> str:
+def decode_error(given: Any) -> str:
     with pytest.raises(TicketError) as caught:
         Ticket.decode(given)
     return str(caught.value)
@@ -44,32 +44,32 @@ def test_round_trip(ticket: Ticket) -> None:
     assert Ticket.decode(f"  {wrapped.upper()}\r\n") == ticket
 
 
-def test_every_changed_character_is_seen() -> None:
-    for at, was in enumerate(PLAIN):
-        for now in "abcdefghijklmnopqrstuvwxyz0123456789-=é":
-            if now != was:
-                assert fault(PLAIN[:at] + now + PLAIN[at + 1 :])
+def test_every_changed_character_is_detected() -> None:
+    for at, original in enumerate(PLAIN):
+        for replacement in "abcdefghijklmnopqrstuvwxyz0123456789-=é":
+            if replacement != original:
+                assert decode_error(PLAIN[:at] + replacement + PLAIN[at + 1 :])
 
 
-def test_every_cut_and_every_lost_or_doubled_character_is_seen() -> None:
+def test_every_truncation_and_every_lost_or_repeated_character_is_detected() -> None:
     for at in range(len(PLAIN)):
-        assert fault(PLAIN[:at])
-        assert fault(PLAIN[:at] + PLAIN[at + 1 :])
-        # Before its own twin a doubled character is the same wherever it stands.
-        assert fault(PLAIN[:at] + PLAIN[at] + PLAIN[at:])
-    assert fault(PLAIN + "a")
+        assert decode_error(PLAIN[:at])
+        assert decode_error(PLAIN[:at] + PLAIN[at + 1 :])
+        # Repeat the character at this position.
+        assert decode_error(PLAIN[:at] + PLAIN[at] + PLAIN[at:])
+    assert decode_error(PLAIN + "a")
 
 
 @given(tickets, st.data())
-def test_swapped_characters_are_seen(ticket: Ticket, data: st.DataObject) -> None:
+def test_swapped_characters_are_detected(ticket: Ticket, data: st.DataObject) -> None:
     encoded = ticket.encode()
     at = data.draw(st.integers(0, len(encoded) - 2))
     if encoded[at] != encoded[at + 1]:
-        fault(encoded[:at] + encoded[at + 1] + encoded[at] + encoded[at + 2 :])
+        decode_error(encoded[:at] + encoded[at + 1] + encoded[at] + encoded[at + 2 :])
 
 
 @pytest.mark.parametrize(
-    ("given", "says"),
+    ("given", "expected"),
     [
         ("", "empty"),
         ("   ", "empty"),
@@ -85,19 +85,19 @@ def test_swapped_characters_are_seen(ticket: Ticket, data: st.DataObject) -> Non
         (PLAIN[:20] + "0" + PLAIN[21:], "character 21"),
     ],
 )
-def test_the_fault_is_named(given: Any, says: str) -> None:
-    said = fault(given)
-    assert says in said
-    assert PLAIN[10:] not in said
+def test_the_error_names_the_problem(given: Any, expected: str) -> None:
+    message = decode_error(given)
+    assert expected in message
+    assert PLAIN[10:] not in message
 
 
-def made(payload: bytes) -> str:
-    raw = payload + ticket_module._checksum(payload)
+def encode_payload(payload: bytes) -> str:
+    raw = payload + blake2b(payload, digest_size=8, person=b"hub-ticket").digest()
     return "hub1" + b32encode(raw).decode().rstrip("=").lower()
 
 
 @pytest.mark.parametrize(
-    ("payload", "says"),
+    ("payload", "expected"),
     [
         (b"\x02{}", "version 2"),
         (b"\x01{", "not JSON"),
@@ -109,12 +109,12 @@ def made(payload: bytes) -> str:
         (b"\x01" + orjson.dumps({"id": ID, "secret": ""}), "secret"),
     ],
 )
-def test_tickets_made_wrong(payload: bytes, says: str) -> None:
-    assert says in fault(made(payload))
+def test_invalid_content_with_a_valid_checksum_is_rejected(payload: bytes, expected: str) -> None:
+    assert expected in decode_error(encode_payload(payload))
 
 
 def test_a_later_hub_may_add_keys() -> None:
-    assert Ticket.decode(made(b"\x01" + orjson.dumps({"id": ID, "new": 1}))) == Ticket(ID)
+    assert Ticket.decode(encode_payload(b"\x01" + orjson.dumps({"id": ID, "new": 1}))) == Ticket(ID)
 
 
 @pytest.mark.parametrize(
@@ -129,12 +129,12 @@ def test_a_later_hub_may_add_keys() -> None:
         (ID, (), (), "\ud800"),
     ],
 )
-def test_only_what_can_be_read_is_made(wrong: tuple[Any, ...]) -> None:
+def test_the_constructor_rejects_invalid_fields(wrong: tuple[Any, ...]) -> None:
     with pytest.raises(TicketError):
         Ticket(*wrong)
 
 
-def test_a_ticket_too_long_to_paste_is_not_made() -> None:
+def test_encoding_rejects_a_ticket_too_long_to_paste() -> None:
     with pytest.raises(TicketError, match="leave out some"):
         Ticket(ID, tuple("x" * 250 + str(n) for n in range(32))).encode()
 
@@ -143,8 +143,8 @@ def test_the_secret_is_not_shown() -> None:
     assert "s3cret" not in repr(Ticket.decode(PLAIN))
 
 
-def test_the_size_of_gossip_messages_is_told_and_checked() -> None:
-    """Who does not know the key reads the ticket all the same: it is one more in its JSON."""
+def test_the_gossip_message_size_is_encoded_and_validated() -> None:
+    """The size is one more JSON key, so programs that do not know it can still read the ticket."""
     assert Ticket.decode(Ticket(ID, message_bytes=8_192).encode()).message_bytes == 8_192
     assert Ticket.decode(Ticket(ID).encode()).message_bytes is None
     for size in (511, 65_537, True, "4096"):

@@ -11,7 +11,7 @@ from broker.targets import connections, create_pubsub, create_redis_event_target
 from broker.targets.memory import create_memory_event_target
 from broker.targets.remote import RemoteEventTarget
 from broker.targets.websocket import create_websocket_client_event_target
-from tests.targets.links import our_link
+from tests.targets.rig import our_link
 from tests.targets.test_redis import a_client, server  # noqa: F401 - a fixture
 from tests.transport.websocket.rig import a_server
 

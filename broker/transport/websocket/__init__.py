@@ -1,5 +1,7 @@
-"""The transport of browsers, and of networks without UDP: one message is one text message of a WebSocket.
+"""The WebSocket transport, for browsers and for networks without UDP. Each protocol message is one WebSocket text
+message.
 
-framing.py is RFC 6455 as far as picows leaves it to us, connection.py makes a connection of ours of it, and server.py
-and client.py are the two sides of the login. Which requests get so far is the hub's to say (hub/web.py).
+framing.py implements the parts of RFC 6455 that picows does not. connection.py adapts a WebSocket to the transport
+interface, and server.py and client.py implement the two sides of the login. hub/web.py decides which HTTP requests may
+open a WebSocket.
 """

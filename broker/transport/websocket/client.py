@@ -1,6 +1,7 @@
-"""A spoke's side: dials a URL, and signs the hub's challenge in the ``hub.register`` that is sent first.
+"""The WebSocket client of a spoke. It connects to a URL, and adds its signature of the hub's challenge to the first
+``hub.register`` that it sends.
 
-The hub's NodeId is its own word here; what is checked is its certificate.
+The hub's NodeId is only a claim on this transport; the client authenticates the hub by its TLS certificate.
 """
 
 from __future__ import annotations
@@ -24,64 +25,71 @@ from broker.protocol.url import HubUrl
 from broker.protocol.wire import CloseCode
 from broker.runtime.clock import Clock
 from broker.transport.base import Bounds
-from broker.transport.websocket.connection import SUBPROTOCOL, WebSocketConnection, WebSockets
-from broker.transport.websocket.framing import QUIET, TEXT, masked
+from broker.transport.websocket.connection import SUBPROTOCOL, WebSocketConnection, WebSocketTransport
+from broker.transport.websocket.framing import PICOWS_LOGGER, TEXT, client_frames
 
 __all__ = ["WebSocketClient"]
 
-SMALL_BYTES: Final = 2_048
-"""Up to here masking a message in Python costs less than a write of its own."""
+MAX_COMBINED_FRAME_BYTES: Final = 2_048
+"""The average frame size below which frames are combined into one write. Up to this size, masking a frame in Python
+costs less than a separate write."""
 
 
-class _Dialled(WebSocketConnection):
+class _ClientConnection(WebSocketConnection):
+    """The client's end of a WebSocket to a hub. It answers the hub's login challenge."""
+
     owner: WebSocketClient
 
-    def __init__(self, owner: WebSocketClient, host: str, token: int, expected: str) -> None:
+    def __init__(self, owner: WebSocketClient, host: str, token: int, expected_hub: str) -> None:
         super().__init__(owner, host)
-        self._host, self._token, self._expected = host, token, expected
+        self._host, self._token, self._expected_hub = host, token, expected_hub
         self._login: dict[str, str] | None = None
-        self.answered = asyncio.Event()
-        """It is opened, was given up, or has ended for the ``reason``."""
-        self.reason = "it hung up without an answer"
+        self.dial_finished = asyncio.Event()
+        """Set when the connection has opened, has been abandoned, or has ended (``reason`` then explains why)."""
+        self.reason = "the server closed the connection without a response"
 
     def on_ws_connected(self, transport: WSTransport) -> None:
         super().on_ws_connected(transport)
-        if self.answered.is_set():  # picows goes on with a handshake that nobody waits for
+        if self.dial_finished.is_set():  # picows completes the handshake even after the dial has timed out
             self.close(CloseCode.NORMAL, "the dialler gave up")
 
-    def greeted(self, message: Message) -> None:
-        said = message.detail if isinstance(message.detail, dict) else {}
+    def on_login_message(self, message: Message) -> None:
+        detail = message.detail if isinstance(message.detail, dict) else {}
         if self.number and message.type == "hub.welcome":
             self.logged_in = True
             self.ping()
-        elif self.number or message.type != "hub.challenge" or not all(is_hex(said.get(k)) for k in ("nonce", "hub")):
-            raise FrameError("no hub: one says hub.challenge, then hub.welcome", close_code=CloseCode.BAD_MESSAGE)
-        elif self._expected not in (ANYBODY, said["hub"]):
-            self.close(CloseCode.NORMAL, "another hub than was dialled")
+        elif self.number or message.type != "hub.challenge" or not all(is_hex(detail.get(k)) for k in ("nonce", "hub")):
+            raise FrameError("not a hub: expected hub.challenge, then hub.welcome", close_code=CloseCode.BAD_MESSAGE)
+        elif self._expected_hub not in (ANYBODY, detail["hub"]):
+            self.close(CloseCode.NORMAL, "the hub's NodeId is not the one that was dialled")
         else:
-            self._login = self.owner.login(said["nonce"], self._host)
-            self.owner.opened(self, said["hub"], self._token)
-            self.answered.set()
+            self._login = self.owner.login(detail["nonce"], self._host)
+            self.owner.register(self, detail["hub"], self._token)
+            self.dial_finished.set()
 
     def write(self, data: list[tuple[bytes, ...]]) -> None:
-        frames = data[0] if len(data) == 1 else tuple(frame for some in data for frame in some)
+        frames = data[0] if len(data) == 1 else tuple(frame for batch in data for frame in batch)
         if self._login is not None:
             first, login, self._login = decode(frames[0]), self._login, None
             frames = (encode(first.type, {**first.detail, "login": login}), *frames[1:])
-        if len(frames) > 1 and sum(map(len, frames)) < SMALL_BYTES * len(frames):
-            self.write_framed(masked(frames))
+        if len(frames) > 1 and sum(map(len, frames)) < MAX_COMBINED_FRAME_BYTES * len(frames):
+            self.write_framed(client_frames(frames))
         else:
             for frame in frames:
                 self.ws.send(TEXT, frame)
 
-    def ended(self, code: int | None, reason: str, remote: bool) -> None:
+    def on_closed(self, code: int | None, reason: str, remote: bool) -> None:
         self.reason = reason or ("an internal error" if code == CloseCode.INTERNAL else self.reason)
-        self.answered.set()
-        super().ended(code, reason, remote)
+        self.dial_finished.set()
+        super().on_closed(code, reason, remote)
 
 
-class WebSocketClient(WebSockets):
-    """``ca``: PEM file of who signs the hub's certificate; None: whom the system believes. Raises ConfigError."""
+class WebSocketClient(WebSocketTransport):
+    """A transport that connects to hubs over WebSocket, and logs in with the secret key ``secret``.
+
+    ``ca`` is a PEM file of the certificate authorities to trust; None uses the system's. The constructor raises
+    ConfigError if the file cannot be loaded.
+    """
 
     def __init__(self, secret: bytes, clock: Clock, bounds: Bounds, *, ca: Path | str | None = None) -> None:
         super().__init__(ext.node_id(secret), clock, bounds)
@@ -90,39 +98,43 @@ class WebSocketClient(WebSockets):
         try:
             self._tls = None if ca is None else ssl.create_default_context(cafile=ca)
         except OSError as error:
-            raise ConfigError(f"{ca} is no PEM file of authorities: {error.strerror}", key="hub_ca") from None
+            raise ConfigError(
+                f"{ca} cannot be loaded as a PEM file of certificate authorities: {error.strerror}", key="hub_ca"
+            ) from None
 
     def login(self, nonce: str, host: str) -> dict[str, str]:
+        """Return the ``login`` field of ``hub.register``, which signs the hub's challenge and the host that was
+        dialled."""
         return {"id": self.node_id, "host": host, "signature": ext.sign(self._secret, to_sign(nonce, host)).hex()}
 
     def dial(
         self, token: int, node_id: str, addrs: Sequence[str], relay_urls: Sequence[str] = (), timeout: float = 10.0
     ) -> None:
-        """The first of ``addrs`` is the URL, or ValueError."""
+        """Start connecting to the URL in ``addrs[0]``. Raise ValueError if it is missing or invalid."""
         url = HubUrl.read(addrs[0] if addrs else "")
         task = asyncio.create_task(self._dial(token, node_id, url, timeout), name="broker-websocket-dial")
         self._dials.add(task)
         task.add_done_callback(self._dials.discard)
 
     async def _dial(self, token: int, node_id: str, url: HubUrl, timeout: float) -> None:
-        connection = _Dialled(self, url.host, token, node_id)
+        connection = _ClientConnection(self, url.host, token, node_id)
         try:
             async with asyncio.timeout(timeout):
                 await self._connect(connection, url, timeout)
                 if connection in self.sockets:
-                    await connection.answered.wait()
-            kind, why = "unreachable", connection.reason
-        except Exception as error:  # those of proxies have no common base with the others
-            kind, why = _explain(error)
+                    await connection.dial_finished.wait()
+            kind, reason = "unreachable", connection.reason
+        except Exception as error:  # proxy errors share no base class with the other connection errors
+            kind, reason = _classify_error(error)
         finally:
-            connection.answered.set()
+            connection.dial_finished.set()
         if not connection.number:
             if connection in self.sockets:
                 connection.abort()
-            self.tell("dial_failed", token, kind, None, f"{url.socket}: {why}")
+            self.post("dial_failed", token, kind, None, f"{url.socket}: {reason}")
 
-    async def _connect(self, connection: _Dialled, url: HubUrl, timeout: float) -> None:
-        if url.secure and self._tls is None:  # reading the system's authorities takes tens of milliseconds
+    async def _connect(self, connection: _ClientConnection, url: HubUrl, timeout: float) -> None:
+        if url.secure and self._tls is None:  # loading the system's certificates takes tens of milliseconds
             self._tls = await asyncio.to_thread(ssl.create_default_context)
         direct = on_this_machine((), [url.socket]) or proxy_bypass(url.host)
         await ws_connect(
@@ -133,9 +145,9 @@ class WebSocketClient(WebSockets):
             extra_headers={"Sec-WebSocket-Protocol": SUBPROTOCOL},
             websocket_handshake_timeout=timeout,
             max_frame_size=self.max_frame_bytes,
-            max_redirects=0,  # another host would get a signature that names this one
+            max_redirects=0,  # a redirect would give another host a signature that is valid for this one
             enable_auto_pong=False,
-            logger_name=QUIET,
+            logger_name=PICOWS_LOGGER,
         )
 
     def close(self, timeout: float = 0.0) -> None:
@@ -144,13 +156,14 @@ class WebSocketClient(WebSockets):
         super().close()
 
 
-def _explain(error: Exception) -> tuple[str, str]:
-    """The kind of a failed dial, and why."""
+def _classify_error(error: Exception) -> tuple[str, str]:
+    """Return the kind (``refused`` or ``unreachable``) and a description of the error that ended a
+    connection attempt."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        return "refused", f"its certificate is not believed ({error}); SSL_CERT_FILE names an authority of your own"
+        return "refused", f"its certificate is not trusted ({error}); set SSL_CERT_FILE to trust a private authority"
     if isinstance(error, WSHandshakeError) and error.response is not None:
         status = error.response.status
-        said = (error.raw_body or b"")[:200].decode(errors="replace").strip()
-        why = f"HTTP {status:d}, {said if said and said.isprintable() else status.phrase}"
-        return "refused" if status in (401, 403) else "unreachable", why
+        body = (error.raw_body or b"")[:200].decode(errors="replace").strip()
+        reason = f"HTTP {status:d}, {body if body and body.isprintable() else status.phrase}"
+        return "refused" if status in (401, 403) else "unreachable", reason
     return "unreachable", "no answer in time" if isinstance(error, TimeoutError) else str(error)

@@ -1,4 +1,5 @@
-"""What both sides share: a WebSocket as a connection of ours, with our close codes and a stand-in for datagrams."""
+"""The code that WebSocket client and server share: it adapts a WebSocket to the transport interface, translates close
+codes, and emulates datagrams."""
 
 from __future__ import annotations
 
@@ -15,23 +16,28 @@ from broker.protocol.codec import Message, decode
 from broker.protocol.wire import CloseCode
 from broker.runtime.clock import Clock
 from broker.transport import TOPICS
-from broker.transport.base import BaseTransport, Bounds, Connection, Reading
-from broker.transport.websocket.framing import Socket
+from broker.transport.base import BaseConnection, BaseTransport, Bounds, StatsSnapshot
+from broker.transport.websocket.framing import FramedSocket
 
-__all__ = ["FIRST_NUMBER", "SUBPROTOCOL", "WebSocketConnection", "WebSockets"]
+__all__ = ["FIRST_NUMBER", "SUBPROTOCOL", "WebSocketConnection", "WebSocketTransport"]
 
 SUBPROTOCOL: Final = "alkhub.1"
 FIRST_NUMBER: Final = 1 << 62
-"""Of connections: iroh's never get so far."""
-UNSENT_BYTES: Final = 131_072
-"""What the kernel holds beyond what is on its way. Left alone it is megabytes, all of them ahead of the next answer."""
+"""The lowest number of a WebSocket connection. The numbers of iroh connections never reach it."""
+MAX_UNSENT_BYTES: Final = 131_072
+"""Limit on the unsent bytes that the kernel buffers for a socket. By default it buffers megabytes, which would all
+delay the next call response."""
 TCP_NOTSENT_LOWAT: Final[int | None] = getattr(socket, "TCP_NOTSENT_LOWAT", 25 if sys.platform == "linux" else None)
-"""A Python that was built against old system headers, such as conda-forge's, lacks the name."""
-DATAGRAM: Final = b'{"type":"hub.datagram","detail":'
-DATAGRAM_BYTES: Final = 4_096
-"""More than a QUIC datagram holds, so all of those can be passed on."""
-OUR_CODES: Final = range(4000, 5000)
-CODES_OF_THE_RFC: Final = {
+"""The socket option that limits unsent bytes in the kernel, or None if unavailable. A Python built against old system
+headers, such as conda-forge's, lacks the constant."""
+DATAGRAM_PREFIX: Final = b'{"type":"hub.datagram","detail":'
+"""The exact start of a WebSocket message that wraps a datagram."""
+MAX_DATAGRAM_BYTES: Final = 4_096
+"""The largest datagram over WebSocket. It exceeds the size of any QUIC datagram, so that all of those can
+be forwarded."""
+APPLICATION_CODES: Final = range(4000, 5000)
+"""The WebSocket close codes reserved for applications. The protocol's close code n is sent as 4000 + n."""
+RFC_CLOSE_CODES: Final = {
     1000: CloseCode.NORMAL,
     1001: CloseCode.GOING_AWAY,
     1002: CloseCode.BAD_MESSAGE,
@@ -39,19 +45,21 @@ CODES_OF_THE_RFC: Final = {
     1008: CloseCode.LIMIT,
     1009: CloseCode.FRAME_TOO_LARGE,
 }
+"""The protocol's close code for each standard WebSocket close code."""
 
 
-class WebSocketConnection(Socket, Connection):
-    """Until the login is over, messages go to :meth:`greeted` and no further."""
+class WebSocketConnection(FramedSocket, BaseConnection):
+    """A transport connection over a WebSocket. Until the login is complete, messages are passed only to
+    :meth:`on_login_message`."""
 
-    def __init__(self, owner: WebSockets, remote_addr: str) -> None:
-        Socket.__init__(self, owner.clock, owner.max_frame_bytes)
-        Connection.__init__(self, owner, Reading("websocket", remote_addr))
+    def __init__(self, owner: WebSocketTransport, remote_addr: str) -> None:
+        FramedSocket.__init__(self, owner.clock, owner.max_frame_bytes)
+        BaseConnection.__init__(self, owner, StatsSnapshot("websocket", remote_addr))
         self._sockets = owner.sockets
         self.logged_in = False
 
-    def greeted(self, message: Message) -> None:
-        """May raise FrameError."""
+    def on_login_message(self, message: Message) -> None:
+        """Handle a message that arrives before the login is complete. Raise FrameError to close the connection."""
         raise NotImplementedError
 
     def on_ws_connected(self, transport: WSTransport) -> None:
@@ -60,86 +68,97 @@ class WebSocketConnection(Socket, Connection):
         if TCP_NOTSENT_LOWAT is not None:
             tcp = transport.underlying_transport.get_extra_info("socket")
             with suppress(OSError):  # the option only lowers latency, and not every kernel has it
-                tcp.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, UNSENT_BYTES)
+                tcp.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, MAX_UNSENT_BYTES)
 
     def on_ws_frame(self, transport: WSTransport, frame: WSFrame) -> None:
-        """A lone message is handled at once: a turn of the loop costs more than it does."""
+        """Handle a WebSocket frame. A single message is processed immediately, because scheduling a batch on the event
+        loop would cost more than processing it."""
         owner = self.owner
-        if owner.awake or owner.crowded or not frame.last_in_buffer:
-            Socket.on_ws_frame(self, transport, frame)
+        if owner.batch_scheduled or owner.wrote_to_many or not frame.last_in_buffer:
+            FramedSocket.on_ws_frame(self, transport, frame)
             return
-        owner.awake = True
+        owner.batch_scheduled = True
         try:
-            Socket.on_ws_frame(self, transport, frame)
+            FramedSocket.on_ws_frame(self, transport, frame)
         finally:
-            owner.turn()
+            owner.process_batch()
 
-    def message(self, data: bytes, text: bool) -> None:
+    def on_message(self, data: bytes, text: bool) -> None:
         if not text:
-            self.close(CloseCode.BAD_MESSAGE, "a binary message: only text is taken")
+            self.close(CloseCode.BAD_MESSAGE, "binary messages are not supported; send text")
         elif not data:
             self.close(CloseCode.EMPTY_FRAME, "empty frame")
         elif not self.logged_in:
             try:
-                self.greeted(decode(data))
+                self.on_login_message(decode(data))
             except FrameError as error:
                 self.close(error.close_code, str(error))
-        elif data.startswith(DATAGRAM):
-            self.owner.tell("datagram", self.number, data[len(DATAGRAM) : -1])
+        elif data.startswith(DATAGRAM_PREFIX):
+            self.owner.post("datagram", self.number, data[len(DATAGRAM_PREFIX) : -1])
         else:
-            self.received(data)
+            self.on_frame(data)
 
     def write_framed(self, data: bytes) -> None:
+        """Write bytes that are already WebSocket frames, unless the connection is closing."""
         wire = self.ws.underlying_transport
         if not (self.ws.is_close_frame_sent or wire.is_closing()):
             wire.write(data)
 
     def resume_writing(self) -> None:
         super().resume_writing()
-        self.wake()
+        self.schedule_flush()
 
-    def measured(self, round_trip: float) -> None:
-        self.reading.rtt = round_trip
+    def on_round_trip(self, round_trip: float) -> None:
+        self.stats.rtt = round_trip
 
     def queued_bytes(self) -> int:
         return super().queued_bytes() + self.ws.underlying_transport.get_write_buffer_size()
 
-    def hang_up(self, code: int, reason: str) -> None:
-        self.goodbye(1000 + code if code <= CloseCode.GOING_AWAY else min(4000 + code, OUR_CODES[-1]), reason)
+    def start_close(self, code: int, reason: str) -> None:
+        self.send_close_frame(
+            1000 + code if code <= CloseCode.GOING_AWAY else min(4000 + code, APPLICATION_CODES[-1]), reason
+        )
 
-    def gone(self, code: int | None, reason: str, remote: bool) -> None:
+    def on_disconnected(self, code: int | None, reason: str, remote: bool) -> None:
         self._sockets.discard(self)
         if code is not None:
-            code = code - 4000 if code in OUR_CODES else CODES_OF_THE_RFC.get(code, CloseCode.INTERNAL)
-        self.ended(code, reason, remote)
+            code = code - 4000 if code in APPLICATION_CODES else RFC_CLOSE_CODES.get(code, CloseCode.INTERNAL)
+        self.on_closed(code, reason, remote)
 
 
-class WebSockets(BaseTransport):
-    """Of a server or a client."""
+class WebSocketTransport(BaseTransport):
+    """Base class of the WebSocket server and client transports."""
 
     def __init__(self, node_id: str, clock: Clock, bounds: Bounds) -> None:
         super().__init__(node_id, clock, bounds, first_number=FIRST_NUMBER)
         self.sockets: set[WebSocketConnection] = set()
-        """Logged in or not."""
+        """All open WebSockets, including those that have not logged in yet."""
 
     def max_datagram_size(self, conn: int) -> int:
-        return min(DATAGRAM_BYTES, self.max_frame_bytes - len(DATAGRAM) - 1)
+        return min(MAX_DATAGRAM_BYTES, self.max_frame_bytes - len(DATAGRAM_PREFIX) - 1)
 
     def send_datagram(self, conn: int, payload: bytes) -> bool:
-        """In the stream, unless something waits there."""
+        """Send a datagram as a wrapped message on the WebSocket. Drop it and return False if the connection is
+        congested or closed."""
         if (size := len(payload)) > (limit := self.max_datagram_size(conn)):
-            raise EventTooLarge(f"a datagram of {size} bytes, this path takes {limit}", size=size, limit=limit)
-        one = self.connections.get(conn)
-        return one is not None and not one.paused and one.queue(self.pack([DATAGRAM + payload + b"}"]), TOPICS)
+            raise EventTooLarge(
+                f"the datagram has {size} bytes, but the limit over WebSocket is {limit}", size=size, limit=limit
+            )
+        connection = self.connections.get(conn)
+        return (
+            connection is not None
+            and not connection.paused
+            and connection.queue(self.pack([DATAGRAM_PREFIX + payload + b"}"]), TOPICS)
+        )
 
     def close(self, timeout: float = 0.0) -> None:
         super().close()
-        for one in list(self.sockets):
-            one.abort()
+        for connection in list(self.sockets):
+            connection.abort()
 
     async def aclose(self) -> None:
-        """Returns when the peers have heard it, or after a second."""
+        """Close all connections, and wait up to a second for their closing handshakes."""
         super().close()
-        for one in (sockets := list(self.sockets)):
-            one.close(CloseCode.GOING_AWAY, "going away")
-        await asyncio.gather(*(one.ws.wait_disconnected() for one in sockets), return_exceptions=True)
+        for connection in (sockets := list(self.sockets)):
+            connection.close(CloseCode.GOING_AWAY, "going away")
+        await asyncio.gather(*(connection.ws.wait_disconnected() for connection in sockets), return_exceptions=True)

@@ -1,7 +1,5 @@
-"""RFC 6455 above picows, which reads frames: whole messages, pings, the closing handshake, and many frames in a write.
-
-Not here: what a message means (connection.py).
-"""
+"""The parts of RFC 6455 that picows leaves to its user: reassembling fragments, pings, the closing handshake, and
+combining many frames into one write. connection.py interprets the messages."""
 
 from __future__ import annotations
 
@@ -17,17 +15,20 @@ from picows import WSFrame, WSListener, WSMsgType, WSTransport
 
 from broker.runtime.clock import Alarm, Clock
 
-__all__ = ["QUIET", "Socket", "joined", "masked"]
+__all__ = ["PICOWS_LOGGER", "FramedSocket", "client_frames", "server_frames"]
 
 PING_SECONDS: Final = 20.0
-"""Proxies cut what is silent for 60 s. A peer that neither sends nor takes bytes between two pings is dead."""
+"""Seconds between pings; proxies close connections that are idle for 60 s. A peer that neither sends nor reads any
+bytes between two pings is considered dead."""
 CLOSE_SECONDS: Final = 1.0
-MOST_SMALL_TALK: Final = 1_000
-"""Pings, pongs and empty fragments from one ping of ours to the next: no other limit sees them."""
-REASON_BYTES: Final = 123
+"""Seconds to wait for the peer's reply to a close frame before aborting the connection."""
+MAX_CONTROL_FRAMES: Final = 1_000
+"""Maximum number of pings, pongs and empty fragments that a peer may send in one ping interval. No other limit counts
+them."""
+MAX_REASON_BYTES: Final = 123
 NORMAL, PROTOCOL_ERROR, INVALID_TEXT, POLICY, TOO_BIG = 1000, 1002, 1007, 1008, 1009
-NEVER_SENT: Final = (0, 1006)
-"""Close codes that picows lets through."""
+INVALID_CLOSE_CODES: Final = (0, 1006)
+"""Close codes that a peer must never send, but that picows does not reject."""
 TEXT: Final = WSMsgType.TEXT
 
 log = logging.getLogger("broker.transport")
@@ -44,25 +45,28 @@ class _CallbackErrors(logging.Logger):
             log.error("a WebSocket callback failed; its connection is closed", exc_info=sys.exception())
 
 
-QUIET: Final = logging.LoggerAdapter(_CallbackErrors("picows", logging.WARNING))
+PICOWS_LOGGER: Final = logging.LoggerAdapter(_CallbackErrors("picows", logging.WARNING))
 
 
 def _header(size: int, mask: int) -> bytes:
+    """Return the header of an unfragmented text frame of ``size`` bytes. ``mask`` is 0x80 for a masked frame, otherwise
+    0."""
     if size < 126:
         return struct.pack("!BB", 0x81, mask | size)
     return struct.pack("!BBH", 0x81, mask | 126, size) if size < 65_536 else struct.pack("!BBQ", 0x81, mask | 127, size)
 
 
-def joined(texts: Sequence[bytes]) -> bytes:
-    """Text messages as a server writes them: the same bytes for every client."""
+def server_frames(texts: Sequence[bytes]) -> bytes:
+    """Encode text messages as unmasked WebSocket frames, as a server sends them. The result can be sent to every
+    client."""
     parts: list[bytes] = []
     for text in texts:
         parts += _header(len(text), 0), text
     return b"".join(parts)
 
 
-def masked(texts: Sequence[bytes]) -> bytes:
-    """The same as a client writes them, each with a mask of its own."""
+def client_frames(texts: Sequence[bytes]) -> bytes:
+    """Encode text messages as WebSocket frames with a random mask each, as a client must send them."""
     keys, plain, masks = os.urandom(4 * len(texts)), bytearray(), bytearray()
     for number, text in enumerate(texts):
         key, size = keys[4 * number : 4 * number + 4], len(text)
@@ -72,51 +76,56 @@ def masked(texts: Sequence[bytes]) -> bytes:
     return (int.from_bytes(plain) ^ int.from_bytes(masks)).to_bytes(len(plain))
 
 
-class Socket(WSListener):
-    """Either side of a WebSocket. Codes are the RFC's."""
+class FramedSocket(WSListener):
+    """Base class for either end of a WebSocket. It reassembles messages, detects dead peers with pings, and performs
+    the closing handshake. Its close codes are those of RFC 6455."""
 
     ws: WSTransport
 
-    def __init__(self, clock: Clock, most_bytes: int) -> None:
-        self._clock, self._most_bytes = clock, most_bytes
-        self._alarm = Alarm(clock, self._look)
-        self._begun: tuple[bytearray, bool] | None = None
-        """The fragments so far, and whether they are text."""
-        self._end: tuple[int | None, str, bool] | None = None
-        self._unanswered: bytes | None = None
-        self._pinged: float | None = None
-        self._small_talk = 0
-        self._lives = True
+    def __init__(self, clock: Clock, max_bytes: int) -> None:
+        self._clock, self._max_bytes = clock, max_bytes
+        self._alarm = Alarm(clock, self._check_liveness)
+        self._fragments: tuple[bytearray, bool] | None = None
+        """The data received so far of a fragmented message, and whether the message is text."""
+        self._close_info: tuple[int | None, str, bool] | None = None
+        """The close code, the reason and whether the peer closed, once the connection is closing."""
+        self._unanswered_ping: bytes | None = None
+        self._pinged_at: float | None = None
+        self._control_frames = 0
+        self._alive = True
         self._read_space = self._unsent = 0
-        """Free bytes of the read buffer and bytes in the write buffer, at the last ping."""
+        """The free bytes of the read buffer at the last ping. ``_unsent`` is the bytes in the write buffer at that
+        time."""
         self._heartbeat = Alarm(clock, self._send_heartbeat)
         self.paused = False
 
-    def message(self, data: bytes, text: bool) -> None:
+    def on_message(self, data: bytes, text: bool) -> None:
+        """Handle a complete message. ``text`` is False for a binary one."""
         raise NotImplementedError
 
-    def measured(self, round_trip: float) -> None:
-        """A ping was answered."""
+    def on_round_trip(self, round_trip: float) -> None:
+        """Handle the round-trip time, in seconds, measured by a ping that was just answered."""
 
-    def gone(self, code: int | None, reason: str, remote: bool) -> None:
-        """The last word. ``code`` is None when neither side said one."""
+    def on_disconnected(self, code: int | None, reason: str, remote: bool) -> None:
+        """Handle the end of the connection; no callback follows. ``code`` is None if neither side sent a close code."""
 
     def ping(self) -> None:
-        self._pinged = self._clock.monotonic()
+        self._pinged_at = self._clock.monotonic()
         self.ws.send_ping()
 
-    def goodbye(self, code: int, reason: str, *, remote: bool = False) -> None:
-        if self._end is None:
-            self._end, self._begun = (code, reason, remote), None
-            fits = reason.encode(errors="replace")[:REASON_BYTES].decode(errors="ignore")
-            self.ws.send_close(cast(Any, code), fits)  # its enum lacks the codes of applications
+    def send_close_frame(self, code: int, reason: str, *, remote: bool = False) -> None:
+        """Start the closing handshake, or with ``remote`` answer the peer's. Only the first call has an effect."""
+        if self._close_info is None:
+            self._close_info, self._fragments = (code, reason, remote), None
+            truncated = reason.encode(errors="replace")[:MAX_REASON_BYTES].decode(errors="ignore")
+            self.ws.send_close(cast(Any, code), truncated)  # picows's enum lacks the application codes
             self._alarm.cancel()
             self._alarm.set(self._clock.monotonic() + CLOSE_SECONDS)
 
     def abort(self) -> None:
         self.ws.disconnect(graceful=False)
 
-    # What picows tells.
+    # Callbacks from picows.
 
     def on_ws_connected(self, transport: WSTransport) -> None:
         self.ws = transport
@@ -128,80 +137,87 @@ class Socket(WSListener):
             if kind is WSMsgType.CLOSE:
                 transport.disconnect()
         elif frame.rsv1 or frame.rsv2 or frame.rsv3:
-            self.goodbye(PROTOCOL_ERROR, "reserved bits are set, and no extension was agreed on")
-        elif kind is TEXT and frame.fin and self._begun is None:
-            self._whole(frame.get_payload_as_bytes(), True)
+            self.send_close_frame(PROTOCOL_ERROR, "reserved bits are set, and no extension was agreed on")
+        elif kind is TEXT and frame.fin and self._fragments is None:
+            self._on_whole_message(frame.get_payload_as_bytes(), True)
         else:
-            self._other(kind, frame.get_payload_as_bytes(), frame.fin)
+            self._on_other_frame(kind, frame.get_payload_as_bytes(), frame.fin)
 
     def on_ws_disconnected(self, transport: WSTransport) -> None:
         self._alarm.cancel()
         self._heartbeat.cancel()
-        if self._end is None and transport.is_close_frame_sent and (sent := transport.close_handshake.sent):
-            self._end = (sent.code.value, sent.reason, False)  # picows has found the fault
-        self._end = self._end or (None, "the connection broke", False)
-        self.gone(*self._end)
+        if self._close_info is None and transport.is_close_frame_sent and (sent := transport.close_handshake.sent):
+            self._close_info = (sent.code.value, sent.reason, False)  # picows detected a protocol error and closed
+        self._close_info = self._close_info or (None, "the connection broke", False)
+        self.on_disconnected(*self._close_info)
 
     def pause_writing(self) -> None:
         self.paused = True
 
     def resume_writing(self) -> None:
-        self.paused, self._lives = False, True  # who reads lives, though our ping may be far behind
-        if (ping := self._unanswered) is not None:
-            self._unanswered = None
+        self.paused, self._alive = False, True  # a peer that reads is alive, even if our ping is still queued
+        if (ping := self._unanswered_ping) is not None:
+            self._unanswered_ping = None
             self.ws.send_pong(ping)
 
-    # Inside.
+    # Internals.
 
-    def _whole(self, data: bytes, text: bool) -> None:
-        self._lives = True
+    def _on_whole_message(self, data: bytes, text: bool) -> None:
+        self._alive = True
         if text and not data.isascii():
             try:
                 data.decode()
             except UnicodeDecodeError as error:
-                self.goodbye(INVALID_TEXT, f"a text message is not UTF-8 at byte {error.start}")
+                self.send_close_frame(INVALID_TEXT, f"a text message is not UTF-8 at byte {error.start}")
                 return
-        self.message(data, text)
+        self.on_message(data, text)
 
-    def _other(self, kind: WSMsgType, data: bytes, last: bool) -> None:
-        self._small_talk += kind in (WSMsgType.PING, WSMsgType.PONG) or not (data or last)
-        self._lives = True
-        if self._small_talk > MOST_SMALL_TALK:
-            self.goodbye(POLICY, f"more than {MOST_SMALL_TALK} pings, pongs and empty fragments in {PING_SECONDS:g} s")
+    def _on_other_frame(self, kind: WSMsgType, data: bytes, last: bool) -> None:
+        """Handle any frame other than an unfragmented text message: a close, ping, pong, fragment or binary message."""
+        self._control_frames += kind in (WSMsgType.PING, WSMsgType.PONG) or not (data or last)
+        self._alive = True
+        if self._control_frames > MAX_CONTROL_FRAMES:
+            self.send_close_frame(
+                POLICY, f"more than {MAX_CONTROL_FRAMES} pings, pongs and empty fragments in {PING_SECONDS:g} s"
+            )
         elif kind is WSMsgType.CLOSE:
             code = int.from_bytes(data[:2]) if data else NORMAL
-            self.goodbye(PROTOCOL_ERROR if code in NEVER_SENT else code, data[2:].decode(), remote=True)
+            self.send_close_frame(
+                PROTOCOL_ERROR if code in INVALID_CLOSE_CODES else code, data[2:].decode(), remote=True
+            )
             self.ws.disconnect()
         elif kind is WSMsgType.PING:
             if self.paused:
-                self._unanswered = data
+                self._unanswered_ping = data
             else:
                 self.ws.send_pong(data)
         elif kind is not WSMsgType.PONG:
-            self._fragment(kind, data, last)
-        elif self._pinged is not None:
-            self.measured(self._clock.monotonic() - self._pinged)
-            self._pinged = None
+            self._on_fragment(kind, data, last)
+        elif self._pinged_at is not None:
+            self.on_round_trip(self._clock.monotonic() - self._pinged_at)
+            self._pinged_at = None
 
-    def _fragment(self, kind: WSMsgType, data: bytes, last: bool) -> None:
-        if (kind is WSMsgType.CONTINUATION) == (self._begun is None):
-            self.goodbye(PROTOCOL_ERROR, "fragments are out of order")
+    def _on_fragment(self, kind: WSMsgType, data: bytes, last: bool) -> None:
+        if (kind is WSMsgType.CONTINUATION) == (self._fragments is None):
+            self.send_close_frame(PROTOCOL_ERROR, "fragments are out of order")
             return
-        whole, text = self._begun = self._begun or (bytearray(), kind is TEXT)
+        whole, text = self._fragments = self._fragments or (bytearray(), kind is TEXT)
         whole += data
-        if len(whole) > self._most_bytes:
-            self.goodbye(TOO_BIG, f"frame too large: its fragments have more than {self._most_bytes} bytes")
+        if len(whole) > self._max_bytes:
+            self.send_close_frame(TOO_BIG, f"frame too large: its fragments have more than {self._max_bytes} bytes")
         elif last:
-            self._begun = None
-            self._whole(bytes(whole), text)
+            self._fragments = None
+            self._on_whole_message(bytes(whole), text)
 
-    def _look(self) -> None:
+    def _check_liveness(self) -> None:
+        """Abort the connection if it is closing or has shown no activity since the last ping; otherwise send the next
+        ping."""
         wire = self.ws.underlying_transport
-        if self._end is not None or wire.is_closing() or not (self._lives or self._has_progressed()):
-            self._end = self._end or (None, "idle timeout", False)
+        if self._close_info is not None or wire.is_closing() or not (self._alive or self._has_progressed()):
+            self._close_info = self._close_info or (None, "idle timeout", False)
             self.abort()
             return
-        self._lives, self._small_talk = False, 0
+        self._alive, self._control_frames = False, 0
         self.ping()
         now, read_space = self._clock.monotonic(), self._free_read_space()
         if read_space != self._read_space:
@@ -222,5 +238,5 @@ class Socket(WSListener):
     def _send_heartbeat(self) -> None:
         """Send an extra ping while a frame may be arriving. If a proxy has buffered that frame, our pings are its
         sender's only sign of life, and one per interval could just miss the sender's interval."""
-        if self._end is None:
+        if self._close_info is None:
             self.ws.send_ping()

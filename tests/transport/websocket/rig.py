@@ -1,4 +1,4 @@
-"""The two WebSocket transports without hub and spoke around them. No test is in here."""
+"""Test helpers: the WebSocket server and client transports, without a hub or spoke."""
 
 from contextlib import asynccontextmanager
 
@@ -18,7 +18,7 @@ def a_port(routes):
 
 @asynccontextmanager
 async def a_server(node_id=None, **limits):
-    """Open to all, with its URL."""
+    """Yield a server transport that admits every client, and its URL."""
     web = Web(HubConfig(limits=limits), node_id or ext.node_id(ext.generate_secret()), HubMetrics(), SystemClock())
     web.transport.admit(open=True, allow=[], deny=[])
     async with a_port(web.routes(str)) as address:
@@ -30,3 +30,13 @@ async def a_server(node_id=None, **limits):
 
 def a_client():
     return WebSocketClient(ext.generate_secret(), SystemClock(), Bounds())
+
+
+def end_ping_interval(socket):
+    """Run the liveness check that a WebSocket's timer runs at the end of each ping interval."""
+    socket._check_liveness()
+
+
+def has_shown_activity(socket):
+    """Return whether the peer has shown a sign of life in the current ping interval."""
+    return socket._alive

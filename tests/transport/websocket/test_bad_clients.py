@@ -1,4 +1,5 @@
-"""A real hub, and clients on loopback that get it wrong. The client is `websockets`, which shares no code with ours."""
+"""Misbehaving clients on loopback against a real hub. The client library is `websockets`, which shares no code with
+ours."""
 
 import asyncio
 import json
@@ -13,6 +14,7 @@ from broker import _gossip_ext as ext
 from broker.keys import secret_of
 from broker.transport.websocket import framing, server
 from tests.rig import PATIENCE, Numbers, a_hub, spokes, until
+from tests.transport.websocket.rig import end_ping_interval, has_shown_activity
 
 SECRET = bytes(range(32))
 TOKEN = "tok_" + "ab" * 32
@@ -21,11 +23,11 @@ LIMIT = 65_536
 
 @asynccontextmanager
 async def a_web_hub(**web):
-    """Which nobody has harmed in the end, and which has forgotten them all."""
+    """Yield a hub. Afterwards, check that it holds no state of its clients and still serves a well-behaved one."""
     async with a_hub(http="127.0.0.1:0", web=web, limits={"max_frame_bytes": LIMIT}) as hub:
         yield hub
         await until(lambda: not hub.web.transport.sockets and not hub.router.sessions)
-        assert (hub.web.transport.households, hub.web.transport.strangers) == ({}, set())
+        assert (hub.web.transport.connections_by_address, hub.web.transport.strangers) == ({}, set())
         async with spokes(hub.url, "good") as (good,):
             assert [row["name"] for row in await good.call("hub.spokes")] == ["good"]
 
@@ -43,11 +45,11 @@ def dial(hub, forwarded=None, **options):
     return websockets.connect(hub.url, proxy=None, additional_headers=headers, **options)
 
 
-async def say(client, type, detail):
+async def send(client, type, detail):
     await client.send(json.dumps({"type": type, "detail": detail}))
 
 
-async def hears(client, type):
+async def receive(client, type):
     async with asyncio.timeout(PATIENCE):
         while (message := json.loads(await client.recv()))["type"] != type:
             pass
@@ -55,9 +57,9 @@ async def hears(client, type):
 
 
 async def log_in(client, login=None):
-    await say(client, "hub.register", {"operations": [], "login": login or {"token": TOKEN}})
-    welcome = await hears(client, "hub.welcome")
-    await hears(client, "hub.register")
+    await send(client, "hub.register", {"operations": [], "login": login or {"token": TOKEN}})
+    welcome = await receive(client, "hub.welcome")
+    await receive(client, "hub.register")
     return welcome["id"]
 
 
@@ -66,9 +68,9 @@ def signed(nonce, host):
     return {"id": ext.node_id(SECRET), "host": host, "signature": signature.hex()}
 
 
-async def end(client):
+async def wait_closed(client):
     with pytest.raises(websockets.ConnectionClosed):
-        await hears(client, None)
+        await receive(client, None)
     return client.close_code
 
 
@@ -84,19 +86,19 @@ def frame(first, payload=b""):
     return bytes([first, 0x80 | len(payload), 0, 0, 0, 0]) + payload
 
 
-async def test_a_token_is_its_node_id_and_a_ping_is_answered(hub):
+async def test_a_token_logs_in_as_its_node_id_and_a_ping_is_answered(hub):
     async with dial(hub) as client:
         assert (client.subprotocol, client.protocol.extensions) == ("alkhub.1", [])
         assert [await log_in(client)] == [ext.node_id(secret_of(TOKEN))] == list(hub.router.sessions.by_node)
         await client.send(['{"type":"hub.ping",', '"detail":{"n":7}}'])
-        assert await hears(client, "hub.pong") == {"n": 7}
-        await say(client, "hub.ping", {"n": "x" * 60_000})
-        assert await hears(client, "hub.pong") == {"n": None}
+        assert await receive(client, "hub.pong") == {"n": 7}
+        await send(client, "hub.ping", {"n": "x" * 60_000})
+        assert await receive(client, "hub.pong") == {"n": None}
 
 
 async def test_a_login_cannot_be_replayed(hub):
     async with dial(hub) as first, dial(hub) as second:
-        login = signed((await hears(first, "hub.challenge"))["nonce"], hub.http_address)
+        login = signed((await receive(first, "hub.challenge"))["nonce"], hub.http_address)
         assert await log_in(first, login) == ext.node_id(SECRET)
         with pytest.raises(websockets.ConnectionClosed, match=r"4032.*not of this challenge"):
             await log_in(second, login)
@@ -118,18 +120,18 @@ WRONG = {
 @pytest.mark.parametrize("wrong", WRONG)
 async def test_a_wrong_login_is_refused_and_counted(hub, wrong):
     async with dial(hub) as client:
-        nonce = (await hears(client, "hub.challenge"))["nonce"]
+        nonce = (await receive(client, "hub.challenge"))["nonce"]
         with pytest.raises(websockets.ConnectionClosed, match=r"4032.*bad login"):
             await log_in(client, WRONG[wrong](nonce, signed(nonce, hub.http_address)))
     await until(lambda: Numbers(hub)("refused_total", reason="not_admitted") == 1)
     assert Numbers(hub)("connects_total") == 0
 
 
-async def test_nothing_counts_before_the_login_or_after_a_wrong_one(hub):
+async def test_a_message_before_the_login_closes_the_connection(hub):
     good = json.dumps({"type": "hub.register", "detail": {"login": {"token": TOKEN}}}, separators=(",", ":"))
     async with dial(hub) as client:
         client.transport.write(frame(0x81, b'{"type":"a.b","detail":1}') + frame(0x81, good.encode()))
-        assert await end(client) == 4032
+        assert await wait_closed(client) == 4032
     assert Numbers(hub)("connects_total") == 0
 
 
@@ -154,7 +156,7 @@ async def test_bad_frames_end_their_connection_with_a_reason(hub, bad, logged_in
         if logged_in:
             await log_in(client)
         client.transport.write(BAD[bad][0])
-        assert await end(client) == BAD[bad][1]
+        assert await wait_closed(client) == BAD[bad][1]
         assert client.close_reason
 
 
@@ -171,11 +173,11 @@ async def test_only_listed_pages_and_the_hubs_own_may_connect(hub):
     assert Numbers(hub)("refused_total", reason="origin") == 5
 
 
-async def test_what_is_no_websocket_of_ours_is_told_so_and_its_connection_can_become_one(hub):
+async def test_a_wrong_subprotocol_or_plain_request_is_refused_and_can_upgrade_later(hub):
     assert await status(hub, subprotocols=["alkhub.2"]) == 400
     async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=1)) as session:
         async with session.get(f"http://{hub.http_address}/ws") as response:
-            assert (response.status, await response.text()) == (426, "this is a WebSocket\n")
+            assert (response.status, await response.text()) == (426, "this endpoint requires a WebSocket upgrade\n")
         async with session.ws_connect(hub.url) as client:
             assert (await client.receive_json())["type"] == "hub.challenge"
 
@@ -188,7 +190,7 @@ async def test_without_tls_neither_another_machine_nor_an_unlisted_proxy_is_serv
     assert Numbers(hub)("refused_total", reason="no_tls") == 2
 
 
-async def test_an_address_has_its_share_whatever_it_says_of_itself():
+async def test_a_forged_forwarded_header_does_not_evade_the_limit_per_address():
     web = {"proxies": ["127.0.0.0/8"], "connections_per_address": 1}
     async with a_web_hub(**web) as hub, dial(hub, "192.0.2.1"), dial(hub, "2001:db8::1"):
         for same in ("192.0.2.9, 192.0.2.1", "192.0.2.1, 127.0.0.5", "::ffff:192.0.2.1", "2001:db8::2"):
@@ -198,7 +200,7 @@ async def test_an_address_has_its_share_whatever_it_says_of_itself():
         assert await status(hub, "192.0.2.3", origin=f"http://{hub.http_address}") == 403
 
 
-async def test_those_who_have_not_logged_in_are_few(monkeypatch):
+async def test_pending_logins_are_limited(monkeypatch):
     monkeypatch.setattr(server, "LOGIN_SECONDS", PATIENCE)
     async with a_web_hub(proxies=["127.0.0.1"]) as hub, AsyncExitStack() as stack:
         for address in range(4):
@@ -209,43 +211,43 @@ async def test_those_who_have_not_logged_in_are_few(monkeypatch):
         assert await status(hub, "192.0.2.9") == 101
 
 
-async def test_who_does_not_log_in_is_closed(hub, monkeypatch):
+async def test_a_client_that_does_not_log_in_is_closed(hub, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(server, "LOGIN_SECONDS", 0.01)
         async with dial(hub) as client:
-            assert await end(client) == 4037
+            assert await wait_closed(client) == 4037
 
 
-async def test_who_answers_pings_stays_and_who_does_not_is_dead(hub):
+async def test_a_client_stays_connected_only_while_it_answers_pings(hub):
     async with dial(hub) as client:
         await log_in(client)
         (socket,) = hub.web.transport.sockets
         for _ in range(3):
-            socket._look()
-            await until(lambda: socket._lives)
-        await say(client, "hub.ping", {})
-        await hears(client, "hub.pong")
-        assert 0 < socket.reading.rtt < framing.PING_SECONDS
+            end_ping_interval(socket)
+            await until(lambda: has_shown_activity(socket))
+        await send(client, "hub.ping", {})
+        await receive(client, "hub.pong")
+        assert 0 < socket.stats.rtt < framing.PING_SECONDS
         client.transport.pause_reading()
-        socket._look()
-        socket._look()
+        end_ping_interval(socket)
+        end_ping_interval(socket)
         await until(lambda: Numbers(hub)("disconnects_total", reason="path_lost") == 1)
 
 
-async def test_who_never_reads_costs_a_bounded_queue_and_later_gets_all(hub):
-    async with dial(hub) as client, spokes(hub.ticket, "author") as (author,):
+async def test_a_client_that_stops_reading_has_a_bounded_queue_and_later_gets_every_event(hub):
+    async with dial(hub) as client, spokes(hub.ticket, "author") as (publisher,):
         await log_in(client)
-        await say(client, "__subscribe", {"topics": ["t"], "policy": "drop_oldest"})
-        await say(client, "hub.ping", {})
-        await hears(client, "hub.pong")
+        await send(client, "__subscribe", {"topics": ["t"], "policy": "drop_oldest"})
+        await send(client, "hub.ping", {})
+        await receive(client, "hub.pong")
         client.transport.pause_reading()
         for number in range(600):
-            await author.publish("t", [number, "x" * 20_000])
-        await author.flush(PATIENCE)
+            await publisher.publish("t", [number, "x" * 20_000])
+        await publisher.flush(PATIENCE)
         assert 0 < Numbers(hub)("queue_bytes") < 1 << 20
         assert Numbers(hub)("slow_consumers") == 1
         assert Numbers(hub)("full_queues_total") > 0
         pong = await client.ping()
         client.transport.resume_reading()
-        assert [(await hears(client, "t"))[0] for _ in range(600)] == list(range(600))
+        assert [(await receive(client, "t"))[0] for _ in range(600)] == list(range(600))
         await asyncio.wait_for(pong, PATIENCE)

@@ -7,7 +7,7 @@ import pytest
 
 from broker import Spoke
 from broker.transport.websocket import connection
-from broker.transport.websocket.framing import Socket
+from broker.transport.websocket.framing import FramedSocket
 from tests.rig import a_hub, spokes, until
 from tests.transport.websocket.conda import ROOT, conda_python
 
@@ -52,7 +52,7 @@ async def test_websocket_works_when_the_kernel_refuses_the_socket_option(monkeyp
 @pytest.mark.parametrize("side", ["client", "server"])
 @pytest.mark.parametrize("callback", ["on_ws_connected", "on_ws_frame"])
 async def test_an_exception_in_a_callback_is_logged_with_its_traceback(callback, side, monkeypatch, caplog):
-    original = getattr(Socket, callback)
+    original = getattr(FramedSocket, callback)
 
     def failing(self, transport, *args):
         if callback == "on_ws_connected" or transport.is_client_side != (side == "client"):
@@ -60,7 +60,7 @@ async def test_an_exception_in_a_callback_is_logged_with_its_traceback(callback,
         if transport.is_client_side == (side == "client"):
             raise RuntimeError("a bug")
 
-    monkeypatch.setattr(Socket, callback, failing)
+    monkeypatch.setattr(FramedSocket, callback, failing)
     async with a_hub(http="127.0.0.1:0") as hub:
         spoke = Spoke("browser")
         spoke.start(hub.url)

@@ -1,5 +1,8 @@
-"""The Autobahn cases, but those of speed and compression. They want an echo, so that stands in the login's place: port,
-hand-over, reading and the writing of text are the hub's."""
+"""Runs the Autobahn test suite, except for its performance and compression cases.
+
+The cases need an echo server, which replaces the login. The HTTP port, the hand-over to picows, reading, and writing
+text are the hub's own code.
+"""
 
 import kosoku
 import pytest
@@ -8,17 +11,17 @@ from picows import WSMsgType
 
 from broker.protocol.codec import MAX_FRAME_BYTES
 from broker.runtime.clock import SystemClock
-from broker.transport.websocket.framing import Socket, joined
+from broker.transport.websocket.framing import FramedSocket, server_frames
 from broker.transport.websocket.server import hand_over
 from tests.transport.websocket.rig import a_port
 
 pytestmark = pytest.mark.system
 
 
-class Echo(Socket):
-    def message(self, data, text):
+class Echo(FramedSocket):
+    def on_message(self, data, text):
         if text:
-            self.ws.underlying_transport.write(joined([data]))
+            self.ws.underlying_transport.write(server_frames([data]))
         else:
             self.ws.send(WSMsgType.BINARY, data)
 

@@ -9,7 +9,7 @@ import termios
 import pytest
 from picows import WSMsgType, ws_create_server
 
-from broker.transport.websocket.framing import PING_SECONDS, QUIET, Socket, masked
+from broker.transport.websocket.framing import PICOWS_LOGGER, PING_SECONDS, FramedSocket, client_frames
 from tests.clock import ManualClock
 from tests.rig import until
 
@@ -20,7 +20,7 @@ UPGRADE = (
 PING = b"\x89\x00"
 
 
-class Link(Socket):
+class Link(FramedSocket):
     """Our end of a connection. ``peer`` is the other."""
 
     def __init__(self):
@@ -30,10 +30,10 @@ class Link(Socket):
         self.peer.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 16_384)
         self.peer.setblocking(False)
 
-    def message(self, data, text):
+    def on_message(self, data, text):
         self.messages.append(data)
 
-    def gone(self, code, reason, remote):
+    def on_disconnected(self, code, reason, remote):
         self.reason = reason
 
     async def peer_sends(self, data):
@@ -58,7 +58,7 @@ class Link(Socket):
 @pytest.fixture
 async def link():
     link, loop = Link(), asyncio.get_running_loop()
-    async with await ws_create_server(lambda _: link, "127.0.0.1", 0, logger_name=QUIET) as server:
+    async with await ws_create_server(lambda _: link, "127.0.0.1", 0, logger_name=PICOWS_LOGGER) as server:
         with link.peer:
             await loop.sock_connect(link.peer, server.sockets[0].getsockname())
             await loop.sock_sendall(link.peer, UPGRADE)
@@ -68,7 +68,7 @@ async def link():
 
 
 async def test_a_frame_that_arrives_slowly_is_received(link):
-    frame = masked([b"x" * 50_000])
+    frame = client_frames([b"x" * 50_000])
     for at in range(0, len(frame), 5_000):
         await link.peer_sends(frame[at : at + 5_000])
         link.clock.advance(PING_SECONDS)
@@ -77,12 +77,12 @@ async def test_a_frame_that_arrives_slowly_is_received(link):
 
 
 async def test_a_peer_that_stops_in_the_middle_of_a_frame_is_dropped(link):
-    await link.peer_sends(masked([b"x" * 50_000])[:5_000])
+    await link.peer_sends(client_frames([b"x" * 50_000])[:5_000])
     await link.expect_idle_timeout()
 
 
 async def test_the_sender_of_a_slow_frame_is_pinged_twice_an_interval(link):
-    await link.peer_sends(masked([b"x" * 50_000])[:5_000])
+    await link.peer_sends(client_frames([b"x" * 50_000])[:5_000])
     link.clock.advance(PING_SECONDS)
     link.clock.advance(PING_SECONDS / 2)
     link.abort()

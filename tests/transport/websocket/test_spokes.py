@@ -1,4 +1,4 @@
-"""Python spokes and event targets at a real hub's ``/ws``, beside those on iroh."""
+"""Python spokes and event targets on a real hub's ``/ws``, together with spokes on iroh."""
 
 import asyncio
 import contextlib
@@ -16,7 +16,7 @@ from broker.lab.authority import Authority
 from broker.protocol.ticket import Ticket
 from broker.targets import CLOSE, Event, create_websocket_client_event_target
 from tests.rig import FAST, PATIENCE, Numbers, a_hub, cut, details, serving, spokes, take, until
-from tests.targets.links import Ear
+from tests.targets.rig import EventRecorder
 
 HTTP = "127.0.0.1:0"
 INVITE = "ab" * 32
@@ -56,7 +56,7 @@ async def test_calls_streams_events_and_datagrams_cross_the_transports(here, the
         assert Numbers(hub)("spokes_connected", transport="websocket") == (here, there).count("url")
 
 
-async def test_a_topic_that_is_gossiped_comes_and_goes_by_stream():
+async def test_a_websocket_spoke_uses_a_gossip_topic_by_stream():
     async with (
         a_hub(http=HTTP, topics={"carrier": "gossip"}) as hub,
         spokes(hub.ticket, "iroh") as (iroh,),
@@ -65,19 +65,19 @@ async def test_a_topic_that_is_gossiped_comes_and_goes_by_stream():
         web.subscribe("t") as by_web,
     ):
         await web.call("hub.topics")
-        for author in (iroh, web):
-            await author.publish("t", author.name)
-            assert details(await take(by_iroh, 1)) == details(await take(by_web, 1)) == [author.name]
+        for publisher in (iroh, web):
+            await publisher.publish("t", publisher.name)
+            assert details(await take(by_iroh, 1)) == details(await take(by_web, 1)) == [publisher.name]
 
 
 async def test_what_a_broken_connection_missed_is_repaired():
-    async with a_hub(http=HTTP) as hub, spokes(hub.url, "author", "reader") as (author, reader):
+    async with a_hub(http=HTTP) as hub, spokes(hub.url, "author", "reader") as (publisher, reader):
         async with reader.subscribe("t") as events:
             await reader.call("hub.topics")
             for number in range(300):
-                await author.publish("t", number)
+                await publisher.publish("t", number)
                 if number == 100:
-                    await author.flush()
+                    await publisher.flush()
                     cut(hub, "reader")
                 if number == 200:
                     for socket in list(hub.web.transport.sockets):
@@ -87,7 +87,7 @@ async def test_what_a_broken_connection_missed_is_repaired():
         assert Numbers(hub)("connects_total") == 4
 
 
-async def test_a_spoke_comes_back_to_the_next_hub_at_its_url():
+async def test_a_spoke_reconnects_to_a_new_hub_at_the_same_url():
     first = a_hub(http=HTTP)
     hub = await first.__aenter__()
     async with serving(hub.url, "far", m__add=add) as far:
@@ -98,7 +98,7 @@ async def test_a_spoke_comes_back_to_the_next_hub_at_its_url():
             assert await near.call("m.add", {"a": 1, "b": 2}) == 3
 
 
-async def test_an_invited_administrator_is_one_after_a_restart_and_until_the_ban(tmp_path):
+async def test_an_invited_administrator_keeps_the_scope_across_a_restart_until_banned(tmp_path):
     second, plain = ext.generate_secret(), ext.generate_secret()
     config = {"http": HTTP, "open": False, "data": tmp_path, "access": {"scopes": {"look": {"call": ["hub.>"]}}}}
     async with a_hub(**config) as hub, connect(hub.url, secret=keys.load(tmp_path / "admin.key")) as admin:
@@ -118,21 +118,21 @@ async def test_an_invited_administrator_is_one_after_a_restart_and_until_the_ban
             await names(hub.url, secret=second)
 
 
-async def test_an_event_target_is_its_tokens_node_id_and_hears_when_the_hub_goes():
+async def test_an_event_target_logs_in_with_a_token_and_closes_when_the_hub_stops():
     token = "tok_" + "01" * 32
     node_id = ext.node_id(keys.secret_of(token))
     async with a_hub(http=HTTP, open=False, admission={"allow": [node_id]}) as hub:
-        (refused,) = await Ear(await create_websocket_client_event_target(hub.url), CLOSE).hears()
+        (refused,) = await EventRecorder(await create_websocket_client_event_target(hub.url), CLOSE).wait_for()
         assert refused.detail.code == 32
         target = await create_websocket_client_event_target(hub.url, token=token)
-        ear = Ear(target, "orders.*", CLOSE)
+        recorder = EventRecorder(target, "orders.*", CLOSE)
         target.dispatch_event(Event("orders.created", 7))
-        (event,) = await ear.hears()
+        (event,) = await recorder.wait_for()
         assert (event.detail, event.meta["author"], target.remote_node_id) == (7, node_id, hub.node_id)
-    assert (await ear.hears(2))[1].detail.code == 1
+    assert (await recorder.wait_for(2))[1].detail.code == 1
 
 
-async def test_a_certificate_is_checked_and_renewed_when_both_its_files_are(tmp_path):
+async def test_the_certificate_is_verified_and_reloaded_when_both_files_have_changed(tmp_path):
     old, new = Authority(tmp_path / "old"), Authority(tmp_path / "new")
     used, renewed = old.issue("hub", ["127.0.0.1"]), new.issue("hub", ["127.0.0.1"])
     async with a_hub(http=HTTP, web={"cert": used.cert, "key": used.key}) as hub:
@@ -151,8 +151,8 @@ async def test_a_certificate_is_checked_and_renewed_when_both_its_files_are(tmp_
         await a_hub(http=HTTP, web={"cert": old.file, "key": used.key}).__aenter__()
 
 
-async def test_the_proxy_of_the_environment_is_the_way_out(tmp_path, monkeypatch):
-    authority, asked, over = Authority(tmp_path), [], asyncio.Event()
+async def test_the_client_uses_the_proxy_from_the_environment(tmp_path, monkeypatch):
+    authority, requests, finished = Authority(tmp_path), [], asyncio.Event()
     files = authority.issue("hub", ["127.0.0.1"])
 
     async def copy(reader, writer):
@@ -161,11 +161,11 @@ async def test_the_proxy_of_the_environment_is_the_way_out(tmp_path, monkeypatch
                 writer.write(data)
 
     async def tunnel(reader, writer):
-        asked.append((await reader.readuntil(b"\r\n\r\n")).split()[:2])
+        requests.append((await reader.readuntil(b"\r\n\r\n")).split()[:2])
         far_reader, far_writer = await asyncio.open_connection(*hub.http_address.split(":"))
         writer.write(b"HTTP/1.1 200 OK\r\n\r\n")
         await asyncio.gather(copy(reader, far_writer), copy(far_reader, writer))
-        over.set()
+        finished.set()
 
     web = {"cert": files.cert, "key": files.key}
     async with a_hub(http=HTTP, web=web) as hub, await asyncio.start_server(tunnel, "127.0.0.1", 0) as proxy:
@@ -173,8 +173,8 @@ async def test_the_proxy_of_the_environment_is_the_way_out(tmp_path, monkeypatch
         monkeypatch.setenv("no_proxy", "")
         monkeypatch.setattr("broker.transport.websocket.client.on_this_machine", lambda *_: False)
         assert await names(hub.url, options=replace(FAST, hub_ca=authority.file)) == ["me"]
-        await over.wait()
-    assert asked == [[b"CONNECT", hub.http_address.encode()]]
+        await finished.wait()
+    assert requests == [[b"CONNECT", hub.http_address.encode()]]
 
 
 async def test_a_hub_without_websocket_is_unreachable():
@@ -185,21 +185,21 @@ async def test_a_hub_without_websocket_is_unreachable():
 
 
 @pytest.mark.parametrize("answer", [b"", b"no HTTP\r\n\r\n", None], ids=["hangs up", "nonsense", "silent"])
-async def test_what_is_no_hub_is_unreachable(answer, caplog):
-    over = asyncio.Event()
+async def test_a_server_that_is_not_a_hub_is_unreachable(answer, caplog):
+    finished = asyncio.Event()
 
     async def serve(reader, writer):
         with contextlib.closing(writer), contextlib.suppress(ConnectionError):
             await reader.read(-1 if answer is None else 4_096)
             writer.write(answer or b"")
-        over.set()
+        finished.set()
 
     async with await asyncio.start_server(serve, "127.0.0.1", 0) as other:
         url = f"ws://127.0.0.1:{other.sockets[0].getsockname()[1]}"
         with pytest.raises(Unreachable, match=url) as caught:
             await create_websocket_client_event_target(url, dial_timeout=1 if answer is None else PATIENCE)
         assert ("in time" in str(caught.value)) == (answer is None)
-        await over.wait()
+        await finished.wait()
     del caught
     gc.collect()
     assert caplog.text == ""
@@ -213,7 +213,7 @@ async def test_what_is_no_hub_is_unreachable(answer, caplog):
         ("http://[0:0::1]:9464", "ws://[::1]:9464/ws", None),
     ],
 )
-def test_a_url_is_spelt_as_browsers_spell_it(text, url, secret):
+def test_a_url_is_normalized_as_in_browsers(text, url, secret):
     assert (Ticket.read(text).url, Ticket.read(text).secret) == (url, secret)
     with pytest.raises(TicketError, match="only iroh"):
         Ticket.decode(text)
