@@ -1,8 +1,9 @@
-"""docs/protocol.md says what the code does: its tables against the constants."""
+"""The tables of docs/protocol.md match the constants and message schemas in the code."""
 
 from __future__ import annotations
 
 import re
+from collections import defaultdict
 from importlib import import_module
 from pathlib import Path
 
@@ -23,7 +24,7 @@ def test_the_table_of_close_codes_is_the_enum() -> None:
 
 
 def test_the_call_codes_are_classes() -> None:
-    sentence = PROTOCOL[PROTOCOL.index("Codes: ") : PROTOCOL.index("+ `details")]
+    sentence = PROTOCOL[PROTOCOL.index("The error codes are ") : PROTOCOL.index("+ `details")]
     codes = re.findall(r"`([A-Z_]+)`", sentence)
     assert len(codes) == 7
     assert all(call_error(code, "").code == code for code in codes)
@@ -36,28 +37,29 @@ def test_reserved_prefixes_are_reserved() -> None:
     assert f"`{ALPN}`" in PROTOCOL
 
 
-def shapes(base=Schema):
-    import_module("broker.hub")  # with those of all its parts
-    for shape in base.__subclasses__():
-        yield from [shape] * hasattr(shape, "TYPE")
-        yield from shapes(shape)
+FIELDS_WITHOUT_SCHEMA = {"hub.register": {"join", "member"}, "hub.realm": {"secret", "more"}}
+"""Documented fields that are read outside the message's schemas."""
 
 
-def said_of(type):
-    """The code in each row about a message. A row without a first cell goes on with the one before."""
-    about, before = "", []
-    for first, rest in re.findall(r"^\|([^|\n]*)\|(.*)$", PROTOCOL, re.MULTILINE):
-        about = first.strip() or about
-        before = before * rest.startswith(" the same") + re.findall(r"`([^`]+)`", rest)
-        if f"`{type}`" in about:
-            yield before
-    yield from ([keys] for keys in re.findall(rf"`{re.escape(type)} (\{{[^`.]+)`", PROTOCOL))
+def schemas(base=Schema):
+    import_module("broker.hub")  # defines the schemas of all its components
+    for schema in base.__subclasses__():
+        if hasattr(schema, "TYPE"):
+            yield schema
+        yield from schemas(schema)
 
 
-@pytest.mark.parametrize("type", sorted({shape.TYPE for shape in shapes()}))
-def test_a_message_has_the_keys_of_its_shapes(type):
-    keys = {key for one in shapes() if type == one.TYPE for key in type_adapter(one).json_schema()["properties"]}
-    rows = list(said_of(type))
-    assert keys - set(re.findall(r"\w+", str(rows))) == set(), "not in docs/protocol.md"
-    lists = [re.sub(r": \[.*?\]+", "", row[0]) for row in rows if row and "," in row[0]]
-    assert set(re.findall(r"\w+", str(lists))) - keys == set(), "in no shape"
+def documented_fields():
+    """Map each message type to the names in the Fields column of its rows."""
+    fields = defaultdict(set)
+    for table in re.findall(r"^\| Message \| Direction \| Fields \|.*\n.*\n((?:\|.*\n)+)", PROTOCOL, re.MULTILINE):
+        for row in table.splitlines():
+            message, _, cell = row.split("|")[1:4]
+            fields[message.strip(" +`")].update(re.findall(r"\w+", " ".join(re.findall(r"`([^`]+)`", cell))))
+    return dict(fields)
+
+
+@pytest.mark.parametrize("type", sorted({schema.TYPE for schema in schemas()}))
+def test_the_documented_fields_of_a_message_are_those_of_its_schemas(type):
+    fields = {key for one in schemas() if type == one.TYPE for key in type_adapter(one).json_schema()["properties"]}
+    assert documented_fields()[type] == fields | FIELDS_WITHOUT_SCHEMA.get(type, set())
