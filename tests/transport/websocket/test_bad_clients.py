@@ -100,7 +100,7 @@ async def test_a_login_cannot_be_replayed(hub):
     async with dial(hub) as first, dial(hub) as second:
         login = signed((await receive(first, "hub.challenge"))["nonce"], hub.http_address)
         assert await log_in(first, login) == ext.node_id(SECRET)
-        with pytest.raises(websockets.ConnectionClosed, match=r"4032.*not of this challenge"):
+        with pytest.raises(websockets.ConnectionClosed, match=r"4032.*does not match this challenge"):
             await log_in(second, login)
 
 
