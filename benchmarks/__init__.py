@@ -1,4 +1,5 @@
-"""How fast the hub is, beside brokers that everybody knows, measured in the same run. See README.md here.
+"""Benchmarks that compare the hub with NATS and Redis Streams in the same run. README.md has the method and results.
 
-These are measurements and no tests: nothing fails because a figure is low. What is lost or doubled does fail the run.
+These are measurements, not tests: a low figure does not fail a run. Lost or duplicated events are counted in the
+summary table, and fail the fleet and transports benchmarks.
 """

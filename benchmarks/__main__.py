@@ -1,4 +1,4 @@
-"""``python -m benchmarks``: runs measurements, prints a line and a table each, and keeps both in results/."""
+"""The ``python -m benchmarks`` command: runs benchmarks, and prints one JSON line per result and a summary table."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from benchmarks.console import measure as measure_console
 from benchmarks.gossip import PARTS, GossipBench, build_bare
 from benchmarks.instructions import count_instructions
 from benchmarks.measure import Bench
-from benchmarks.processes import AGAINST
+from benchmarks.processes import AGAINST_VARIABLE
 from benchmarks.report import machine, markdown, summary_rows
 from benchmarks.servers import OURS, certificates
 from benchmarks.table import COLUMNS
@@ -42,34 +42,44 @@ FIGURES = (
     "instructions",
     "fleet",
 )
+"""The benchmarks that run by default. ``kept`` measures durable topics."""
 GOSSIP = "gossip"
-"""Only when it is asked for: it builds a Rust program."""
+"""This benchmark runs only on request, because it builds a Rust program."""
 SWEEP = "sweep"
-"""Only when it is asked for: it overwrites a picture in the documentation."""
+"""This benchmark runs only on request, because it overwrites a picture in the documentation."""
 FLEET_DEFAULTS = {
     "fleet": (",".join(fleet.ROWS), "100", ",".join(fleet.SYSTEMS)),
     SWEEP: ("burst", "10,50,100,200", "ours,nats"),
 }
-"""Rows, subscriber counts and systems."""
+"""The default scenarios, subscriber counts and systems of the two fleet benchmarks."""
 console = Console(stderr=True)
 
 
 def main(
     figures: Annotated[
         list[str] | None,
-        typer.Argument(metavar="[FIGURE]...", help=f"Of {', '.join(FIGURES)} (default: these), {GOSSIP}, {SWEEP}."),
+        typer.Argument(
+            metavar="[BENCHMARK]...",
+            help=f"Benchmarks to run. Default: {', '.join(FIGURES)}. Only on request: {GOSSIP}, {SWEEP}.",
+        ),
     ] = None,
-    systems: Annotated[str, typer.Option(help="Who takes part, with commas.")] = "driven,threaded,nats,redis",
-    rounds: Annotated[int, typer.Option(min=1, max=20, help="Turns of each system; the figure is their median.")] = 5,
-    scale: Annotated[float, typer.Option(min=0.01, max=10, help="Times the usual number of calls and events.")] = 1.0,
+    systems: Annotated[str, typer.Option(help="Comma-separated systems to compare.")] = "driven,threaded,nats,redis",
+    rounds: Annotated[int, typer.Option(min=1, max=20, help="Rounds per system; the result is their median.")] = 5,
+    scale: Annotated[float, typer.Option(min=0.01, max=10, help="Factor for the number of calls and events.")] = 1.0,
     subscribers: Annotated[str, typer.Option(help="Numbers of subscribers for fanout and native.")] = "10,100",
-    inflight: Annotated[str, typer.Option(help="Calls at a time.")] = "1,64",
-    processes: Annotated[int, typer.Option(min=1, max=8, help="The subscribers are spread over so many.")] = 1,
-    spokes: Annotated[int, typer.Option(min=10, max=5000, help="For memory and scrape.")] = 1000,
-    gossip_spokes: Annotated[str, typer.Option(help="Numbers of spokes for gossip beside bare iroh-gossip.")] = "10,50",
-    gossip_cost: Annotated[str, typer.Option(help="Numbers of spokes for what gossip costs the hub.")] = "10,50,200",
-    gossip_parts: Annotated[str, typer.Option(help="Parts of gossip.")] = ",".join(PARTS),
-    fleet_rows: Annotated[str, typer.Option(help=f"Rows of fleet: {','.join(fleet.ROWS)} (default: all).")] = "",
+    inflight: Annotated[str, typer.Option(help="Comma-separated numbers of concurrent calls.")] = "1,64",
+    processes: Annotated[int, typer.Option(min=1, max=8, help="Number of processes for the subscribers.")] = 1,
+    spokes: Annotated[
+        int, typer.Option(min=10, max=5000, help="Number of spokes for memory, scrape and console.")
+    ] = 1000,
+    gossip_spokes: Annotated[
+        str, typer.Option(help="Numbers of spokes for comparing gossip with bare iroh-gossip.")
+    ] = "10,50",
+    gossip_cost: Annotated[
+        str, typer.Option(help="Numbers of spokes for measuring the hub's cost of gossip.")
+    ] = "10,50,200",
+    gossip_parts: Annotated[str, typer.Option(help="Comma-separated parts of the gossip benchmark.")] = ",".join(PARTS),
+    fleet_rows: Annotated[str, typer.Option(help=f"Scenarios of fleet: {','.join(fleet.ROWS)} (default: all).")] = "",
     fleet_systems: Annotated[
         str, typer.Option(help="Systems of fleet (default: ours,stream,nats) and sweep (default: ours,nats).")
     ] = "",
@@ -81,21 +91,23 @@ def main(
     ] = 1,
     plot: Annotated[Path, typer.Option(help="Where sweep writes its picture.")] = fleet_plot.PICTURE,
     against: Annotated[
-        str, typer.Option(help="Another checkout with its extension built: `before` among the systems.")
+        str, typer.Option(help="Directory of another checkout with a built extension; it is the system `before`.")
     ] = "",
-    keep: Annotated[str, typer.Option(help="Name of the files in benchmarks/results; none: nothing is kept.")] = "",
+    keep: Annotated[str, typer.Option(help="Save the results under this name in benchmarks/results.")] = "",
 ) -> None:
-    """Measures the hub beside NATS and Redis Streams in the same run: over loopback with TLS, and (fleet, sweep;
-    as root) over an emulated wide-area network."""
+    """Compare the hub with NATS and Redis Streams in the same run. The benchmarks use loopback with TLS, except fleet
+    and sweep, which use an emulated wide-area network and need root."""
     chosen = figures or list(FIGURES)
     if unknown := set(chosen) - {*FIGURES, GOSSIP, SWEEP}:
-        raise typer.BadParameter(f"{', '.join(unknown)}: the figures are {', '.join(FIGURES)}, {GOSSIP}, {SWEEP}")
+        raise typer.BadParameter(
+            f"unknown benchmark {', '.join(unknown)}; choose from {', '.join(FIGURES)}, {GOSSIP}, {SWEEP}"
+        )
     names = systems.split(",")
     if against:
-        os.environ[AGAINST] = against
+        os.environ[AGAINST_VARIABLE] = against
     parts = gossip_parts.split(",")
     if wrong := set(parts) - set(PARTS):
-        raise typer.BadParameter(f"{', '.join(wrong)}: the parts of gossip are {', '.join(PARTS)}")
+        raise typer.BadParameter(f"unknown gossip part {', '.join(wrong)}; choose from {', '.join(PARTS)}")
     plans = []
     for name, (rows, counts, peers) in FLEET_DEFAULTS.items():
         if name not in chosen:
@@ -116,9 +128,9 @@ def main(
         raise SystemExit("sweep needs matplotlib: .venv/bin/python -m pip install --group pictures")
     bare = build_bare() if GOSSIP in chosen else None
     lines: list[dict[str, Any]] = [machine()]
-    console.print(f"load {lines[0]['load']}; others: {', '.join(lines[0]['others']) or 'none'}")
+    console.print(f"load {lines[0]['load']}; other busy processes: {', '.join(lines[0]['others']) or 'none'}")
 
-    def tell(figure: dict[str, Any]) -> None:
+    def emit(figure: dict[str, Any]) -> None:
         lines.append(figure)
         print(orjson.dumps(figure).decode(), flush=True)
 
@@ -126,27 +138,27 @@ def main(
     with tempfile.TemporaryDirectory(prefix="broker-bench-") as directory:
         (Path(directory) / "log").touch()
         files = certificates(Path(directory))
-        bench = Bench(files, Path(directory), rounds, scale, tell)
-        gossip = GossipBench(Path(directory) / "log", rounds, scale, tell)
+        bench = Bench(files, Path(directory), rounds, scale, emit)
+        gossip = GossipBench(Path(directory) / "log", rounds, scale, emit)
         try:
             if bare is not None:
                 asyncio.run(gossip.run(parts, _numbers(gossip_spokes), _numbers(gossip_cost), bare))
             if "kept" in chosen:
-                asyncio.run(durable.measure(files, Path(directory), rounds, scale, tell))
+                asyncio.run(durable.measure(files, Path(directory), rounds, scale, emit))
             if "console" in chosen:
-                asyncio.run(measure_console(spokes, rounds, tell))
+                asyncio.run(measure_console(spokes, rounds, emit))
             if "transports" in chosen:
-                asyncio.run(transports.measure(files, Path(directory) / "log", rounds, tell))
+                asyncio.run(transports.measure(files, Path(directory) / "log", rounds, emit))
             asyncio.run(_measure(bench, chosen, names, _numbers(subscribers), _numbers(inflight), processes, spokes))
             for figure in count_instructions(Path(directory)) if "instructions" in chosen else ():
-                tell(figure)
+                emit(figure)
             for plan in plans:
-                asyncio.run(fleet.measure(plan, Path(directory), tell, partial(console.out, highlight=False)))
+                asyncio.run(fleet.measure(plan, Path(directory), emit, partial(console.out, highlight=False)))
         except BaseException:
             console.print((Path(directory) / "log").read_text()[-6000:], markup=False)
             raise
         finally:
-            if keep:  # also what a run has told that is ended early: the file says which figures it has
+            if keep:  # an interrupted run also saves the results that it has so far
                 RESULTS.mkdir(exist_ok=True)
                 stem = RESULTS / f"{datetime.now(UTC):%Y-%m-%d}-{keep}"
                 stem.with_suffix(".json").write_bytes(b"".join(orjson.dumps(one) + b"\n" for one in lines))
@@ -196,7 +208,7 @@ async def _measure(
             )
     if "cost" in chosen:
         for system in ours:
-            # Thirty bursts a pass: what is counted is the same in each, and a pass takes as long as its pauses.
+            # Thirty bursts per pass. Every pass counts the same work, and its duration is set by the pauses.
             await bench.event_cost(system, (10, 100, 1_000), events=480, burst=16, pause=0.1)
     if "memory" in chosen:
         await bench.memory(ours, spokes, processes=4)

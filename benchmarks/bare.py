@@ -1,5 +1,8 @@
-"""The extension alone: no hub, no JSON, no publisher. One process fans frames out to native readers, 64 a call, and
-waits for those whose queue is full. It is what the hub could reach if routing cost nothing."""
+"""A baseline that uses only the Rust extension: no hub logic, no JSON decoding and no separate publisher.
+
+One process sends frames to native subscribers in batches of 64, and waits for those whose queue is full. The result is
+the rate that the hub could reach if routing cost nothing.
+"""
 
 from __future__ import annotations
 
@@ -25,24 +28,24 @@ META = {"author": "0" * 64, "epoch": "0" * 16, "seq": 1_000, "ts": 1_700_000_000
 
 async def hub(job: dict[str, Any], io: WorkerIO) -> None:
     endpoint = ext.Endpoint.bind(ext.generate_secret(), accept=True, open=True)
-    fan = _Fan(endpoint)
-    detach = attach(endpoint, fan)
+    broadcaster = _Broadcaster(endpoint)
+    detach = attach(endpoint, broadcaster)
     ticket = Ticket(node_id=endpoint.node_id, addrs=tuple(endpoint.addrs()), relays=())
-    await io.serve(fan.publish, ticket=ticket.encode())
+    await io.serve(broadcaster.publish, ticket=ticket.encode())
     detach()
     endpoint.close()
 
 
-class _Fan:
-    """The handler of the endpoint (broker.runtime.ffi.Handler): whoever says something is a subscriber."""
+class _Broadcaster:
+    """An endpoint handler (broker.runtime.ffi.Handler) that treats every peer that sends a frame as a subscriber."""
 
     def __init__(self, endpoint: ext.Endpoint) -> None:
         self._endpoint, self._group = endpoint, endpoint.group()
         self._refused: dict[int, list[bytes]] = {}
-        self._room = asyncio.Event()
+        self._drained = asyncio.Event()
 
     def opened(self, conn: int, node_id: str, incoming: bool, token: int) -> None:
-        """It has yet to say something."""
+        """Do nothing: a peer becomes a subscriber only with its first frame."""
 
     def frames(self, conn: int, frames: list[bytes]) -> None:
         if self._group.add(conn):
@@ -55,29 +58,29 @@ class _Fan:
         if (frames := self._refused.get(conn)) and self._endpoint.send(conn, frames, ext.TOPICS):
             del self._refused[conn]
             self._group.add(conn)
-            self._room.set()
+            self._drained.set()
 
     def dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
-        """It dials nobody."""
+        """Do nothing: this endpoint never dials."""
 
     def datagram(self, conn: int, payload: bytes) -> None:
-        """None are expected."""
+        """Ignore datagrams, which the benchmark does not send."""
 
     def batch_done(self, size: int) -> None:
-        """Nothing is gathered."""
+        """Do nothing: no output is buffered."""
 
-    async def publish(self, order: dict[str, Any]) -> dict[str, Any]:
+    async def publish(self, request: dict[str, Any]) -> dict[str, Any]:
         began = time.perf_counter()
-        for first in range(0, order["events"], BATCH):
-            numbers = range(first, min(first + BATCH, order["events"]))
+        for first in range(0, request["events"], BATCH):
+            numbers = range(first, min(first + BATCH, request["events"]))
             frames = [
-                orjson.dumps({"type": "bench.events", "detail": event_value(n, order["size"]), "meta": META})
+                orjson.dumps({"type": "bench.events", "detail": event_value(n, request["size"]), "meta": META})
                 for n in numbers
             ]
             for conn in self._group.send(frames):
                 self._refused[conn] = frames
             while self._refused:
-                self._room.clear()
-                await self._room.wait()
+                self._drained.clear()
+                await self._drained.wait()
             await asyncio.sleep(0)
         return {"began": began, "ended": time.perf_counter()}

@@ -1,4 +1,5 @@
-"""The console in Chromium with a thousand spokes: how soon it can be used, and how long a change holds it up."""
+"""Measures the console in Chromium with many spokes: the time until it is usable, and its longest frame in
+an update."""
 
 from __future__ import annotations
 
@@ -41,9 +42,9 @@ LONGEST_FRAME = """async () => {
 
 @asynccontextmanager
 async def crowd(hub: Hub, count: int) -> AsyncIterator[list[ClientConnection]]:
-    """Spokes that do nothing, each with its own NodeId and connection."""
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    """Connect ``count`` idle spokes over WebSocket, each with its own NodeId, and yield their connections."""
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     async with AsyncExitStack() as stack:
         sockets = []
         for number in range(count):
@@ -56,22 +57,22 @@ async def crowd(hub: Hub, count: int) -> AsyncIterator[list[ClientConnection]]:
         yield sockets
 
 
-async def measure(spokes: int, rounds: int, tell: Callable[[dict[str, Any]], None]) -> None:
-    """Each visit is a browser's first: no cache, no key."""
-    taken = defaultdict[str, list[float]](list)
+async def measure(spokes: int, rounds: int, emit: Callable[[dict[str, Any]], None]) -> None:
+    """Measure the Now and Spokes pages. Every visit is a first visit, with no cache and no stored key."""
+    samples = defaultdict[str, list[float]](list)
 
     async def visit(page: Page, name: str, ready: str) -> None:
         await asyncio.sleep(2)  # Chromium is still busy with its new window
         await page.goto(f"http://{hub.http_address}/#{name}", wait_until="commit")
-        taken[f"{name}_ms"].append(await page.evaluate(PAINTED, ready))
+        samples[f"{name}_ms"].append(await page.evaluate(PAINTED, ready))
 
     async def change_every_row(page: Page, key: str) -> None:
         await asyncio.sleep(1)
         for session in hub.router.sessions.values():
             session.dropped += 1
         began = time.process_time()
-        taken[key].append(await page.evaluate(LONGEST_FRAME))
-        taken["hub_share"].append((time.process_time() - began) / 3)
+        samples[key].append(await page.evaluate(LONGEST_FRAME))
+        samples["hub_share"].append((time.process_time() - began) / 3)
 
     async with Hub(HubConfig.model_validate(CROWDED)) as hub, crowd(hub, spokes), chromium() as browser:
         for _ in range(rounds):
@@ -82,8 +83,8 @@ async def measure(spokes: int, rounds: int, tell: Callable[[dict[str, Any]], Non
                 await change_every_row(page, "frame_ms")
                 await page.evaluate("document.querySelector('.more').click()")
                 await change_every_row(page, "unfolded_frame_ms")
-    medians = {key: round(median(all), 3) for key, all in taken.items()}
-    tell(
+    medians = {key: round(median(all), 3) for key, all in samples.items()}
+    emit(
         {
             "figure": "console",
             "system": "threaded",

@@ -1,5 +1,8 @@
-"""Kept topics: acknowledged events beside Redis Streams that sync each write, what the disk costs fan-out and the loop,
-and a start with a full store. The files are in TMPDIR, so that is the disk that is measured."""
+"""The durable topic benchmarks (``kept`` on the command line).
+
+They measure acknowledged events against Redis Streams that syncs every write, the effect of the disk on delivery
+latency and event loop lag, and start-up with a full store. The files are in TMPDIR, so that disk is measured.
+"""
 
 from __future__ import annotations
 
@@ -27,41 +30,41 @@ from broker.protocol.codec import encode
 __all__ = ["measure", "summary_rows"]
 
 DETAIL = "x" * 254
-"""256 bytes of JSON."""
-UNDER_WAY = (50, 500)
-SECONDS, PINGS, STORED = 1.5, 150, 10_000_000
-TOPICS, RUN = 100, 100
-"""Of the full store."""
-Order = dict[str, Any]
+"""A payload whose JSON has 256 bytes."""
+IN_FLIGHT = (50, 500)
+SECONDS, PINGS, STORED_EVENTS = 1.5, 150, 10_000_000
+TOPICS, RUN_EVENTS = 100, 100
+"""The number of topics in the full store, and the number of events in each stored run."""
+Message = dict[str, Any]
 
 
-# The participants.
+# Worker roles.
 
 
-async def hub(job: Order, io: WorkerIO) -> None:
-    """Asked, it watches for a turn how late its loop is."""
+async def hub(job: Message, io: WorkerIO) -> None:
+    """Run a hub that, on request, measures the p99 lag of its event loop in milliseconds."""
 
-    async def watch(order: Order) -> Order:
-        late, end = [], time.perf_counter() + order["seconds"]
+    async def watch(request: Message) -> Message:
+        lags, end = [], time.perf_counter() + request["seconds"]
         while (before := time.perf_counter()) < end:
             await asyncio.sleep(0.002)
-            late.append(time.perf_counter() - before - 0.002)
-        return {"value": quantiles(late, n=100, method="inclusive")[98] * 1e3}
+            lags.append(time.perf_counter() - before - 0.002)
+        return {"value": quantiles(lags, n=100, method="inclusive")[98] * 1e3}
 
     config = {"open": True, "http": "", "data": job["data"], "topics": {"carrier": "stream"}}
     async with Hub(HubConfig.model_validate(config)) as running:
         await io.serve(watch, ticket=running.ticket)
 
 
-async def _rate(order: Order, batch: Callable[[int], Awaitable[None]]) -> Order:
+async def _rate(request: Message, batch: Callable[[int], Awaitable[None]]) -> Message:
     count, began = 0, time.perf_counter()
-    while (took := time.perf_counter() - began) < order["seconds"]:
-        await batch(order["under_way"])
-        count += order["under_way"]
+    while (took := time.perf_counter() - began) < request["seconds"]:
+        await batch(request["in_flight"])
+        count += request["in_flight"]
     return {"value": count / took}
 
 
-async def author(job: Order, io: WorkerIO) -> None:
+async def publisher(job: Message, io: WorkerIO) -> None:
     async with connect(job["ticket"]) as spoke:
 
         async def batch(count: int) -> None:
@@ -69,20 +72,20 @@ async def author(job: Order, io: WorkerIO) -> None:
                 await spoke.publish(KEY, DETAIL)
             await spoke.flush(60)
 
-        await io.serve(lambda order: _rate(order, batch))
+        await io.serve(lambda request: _rate(request, batch))
 
 
-async def pinger(job: Order, io: WorkerIO) -> None:
-    """One event through each hub in turn, so that both meet the same machine."""
+async def pinger(job: Message, io: WorkerIO) -> None:
+    """Measure delivery latency by sending one event through each hub in turn, so that both see the same load."""
     async with contextlib.AsyncExitStack() as stack:
-        ways = {}
+        clients = {}
         for name, ticket in job["tickets"].items():
             spoke, other = [await stack.enter_async_context(connect(ticket)) for _ in range(2)]
-            ways[name] = spoke, await stack.enter_async_context(other.subscribe("ping", since="start"))
+            clients[name] = spoke, await stack.enter_async_context(other.subscribe("ping", since="start"))
 
-        async def ping(_order: Order) -> Order:
-            took: dict[str, list[float]] = {name: [] for name in ways}
-            for name, (spoke, pings) in [*ways.items()] * PINGS:
+        async def ping(request: Message) -> Message:
+            took: dict[str, list[float]] = {name: [] for name in clients}
+            for name, (spoke, pings) in [*clients.items()] * PINGS:
                 await asyncio.sleep(0.01)
                 began = time.perf_counter()
                 await spoke.publish("ping", DETAIL)
@@ -93,7 +96,7 @@ async def pinger(job: Order, io: WorkerIO) -> None:
         await io.serve(ping)
 
 
-async def redis_author(job: Order, io: WorkerIO) -> None:
+async def redis_publisher(job: Message, io: WorkerIO) -> None:
     client = _client(job)
     await client.config_set("appendfsync", "always", "auto-aof-rewrite-percentage", "0", "appendonly", "yes")
     while (await client.info("persistence"))["aof_rewrite_in_progress"]:  # noqa: ASYNC110 - there is no event for it
@@ -105,17 +108,17 @@ async def redis_author(job: Order, io: WorkerIO) -> None:
                 pipe.xadd(KEY, {"d": orjson.dumps(DETAIL)})
             await pipe.execute()
 
-    await io.serve(lambda order: _rate(order, batch))
+    await io.serve(lambda request: _rate(request, batch))
 
 
-# The run.
+# The benchmark, which runs in the main process.
 
 
 async def measure(
-    files: dict[str, str], directory: Path, rounds: int, scale: float, tell: Callable[[Order], None]
+    files: dict[str, str], directory: Path, rounds: int, scale: float, emit: Callable[[Message], None]
 ) -> None:
-    def note(what: str, system: str, result: Order) -> None:
-        tell(
+    def report(what: str, system: str, result: Message) -> None:
+        emit(
             {
                 "figure": "kept",
                 "what": what,
@@ -128,49 +131,52 @@ async def measure(
     async with contextlib.AsyncExitStack() as stack:
 
         async def worker(role: str, system: str = "kept", **job: Any) -> Worker:
-            one = await Worker.of({"system": system, "role": role, **job}, directory / "log")
-            stack.push_async_callback(one.end)
+            one = await Worker.launch({"system": system, "role": role, **job}, directory / "log")
+            stack.push_async_callback(one.stop)
             return one
 
         hubs = {"disk": await worker("hub", data=str(directory / "kept")), "memory": await worker("hub", data=None)}
-        authors = {name: await worker("author", ticket=one.ready["ticket"]) for name, one in hubs.items()}
+        publishers = {name: await worker("publisher", ticket=one.ready["ticket"]) for name, one in hubs.items()}
         pings = await worker("pinger", tickets={name: one.ready["ticket"] for name, one in hubs.items()})
         server = await start_server("redis", files, directory, stack)
-        authors["redis"] = await worker("redis_author", "kept-redis", **server.reach)
-        orders = [{"under_way": count, "seconds": SECONDS} for count in UNDER_WAY]
+        publishers["redis"] = await worker("redis_publisher", "kept-redis", **server.client_settings)
+        requests = [{"in_flight": count, "seconds": SECONDS} for count in IN_FLIGHT]
         for _ in range(rounds):
-            for order in orders:
+            for request in requests:
                 for name in ("disk", "redis"):
-                    note(f"rate {order['under_way']}", name, await authors[name].ask(order))
+                    report(f"rate {request['in_flight']}", name, await publishers[name].request(request))
             for name, one in hubs.items():
-                one.tell(orders[-1])
-                await authors[name].ask(orders[-1])
-                note("late", name, await one.answer())
-            for name, result in (await pings.ask({})).items():
-                note("latency", name, result)
-    _fill(directory / "full", events := int(STORED * scale))
+                one.send(requests[-1])
+                await publishers[name].request(requests[-1])
+                report("late", name, await one.receive())
+            for name, result in (await pings.request({})).items():
+                report("latency", name, result)
+    _fill_store(directory / "full", events := int(STORED_EVENTS * scale))
     for name in ("full", "empty") * rounds:
-        note("start", name, {"value": await _start(directory / name), "events": events})
+        report("start", name, {"value": await _time_start_up(directory / name), "events": events})
 
 
-def _fill(data: Path, events: int) -> None:
-    """Small events, to spare the disk: a start reads none of them."""
+def _fill_store(data: Path, events: int) -> None:
+    """Create a store with ``events`` events. They are small to save disk space; start-up does not read them."""
     data.mkdir(0o700)
-    who, epoch, each = "a" * 64, "0" * 16, events // TOPICS // RUN * RUN
+    node_id, epoch, each = "a" * 64, "0" * 16, events // TOPICS // RUN_EVENTS * RUN_EVENTS
     with contextlib.closing(SqliteStore(data / FILE)) as full:
         for topic in (f"t.{number}" for number in range(TOPICS)):
-            frames = [encode(topic, 0)] * RUN
-            rest = RUN, RUN * len(frames[0]), 1, time.time(), 0.0, frames
+            frames = [encode(topic, 0)] * RUN_EVENTS
+            rest = RUN_EVENTS, RUN_EVENTS * len(frames[0]), 1, time.time(), 0.0, frames
             batch = store.WriteBatch(
                 topics={topic: store.TopicRow(next=each, size=each * len(frames[0]))},
-                runs=[store.StoredRun(topic, place, who, epoch, place + 1, *rest) for place in range(0, each, RUN)],
-                sequences={(topic, who, epoch): store.SequenceRow(1, each, 0, each - 1, 1)},
+                runs=[
+                    store.StoredRun(topic, index, node_id, epoch, index + 1, *rest)
+                    for index in range(0, each, RUN_EVENTS)
+                ],
+                sequences={(topic, node_id, epoch): store.SequenceRow(1, each, 0, each - 1, 1)},
             )
             full.write(batch)
 
 
-async def _start(data: Path) -> float:
-    """Seconds from the command to its word that it is ready. Then it is killed."""
+async def _time_start_up(data: Path) -> float:
+    """Start a hub on ``data``, kill it once it reports that it is ready, and return the seconds that took."""
     command = sys.executable, "-m", "broker", "hub", "--data", str(data), "--http", "off", "--json"
     began = time.perf_counter()
     process = (await Process.start(*command, log=data.parent / "log", stdout=asyncio.subprocess.PIPE)).process
@@ -183,7 +189,7 @@ async def _start(data: Path) -> float:
         await process.wait()
 
 
-def summary_rows(lines: Sequence[Order]) -> Iterator[SummaryRow]:
+def summary_rows(lines: Sequence[Message]) -> Iterator[SummaryRow]:
     """Yield the rows of the summary table for durable topics; none if their benchmark did not finish."""
     turns = [line for line in lines if line["figure"] == "kept"]
     if not any(line["system"] == "empty" for line in turns):
@@ -198,7 +204,7 @@ def summary_rows(lines: Sequence[Order]) -> Iterator[SummaryRow]:
             name, format(ours, spec), f"{baseline:{spec}} ({baseline_name})", format_ratio(ours, baseline)
         )
 
-    for count in UNDER_WAY:
+    for count in IN_FLIGHT:
         name = f"acknowledged events/s on disk, {count} in flight"
         yield compare(name, f"rate {count}", ("disk", "redis"), "Redis Streams", ",.0f")
     yield compare("delivery p50, us, durable topic", "latency", ("disk", "memory"), "in memory", ".0f")

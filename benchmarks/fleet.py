@@ -29,12 +29,12 @@ __all__ = ["ERRORS", "ROWS", "SYSTEMS", "Case", "Plan", "check", "count_errors",
 TOPIC = "fleet.news"
 HUB_UP_MBIT, SUBSCRIBER_UP_MBIT, SUBSCRIBER_DOWN_MBIT = 20, 20, 100
 IDLE_SECONDS = 8.0
-"""Before each burst."""
+"""The pause before each burst."""
 LINGER_SECONDS = 1.0
-"""After each burst, so that late duplicates are counted."""
+"""The wait after each burst, so that late duplicates are counted."""
 MIN_DEADLINE_SECONDS = 100
 PROCESS_SUBSCRIBERS = 100
-"""Subscribers in one process. A process uses one core, and more of them would measure that instead of the network."""
+"""The most subscribers per process. With more, the process's one core would limit the result instead of the network."""
 NATS_PORT = 4222
 SYSTEMS = ("ours", "stream", "nats")
 ERRORS = ("missing", "doubled", "faults")
@@ -42,23 +42,23 @@ ERRORS = ("missing", "doubled", "faults")
 Figure = dict[str, Any]
 
 
-class Row(NamedTuple):
+class Scenario(NamedTuple):
     events: int
     size: int
     firewalled: float
     """The share of subscribers that only the hub can reach."""
 
-    def scaled(self, scale: float) -> Row:
+    def scaled(self, scale: float) -> Scenario:
         if self.events == 1:  # it cannot grow: both brokers limit an event to 1 MiB
             return self._replace(size=round(self.size * min(scale, 1)))
         return self._replace(events=max(2, round(self.events * scale)))
 
 
 ROWS = {
-    "burst": Row(250, 4_000, 0.0),
-    "large": Row(1, 900_000, 0.0),
-    "mixed": Row(250, 4_000, 0.2),
-    "walled": Row(250, 4_000, 1.0),
+    "burst": Scenario(250, 4_000, 0.0),
+    "large": Scenario(1, 900_000, 0.0),
+    "mixed": Scenario(250, 4_000, 0.2),
+    "walled": Scenario(250, 4_000, 1.0),
 }
 
 
@@ -70,7 +70,7 @@ class Case(NamedTuple):
 
 @dataclass(frozen=True)
 class Plan:
-    """What to measure. ``figure`` labels the results."""
+    """The cases and the number of rounds of a fleet benchmark. ``figure`` labels the results."""
 
     figure: str
     rows: Sequence[str]
@@ -95,7 +95,7 @@ def check(plan: Plan) -> None:
         raise UsageError("the comparison needs nats-server; install it, or leave nats out with --fleet-systems")
 
 
-async def measure(plan: Plan, directory: Path, tell: Callable[[Figure], None], log: Callable[[str], None]) -> None:
+async def measure(plan: Plan, directory: Path, emit: Callable[[Figure], None], log: Callable[[str], None]) -> None:
     """Run every case once per round, each time on a new network with a new hub, and report the medians."""
     cases = [Case(row, count, system) for row in plan.rows for count in plan.subscribers for system in plan.systems]
     runs: dict[Case, list[list[Figure]]] = {case: [] for case in cases}
@@ -120,10 +120,10 @@ async def measure(plan: Plan, directory: Path, tell: Callable[[Figure], None], l
         for case in cases:
             for index, name in enumerate(("first", "second")):
                 if turns := [bursts[index] for bursts in runs[case] if index < len(bursts)]:
-                    tell(summarise(plan, case, name, turns))
+                    emit(summarise(plan, case, name, turns))
 
 
-async def _run(case: Case, row: Row, parent: Path, seed: int) -> list[Figure]:
+async def _run(case: Case, row: Scenario, parent: Path, seed: int) -> list[Figure]:
     hosts = spoke_hosts(case.subscribers)
     # More than twice the time that one copy for each subscriber needs.
     deadline = math.ceil(max(MIN_DEADLINE_SECONDS, row.events * row.size * len(hosts) / 1e6))
@@ -152,7 +152,7 @@ async def _reports(fleets: Sequence[Fleet]) -> list[SubscriberReport]:
 
 
 async def _start_system(lab: Deployment, system: str, processes: int, deadline: int) -> list[Fleet]:
-    """Start the server, and return so many processes for its clients."""
+    """Start the system's server, and return ``processes`` processes for its clients."""
     if system != "nats":
         await lab.start_hub("--data", "data", config='[topics]\ncarrier = "stream"\n' if system == "stream" else "")
         return [await lab.start_fleet() for _ in range(processes)]
@@ -164,7 +164,7 @@ async def _start_system(lab: Deployment, system: str, processes: int, deadline: 
     return [await lab.start_fleet(command=command, server=server) for _ in range(processes)]
 
 
-async def _burst(lab: Deployment, publisher: Fleet, fleets: Sequence[Fleet], row: Row, deadline: int) -> Figure:
+async def _burst(lab: Deployment, publisher: Fleet, fleets: Sequence[Fleet], row: Scenario, deadline: int) -> Figure:
     await asyncio.sleep(IDLE_SECONDS)
     meter, overruns, cpu_before = lab.wan.meter(), lab.wan.overruns(), psutil.cpu_times()
     burst = await publisher.publish(TOPIC, count=row.events, size=row.size, flush=False)

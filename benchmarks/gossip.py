@@ -1,5 +1,5 @@
-"""Topics over gossip: flat out and at a steady rate beside bare iroh-gossip, what the hub spends on either carrier, and
-the repair of a hole. Not here: the participants (gossip_peer.py, bare_gossip/)."""
+"""The gossip benchmarks: throughput and latency against bare iroh-gossip, the hub's cost by gossip and by stream, the
+mode that ``auto`` chooses, and gap repair. The worker processes are in gossip_peer.py and bare_gossip/."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from typing import Any
 
 import orjson
 
-from benchmarks.gossip_peer import WARM_PAUSE
+from benchmarks.gossip_peer import WARM_UP_PAUSE
 from benchmarks.gossip_report import NATIVE, SUBSCRIBER_KINDS
-from benchmarks.processes import Cpu, Worker
+from benchmarks.processes import CpuMeter, Worker
 
 __all__ = ["PARTS", "GossipBench", "build_bare"]
 
@@ -29,22 +29,23 @@ SETTLE_SECONDS = 2.0
 RESULT_SECONDS = 60.0
 BARE_SECONDS = 150.0
 BUILD_SECONDS = 1_800.0
-FLAT_DELIVERIES = 800_000
-"""Some seconds flat out: in a shorter run most of the time goes by while queues fill and empty."""
-RATE = 100.0
+THROUGHPUT_DELIVERIES = 800_000
+"""The deliveries in a throughput run. They last several seconds; a shorter run mostly measures queues filling up."""
+LATENCY_RATE = 100.0
 COST_RATE = 20.0
-"""Events a second. A delivery takes 0.15 to 0.3 ms of one of the cores here, so 200 spokes on two can do twice that at
-most; what a full core brings late is repaired, which would be in the figure."""
+"""Events per second while the hub's cost is measured. A delivery takes 0.15 to 0.3 ms of CPU time, so 200 spokes on two
+cores manage at most twice this rate. On saturated cores late events are repaired, which distorts the result."""
 STEADY_RATE = 200.0
 SMALL_UPLINK = 256 << 10
-"""Bytes a second: streams of 200 events/s to 10 spokes (some 0.8 MB/s) pass it; the default is far above them."""
-AUTO_LIMIT = 15.0
-HOLE = 1_000
-FORGET_SECONDS = 30.0
+"""An uplink limit, in bytes per second, that streaming 200 events/s to 10 spokes (about 0.8 MB/s) exceeds. The default
+limit is far above that traffic."""
+AUTO_TIMEOUT = 15.0
+GAP_EVENTS = 1_000
+DROP_TIMEOUT = 30.0
 
 
 def build_bare() -> Path:
-    """The program of bare iroh-gossip; minutes the first time, seconds after."""
+    """Build the bare iroh-gossip program and return its path. The first build takes minutes, later ones seconds."""
     target = os.environ.get("CARGO_TARGET_DIR") or str(HERE / "bare_gossip" / "target")
     manifest = str(HERE / "bare_gossip" / "Cargo.toml")
     subprocess.run(
@@ -57,33 +58,33 @@ def build_bare() -> Path:
 
 
 class Swarm:
-    """A hub, an author and spokes, each a process or a share of one."""
+    """The worker processes of one measurement: a hub, a publisher, and processes that run ``count`` spokes in total."""
 
-    def __init__(self, hub: Worker, author: Worker, spokes: list[Worker], count: int) -> None:
-        self.hub, self.author, self.spokes, self.count = hub, author, spokes, count
+    def __init__(self, hub: Worker, publisher: Worker, spokes: list[Worker], count: int) -> None:
+        self.hub, self.publisher, self.spokes, self.count = hub, publisher, spokes, count
         self.next = 0
 
-    async def all(self, **order: Any) -> list[dict[str, Any]]:
+    async def request_all(self, **request: Any) -> list[dict[str, Any]]:
         for worker in self.spokes:
-            worker.tell(order)
-        return [await worker.answer() for worker in self.spokes]
+            worker.send(request)
+        return [await worker.receive() for worker in self.spokes]
 
     async def publish(self, events: int, rate: float) -> dict[str, Any]:
         first, self.next = self.next, self.next + events
-        return await self.author.ask({"events": events, "first": first, "rate": rate})
+        return await self.publisher.request({"events": events, "first": first, "rate": rate})
 
-    async def carry(self, events: int, rate: float) -> dict[str, Any]:
-        """Publishes, and what became of it everywhere; ``cpu_s``: what each participant's process spent on it."""
-        await self.all(do="begin", first=self.next, events=events)
-        spent = [(name, Cpu(worker.pid)) for name, worker in self._workers()]
+    async def measure_delivery(self, events: int, rate: float) -> dict[str, Any]:
+        """Publish events and return the delivery statistics. ``cpu_s`` has the CPU seconds of each process."""
+        await self.request_all(do="begin", first=self.next, events=events)
+        spent = [(name, CpuMeter(worker.pid)) for name, worker in self._workers()]
         sent = await self.publish(events, rate)
-        reports = await self.all(do="result", seconds=RESULT_SECONDS)
-        cpu = {name: round(one.since()["all"], 3) for name, one in spent}
+        reports = await self.request_all(do="result", seconds=RESULT_SECONDS)
+        cpu = {name: round(one.lap()["all"], 3) for name, one in spent}
         return {**self.summary(sent["began"], events, reports), "cpu_s": cpu}
 
     def _workers(self) -> list[tuple[str, Worker]]:
         spokes = [(f"spokes {number}", worker) for number, worker in enumerate(self.spokes)]
-        return [("hub", self.hub), ("author", self.author), *spokes]
+        return [("hub", self.hub), ("author", self.publisher), *spokes]
 
     def summary(self, began: float, events: int, reports: Sequence[dict[str, Any]]) -> dict[str, Any]:
         received = sum(report["received"] for report in reports)
@@ -94,39 +95,41 @@ class Swarm:
             "missing": events * self.count - received,
             "per_second": round(received / seconds),
             "seconds": round(seconds, 4),
-            "p50_ms": _pick(latencies, 50),
-            "p99_ms": _pick(latencies, 99),
+            "p50_ms": _percentile(latencies, 50),
+            "p99_ms": _percentile(latencies, 99),
             "faults": sum(report["faults"] for report in reports),
-            "verdicts": sorted({word for report in reports for word in report["verdicts"]}),
-            "carriers": sorted({word for report in reports for word in report["carriers"]}),
+            "verdicts": sorted({value for report in reports for value in report["verdicts"]}),
+            "carriers": sorted({value for report in reports for value in report["carriers"]}),
         }
 
 
 class GossipBench:
-    """One run."""
+    """Runs the gossip benchmarks and passes each result to ``emit``."""
 
-    def __init__(self, log: Path, rounds: int, scale: float, tell: Callable[[dict[str, Any]], None]) -> None:
+    def __init__(self, log: Path, rounds: int, scale: float, emit: Callable[[dict[str, Any]], None]) -> None:
         self._log, self._rounds, self._scale = log, rounds, scale
-        self._tell_line = tell
+        self._emit = emit
         self._bytes: dict[tuple[str, int], float] = {}
-        """Of the hub an event, by carrier and spokes, as measured."""
+        """The measured bytes that the hub sends per event, by delivery mode and number of spokes."""
 
-    def _tell(self, figure: str, system: str, subscribers: int, **values: Any) -> None:
+    def _report(self, figure: str, system: str, subscribers: int, **values: Any) -> None:
         load = [round(one, 2) for one in os.getloadavg()]
-        self._tell_line({"figure": figure, "system": system, "subscribers": subscribers, **values, "load": load})
+        self._emit({"figure": figure, "system": system, "subscribers": subscribers, **values, "load": load})
 
     def _events(self, count: int) -> int:
         return max(50, int(count * self._scale))
 
     async def run(self, parts: Sequence[str], flat: Sequence[int], cost: Sequence[int], bare: Path) -> None:
-        """The parts by name; ``flat`` and ``cost`` are numbers of spokes."""
+        """Run the named parts. ``flat`` and ``cost`` are the numbers of spokes for the throughput and cost parts."""
         for count in flat:
             if "flat" in parts:
-                await self._beside_bare("gossip-flat", bare, count, self._events(FLAT_DELIVERIES // count), 0)
+                await self._compare_with_bare(
+                    "gossip-flat", bare, count, self._events(THROUGHPUT_DELIVERIES // count), 0
+                )
         if "latency" in parts:
-            await self._beside_bare("gossip-latency", bare, max(flat), self._events(500), RATE)
+            await self._compare_with_bare("gossip-latency", bare, max(flat), self._events(500), LATENCY_RATE)
         for count in cost:
-            # What the hub passes on by gossip is a matter of its place in the tree, which is another one each time.
+            # The hub's gossip traffic depends on its position in the broadcast tree, which differs in every swarm.
             turns = ["gossip"] * self._rounds + ["stream"]
             for carrier in turns if "cost" in parts else ():
                 await self._cost(carrier, count)
@@ -140,30 +143,32 @@ class GossipBench:
 
     @asynccontextmanager
     async def _swarm(
-        self, carrier: str, count: int, *, pause: float = WARM_PAUSE, native: bool = False, **topics: Any
+        self, carrier: str, count: int, *, pause: float = WARM_UP_PAUSE, native: bool = False, **topics: Any
     ) -> AsyncIterator[Swarm]:
-        """``pause``: seconds between the events before the first that counts. ``native``: spokes count in Rust."""
+        """Start a swarm. ``pause`` is the seconds between warm-up events; with ``native``, spokes count in Rust."""
         async with AsyncExitStack() as stack:
 
             async def worker(role: str, **job: Any) -> Worker:
-                one = await Worker.of({"system": "gossip", "role": role, **job}, self._log)
-                stack.push_async_callback(one.end)
+                one = await Worker.launch({"system": "gossip", "role": role, **job}, self._log)
+                stack.push_async_callback(one.stop)
                 return one
 
             hub = await worker("hub", topics={"carrier": carrier, **topics})
             job = {"ticket": hub.ready["ticket"], "carrier": carrier, "size": SIZE, "pause": pause}
             shares = [count // SPOKE_PROCESSES + (n < count % SPOKE_PROCESSES) for n in range(SPOKE_PROCESSES)]
             spokes = [await worker("spokes", subscribers=share, native=native, **job) for share in shares if share]
-            author = await worker("author", **job)
+            publisher = await worker("publisher", **job)
             await asyncio.sleep(SETTLE_SECONDS)
-            yield Swarm(hub, author, spokes, count)
+            yield Swarm(hub, publisher, spokes, count)
 
-    async def _beside_bare(self, figure: str, bare: Path, count: int, events: int, rate: float) -> None:
+    async def _compare_with_bare(self, figure: str, bare: Path, count: int, events: int, rate: float) -> None:
         for turn in range(self._rounds):
             for system in SUBSCRIBER_KINDS if not rate else ("gossip",):
                 async with self._swarm("gossip", count, native=system == NATIVE) as swarm:
-                    self._tell(figure, system, count, turn=turn, events=events, **await swarm.carry(events, rate))
-            self._tell(figure, "bare", count, turn=turn, events=events, **await self._bare(bare, count, events, rate))
+                    self._report(
+                        figure, system, count, turn=turn, events=events, **await swarm.measure_delivery(events, rate)
+                    )
+            self._report(figure, "bare", count, turn=turn, events=events, **await self._bare(bare, count, events, rate))
 
     async def _bare(self, bare: Path, count: int, events: int, rate: float) -> dict[str, Any]:
         command = (str(bare), str(count), str(events), str(SIZE), str(rate))
@@ -177,7 +182,7 @@ class GossipBench:
                 process.kill()
                 await process.wait()
         if process.returncode:
-            raise RuntimeError(f"bare_gossip ended with status {process.returncode}; see the log of the run")
+            raise RuntimeError(f"bare_gossip exited with status {process.returncode}; see the log of the run")
         value: dict[str, Any] = orjson.loads(out)
         return {
             "delivered_percent": round(100 * value["received"] / value["expected"], 3),
@@ -186,18 +191,18 @@ class GossipBench:
         }
 
     async def _cost(self, carrier: str, count: int) -> None:
-        """CPU and bytes of the hub an event, less what the same time costs when nothing is published."""
+        """Measure the hub's CPU time and bytes per event, minus what an idle period of the same length costs."""
         events = self._events(1_000)
         async with self._swarm(carrier, count, pause=1 / COST_RATE) as swarm:
             seconds = events / COST_RATE
-            before = await _spent(swarm, asyncio.sleep(seconds / 2))
-            cpu, sent, result = await _spent(swarm, swarm.carry(events, COST_RATE))
-            after = await _spent(swarm, asyncio.sleep(seconds / 2))
+            before = await _measure_hub(swarm, asyncio.sleep(seconds / 2))
+            cpu, sent, result = await _measure_hub(swarm, swarm.measure_delivery(events, COST_RATE))
+            after = await _measure_hub(swarm, asyncio.sleep(seconds / 2))
             idle_cpu, idle_bytes = before[0] + after[0], before[1] + after[1]
             share = result["seconds"] / seconds
-            repairs = (await swarm.hub.ask({"do": "look"}))["repairs"]
+            repairs = (await swarm.hub.request({"do": "look"}))["repairs"]
         self._bytes[carrier, count] = (sent - idle_bytes * share) / events
-        self._tell(
+        self._report(
             "gossip-cost",
             carrier,
             count,
@@ -211,7 +216,7 @@ class GossipBench:
         )
 
     async def _auto_between(self, count: int) -> None:
-        """With a budget between what the two carriers cost here: whichever is cheaper is within it."""
+        """Measure ``auto`` with an uplink limit between the costs of gossip and streams, so only the cheaper fits."""
         gossip, stream = (max(1.0, self._bytes[carrier, count]) for carrier in ("gossip", "stream"))
         budget = int(math.sqrt(gossip * stream) * COST_RATE)
         await self._auto(count, budget, COST_RATE, cheaper="gossip" if gossip < stream else "stream")
@@ -219,57 +224,57 @@ class GossipBench:
     async def _auto(
         self, count: int, uplink: int | None, rate: float = STEADY_RATE, *, cheaper: str | None = None
     ) -> None:
-        """The carrier that ``auto`` has come to, by what the uplink may carry."""
+        """Report the delivery mode that ``auto`` chooses for an uplink limit in bytes per second (None: default)."""
         topics: dict[str, Any] = {} if uplink is None else {"uplink_bytes": uplink}
         async with self._swarm("auto", count, **topics) as swarm:
             events, seconds = 0, time.monotonic()
             carrier = "stream"
-            while time.monotonic() - seconds < (AUTO_LIMIT if uplink is not None else AUTO_LIMIT / 3):
+            while time.monotonic() - seconds < (AUTO_TIMEOUT if uplink is not None else AUTO_TIMEOUT / 3):
                 await swarm.publish(int(rate), rate)
                 events += int(rate)
-                carrier = (await swarm.hub.ask({"do": "look"}))["carrier"]
+                carrier = (await swarm.hub.request({"do": "look"}))["carrier"]
                 if carrier == "gossip":
                     break
-            result = await swarm.carry(int(rate), rate)
-        self._tell(
+            result = await swarm.measure_delivery(int(rate), rate)
+        self._report(
             "gossip-auto", "auto", count, uplink_bytes=uplink, cheaper=cheaper, carrier=carrier, before=events,
             **{name: result[name] for name in ("delivered_percent", "missing", "verdicts", "faults", "carriers")},
         )  # fmt: skip
 
     async def _repair(self, count: int) -> None:
-        """``HOLE`` events are lost at one spoke, then at all; timed from the event that shows the hole."""
+        """Drop GAP_EVENTS events at one spoke, then at all, and time the repair from the event that reveals the gap."""
         async with self._swarm("gossip", count) as swarm:
-            for holes in (1, count):
-                self._tell("gossip-repair", "gossip", count, **await self._hole(swarm, holes))
+            for affected in (1, count):
+                self._report("gossip-repair", "gossip", count, **await self._measure_gap(swarm, affected))
 
-    async def _hole(self, swarm: Swarm, holes: int) -> dict[str, Any]:
+    async def _measure_gap(self, swarm: Swarm, affected: int) -> dict[str, Any]:
         first = swarm.next
-        readers = 1 if holes == 1 else swarm.count
-        first_worker = swarm.spokes[:1] if holes == 1 else swarm.spokes
-        for worker in first_worker:
-            await worker.ask({"do": "hole", "readers": readers, "first": first, "last": first + HOLE - 1})
-        await swarm.all(do="begin", first=first, events=HOLE + 1)
-        start = await swarm.hub.ask({"do": "look"})
-        cpu = Cpu(swarm.hub.pid)
-        await swarm.publish(HOLE, STEADY_RATE * 5)
-        deadline = time.monotonic() + FORGET_SECONDS
-        for worker in first_worker:
-            while (await worker.ask({"do": "forgotten", "readers": readers}))["least"] < HOLE:
+        readers = 1 if affected == 1 else swarm.count
+        workers = swarm.spokes[:1] if affected == 1 else swarm.spokes
+        for worker in workers:
+            await worker.request({"do": "drop", "readers": readers, "first": first, "last": first + GAP_EVENTS - 1})
+        await swarm.request_all(do="begin", first=first, events=GAP_EVENTS + 1)
+        start = await swarm.hub.request({"do": "look"})
+        cpu = CpuMeter(swarm.hub.pid)
+        await swarm.publish(GAP_EVENTS, STEADY_RATE * 5)
+        deadline = time.monotonic() + DROP_TIMEOUT
+        for worker in workers:
+            while (await worker.request({"do": "dropped", "readers": readers}))["least"] < GAP_EVENTS:
                 if time.monotonic() > deadline:
-                    raise RuntimeError("the events that were to be lost did not come")
+                    raise RuntimeError("the events to be dropped did not arrive in time")
                 await asyncio.sleep(0.05)
-        before = await swarm.hub.ask({"do": "look"})
-        publishing = cpu.since()["all"]
+        before = await swarm.hub.request({"do": "look"})
+        publishing = cpu.lap()["all"]
         sent = await swarm.publish(1, 0)
-        reports = await swarm.all(do="result", seconds=RESULT_SECONDS)
-        after = await swarm.hub.ask({"do": "look"})
+        reports = await swarm.request_all(do="result", seconds=RESULT_SECONDS)
+        after = await swarm.hub.request({"do": "look"})
         ends = sorted(end for report in reports for end in report["ends"])
         return {
-            "holes": holes,
-            "hole_events": HOLE,
+            "holes": affected,
+            "hole_events": GAP_EVENTS,
             "seconds": round(ends[-1] - sent["began"], 4),
             "median_seconds": round(ends[len(ends) // 2] - sent["began"], 4),
-            "hub_cpu_ms": round(cpu.since()["all"] * 1e3, 2),
+            "hub_cpu_ms": round(cpu.lap()["all"] * 1e3, 2),
             "hub_cpu_ms_publishing": round(publishing * 1e3, 2),
             "hub_bytes": after["bytes"] - before["bytes"],
             "repairs_too_early": before["repairs"] - start["repairs"],
@@ -278,20 +283,20 @@ class GossipBench:
             "repaired_events": after["repaired"] - before["repaired"],
             **{
                 name: value
-                for name, value in swarm.summary(sent["began"], HOLE + 1, reports).items()
+                for name, value in swarm.summary(sent["began"], GAP_EVENTS + 1, reports).items()
                 if name in ("delivered_percent", "missing", "verdicts", "faults")
             },
         }
 
 
-async def _spent(swarm: Swarm, work: Any) -> tuple[float, int, Any]:
-    """CPU seconds and bytes of the hub while ``work`` lasts."""
-    before = (await swarm.hub.ask({"do": "look"}))["bytes"]
-    cpu = Cpu(swarm.hub.pid)
+async def _measure_hub(swarm: Swarm, work: Any) -> tuple[float, int, Any]:
+    """Await ``work``, and return the hub's CPU seconds and sent bytes during it, and the result of ``work``."""
+    before = (await swarm.hub.request({"do": "look"}))["bytes"]
+    cpu = CpuMeter(swarm.hub.pid)
     result = await work
-    spent = cpu.since()["all"]
-    return spent, (await swarm.hub.ask({"do": "look"}))["bytes"] - before, result
+    spent = cpu.lap()["all"]
+    return spent, (await swarm.hub.request({"do": "look"}))["bytes"] - before, result
 
 
-def _pick(ordered: Sequence[float], percent: int) -> float | None:
+def _percentile(ordered: Sequence[float], percent: int) -> float | None:
     return round(ordered[min(len(ordered) - 1, len(ordered) * percent // 100)], 3) if ordered else None

@@ -1,5 +1,4 @@
-"""The participants of the gossip figures that are ours: hub, author and spokes, on a carrier that the job names. Not
-here: bare iroh-gossip (bare_gossip/), and what is asked of them when (gossip.py)."""
+"""The worker roles of the gossip benchmarks (gossip.py): hub, publisher and spokes. The job sets the delivery mode."""
 
 from __future__ import annotations
 
@@ -13,115 +12,118 @@ from benchmarks.processes import WorkerIO
 from broker import Hub, HubConfig, Spoke, SpokeOptions, connect
 from broker.config import TopicsConfig
 
-__all__ = ["TOPIC", "WARM_PAUSE", "author", "hub", "spokes"]
+__all__ = ["TOPIC", "WARM_UP_PAUSE", "hub", "publisher", "spokes"]
 
 TOPIC = "bench.events"
 CONNECT_SECONDS = 60.0
 FLUSH_SECONDS = 60.0
-AT_A_TIME = 16
+MAX_CONCURRENT_CONNECTS = 16
 QUIET_SECONDS = 5.0
-"""What has not come so long after the last delivery is missing."""
-WARM, WARM_PAUSE = 200, 0.02
-"""Before the first that counts, as in bare_gossip: a young swarm looks for its tree for some seconds."""
+"""Events that have not arrived this long after the last delivery count as missing."""
+WARM_UP_EVENTS, WARM_UP_PAUSE = 200, 0.02
+"""The warm-up events and the seconds between them, as in bare_gossip. A new swarm takes seconds to form its tree."""
 YIELD_EVENTS = 64
-SAMPLE = 16
-"""Of what is read at once, the latency of the first and of every so many-th after it is kept."""
+SAMPLE_INTERVAL = 16
+"""The sampling interval for latencies: of each batch, the first event and every SAMPLE_INTERVAL-th after it."""
 
 
 async def hub(job: dict[str, Any], io: WorkerIO) -> None:
-    """Tells its bytes and repairs. ``http`` is off: a scrape would be in the figure."""
+    """Run a hub that answers every request with its byte and repair counters. HTTP is off, so no scrape adds cost."""
     topics = TopicsConfig(**job["topics"])
     async with Hub(HubConfig(open=True, http="", bind="127.0.0.1:0", topics=topics)) as hub:
 
-        async def do(order: dict[str, Any]) -> dict[str, Any]:
+        async def handle(request: dict[str, Any]) -> dict[str, Any]:
             router = hub.router
-            channel = router.topics.by_name.get(TOPIC)
+            topic = router.topics.by_name.get(TOPIC)
             return {
                 "bytes": router.endpoint.counters()["direct_bytes_out"],
                 "repairs": router.swarms.totals.repairs_served,
                 "merged": router.swarms.totals.repairs_merged,
-                "repaired": channel.counters.repaired if channel is not None else 0,
-                "carrier": "stream" if channel is None else channel.ingress.name,
+                "repaired": topic.counters.repaired if topic is not None else 0,
+                "carrier": "stream" if topic is None else topic.ingress.name,
             }
 
-        await io.serve(do, ticket=hub.ticket)
+        await io.serve(handle, ticket=hub.ticket)
 
 
-async def author(job: dict[str, Any], io: WorkerIO) -> None:
+async def publisher(job: dict[str, Any], io: WorkerIO) -> None:
+    """Run a publisher that sends warm-up events and then publishes on request."""
     async with connect(job["ticket"], name="bench publishes", timeout=CONNECT_SECONDS) as spoke:
 
         async def publish(number: int) -> None:
             detail = {**event_value(number, job["size"] - 24), "t": time.monotonic_ns()}
             await spoke.publish(TOPIC, detail, carrier=job["carrier"])
 
-        async def do(order: dict[str, Any]) -> dict[str, Any]:
-            """``events`` numbered from ``first``, at ``rate`` a second or flat out (0)."""
+        async def handle(request: dict[str, Any]) -> dict[str, Any]:
+            """Publish ``events`` events numbered from ``first``, at ``rate`` per second (0: at full speed)."""
             began = time.monotonic()
-            for number in range(order["events"]):
-                if order["rate"]:
-                    await asyncio.sleep(began + number / order["rate"] - time.monotonic())
+            for number in range(request["events"]):
+                if request["rate"]:
+                    await asyncio.sleep(began + number / request["rate"] - time.monotonic())
                 elif number % YIELD_EVENTS == YIELD_EVENTS - 1:
                     await asyncio.sleep(0)
-                await publish(order["first"] + number)
+                await publish(request["first"] + number)
             await spoke.flush(FLUSH_SECONDS)
             return {"began": began, "ended": time.monotonic(), "carrier": spoke.carrier(TOPIC)}
 
-        for number in range(-WARM, 0):
+        for number in range(-WARM_UP_EVENTS, 0):
             await publish(number)
             await asyncio.sleep(job["pause"])
         await spoke.flush(FLUSH_SECONDS)
-        await io.serve(do)
+        await io.serve(handle)
 
 
 async def spokes(job: dict[str, Any], io: WorkerIO) -> None:
-    """``subscribers`` spokes with an endpoint each. They count, and throw away what is to be a hole. ``native``: what
-    comes is counted in Rust, and its numbers are all that is looked at."""
+    """Run ``subscribers`` spokes, each with its own endpoint, that count events and drop some on request.
+
+    With ``native``, events are counted in Rust and only their sequence numbers are checked.
+    """
     options = SpokeOptions(counts_gossip=job["native"])
-    gate = asyncio.Semaphore(AT_A_TIME)
+    gate = asyncio.Semaphore(MAX_CONCURRENT_CONNECTS)
     async with AsyncExitStack() as stack:
 
-        async def opened(number: int) -> Reader:
+        async def open_reader(number: int) -> CountingSubscriber:
             async with gate:
                 spoke = await stack.enter_async_context(
                     connect(job["ticket"], name=f"bench {number}", options=options, timeout=CONNECT_SECONDS)
                 )
-                subscription = spoke.subscribe(TOPIC, patience=QUIET_SECONDS, carrier=job["carrier"])
-                reader = Reader(spoke, await stack.enter_async_context(subscription), job["native"])
-                await spoke.call("hub.topics", timeout=CONNECT_SECONDS)  # answered after the hub has the subscription
+                subscription = spoke.subscribe(TOPIC, max_block=QUIET_SECONDS, carrier=job["carrier"])
+                reader = CountingSubscriber(spoke, await stack.enter_async_context(subscription), job["native"])
+                await spoke.call("hub.topics", timeout=CONNECT_SECONDS)  # the hub handles the subscription first
                 return reader
 
-        readers = await asyncio.gather(*(opened(number) for number in range(job["subscribers"])))
+        readers = await asyncio.gather(*(open_reader(number) for number in range(job["subscribers"])))
         tasks = [asyncio.create_task(reader.read()) for reader in readers]
 
-        async def do(order: dict[str, Any]) -> dict[str, Any]:
-            match order["do"]:
+        async def handle(request: dict[str, Any]) -> dict[str, Any]:
+            match request["do"]:
                 case "begin":
                     for reader in readers:
-                        reader.begin(order["first"], order["events"])
+                        reader.begin(request["first"], request["events"])
                     return {}
-                case "hole":
-                    for reader in readers[: order["readers"]]:
-                        reader.forget(order["first"], order["last"])
+                case "drop":
+                    for reader in readers[: request["readers"]]:
+                        reader.drop_once(request["first"], request["last"])
                     return {}
-                case "forgotten":
-                    return {"least": min(len(reader.forgotten) for reader in readers[: order["readers"]])}
+                case "dropped":
+                    return {"least": min(len(reader.dropped) for reader in readers[: request["readers"]])}
                 case _:
-                    return await _result(readers, order["seconds"])
+                    return await _result(readers, request["seconds"])
 
-        await io.serve(do)
+        await io.serve(handle)
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def _result(readers: list[Reader], seconds: float) -> dict[str, Any]:
-    """When all have everything, or nothing has come for a while, or after ``seconds``."""
-    deadline, before, moved = time.monotonic() + seconds, -1, time.monotonic()
+async def _result(readers: list[CountingSubscriber], seconds: float) -> dict[str, Any]:
+    """Wait until all events have arrived, deliveries have stopped or ``seconds`` have passed; return the totals."""
+    deadline, before, last_progress = time.monotonic() + seconds, -1, time.monotonic()
     while any(reader.left > 0 for reader in readers):
         now, received = time.monotonic(), sum(reader.received for reader in readers)
         if received != before:
-            before, moved = received, now
-        if now > deadline or now - moved > QUIET_SECONDS:
+            before, last_progress = received, now
+        if now > deadline or now - last_progress > QUIET_SECONDS:
             break
         await asyncio.sleep(0.005)
     return {
@@ -136,48 +138,48 @@ async def _result(readers: list[Reader], seconds: float) -> dict[str, Any]:
     }
 
 
-class Reader:
-    """One subscription, and what came of it."""
+class CountingSubscriber:
+    """Reads one subscription and records its deliveries, ordering faults and latencies."""
 
     def __init__(self, spoke: Spoke, subscription: Any, native: bool) -> None:
         self.spoke, self.subscription, self.native = spoke, subscription, native
         self.received = self.faults = self.left = 0
         self.ended = 0.0
         self.latencies: list[float] = []
-        self.forgotten: set[int] = set()
-        self._newest = -WARM - 1
+        self.dropped: set[int] = set()
+        self._newest = -WARM_UP_EVENTS - 1
         self._first = 0
-        self._hole = range(0)
+        self._gap = range(0)
         self._receive = subscription.receive
-        subscription.receive = self._with_a_hole
+        subscription.receive = self._receive_with_gap
 
     def begin(self, first: int, events: int) -> None:
-        """What was published before ``first`` may still come; it does not count."""
+        """Start a measurement of ``events`` events. Late events numbered below ``first`` are not counted."""
         self._first = first
         self.received, self.faults, self.left = 0, 0, events
         self.ended, self.latencies = time.monotonic(), []
 
-    def forget(self, first: int, last: int) -> None:
-        """These events are lost the first time that they come, as if the network had lost them."""
-        self._hole, self.forgotten = range(first, last + 1), set()
+    def drop_once(self, first: int, last: int) -> None:
+        """Drop the events ``first`` to ``last`` the first time they arrive, as if the network had lost them."""
+        self._gap, self.dropped = range(first, last + 1), set()
 
-    def _with_a_hole(
-        self, topic: str, author: str, epoch: str, seq: int, events: list[Any], *rest: Any, **more: Any
+    def _receive_with_gap(
+        self, topic: str, publisher: str, epoch: str, seq: int, events: list[Any], *rest: Any, **more: Any
     ) -> None:
-        if not self._hole:
-            self._receive(topic, author, epoch, seq, events, *rest, **more)
+        if not self._gap:
+            self._receive(topic, publisher, epoch, seq, events, *rest, **more)
             return
         for offset, event in enumerate(events):
             number = event.detail["n"]
-            if number in self._hole and number not in self.forgotten:
-                self.forgotten.add(number)
+            if number in self._gap and number not in self.dropped:
+                self.dropped.add(number)
             else:
-                self._receive(topic, author, epoch, seq + offset, [event], *rest, **more)
+                self._receive(topic, publisher, epoch, seq + offset, [event], *rest, **more)
 
     async def read(self) -> None:
         if self.native:
             async for run in self.subscription.runs():
-                self._count(run[0].seq - WARM - 1, run[-1].seq - WARM - 1, len(run))
+                self._count(run[0].seq - WARM_UP_EVENTS - 1, run[-1].seq - WARM_UP_EVENTS - 1, len(run))
             return
         async for details in self.subscription.details():
             now = time.monotonic_ns()
@@ -185,11 +187,11 @@ class Reader:
             self._count(numbers[0], numbers[-1], len(numbers))
             self.faults += numbers != list(range(numbers[0], numbers[0] + len(numbers)))
             if numbers[0] >= self._first:
-                self.latencies += [(now - detail["t"]) / 1e6 for detail in details[::SAMPLE]]
+                self.latencies += [(now - detail["t"]) / 1e6 for detail in details[::SAMPLE_INTERVAL]]
 
     def _count(self, first: int, last: int, count: int) -> None:
-        """What was read at once, by the numbers of the first and the last. A fault is a read with something wrong."""
-        self.faults += last - first + 1 != count or (first != self._newest + 1 and self._newest > -WARM - 1)
+        """Count a batch by its first and last event number. A batch with a gap or a duplicate counts as one fault."""
+        self.faults += last - first + 1 != count or (first != self._newest + 1 and self._newest > -WARM_UP_EVENTS - 1)
         self._newest = last
         counted = max(0, last - max(first, self._first) + 1)
         self.received += counted

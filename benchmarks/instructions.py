@@ -1,8 +1,7 @@
-"""Instructions of the processor for one call and for one delivery, counted by callgrind: what a change costs, whatever
-else the machine does.
+"""Counts the CPU instructions of one call and one delivery with callgrind. The counts do not depend on machine load.
 
-Hub and spokes are one process on one thread, over real connections, so that batches are the same in every run. The
-kernel's share is not counted. ``python -m benchmarks.instructions`` is that process.
+The hub and the spokes share one process and one thread, over real connections, so that the batches are the same in
+every run. Instructions in the kernel are not counted. ``python -m benchmarks.instructions`` is that process.
 """
 
 from __future__ import annotations
@@ -30,14 +29,16 @@ __all__ = ["count_instructions", "summary_rows"]
 RECORDED: Final = {"call": 285_000, "delivery": 34_750}
 """The instruction counts in README.md, measured with CPython 3.11.7 on x86-64. Update both together."""
 IN_FLIGHT, SUBSCRIBERS, TURNS = 64, 10, 20
-TIMES: Final = {"call": TURNS * IN_FLIGHT, "delivery": TURNS * IN_FLIGHT * SUBSCRIBERS}
-PATIENCE: Final = 300.0
-"""Seconds: everything takes fifty times as long here."""
+REPETITIONS: Final = {"call": TURNS * IN_FLIGHT, "delivery": TURNS * IN_FLIGHT * SUBSCRIBERS}
+TIMEOUT: Final = 300.0
+"""The timeout of every step, in seconds. Under callgrind everything takes about fifty times as long."""
 
 
 class _SlowClock(SystemClock):
-    """Stretches a subscriber's time as callgrind stretches its work. Otherwise its periodic reports would count fifty
-    times too often."""
+    """A clock that slows a subscriber's time as much as callgrind slows its work.
+
+    Without it, the subscriber's periodic reports would be counted fifty times too often.
+    """
 
     monotonic = staticmethod(lambda: time.monotonic() / 50)
 
@@ -46,14 +47,14 @@ class _SlowClock(SystemClock):
 
 
 def count_instructions(directory: Path) -> Iterator[dict[str, Any]]:
-    """One figure for each of MOST."""
+    """Run this module under callgrind, and yield the instruction counts per call and per delivery."""
     out = directory / "callgrind"
     valgrind = ["valgrind", "--quiet", "--tool=callgrind", "--instr-atstart=no", f"--callgrind-out-file={out}"]
-    same = {**os.environ, "PYTHONHASHSEED": "0"}
-    subprocess.run([*valgrind, sys.executable, "-m", __name__], env=same, check=True, timeout=PATIENCE)
-    for dump, (of, times) in enumerate(TIMES.items(), 1):
+    environment = {**os.environ, "PYTHONHASHSEED": "0"}
+    subprocess.run([*valgrind, sys.executable, "-m", __name__], env=environment, check=True, timeout=TIMEOUT)
+    for dump, (of, repetitions) in enumerate(REPETITIONS.items(), 1):
         (total,) = re.findall(r"^totals: (\d+)", Path(f"{out}.{dump}").read_text(), re.MULTILINE)
-        count = int(total) // times
+        count = int(total) // repetitions
         yield {"figure": "instructions", "system": "driven", "of": of, "count": count, "load": os.getloadavg()}
 
 
@@ -66,12 +67,12 @@ def summary_rows(figures: list[dict[str, Any]]) -> Iterator[SummaryRow]:
             yield SummaryRow(name, f"{count:,}", f"{recorded:,} (recorded)", format_ratio(count, recorded))
 
 
-def _callgrind(order: str) -> None:
-    subprocess.run(["callgrind_control", order, str(os.getpid())], check=True, capture_output=True, timeout=PATIENCE)
+def _callgrind(option: str) -> None:
+    subprocess.run(["callgrind_control", option, str(os.getpid())], check=True, capture_output=True, timeout=TIMEOUT)
 
 
-async def _counted(work: Callable[[], Awaitable[None]]) -> None:
-    await work()  # until the interpreter has specialised it
+async def _run_counted(work: Callable[[], Awaitable[None]]) -> None:
+    await work()  # warm up, so that the interpreter has specialised the bytecode
     _callgrind("--instr=on")
     await work()
     _callgrind("--dump")
@@ -79,44 +80,44 @@ async def _counted(work: Callable[[], Awaitable[None]]) -> None:
 
 
 async def _main() -> None:
-    limits, options = LimitsConfig(idle_timeout=PATIENCE), SpokeOptions(idle_timeout=PATIENCE, direct=False)
+    limits, options = LimitsConfig(idle_timeout=TIMEOUT), SpokeOptions(idle_timeout=TIMEOUT, direct=False)
     config = HubConfig(open=True, http="", limits=limits, topics=TopicsConfig(carrier="stream"))
     async with broker.Hub(config) as hub, AsyncExitStack() as stack:
 
         async def connect() -> broker.Spoke:
-            return await stack.enter_async_context(broker.connect(hub.ticket, options=options, timeout=PATIENCE))
+            return await stack.enter_async_context(broker.connect(hub.ticket, options=options, timeout=TIMEOUT))
 
         async def echo(value: Any, call: Any) -> Any:
             return value
 
-        async def ask(value: Any) -> None:
+        async def call_repeatedly(value: Any) -> None:
             for _ in range(TURNS):
-                await asking.call("echo", value)
+                await caller.call("echo", value)
 
         async def calls() -> None:
-            await asyncio.gather(*(ask(call_value()) for _ in range(IN_FLIGHT)))
+            await asyncio.gather(*(call_repeatedly(call_value()) for _ in range(IN_FLIGHT)))
 
         async def deliveries() -> None:
             for _ in range(TURNS):
                 for number in range(IN_FLIGHT):
-                    await asking.publish("news", event_value(number))
+                    await caller.publish("news", event_value(number))
                 for subscription in subscriptions:
                     for _ in range(IN_FLIGHT):
                         await anext(subscription)
 
-        asking, answering = await connect(), await connect()
-        answering.offer("echo", echo, kind="query")
-        await answering.call("hub.topics")
-        await _counted(calls)
+        caller, provider = await connect(), await connect()
+        provider.offer("echo", echo, kind="query")
+        await provider.call("hub.topics")
+        await _run_counted(calls)
         subscriptions = []
         for _ in range(SUBSCRIBERS):
             spoke = broker.Spoke(options=options, clock=_SlowClock())
             spoke.start(hub.ticket)
             stack.push_async_callback(spoke.close)
-            await spoke.wait_connected(PATIENCE)
+            await spoke.wait_connected(TIMEOUT)
             subscriptions.append(await stack.enter_async_context(spoke.subscribe("news")))
             await spoke.call("hub.topics")
-        await _counted(deliveries)
+        await _run_counted(deliveries)
 
 
 if __name__ == "__main__":

@@ -1,5 +1,8 @@
-"""The measurements. Systems are started side by side and take turns (A B C A B C ...), so that whatever else the
-machine does falls on all alike; a figure is the median of its turns."""
+"""The loopback benchmarks: calls, fan-out, the hub's cost per event, memory and metrics scrapes.
+
+The systems run at the same time and are measured in turn (A B C A B C ...), so that background load affects all of them
+alike. A result is the median of its rounds.
+"""
 
 from __future__ import annotations
 
@@ -11,9 +14,9 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from benchmarks.load import STEP
-from benchmarks.processes import Cpu, Worker
-from benchmarks.scrape import scrapes
+from benchmarks.load import COUNT_STEP
+from benchmarks.processes import CpuMeter, Worker
+from benchmarks.scrape import measure_scrapes
 from benchmarks.servers import OURS, Server, start_server
 
 __all__ = ["Bench", "fan_out"]
@@ -23,28 +26,30 @@ EVENT_BYTES = 256
 
 
 class Bench:
-    """One run: the certificates, the log, and who hears of each figure."""
+    """Runs the loopback benchmarks and passes each result to ``emit``. ``files`` has the paths of the TLS files."""
 
     def __init__(
-        self, files: dict[str, str], directory: Path, rounds: int, scale: float, tell: Callable[[dict[str, Any]], None]
+        self, files: dict[str, str], directory: Path, rounds: int, scale: float, emit: Callable[[dict[str, Any]], None]
     ) -> None:
         self._files, self._directory, self._rounds, self._scale = files, directory, rounds, scale
-        self._tell = tell
+        self._emit = emit
         self._log = directory / "log"
 
     async def _server(self, system: str, stack: AsyncExitStack) -> Server:
         return await start_server(system, self._files, self._directory, stack)
 
     async def _worker(self, system: str, role: str, server: Server, stack: AsyncExitStack, **job: Any) -> Worker:
-        worker = await Worker.of({"system": system, "role": role, **server.reach, **job}, self._log)
-        stack.push_async_callback(worker.end)
+        worker = await Worker.launch({"system": system, "role": role, **server.client_settings, **job}, self._log)
+        stack.push_async_callback(worker.stop)
         return worker
 
     # Calls.
 
     async def calls(self, systems: Sequence[str], inflight: int, calls: int, *, direct: bool = False) -> None:
-        """spoke -> broker -> spoke -> broker -> spoke, JSON decoded and encoded at both ends. ``direct``: our spokes
-        have their defaults, with which they leave the hub out after a while."""
+        """Measure round trips from a caller through the broker to a provider, with JSON handled at both ends.
+
+        With ``direct``, our spokes use their defaults, so they switch to a direct connection after some calls.
+        """
         async with AsyncExitStack() as stack:
             callers: dict[str, tuple[Worker, Server]] = {}
             for system in systems:
@@ -52,24 +57,24 @@ class Bench:
                 await self._worker(system, "answer", server, stack)
                 callers[system] = (await self._worker(system, "call", server, stack, direct=direct), server)
             await asyncio.sleep(SETTLE_SECONDS)
-            order = {"calls": max(200, int(calls * self._scale)), "inflight": inflight}
+            request = {"calls": max(200, int(calls * self._scale)), "inflight": inflight}
             turns: dict[str, list[dict[str, Any]]] = {system: [] for system in systems}
             for _ in range(self._rounds):
                 for system, (caller, server) in callers.items():
-                    cpu = Cpu(server.process.pid)
-                    result = await caller.ask(order)
-                    turns[system].append({**result, "server_cpu_us": cpu.since()["all"] / order["calls"] * 1e6})
+                    cpu = CpuMeter(server.process.pid)
+                    result = await caller.request(request)
+                    turns[system].append({**result, "server_cpu_us": cpu.lap()["all"] / request["calls"] * 1e6})
         for system, results in turns.items():
             names = ("p50_us", "p99_us", "per_second", "server_cpu_us")
-            self._figure("direct" if direct else "calls", system, results, names, **order)
+            self._report("direct" if direct else "calls", system, results, names, **request)
 
     # Fan-out.
 
     async def fanout(
         self, systems: Sequence[str], subscribers: int, events: int, *, native: bool = False, processes: int = 1
     ) -> None:
-        """One publisher flat out; deliveries a second from its first event to the last delivery."""
-        events = max(1, round(events * self._scale / STEP)) * STEP
+        """Measure deliveries per second from one publisher at full speed, from first event to last delivery."""
+        events = max(1, round(events * self._scale / COUNT_STEP)) * COUNT_STEP
         async with AsyncExitStack() as stack:
             parts = {}
             for system in systems:
@@ -88,7 +93,7 @@ class Bench:
                 for system, (server, publisher, readers) in parts.items():
                     turns[system].append(await fan_out(server, publisher, readers, events))
         for system, results in turns.items():
-            self._figure(
+            self._report(
                 "fanout-native" if native else "fanout",
                 system,
                 results,
@@ -101,11 +106,13 @@ class Bench:
     # The hub's cost.
 
     async def event_cost(self, system: str, subscribers: Sequence[int], events: int, burst: int, pause: float) -> None:
-        """What one published event costs the hub. Subscribers are native, the publisher is paced.
+        """Measure what one published event costs the hub, with native subscribers and a paced publisher.
 
-        The thread that runs Python is looked at apart (mode ``threaded``: the network has a thread of its own), and in
-        passes of their own Python's functions are counted. Some run once an event, others once a batch; a busy hub
-        sees a burst of the publisher in several batches, so a count means nothing without ``events_per_batch``."""
+        The CPU time of the Python thread is reported separately (in ``threaded`` mode the network has its own thread).
+        Python function calls are counted in separate passes. Some functions run once per event and others once per
+        batch, and a busy hub receives one burst in several batches, so read the count together with
+        ``events_per_batch``.
+        """
         for count in subscribers:
             async with AsyncExitStack() as stack:
                 server = await self._server(system, stack)
@@ -115,33 +122,33 @@ class Bench:
                 ]
                 publisher = await self._worker(system, "publish", server, stack)
                 await asyncio.sleep(SETTLE_SECONDS)
-                order = {"events": events, "size": EVENT_BYTES, "burst": burst, "pause": pause}
-                hub, plain, cpu = server.worker, [], Cpu(server.process.pid)
+                request = {"events": events, "size": EVENT_BYTES, "burst": burst, "pause": pause}
+                hub, plain, cpu = server.worker, [], CpuMeter(server.process.pid)
                 counted = []
                 for _ in range(self._rounds):
                     for reader in readers:
-                        await reader.ask({"do": "begin"})
-                    await hub.ask({"do": "profile"})
-                    await publisher.ask(order)
-                    counted.append(await hub.ask({"do": "profiled"}))
+                        await reader.request({"do": "begin"})
+                    await hub.request({"do": "profile"})
+                    await publisher.request(request)
+                    counted.append(await hub.request({"do": "profiled"}))
                 for _ in range(self._rounds):
                     for reader in readers:
-                        await reader.ask({"do": "begin"})
-                    cpu.since()
-                    await publisher.ask(order)
-                    spent = cpu.since()
-                    got = [await reader.ask({"do": "end"}) for reader in readers]
+                        await reader.request({"do": "begin"})
+                    cpu.lap()
+                    await publisher.request(request)
+                    spent = cpu.lap()
+                    reports = [await reader.request({"do": "end"}) for reader in readers]
                     plain.append(
                         {
                             "hub_cpu_us": spent["all"] / events * 1e6,
                             "python_thread_cpu_us": spent["main"] / events * 1e6,
-                            "missing": sum(one["missing"] for one in got),
-                            "doubled": sum(one["doubled"] for one in got),
-                            "disconnected": [why for one in got for why in one["disconnected"]],
+                            "missing": sum(one["missing"] for one in reports),
+                            "doubled": sum(one["doubled"] for one in reports),
+                            "disconnected": [reason for one in reports for reason in one["disconnected"]],
                         }
                     )
-                slow = (await hub.ask({"do": "look"}))["slow"]
-                self._figure(
+                slow = (await hub.request({"do": "look"}))["slow"]
+                self._report(
                     "event-cost",
                     system,
                     plain,
@@ -158,11 +165,11 @@ class Bench:
                 )
 
     async def memory(self, systems: Sequence[str], spokes: int, processes: int) -> None:
-        """What a connected and registered spoke that does nothing costs the hub."""
+        """Measure the hub's memory per connected, registered and idle spoke."""
         for system in systems:
             async with AsyncExitStack() as stack:
                 server = await self._server(system, stack)
-                await self._worker(system, "idle", server, stack, subscribers=20)  # what is made once is no spoke's
+                await self._worker(system, "idle", server, stack, subscribers=20)  # exclude one-time allocations
                 await asyncio.sleep(SETTLE_SECONDS)
                 before = server.process.rss
                 shares = [spokes // processes + (n < spokes % processes) for n in range(processes)]
@@ -170,22 +177,23 @@ class Bench:
                     await self._worker(system, "idle", server, stack, subscribers=share)
                 await asyncio.sleep(3 * SETTLE_SECONDS)
                 kib = (server.process.rss - before) / spokes / 1024
-                seen = await server.worker.ask({"do": "look"}) if system in OURS else {}
-                self._figure("memory", system, [{"kib_per_spoke": kib}], ("kib_per_spoke",), spokes=spokes, **seen)
+                seen = await server.worker.request({"do": "look"}) if system in OURS else {}
+                self._report("memory", system, [{"kib_per_spoke": kib}], ("kib_per_spoke",), spokes=spokes, **seen)
 
     async def scrape(self, systems: Sequence[str], spokes: int, processes: int) -> None:
-        """What a scrape costs a hub with so many idle spokes."""
+        """Measure the cost of a metrics scrape for a hub with ``spokes`` idle spokes."""
 
-        def tell(
+        def emit(
             figure: str, system: str, turns: list[dict[str, Any]], names: tuple[str, ...], seen: dict[str, Any]
         ) -> None:
-            self._figure(figure, system, turns, names, **seen)
+            self._report(figure, system, turns, names, **seen)
 
-        await scrapes(systems, spokes, processes, self._log, tell)
+        await measure_scrapes(systems, spokes, processes, self._log, emit)
 
-    def _figure(
+    def _report(
         self, figure: str, system: str, results: list[dict[str, Any]], names: tuple[str, ...], **context: Any
     ) -> None:
+        """Emit one result: the medians of the values in ``names``, the values of each round, and the error totals."""
         medians = {name: median(result[name] for result in results) for name in names}
         spread = {f"{name}_turns": [round(result[name], 2) for result in results] for name in names}
         sums = {
@@ -193,17 +201,17 @@ class Bench:
             for name in ("missing", "doubled", "faults", "directly")
             if any(name in result for result in results)
         }
-        ends = [why for result in results for why in result.get("disconnected", ())]
-        words = sorted({word for result in results for word in result.get("verdicts", ())})
-        self._tell(
+        disconnections = [reason for result in results for reason in result.get("disconnected", ())]
+        statuses = sorted({status for result in results for status in result.get("verdicts", ())})
+        self._emit(
             {
                 "figure": figure,
                 "system": system,
                 **context,
                 **{name: round(value, 3) for name, value in medians.items()},
                 **sums,
-                **({"verdicts": words} if words else {}),
-                **({"disconnected": ends} if ends else {}),
+                **({"verdicts": statuses} if statuses else {}),
+                **({"disconnected": disconnections} if disconnections else {}),
                 **spread,
                 "load": [round(one, 2) for one in os.getloadavg()],
             }
@@ -211,22 +219,23 @@ class Bench:
 
 
 async def fan_out(server: Server, publisher: Worker, readers: Sequence[Worker], events: int) -> dict[str, Any]:
+    """Run one round of fan-out, and return the delivery rate, the server's CPU time and the error counts."""
     for reader in readers:
-        await reader.ask({"do": "begin"})
-    cpu = Cpu(server.process.pid)
+        await reader.request({"do": "begin"})
+    cpu = CpuMeter(server.process.pid)
     for reader in readers:
-        reader.tell({"do": "end"})
-    published = await publisher.ask({"events": events, "size": EVENT_BYTES})
-    got = [await reader.answer() for reader in readers]
-    spent = cpu.since()["all"]
-    received = sum(one["received"] for one in got)
-    seconds = max(one["ended"] for one in got) - published["began"]
+        reader.send({"do": "end"})
+    published = await publisher.request({"events": events, "size": EVENT_BYTES})
+    reports = [await reader.receive() for reader in readers]
+    spent = cpu.lap()["all"]
+    received = sum(one["received"] for one in reports)
+    seconds = max(one["ended"] for one in reports) - published["began"]
     return {
         "per_second": received / seconds,
         "server_cpu_us_per_delivery": spent / max(received, 1) * 1e6,
-        "missing": sum(one["missing"] for one in got),
-        "doubled": sum(one.get("doubled", 0) for one in got),
-        "faults": sum(one["faults"] for one in got),
-        "disconnected": [why for one in got for why in one.get("disconnected", ())],
-        "verdicts": sorted({word for one in got for word in one.get("verdicts", ())}),
+        "missing": sum(one["missing"] for one in reports),
+        "doubled": sum(one.get("doubled", 0) for one in reports),
+        "faults": sum(one["faults"] for one in reports),
+        "disconnected": [reason for one in reports for reason in one.get("disconnected", ())],
+        "verdicts": sorted({status for one in reports for status in one.get("verdicts", ())}),
     }

@@ -1,4 +1,4 @@
-"""NATS: nats-server with TLS, nats-py. ``native`` reads TLS records and counts bytes, with no parser at all."""
+"""The worker roles for NATS, with nats-py over TLS. The ``native`` role only counts bytes and parses nothing."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import nats
 import orjson
 from nats.aio.client import Client
 
-from benchmarks.load import QUIET_SECONDS, STEP, Counter, event_value, measure_calls, publish_all
+from benchmarks.load import COUNT_STEP, QUIET_SECONDS, Counter, event_value, measure_calls, publish_all
 from benchmarks.processes import WorkerIO
 
 
@@ -34,30 +34,30 @@ async def answer(job: dict[str, Any], io: WorkerIO) -> None:
 
     await client.subscribe("bench.echo", cb=echo)
     await client.flush()
-    await io.serve(_nothing)
+    await io.serve(_ignore_request)
     await client.close()
 
 
 async def call(job: dict[str, Any], io: WorkerIO) -> None:
     client = await _connect(job)
 
-    async def ask(value: Any) -> Any:
+    async def call_once(value: Any) -> Any:
         return orjson.loads((await client.request("bench.echo", orjson.dumps(value), timeout=30)).data)
 
-    await io.serve(lambda order: measure_calls(ask, order))
+    await io.serve(lambda request: measure_calls(call_once, request))
     await client.close()
 
 
 async def publish(job: dict[str, Any], io: WorkerIO) -> None:
     client = await _connect(job)
 
-    async def do(order: dict[str, Any]) -> dict[str, Any]:
-        async def one(value: dict[str, Any]) -> None:
+    async def handle(request: dict[str, Any]) -> dict[str, Any]:
+        async def publish_one(value: dict[str, Any]) -> None:
             await client.publish("bench.events", orjson.dumps(value))
 
-        return await publish_all(one, client.flush, order)
+        return await publish_all(publish_one, client.flush, request)
 
-    await io.serve(do)
+    await io.serve(handle)
     await client.close()
 
 
@@ -68,28 +68,28 @@ async def subscribe(job: dict[str, Any], io: WorkerIO) -> None:
     def reader() -> Any:
         expected = 0
 
-        async def got(message: Any) -> None:
+        async def on_message(message: Any) -> None:
             nonlocal expected
             if orjson.loads(message.data)["n"] != expected:
                 counter.faults += 1
             expected += 1
-            if expected % STEP == 0:
-                counter.got(STEP)
+            if expected % COUNT_STEP == 0:
+                counter.add(COUNT_STEP)
                 expected %= events
 
-        return got
+        return on_message
 
     for client in clients:
         await client.subscribe("bench.events", cb=reader(), pending_msgs_limit=-1, pending_bytes_limit=-1)
         await client.flush()
 
-    async def do(order: dict[str, Any]) -> dict[str, Any]:
-        if order["do"] == "begin":
+    async def handle(request: dict[str, Any]) -> dict[str, Any]:
+        if request["do"] == "begin":
             counter.begin(events * len(clients))
             return {}
         return await counter.result()
 
-    await io.serve(do)
+    await io.serve(handle)
 
 
 async def native(job: dict[str, Any], io: WorkerIO) -> None:
@@ -101,9 +101,9 @@ async def native(job: dict[str, Any], io: WorkerIO) -> None:
     expected = job["subscribers"] * size
     before = 0
 
-    async def do(order: dict[str, Any]) -> dict[str, Any]:
+    async def handle(request: dict[str, Any]) -> dict[str, Any]:
         nonlocal before
-        if order["do"] == "begin":
+        if request["do"] == "begin":
             before = counts.total
             return {}
         last, ended = -1, time.perf_counter()
@@ -118,11 +118,11 @@ async def native(job: dict[str, Any], io: WorkerIO) -> None:
             "ended": counts.at,
         }
 
-    await io.serve(do)
+    await io.serve(handle)
 
 
 class _ByteCounts:
-    """TLS connections that subscribe and count what comes, in a thread of their own."""
+    """Subscribes over plain TLS sockets and counts the received bytes. ``run`` needs its own thread."""
 
     def __init__(self, job: dict[str, Any]) -> None:
         self._selector = selectors.DefaultSelector()
@@ -160,5 +160,5 @@ class _ByteCounts:
             self.at = time.perf_counter()
 
 
-async def _nothing(order: dict[str, Any]) -> dict[str, Any]:
+async def _ignore_request(request: dict[str, Any]) -> dict[str, Any]:
     return {}

@@ -1,4 +1,4 @@
-"""The participants that are ours. One code for both loop modes: which one it is, the worker's loop decides."""
+"""The worker roles for our hub and spokes. The same code serves both loop modes; worker.py chooses the loop."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import time
 from contextlib import AsyncExitStack
 from typing import Any
 
-from benchmarks.load import QUIET_SECONDS, STEP, Counter, measure_calls, publish_all
+from benchmarks.load import COUNT_STEP, QUIET_SECONDS, Counter, measure_calls, publish_all
 from benchmarks.processes import WorkerIO
 from broker import Hub, HubConfig, Spoke, connect
 from broker import _gossip_ext as ext
@@ -21,19 +21,22 @@ from broker.runtime.ffi import attach
 from broker.spoke import SpokeOptions
 
 CONNECTING = asyncio.Semaphore(16)
-"""Handshakes at a time: what is measured comes after them."""
+"""Limits the number of concurrent handshakes. Measurements start after all handshakes have finished."""
 CONNECT_SECONDS = 60.0
 
 
 async def hub(job: dict[str, Any], io: WorkerIO) -> None:
-    """``http`` is off unless asked for: a scrape in the middle of a figure would be in it. Topics stay on streams,
-    which is what is measured: left to itself (``auto``) the hub moves a topic of this rate to gossip."""
+    """Run a hub that can profile itself and report its state on request.
+
+    HTTP is off unless the job sets it, so that no scrape adds cost. Topics stay on streams, which are the subject of
+    the measurement; with ``auto`` the hub would move a topic of this rate to gossip.
+    """
     async with Hub(HubConfig(open=True, http=job.get("http", ""), topics=TopicsConfig(carrier="stream"))) as hub:
         profile: cProfile.Profile | None = None
 
-        async def do(order: dict[str, Any]) -> dict[str, Any]:
+        async def handle(request: dict[str, Any]) -> dict[str, Any]:
             nonlocal profile
-            match order["do"]:
+            match request["do"]:
                 case "profile":
                     profile = cProfile.Profile()
                     profile.enable()
@@ -41,19 +44,19 @@ async def hub(job: dict[str, Any], io: WorkerIO) -> None:
                 case "profiled":
                     assert profile is not None
                     profile.disable()
-                    if path := order.get("dump"):
+                    if path := request.get("dump"):
                         profile.dump_stats(path)
-                    return _calls_of(profile)
+                    return _summarise_profile(profile)
                 case "fill":
                     _use_all_labels(hub.router.metrics)
                     return {}
                 case "encode":
-                    return {"seconds": [_encoded(hub.router.metrics) for _ in range(order["times"])]}
+                    return {"seconds": [_time_encoding(hub.router.metrics) for _ in range(request["times"])]}
                 case _:
                     sessions = hub.router.sessions.values()
                     return {"connected": len(sessions), "slow": sum(session.times_queue_full for session in sessions)}
 
-        await io.serve(do, ticket=hub.ticket, http=hub.http_address)
+        await io.serve(handle, ticket=hub.ticket, http=hub.http_address)
 
 
 def _use_all_labels(metrics: HubMetrics) -> None:
@@ -64,14 +67,14 @@ def _use_all_labels(metrics: HubMetrics) -> None:
             metrics.call_ended(f"invented.operation.{number}", code, number / 1e4, f"{number:032x}-1")
 
 
-def _encoded(metrics: HubMetrics) -> float:
+def _time_encoding(metrics: HubMetrics) -> float:
     began = time.perf_counter()
     encode_metrics(metrics.registry, openmetrics=True)
     return time.perf_counter() - began
 
 
-def _calls_of(profile: cProfile.Profile) -> dict[str, Any]:
-    """How many functions of Python ran, and the seconds in Group.send (the only call that knows the subscribers)."""
+def _summarise_profile(profile: cProfile.Profile) -> dict[str, Any]:
+    """Count the Python function calls, and time Group.send, the only call that iterates over the subscribers."""
     functions, sending, batches = 0, 0.0, 0
     for entry in profile.getstats():
         if isinstance(entry.code, str):
@@ -94,43 +97,45 @@ async def answer(job: dict[str, Any], io: WorkerIO) -> None:
         spoke.start(job["ticket"])
         stack.push_async_callback(spoke.close)
         await spoke.wait_connected(CONNECT_SECONDS)
-        await io.serve(_nothing)
+        await io.serve(_ignore_request)
 
 
 async def call(job: dict[str, Any], io: WorkerIO) -> None:
-    """``direct`` in the job: calls may take a connection with the spoke that answers, as they do by default."""
+    """Run a caller. With ``direct`` in the job, calls may use an automatic direct connection, as by default."""
     options = SpokeOptions() if job["direct"] else SpokeOptions(direct=False)
     async with connect(job["ticket"], name="bench calls", options=options, timeout=CONNECT_SECONDS) as spoke:
 
-        async def do(order: dict[str, Any]) -> dict[str, Any]:
+        async def handle(request: dict[str, Any]) -> dict[str, Any]:
             before = spoke.direct_counts()["asked"]
-            result = await measure_calls(lambda value: spoke.call("bench.echo", value), order)
+            result = await measure_calls(lambda value: spoke.call("bench.echo", value), request)
             return {**result, "directly": spoke.direct_counts()["asked"] - before}
 
-        await io.serve(do)
+        await io.serve(handle)
 
 
 async def publish(job: dict[str, Any], io: WorkerIO) -> None:
     async with connect(job["ticket"], name="bench publishes", timeout=CONNECT_SECONDS) as spoke:
 
-        async def do(order: dict[str, Any]) -> dict[str, Any]:
-            return await publish_all(lambda value: spoke.publish("bench.events", value), lambda: spoke.flush(60), order)
+        async def handle(request: dict[str, Any]) -> dict[str, Any]:
+            return await publish_all(
+                lambda value: spoke.publish("bench.events", value), lambda: spoke.flush(60), request
+            )
 
-        await io.serve(do)
+        await io.serve(handle)
 
 
-async def _spoke(job: dict[str, Any], stack: AsyncExitStack, name: str) -> Spoke:
+async def _connect_spoke(job: dict[str, Any], stack: AsyncExitStack, name: str) -> Spoke:
     async with CONNECTING:
         return await stack.enter_async_context(connect(job["ticket"], name=name, timeout=CONNECT_SECONDS))
 
 
 async def subscribe(job: dict[str, Any], io: WorkerIO) -> None:
-    """``subscribers`` spokes with an endpoint each; every event is decoded and handed to an ``async for``."""
+    """Run ``subscribers`` spokes, each with its own endpoint, that decode every event in an ``async for`` loop."""
     counter = Counter()
     async with AsyncExitStack() as stack:
-        spokes = await asyncio.gather(*(_spoke(job, stack, f"bench {n}") for n in range(job["subscribers"])))
+        spokes = await asyncio.gather(*(_connect_spoke(job, stack, f"bench {n}") for n in range(job["subscribers"])))
         subscriptions = [await stack.enter_async_context(spoke.subscribe("bench.events")) for spoke in spokes]
-        for spoke in spokes:  # answered after the hub has seen the subscription
+        for spoke in spokes:  # the response shows that the hub has handled the subscription
             await spoke.call("hub.topics", timeout=CONNECT_SECONDS)
 
         async def read(subscription: Any, events: int) -> None:
@@ -139,23 +144,23 @@ async def subscribe(job: dict[str, Any], io: WorkerIO) -> None:
                 if event.detail["n"] != expected:
                     counter.faults += 1
                 expected += 1
-                if expected % STEP == 0:
-                    counter.got(STEP)
+                if expected % COUNT_STEP == 0:
+                    counter.add(COUNT_STEP)
                     expected %= events
 
         events = job["events"]
         readers = [asyncio.create_task(read(one, events)) for one in subscriptions]
 
-        async def do(order: dict[str, Any]) -> dict[str, Any]:
-            if order["do"] == "begin":
+        async def handle(request: dict[str, Any]) -> dict[str, Any]:
+            if request["do"] == "begin":
                 counter.begin(events * len(spokes))
                 return {}
             result = await counter.result()
-            words = {one.verdict for one in subscriptions}
+            statuses = {one.verdict for one in subscriptions}
             doubled = sum(verdict.duplicates for one in subscriptions for verdict in one.verdicts)
-            return {**result, "verdicts": sorted(words), "doubled": doubled}
+            return {**result, "verdicts": sorted(statuses), "doubled": doubled}
 
-        await io.serve(do)
+        await io.serve(handle)
         for reader in readers:
             reader.cancel()
         await asyncio.gather(*readers, return_exceptions=True)
@@ -163,19 +168,19 @@ async def subscribe(job: dict[str, Any], io: WorkerIO) -> None:
 
 async def idle(job: dict[str, Any], io: WorkerIO) -> None:
     async with AsyncExitStack() as stack:
-        await asyncio.gather(*(_spoke(job, stack, f"idle {n}") for n in range(job["subscribers"])))
-        await io.serve(_nothing)
+        await asyncio.gather(*(_connect_spoke(job, stack, f"idle {n}") for n in range(job["subscribers"])))
+        await io.serve(_ignore_request)
 
 
 async def native(job: dict[str, Any], io: WorkerIO) -> None:
-    """Subscribers whose frames the extension counts: they measure the hub and no reader."""
+    """Run subscribers whose frames are counted in the Rust extension, so that the hub is the bottleneck."""
     async with AsyncExitStack() as stack:
-        readers = await asyncio.gather(*(_native(job["ticket"], stack) for _ in range(job["subscribers"])))
+        readers = await asyncio.gather(*(_connect_native(job["ticket"], stack) for _ in range(job["subscribers"])))
         expected = job["events"]
         before = [0] * len(readers)
 
-        async def do(order: dict[str, Any]) -> dict[str, Any]:
-            if order["do"] == "begin":
+        async def handle(request: dict[str, Any]) -> dict[str, Any]:
+            if request["do"] == "begin":
                 before[:] = [reader.frames_counted() for reader in readers]
                 return {}
             counts, last, ended = [0] * len(readers), -1, time.perf_counter()
@@ -187,7 +192,7 @@ async def native(job: dict[str, Any], io: WorkerIO) -> None:
                 ]
                 if (total := sum(counts)) != last:
                     last, ended = total, time.perf_counter()
-            # These readers do not come back as a Spoke does: one whose connection ended is told apart from a loss.
+            # Unlike a Spoke, these subscribers do not reconnect, so a disconnection is reported apart from lost events.
             alive = [max(0, count) for count, reader in zip(counts, readers, strict=True) if not reader.ended]
             return {
                 "received": sum(alive),
@@ -198,15 +203,15 @@ async def native(job: dict[str, Any], io: WorkerIO) -> None:
                 "disconnected": [reader.ended for reader in readers if reader.ended],
             }
 
-        await io.serve(do)
+        await io.serve(handle)
 
 
-async def _native(ticket: str, stack: AsyncExitStack) -> _Native:
+async def _connect_native(ticket: str, stack: AsyncExitStack) -> _NativeSubscriber:
     parsed = Ticket.decode(ticket)
     async with CONNECTING:
         endpoint = ext.Endpoint.bind(ext.generate_secret())
         stack.callback(endpoint.close, 0.0)
-        reader = _Native(endpoint)
+        reader = _NativeSubscriber(endpoint)
         stack.callback(attach(endpoint, reader))
         endpoint.dial(1, parsed.node_id, list(parsed.addrs), timeout=CONNECT_SECONDS)
         async with asyncio.timeout(CONNECT_SECONDS):
@@ -215,8 +220,8 @@ async def _native(ticket: str, stack: AsyncExitStack) -> _Native:
     return reader
 
 
-class _Native:
-    """The handler of an endpoint with one connection (broker.runtime.ffi.Handler)."""
+class _NativeSubscriber:
+    """An endpoint handler (broker.runtime.ffi.Handler) that registers and subscribes over one connection."""
 
     def __init__(self, endpoint: ext.Endpoint) -> None:
         self._endpoint = endpoint
@@ -243,16 +248,16 @@ class _Native:
         self._fail(f"closed: {reason}")
 
     def drained(self, conn: int) -> None:
-        """Nothing waits to be sent."""
+        """Do nothing: no frames wait to be sent."""
 
     def dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
         self._fail(message)
 
     def datagram(self, conn: int, payload: bytes) -> None:
-        """None are expected."""
+        """Ignore datagrams, which the benchmark does not send."""
 
     def batch_done(self, size: int) -> None:
-        """Nothing is gathered."""
+        """Do nothing: no output is buffered."""
 
     def _fail(self, reason: str) -> None:
         if not self.subscribed.done():
@@ -263,5 +268,5 @@ class _Native:
         return stats.frames_received if stats is not None else 0
 
 
-async def _nothing(order: dict[str, Any]) -> dict[str, Any]:
+async def _ignore_request(request: dict[str, Any]) -> dict[str, Any]:
     return {}

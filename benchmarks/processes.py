@@ -1,4 +1,4 @@
-"""Processes of a run: each participant is one, is told what to do a line at a time, and is ended by its pid."""
+"""Starts, controls and stops the child processes of a benchmark. Workers exchange JSON lines with the main process."""
 
 from __future__ import annotations
 
@@ -13,17 +13,18 @@ from typing import Any, Self
 import orjson
 import psutil
 
-__all__ = ["AGAINST", "Cpu", "Process", "Worker", "WorkerIO"]
+__all__ = ["AGAINST_VARIABLE", "CpuMeter", "Process", "Worker", "WorkerIO"]
 
-AGAINST = "BROKER_BENCH_AGAINST"
+AGAINST_VARIABLE = "BROKER_BENCH_AGAINST"
+"""The environment variable with the directory of the checkout that runs the system ``before`` (``--against``)."""
 
-READY_SECONDS = 120.0
-END_SECONDS = 5.0
-LINE_BYTES = 16 << 20
+READY_TIMEOUT = 120.0
+STOP_TIMEOUT = 5.0
+MAX_LINE_BYTES = 16 << 20
 
 
-class Cpu:
-    """CPU seconds of a process since the last look; in ns from the scheduler, by thread."""
+class CpuMeter:
+    """Measures the CPU time of a process by thread, from the scheduler's nanosecond counters."""
 
     def __init__(self, pid: int) -> None:
         self._pid = pid
@@ -39,8 +40,8 @@ class Cpu:
                 continue  # the thread has ended meanwhile
         return threads
 
-    def since(self) -> dict[str, float]:
-        """Seconds by thread name (``main`` is the first thread), and ``all``."""
+    def lap(self) -> dict[str, float]:
+        """Return the CPU seconds since the last call, by thread name (``main`` is the first thread) and as ``all``."""
         now, last = self._read(), self._last
         self._last = now
         spent = {name: (ns - last.get(name, 0)) / 1e9 for name, ns in now.items()}
@@ -48,7 +49,7 @@ class Cpu:
 
 
 class Process:
-    """One child. Ended by pid, at the latest when the run is over."""
+    """A child process, which its owner must stop before the run ends."""
 
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         self.process = process
@@ -58,7 +59,7 @@ class Process:
     async def start(cls, *command: str, log: Path, **options: Any) -> Self:
         with log.open("ab") as errors:
             process = await asyncio.create_subprocess_exec(
-                *command, stderr=errors, limit=LINE_BYTES, start_new_session=True, **options
+                *command, stderr=errors, limit=MAX_LINE_BYTES, start_new_session=True, **options
             )
         return cls(process)
 
@@ -66,53 +67,55 @@ class Process:
     def rss(self) -> int:
         return int(psutil.Process(self.pid).memory_info().rss)
 
-    async def end(self) -> None:
+    async def stop(self) -> None:
+        """Send SIGTERM, and SIGKILL if the process has not exited after STOP_TIMEOUT."""
         for number in (signal.SIGTERM, signal.SIGKILL):
             if self.process.returncode is not None:
                 return
             self.process.send_signal(number)
             try:
-                async with asyncio.timeout(END_SECONDS):
+                async with asyncio.timeout(STOP_TIMEOUT):
                     await self.process.wait()
             except TimeoutError:
                 continue
 
 
 class Worker(Process):
-    """A process of benchmarks.worker: JSON lines to its stdin, JSON lines from its stdout."""
+    """A process that runs benchmarks.worker. It reads requests from stdin and writes responses to stdout."""
 
     @classmethod
-    async def of(cls, job: dict[str, Any], log: Path) -> Self:
+    async def launch(cls, job: dict[str, Any], log: Path) -> Self:
+        """Start a worker for ``job`` and wait until it is ready. Its first message is stored in ``ready``."""
         pipe = asyncio.subprocess.PIPE
-        # `python -m` finds `broker` in the working directory first: so one run compares two checkouts.
-        where = os.environ[AGAINST] if job["system"] == "before" else None
-        inside = ("ip", "netns", "exec", job["namespace"]) if "namespace" in job else ()
-        command = (*inside, sys.executable, "-m", "benchmarks.worker")
-        worker = await cls.start(*command, log=log, stdin=pipe, stdout=pipe, cwd=where)
+        # `python -m` imports from the working directory first, which lets one run compare two checkouts.
+        directory = os.environ[AGAINST_VARIABLE] if job["system"] == "before" else None
+        namespace_prefix = ("ip", "netns", "exec", job["namespace"]) if "namespace" in job else ()
+        command = (*namespace_prefix, sys.executable, "-m", "benchmarks.worker")
+        worker = await cls.start(*command, log=log, stdin=pipe, stdout=pipe, cwd=directory)
         try:
-            worker.ready = await worker.ask(job, READY_SECONDS)
+            worker.ready = await worker.request(job, READY_TIMEOUT)
         except BaseException:
-            await worker.end()
+            await worker.stop()
             raise
         return worker
 
     ready: dict[str, Any]
 
-    async def ask(self, order: dict[str, Any], timeout: float = 120.0) -> dict[str, Any]:
-        """One order and its answer."""
-        self.tell(order)
-        return await self.answer(timeout)
+    async def request(self, request: dict[str, Any], timeout: float = 120.0) -> dict[str, Any]:
+        """Send a request and return the response."""
+        self.send(request)
+        return await self.receive(timeout)
 
-    def tell(self, order: dict[str, Any]) -> None:
+    def send(self, request: dict[str, Any]) -> None:
         assert self.process.stdin is not None
-        self.process.stdin.write(orjson.dumps(order) + b"\n")
+        self.process.stdin.write(orjson.dumps(request) + b"\n")
 
-    async def answer(self, timeout: float = 120.0) -> dict[str, Any]:
+    async def receive(self, timeout: float = 120.0) -> dict[str, Any]:
         assert self.process.stdout is not None
         async with asyncio.timeout(timeout):
             line = await self.process.stdout.readline()
         if not line:
-            raise RuntimeError(f"a worker ended early, with status {await self.process.wait()}; see the log of the run")
+            raise RuntimeError(f"a worker exited early with status {await self.process.wait()}; see the log of the run")
         value: dict[str, Any] = orjson.loads(line)
         if "failed" in value:
             raise RuntimeError(f"a worker failed: {value['failed']}")
@@ -120,7 +123,7 @@ class Worker(Process):
 
 
 class WorkerIO:
-    """The other end of the lines, inside a worker."""
+    """The worker's end of the JSON line protocol with the main process."""
 
     def __init__(self, reader: asyncio.StreamReader) -> None:
         self._reader = reader
@@ -128,20 +131,20 @@ class WorkerIO:
     @classmethod
     async def open(cls) -> Self:
         loop = asyncio.get_running_loop()
-        reader = asyncio.StreamReader(limit=LINE_BYTES)
+        reader = asyncio.StreamReader(limit=MAX_LINE_BYTES)
         await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), os.fdopen(0, "rb", closefd=False))
         return cls(reader)
 
-    async def order(self) -> dict[str, Any] | None:
-        """The next order; None when the run is over."""
+    async def receive(self) -> dict[str, Any] | None:
+        """Return the next request, or None when stdin is closed."""
         line = await self._reader.readline()
         return orjson.loads(line) if line else None
 
-    def say(self, value: dict[str, Any]) -> None:
+    def send(self, value: dict[str, Any]) -> None:
         os.write(1, orjson.dumps(value) + b"\n")
 
-    async def serve(self, do: Callable[[dict[str, Any]], Any], **ready: Any) -> None:
-        """Says that this participant is ready, then does one order after the other until there are no more."""
-        self.say({"ready": True, **ready})
-        while (order := await self.order()) is not None:
-            self.say(await do(order))
+    async def serve(self, handle: Callable[[dict[str, Any]], Any], **ready: Any) -> None:
+        """Report that the worker is ready, then answer each request with ``handle`` until stdin is closed."""
+        self.send({"ready": True, **ready})
+        while (request := await self.receive()) is not None:
+            self.send(await handle(request))

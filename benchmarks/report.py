@@ -1,4 +1,4 @@
-"""Where the figures go: one JSON line each, and a summary table for people."""
+"""Describes the machine of a benchmark run, and formats the results as a summary table and as Markdown."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ GOSSIP_SYSTEMS = (*gossip_report.SUBSCRIBER_KINDS, "stream", "auto")
 
 
 def machine() -> dict[str, Any]:
-    """What the run was made on, and what else was going on."""
+    """Describe the hardware, the software versions and the background load of this run."""
     cpu = next(
         (line.split(":")[1].strip() for line in Path("/proc/cpuinfo").read_text().splitlines() if "model name" in line),
         "",
@@ -39,30 +39,30 @@ def machine() -> dict[str, Any]:
         "kernel": platform.release(),
         "tcp_congestion_control": Path("/proc/sys/net/ipv4/tcp_congestion_control").read_text().strip(),
         "python": platform.python_version(),
-        **{name: _package(name) for name in ("uvloop", "orjson", "nats-py", "redis", "hiredis")},
-        "nats-server": _said("nats-server", "--version"),
-        "redis-server": _said("redis-server", "--version"),
-        "commit": _said("git", "-C", str(Path(__file__).parent), "rev-parse", "--short", "HEAD"),
+        **{name: _package_version(name) for name in ("uvloop", "orjson", "nats-py", "redis", "hiredis")},
+        "nats-server": _command_output("nats-server", "--version"),
+        "redis-server": _command_output("redis-server", "--version"),
+        "commit": _command_output("git", "-C", str(Path(__file__).parent), "rev-parse", "--short", "HEAD"),
         "load": [round(one, 2) for one in os.getloadavg()],
-        "others": _others(),
+        "others": _busy_processes(),
     }
 
 
-def _package(name: str) -> str:
+def _package_version(name: str) -> str:
     try:
         return version(name)
     except PackageNotFoundError:
         return "-"
 
 
-def _said(*command: str) -> str:
+def _command_output(*command: str) -> str:
     if shutil.which(command[0]) is None:
         return "-"
     return subprocess.run(command, capture_output=True, text=True, check=False).stdout.strip()
 
 
-def _others() -> list[str]:
-    """Processes that are taking CPU besides this one, over half a second."""
+def _busy_processes() -> list[str]:
+    """List the other processes that use the most CPU, sampled over half a second."""
     own, seen = os.getpid(), []
     for process in psutil.process_iter():
         try:
@@ -184,7 +184,7 @@ def _cost_rows(figures: Figures) -> Iterable[SummaryRow]:
 
 
 def markdown(figures: Figures) -> str:
-    """The run for people: machine, summary, and every figure with its load."""
+    """Format a run as a Markdown page: the machine, the summary table, and every result with its load average."""
     head = figures[0]
     lines = [
         f"# Run of {head['date']}",
@@ -207,7 +207,9 @@ def markdown(figures: Figures) -> str:
     for one in figures[1:]:
         hidden = ("figure", "system", "load")
         shown = [
-            f"{key} {_short(value)}" for key, value in one.items() if key not in hidden and not key.endswith("_turns")
+            f"{key} {_format_value(value)}"
+            for key, value in one.items()
+            if key not in hidden and not key.endswith("_turns")
         ]
         bare = one["system"] == "bare" and one["figure"].startswith("gossip")
         name = "bare iroh-gossip" if bare else NAMES.get(one["system"], one["system"])
@@ -224,7 +226,7 @@ def _fleet_table(figures: Figures) -> list[str]:
     return [*("| " + " | ".join(row) + " |" for row in (*header, *rows)), ""]
 
 
-def _short(value: Any) -> str:
+def _format_value(value: Any) -> str:
     if isinstance(value, float) and value >= 1000:
         return f"{value:,.0f}"
     if isinstance(value, list):

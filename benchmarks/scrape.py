@@ -1,6 +1,7 @@
-"""What a scrape of a hub costs: for how long it holds the hub's loop up, and what the one who scrapes sees.
+"""Measures a metrics scrape: how long it blocks the hub's event loop, and the response time for the client.
 
-With and without every label used up: that is what spokes that invent topics and operations make of it."""
+It is measured with few labels and with every label in use, as happens when spokes use many topic and operation names.
+"""
 
 from __future__ import annotations
 
@@ -14,58 +15,58 @@ from typing import Any
 
 import aiohttp
 
-from benchmarks.processes import Cpu, Worker
+from benchmarks.processes import CpuMeter, Worker
 
-__all__ = ["scrapes"]
+__all__ = ["measure_scrapes"]
 
 SCRAPES = 100
-AS_PROMETHEUS = {"Accept": "application/openmetrics-text;version=1.0.0", "Accept-Encoding": "gzip"}
+PROMETHEUS_HEADERS = {"Accept": "application/openmetrics-text;version=1.0.0", "Accept-Encoding": "gzip"}
 PAUSE = 0.05
-"""Seconds between scrapes: each one finds the loop idle, as Prometheus does."""
+"""The seconds between scrapes, so that each finds the event loop idle, as a scrape by Prometheus does."""
 
 
-async def scrapes(
+async def measure_scrapes(
     systems: Sequence[str],
     spokes: int,
     processes: int,
     log: Path,
-    tell: Callable[[str, str, list[dict[str, Any]], tuple[str, ...], dict[str, Any]], None],
+    emit: Callable[[str, str, list[dict[str, Any]], tuple[str, ...], dict[str, Any]], None],
 ) -> None:
-    """``tell(figure, system, turns, names, context)``."""
+    """Measure scrapes for each system, and call ``emit(figure, system, turns, names, context)`` with each result."""
     for system in systems:
         async with AsyncExitStack() as stack:
-            hub = await Worker.of({"system": system, "role": "hub", "http": "127.0.0.1:0"}, log)
-            stack.push_async_callback(hub.end)
+            hub = await Worker.launch({"system": system, "role": "hub", "http": "127.0.0.1:0"}, log)
+            stack.push_async_callback(hub.stop)
             for n in range(processes):
                 share = spokes // processes + (n < spokes % processes)
                 job = {"system": system, "role": "idle", "ticket": hub.ready["ticket"], "subscribers": share}
-                stack.push_async_callback((await Worker.of(job, log)).end)
-            session = await stack.enter_async_context(aiohttp.ClientSession(headers=AS_PROMETHEUS))
+                stack.push_async_callback((await Worker.launch(job, log)).stop)
+            session = await stack.enter_async_context(aiohttp.ClientSession(headers=PROMETHEUS_HEADERS))
             url = f"http://{hub.ready['http']}/metrics"
             for labels in ("few", "all"):
                 if labels == "all":
-                    await hub.ask({"do": "fill"})
-                seen = await hub.ask({"do": "look"})
-                turn, text = await _turn(session, url, hub)
+                    await hub.request({"do": "fill"})
+                seen = await hub.request({"do": "look"})
+                turn, text = await _measure_round(session, url, hub)
                 series = sum(not line.startswith("#") for line in text.splitlines())
                 context = {"spokes": seen["connected"], "labels": labels, "series": series, "bytes": len(text)}
-                tell("scrape", system, [turn], tuple(turn), context)
+                emit("scrape", system, [turn], tuple(turn), context)
 
 
-async def _turn(session: aiohttp.ClientSession, url: str, hub: Worker) -> tuple[dict[str, float], str]:
+async def _measure_round(session: aiohttp.ClientSession, url: str, hub: Worker) -> tuple[dict[str, float], str]:
     text, seconds = "", []
-    held = (await hub.ask({"do": "encode", "times": SCRAPES}))["seconds"]
-    cpu = Cpu(hub.pid)
+    blocked = (await hub.request({"do": "encode", "times": SCRAPES}))["seconds"]
+    cpu = CpuMeter(hub.pid)
     for _ in range(SCRAPES):
         began = time.perf_counter()
-        async with session.get(url) as answer:
-            text = await answer.text()
+        async with session.get(url) as response:
+            text = await response.text()
         seconds.append(time.perf_counter() - began)
         await asyncio.sleep(PAUSE)
-    spent = cpu.since()["all"]
+    spent = cpu.lap()["all"]
     return {
-        "held_ms": median(held) * 1e3,
-        "held_most_ms": max(held) * 1e3,
+        "held_ms": median(blocked) * 1e3,
+        "held_most_ms": max(blocked) * 1e3,
         "answer_ms": median(seconds) * 1e3,
         "answer_most_ms": max(seconds) * 1e3,
         "hub_cpu_ms": spent / SCRAPES * 1e3,

@@ -1,4 +1,4 @@
-"""The brokers of a run, on loopback, with TLS by certificates that are made for the run."""
+"""Starts the brokers of a benchmark on loopback, with TLS certificates that are generated for the run."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ OURS = ("driven", "threaded", "threaded-asyncio", "before")
 
 
 class Server:
-    """A broker's process, and what its clients' jobs need to know."""
+    """A broker's process, and the settings that its clients need to connect."""
 
-    def __init__(self, process: Process, reach: dict[str, Any]) -> None:
-        self.process, self.reach = process, reach
+    def __init__(self, process: Process, client_settings: dict[str, Any]) -> None:
+        self.process, self.client_settings = process, client_settings
 
     @property
     def worker(self) -> Worker:
@@ -30,7 +30,7 @@ class Server:
 
 
 def certificates(directory: Path) -> dict[str, str]:
-    """A CA and a certificate for 127.0.0.1, P-256 as iroh's peers would use."""
+    """Create a CA and a P-256 certificate for 127.0.0.1 in ``directory``, and return the paths of the files."""
     files = {name: str(directory / f"{name}.pem") for name in ("ca", "ca_key", "cert", "key", "request")}
     (directory / "extensions").write_text("subjectAltName=IP:127.0.0.1\n")
     key = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"]
@@ -68,11 +68,11 @@ def _program(name: str) -> str:
 
 
 async def start_server(system: str, files: dict[str, str], directory: Path, stack: AsyncExitStack) -> Server:
-    """Ready for clients."""
+    """Start the broker of ``system`` and wait until it accepts clients. ``stack`` stops it."""
     log = directory / "log"
     if system in (*OURS, "bare"):
-        worker = await Worker.of({"system": system, "role": "hub"}, log)
-        stack.push_async_callback(worker.end)
+        worker = await Worker.launch({"system": system, "role": "hub"}, log)
+        stack.push_async_callback(worker.stop)
         return Server(worker, {"ticket": worker.ready["ticket"]})
     port = _free_port()
     if system.startswith("nats"):
@@ -83,12 +83,12 @@ async def start_server(system: str, files: dict[str, str], directory: Path, stac
         command += ["--tls-cert-file", files["cert"], "--tls-key-file", files["key"], "--tls-ca-cert-file", files["ca"]]
         command += ["--tls-auth-clients", "no", "--save", "", "--appendonly", "no", "--dir", str(directory)]
     process = await Process.start(*command, log=log, stdout=asyncio.subprocess.DEVNULL)
-    stack.push_async_callback(process.end)
-    await _listening(port)
+    stack.push_async_callback(process.stop)
+    await _wait_listening(port)
     return Server(process, {"port": port, "ca": files["ca"]})
 
 
-async def _listening(port: int) -> None:
+async def _wait_listening(port: int) -> None:
     async with asyncio.timeout(20):
         while True:
             try:

@@ -1,7 +1,7 @@
-"""The participants of transports.py that ours.py has not: our hub with TLS, bare hubs, and clients that only count.
+"""The additional worker roles of transports.py: our hub with TLS, bare hubs, and clients that only count events.
 
-A bare hub reads a message's type and passes it on. It greets like ours, so the same clients run against all of them,
-and it checks, stamps and keeps nothing.
+A bare hub reads a message's type and forwards the message. It uses our handshake, so the same clients work with every
+hub, but it validates nothing, adds no metadata and stores nothing.
 """
 
 from __future__ import annotations
@@ -32,37 +32,37 @@ BURST = 32
 CHALLENGE = encode("hub.challenge", {"nonce": "1" * 64, "hub": ext.node_id(bytes(32))})
 
 
-async def _nothing(order: dict[str, Any]) -> dict[str, Any]:
+async def _ignore_request(request: dict[str, Any]) -> dict[str, Any]:
     return {}
 
 
 async def hub(job: dict[str, Any], io: WorkerIO) -> None:
     tls = WebConfig(cert=job["cert"], key=job["key"])
     async with Hub(HubConfig(open=True, http="127.0.0.1:0", web=tls, topics=TopicsConfig(carrier="stream"))) as hub:
-        await io.serve(_nothing, iroh=hub.ticket, websocket=hub.url)
+        await io.serve(_ignore_request, iroh=hub.ticket, websocket=hub.url)
 
 
-class _Bare:
+class _BareRouter:
     def __init__(self, job: dict[str, Any]) -> None:
         self.tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         self.tls.load_cert_chain(job["cert"], job["key"])
-        self._answers: list[Any] = []
+        self._providers: list[Any] = []
         self._subscribers: list[Any] = []
         self._callers: dict[str, Any] = {}
 
     def route(self, peer: Any, data: bytes) -> list[tuple[list[Any], bytes]]:
-        """Who gets what."""
+        """Handle a message from ``peer``, and return the pairs of recipients and data to send."""
         message = orjson.loads(data)
         match message["type"]:
             case "call.requested":
                 self._callers[message["detail"]["requestId"]] = peer
-                return [(self._answers, data)]
+                return [(self._providers, data)]
             case "call.responded":
                 return [([self._callers.pop(message["detail"]["requestId"])], data)]
             case "bench.events":
                 return [(self._subscribers, data)]
             case "hub.register":
-                self._answers += [peer] if message["detail"]["operations"] else []
+                self._providers += [peer] if message["detail"]["operations"] else []
                 return [([peer], encode(type, {"operations": []})) for type in ("hub.welcome", "hub.register")]
             case "hub.ping":
                 return [([peer], encode("hub.pong", {}))]
@@ -72,7 +72,7 @@ class _Bare:
 
 
 async def bare_aiohttp(job: dict[str, Any], io: WorkerIO) -> None:
-    bare = _Bare(job)
+    bare = _BareRouter(job)
 
     async def handle(request: web.BaseRequest) -> web.StreamResponse:
         socket = web.WebSocketResponse(compress=False, decode_text=False, protocols=["alkhub.1"])
@@ -88,7 +88,7 @@ async def bare_aiohttp(job: dict[str, Any], io: WorkerIO) -> None:
 
 
 async def bare_websockets(job: dict[str, Any], io: WorkerIO) -> None:
-    bare = _Bare(job)
+    bare = _BareRouter(job)
 
     async def handle(socket: ServerConnection) -> None:
         await socket.send(CHALLENGE, text=True)
@@ -102,7 +102,7 @@ async def bare_websockets(job: dict[str, Any], io: WorkerIO) -> None:
 
 
 async def bare_picows(job: dict[str, Any], io: WorkerIO) -> None:
-    bare = _Bare(job)
+    bare = _BareRouter(job)
 
     class Listener(picows.WSListener):
         def on_ws_connected(self, transport: picows.WSTransport) -> None:
@@ -117,17 +117,17 @@ async def bare_picows(job: dict[str, Any], io: WorkerIO) -> None:
 
 
 async def _serve(io: WorkerIO, server: Any) -> None:
-    await io.serve(_nothing, websocket=f"wss://127.0.0.1:{server.sockets[0].getsockname()[1]}/ws")
+    await io.serve(_ignore_request, websocket=f"wss://127.0.0.1:{server.sockets[0].getsockname()[1]}/ws")
 
 
 async def count(job: dict[str, Any], io: WorkerIO) -> None:
-    """Subscribers that decode nothing."""
+    """Run subscribers that count events without decoding them."""
     counter, subscribed, tls = Counter(), asyncio.Semaphore(0), ssl.create_default_context()
 
     class Listener(picows.WSListener):
         def on_ws_frame(self, transport: picows.WSTransport, frame: picows.WSFrame) -> None:
             if (data := frame.get_payload_as_bytes()).startswith(b'{"type":"bench.events"'):
-                counter.got(1)
+                counter.add(1)
             elif data.startswith(b'{"type":"hub.pong"'):
                 subscribed.release()
 
@@ -138,37 +138,37 @@ async def count(job: dict[str, Any], io: WorkerIO) -> None:
         socket.send(TEXT, encode("hub.ping", {"n": 1}))
         await subscribed.acquire()
 
-    async def do(order: dict[str, Any]) -> dict[str, Any]:
-        if order["do"] != "begin":
+    async def handle(request: dict[str, Any]) -> dict[str, Any]:
+        if request["do"] != "begin":
             return await counter.result()
         counter.begin(job["events"] * job["subscribers"])
         return {}
 
-    await io.serve(do)
+    await io.serve(handle)
 
 
 async def dispatch(job: dict[str, Any], io: WorkerIO) -> None:
-    """Flat out, and waits for no acknowledgement: a bare hub gives none."""
+    """Run a publisher that sends at full speed and waits for no acknowledgement, because a bare hub sends none."""
     async with await create_websocket_client_event_target(job["ticket"]) as target:
 
-        async def do(order: dict[str, Any]) -> dict[str, Any]:
+        async def handle(request: dict[str, Any]) -> dict[str, Any]:
             began = time.perf_counter()
-            for number in range(order["events"]):
-                target.dispatch_event(Event("bench.events", event_value(number, order["size"])))
+            for number in range(request["events"]):
+                target.dispatch_event(Event("bench.events", event_value(number, request["size"])))
                 if number % BURST == BURST - 1:
                     await asyncio.sleep(0)
             return {"began": began}
 
-        await io.serve(do)
+        await io.serve(handle)
 
 
 async def first(job: dict[str, Any], io: WorkerIO) -> None:
-    """From no socket to the first answer."""
+    """Measure the time from starting to connect until the first response to a call."""
 
-    async def do(order: dict[str, Any]) -> dict[str, Any]:
+    async def handle(request: dict[str, Any]) -> dict[str, Any]:
         began = time.perf_counter()
-        async with connect(order["ticket"]) as spoke:
+        async with connect(request["ticket"]) as spoke:
             await spoke.call("hub.topics")
             return {"ms": (time.perf_counter() - began) * 1e3}
 
-    await io.serve(do)
+    await io.serve(handle)

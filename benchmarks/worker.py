@@ -1,4 +1,8 @@
-"""One participant of a run: ``python -m benchmarks.worker`` reads its job from stdin. Started by processes.py only."""
+"""The entry point of a benchmark's worker process. It reads its job from stdin; only processes.py starts it.
+
+The job's ``system`` selects a module, and its ``role`` names the function of that module to run. With ``--against``,
+jobs and requests also go to the workers of an older checkout, so the role names and keys of ours.py must not change.
+"""
 
 from __future__ import annotations
 
@@ -30,8 +34,8 @@ SYSTEMS = {
     "redis": ("redis_peer", "uvloop"),
     "redis-asyncio": ("redis_peer", "asyncio"),
 }
-"""Module and event loop. ``before`` is ``driven`` of another checkout (--against); peers run on uvloop, where they are
-faster, unless asked otherwise."""
+"""The module and the event loop of each system. ``before`` is ``driven`` in another checkout (``--against``). Other
+brokers' clients run on uvloop, where they are faster, unless their name ends in ``-asyncio``."""
 
 
 async def _main(job: dict[str, Any]) -> None:
@@ -41,12 +45,12 @@ async def _main(job: dict[str, Any]) -> None:
         await role(job, lines)
     except Exception as error:
         traceback.print_exc()
-        lines.say({"failed": f"{job['system']} {job['role']}: {type(error).__name__}: {error}"})
+        lines.send({"failed": f"{job['system']} {job['role']}: {type(error).__name__}: {error}"})
 
 
 def main() -> None:
-    """The loop decides which mode the extension runs in: on our loop's thread, or beside uvloop on its own."""
-    job = orjson.loads(io.FileIO(0, closefd=False).readline())  # unbuffered: the orders after it are for the loop
+    """Run the job on its event loop. The extension shares the thread of our loop, and has its own with other loops."""
+    job = orjson.loads(io.FileIO(0, closefd=False).readline())  # unbuffered: the event loop reads the later lines
     tune_garbage_collector()
     loop = SYSTEMS[job["system"]][1]
     if loop == "driven":

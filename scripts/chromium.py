@@ -1,4 +1,4 @@
-"""The machine's Chromium, for tests, pictures and benchmarks. It reaches loopback and nothing else."""
+"""Launches the installed Chromium for tests, screenshots and benchmarks, restricted to loopback addresses."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from playwright.async_api import Browser, async_playwright
 @asynccontextmanager
 async def chromium() -> AsyncIterator[Browser]:
     if (path := shutil.which("chromium")) is None:
-        raise RuntimeError("chromium is needed: make system-packages")
+        raise RuntimeError("chromium is not installed; run `make system-packages`")
     async with (
         async_playwright() as playwright,
         await playwright.chromium.launch(

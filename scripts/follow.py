@@ -24,8 +24,8 @@ PACKAGE = str(Path(broker.__file__).parent)
 TURNS = 4
 
 
-class Ways:
-    """A hub with an answering spoke, an author and three subscribers."""
+class CodePaths:
+    """The code paths to count. One spoke calls and publishes, and three others subscribe."""
 
     def __init__(self, spoke: Spoke, subscriptions: list[Subscription]) -> None:
         self._spoke, self._subscriptions = spoke, subscriptions
@@ -39,9 +39,9 @@ class Ways:
         await self._spoke.flush()
 
     async def repair(self) -> None:
-        """One event does not reach the subscribers, and the next one shows it."""
+        """Drop one event at each subscriber, and publish another that reveals the gap."""
         for subscription in self._subscriptions:
-            _lose_one(subscription)
+            _drop_next_event(subscription)
         await self._spoke.publish("news", 2)
         await self._spoke.publish("news", 3)
         await self._read()
@@ -53,65 +53,65 @@ class Ways:
             await anext(subscription)
 
 
-def _lose_one(subscription: Subscription) -> None:
-    """The next event is dropped on its way to a subscription, as a connection that breaks does."""
+def _drop_next_event(subscription: Subscription) -> None:
+    """Drop the next event before it reaches the subscription, as a broken connection would."""
     receive = subscription.receive
 
-    def drop(topic: str, author: str, epoch: str, first: int, events: Any, now: float, size: int = 0) -> None:
+    def drop(topic: str, publisher: str, epoch: str, first: int, events: Any, now: float, size: int = 0) -> None:
         vars(subscription).pop("receive")
         if events[1:]:
-            receive(topic, author, epoch, first + 1, events[1:], now, size)
+            receive(topic, publisher, epoch, first + 1, events[1:], now, size)
 
     vars(subscription)["receive"] = drop
 
 
-async def follow(way: Callable[[], Awaitable[None]]) -> set[CodeType]:
-    """What was called each time."""
+async def follow(path: Callable[[], Awaitable[None]]) -> set[CodeType]:
+    """Run ``path`` several times, and return the package's functions that were called every time."""
     found: list[set[CodeType]] = []
     for _ in range(TURNS):
-        passed: set[CodeType] = set()
+        called: set[CodeType] = set()
 
-        def note(frame: FrameType, event: str, _argument: Any, passed: set[CodeType] = passed) -> None:
+        def on_profile_event(frame: FrameType, event: str, _argument: Any, called: set[CodeType] = called) -> None:
             if event == "call" and frame.f_code.co_filename.startswith(PACKAGE):
-                passed.add(frame.f_code)
+                called.add(frame.f_code)
 
-        await way()  # warm
-        sys.setprofile(note)
+        await path()  # warm-up
+        sys.setprofile(on_profile_event)
         try:
-            await way()
+            await path()
         finally:
             sys.setprofile(None)
-        found.append(passed)
+        found.append(called)
         await asyncio.sleep(0.1)
     return set.intersection(*found)
 
 
-async def ways() -> dict[str, set[CodeType]]:
+async def count_paths() -> dict[str, set[CodeType]]:
     async with AsyncExitStack() as stack:
         hub = await stack.enter_async_context(Hub(HubConfig(open=True, http="")))
-        answering = await stack.enter_async_context(connect(hub.ticket, name="answering"))
+        provider = await stack.enter_async_context(connect(hub.ticket, name="answering"))
 
-        @answering.operation("ping", quick=True)
+        @provider.operation("ping", quick=True)
         def ping() -> str:
             return "pong"
 
         spokes = [await stack.enter_async_context(connect(hub.ticket)) for _ in range(4)]
         subscriptions = [await stack.enter_async_context(one.subscribe("news")) for one in spokes[1:]]
-        for one in (answering, *spokes):
+        for one in (provider, *spokes):
             await one.call("hub.topics")
-        there = Ways(spokes[0], subscriptions)
-        return {name: await follow(getattr(there, name)) for name in ("call", "event", "repair")}
+        paths = CodePaths(spokes[0], subscriptions)
+        return {name: await follow(getattr(paths, name)) for name in ("call", "event", "repair")}
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--list", action="store_true", help="name the functions")
     listed = parser.parse_args().list
-    for name, passed in asyncio.run(ways()).items():
-        files = {code.co_filename for code in passed}
-        print(f"{name:7} {len(passed):4} functions in {len(files):3} files")
+    for name, called in asyncio.run(count_paths()).items():
+        files = {code.co_filename for code in called}
+        print(f"{name:7} {len(called):4} functions in {len(files):3} files")
         for file in sorted(files) if listed else ():
-            names = sorted(code.co_qualname for code in passed if code.co_filename == file)
+            names = sorted(code.co_qualname for code in called if code.co_filename == file)
             print(f"    {Path(file).relative_to(PACKAGE)}: {', '.join(names)}")
 
 

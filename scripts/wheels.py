@@ -1,7 +1,8 @@
-"""``make wheels``: an sdist and a manylinux wheel for PyPI, checked, installed and run before they are put into dist/.
+"""``make wheels`` builds an sdist and a manylinux wheel for PyPI. It checks, installs and runs them, then copies them
+to dist/.
 
-PyPI shows the README away from its files, so the packages get one whose links lead to this commit in the public
-repository. Where none is known, such links become their text and such pictures go.
+PyPI shows the README without the repository's files, so the packages get a README whose links point to this commit in
+the public repository. If no repository is known, such links become plain text and such images are removed.
 """
 
 from __future__ import annotations
@@ -23,9 +24,9 @@ TOOLS = {**os.environ, "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.en
 
 ADDRESS = re.compile(r"(https://[\w.:-]+(?:/[\w.-]+?)+)(?:\.git)?/?")
 PUBLIC_REMOTE = re.compile(r"(?:\w+://)?(?:[^/]*@)?(git(?:hub|lab)\.com)(?::\d+(?=/.+/))?[:/](.+)")
-"""Any other remote may be a company's own, whose name is not to be published unasked."""
+"""Matches remotes on GitHub and GitLab. Any other host may be private, so its name is published only on request."""
 LINK = re.compile(
-    r"(?P<ticks>`+).*?(?P=ticks)"  # code, which stays
+    r"(?P<ticks>`+).*?(?P=ticks)"  # code is left unchanged
     r"|(?P<picture>!?)\[(?P<text>(?:[^][]|\[[^][]*\])*)\]\((?P<to>[^\s)]+)(?P<title>[^)]*)\)",
     re.DOTALL,
 )
@@ -33,7 +34,7 @@ RELATIVE = r"(?![a-z]+:|#)"
 
 
 class Repository(NamedTuple):
-    """Its pages lie as GitHub's do, or as GitLab's if the host is called so."""
+    """A commit in a public repository. URLs follow GitHub's layout, or GitLab's if the host name contains "gitlab"."""
 
     address: str
     commit: str
@@ -46,29 +47,31 @@ class Repository(NamedTuple):
         return self.page(f"{kind}/{self.commit}/{path}")
 
     def urls(self) -> dict[str, str]:
-        files = {"Documentation": self.file("docs/guide.md"), "Changelog": self.file("CHANGELOG.md")}
+        files = {"Documentation": self.file("docs/concepts.md"), "Changelog": self.file("CHANGELOG.md")}
         return {"Source": self.address, **files, "Issues": self.page("issues")}
 
 
 def address_of(given: str, remote: str) -> str | None:
-    """The one that is given, else the remote's without its login."""
+    """Return the repository's URL: ``given`` if set, else a public ``remote`` without its credentials, else None."""
     if not given and (public := PUBLIC_REMOTE.fullmatch(remote)):
         given = f"https://{public[1]}/{public[2]}"
     if not given:
         return None
     if not (address := ADDRESS.fullmatch(given)):
-        sys.exit("REPOSITORY is https://HOST/OWNER/NAME, without a login")
+        sys.exit("REPOSITORY must have the form https://HOST/OWNER/NAME, without credentials")
     return address[1]
 
 
 def description(markdown: str, repository: Repository | None) -> str:
+    """Return the README for PyPI, with relative links made absolute or removed. Exit if a link is broken."""
+
     def link(found: re.Match[str]) -> str:
         if found["ticks"]:
             return found[0]
         text, to = description(found["text"], repository), found["to"]
         if re.match(RELATIVE, to):
             if not (ROOT / unquote(to.partition("#")[0])).exists():
-                sys.exit(f"README.md links to {to}, which is not there")
+                sys.exit(f"README.md links to {to}, which does not exist")
             if repository is None:
                 return "" if found["picture"] else text
             to = repository.file(to, raw=bool(found["picture"]))
@@ -76,21 +79,21 @@ def description(markdown: str, repository: Repository | None) -> str:
 
     others = rf"""(?:\b(?:src|srcset|href)=["']|^\[[^]]+\]: +){RELATIVE}\S+"""
     if other := re.search(others, LINK.sub("", markdown), re.MULTILINE):
-        sys.exit(f"README.md: {other[0]} would lead nowhere on PyPI; write it as [text](path) or ![text](path)")
+        sys.exit(f"README.md: {other[0]} would be a broken link on PyPI; write it as [text](path) or ![text](path)")
     return LINK.sub(link, markdown)
 
 
 def run(*command: str | Path, cwd: Path) -> None:
     if status := subprocess.run(command, cwd=cwd, env=TOOLS, check=False).returncode:
-        sys.exit(f"{' '.join(map(str, command))}: ended with {status}")
+        sys.exit(f"{' '.join(map(str, command))} failed with exit status {status}")
 
 
-def git(*words: str) -> str:
-    return subprocess.run(["git", *words], cwd=ROOT, capture_output=True, text=True, check=False).stdout.strip()
+def git(*arguments: str) -> str:
+    return subprocess.run(["git", *arguments], cwd=ROOT, capture_output=True, text=True, check=False).stdout.strip()
 
 
 def source(folder: Path, repository: Repository | None) -> Path:
-    """What an sdist holds, with the description and the URLs."""
+    """Unpack an sdist into ``folder``, add the PyPI description and the project URLs, and return its directory."""
     run("maturin", "sdist", "--out", folder, cwd=ROOT)
     [sdist] = folder.glob("*.tar.gz")
     with tarfile.open(sdist) as archive:
@@ -98,7 +101,7 @@ def source(folder: Path, repository: Repository | None) -> Path:
     tree = folder / sdist.name.removesuffix(".tar.gz")
     (tree / "PKG-INFO").unlink()
     for path in tree.rglob("*"):
-        path.touch()  # cargo goes by times, and would take what another checkout has built for up to date
+        path.touch()  # cargo compares timestamps, and would otherwise reuse another checkout's build
     (tree / "README.md").write_text(description((ROOT / "README.md").read_text(), repository))
     if repository is not None:
         with (tree / "pyproject.toml").open("a") as project:
@@ -126,13 +129,13 @@ def build(out: Path, repository: Repository | None) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--repository", default="", help="its public address; default: the remote origin")
+    parser.add_argument("--repository", default="", help="public URL of the repository; default: the remote origin")
     parser.add_argument("--out", type=Path, default=ROOT / "dist")
     args = parser.parse_args()
     address = address_of(args.repository, git("remote", "get-url", "origin"))
     build(args.out, Repository(address, git("rev-parse", "HEAD") or "HEAD") if address else None)
     if address is None:
-        print("Without project URLs, links to files and pictures: say REPOSITORY=https://HOST/OWNER/NAME for those.")
+        print("Built without project URLs, file links and images. Set REPOSITORY=https://HOST/OWNER/NAME to add them.")
     elif not git("branch", "--remotes", "--contains", "HEAD"):
         print(f"The description's links work once this commit is pushed to {address}.")
 

@@ -1,4 +1,4 @@
-"""Builds of the extension, one at a time: in their target directory maturin keeps the result under one name."""
+"""Serialises builds of the extension, because maturin writes every build to one path in the target directory."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ ROOT = Path(__file__).resolve().parent.parent
 
 @contextmanager
 def alone() -> Iterator[None]:
+    """Hold the lock that allows one build of the extension at a time."""
     with (ROOT / ".venv/.building").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         yield

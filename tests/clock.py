@@ -1,4 +1,4 @@
-"""A broker.runtime.clock.Clock that is set by hand."""
+"""An implementation of broker.runtime.clock.Clock whose time is advanced by the test."""
 
 from __future__ import annotations
 
@@ -35,8 +35,10 @@ class ManualClock:
         return self.call_later(0.0, action, *args)
 
     def advance(self, seconds: float = 0.0) -> None:
-        """In one jump, as after a sleep: the timers that are due go off, the earliest first. Those that they set wait
-        for the next."""
+        """Advance the time in one jump, as after a suspend, and run the timers that are due, earliest first.
+
+        Timers that those callbacks set do not run until the next call.
+        """
         self.now += seconds
         for timer in sorted(self.timers, key=self.timers.__getitem__):
             if timer in self.timers and self.timers[timer] <= self.now:

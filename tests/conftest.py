@@ -1,7 +1,7 @@
-"""Rules for every test: Hypothesis profiles, what may run beside it, and no test may skip itself in CI.
+"""Settings for all tests: Hypothesis profiles, parallel scheduling, and the rule that no test is skipped in CI.
 
-A skip is a promise that somewhere else the test does run. CI is that somewhere, so there a skipped or expected-to-fail
-test is a failed one. On a person's machine it stays what it is.
+A skipped test has to run somewhere, and that place is CI. There, a test that is skipped or expected to fail counts as
+failed. On a developer's machine, skips work as usual.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from xdist.scheduler import LoadScopeScheduling
 
 IN_CI = bool(os.environ.get("CI"))
 
-# A background job is started with control-C ignored, and would hand that down to the programs that tests end with it.
+# A background job starts with SIGINT ignored. Child processes would inherit that, and tests could not interrupt them.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
-# No deadline anywhere: one slow example says that the machine was busy. What must be fast is measured in benchmarks/.
+# No profile has a deadline: one slow example only shows that the machine was busy. Speed is measured in benchmarks/.
 settings.register_profile("dev", deadline=None)
 settings.register_profile("ci", deadline=None, derandomize=True, database=None, print_blob=True)
 settings.register_profile(
@@ -31,8 +31,11 @@ settings.load_profile("ci" if IN_CI else "dev")
 
 
 class ByFolder(LoadScopeScheduling):
-    """Tests of a folder run one after the other: some look at all that the machine has of their kind (containers,
-    namespaces), or remove what another has left."""
+    """An xdist scheduler that runs the tests of one folder sequentially.
+
+    Some tests inspect all containers or network namespaces on the machine, or remove those that another test left
+    behind.
+    """
 
     def _split_scope(self, nodeid: str) -> str:
         return nodeid.partition("::")[0].rpartition("/")[0]
@@ -40,7 +43,7 @@ class ByFolder(LoadScopeScheduling):
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> ByFolder | None:
-    """For ``--dist loadscope``, which is how `make test-system` runs."""
+    """Use ByFolder for ``--dist loadscope``, which `make test-system` passes."""
     return ByFolder(config, log) if config.getoption("dist") == "loadscope" else None
 
 

@@ -1,4 +1,4 @@
-"""How much Python runs, as a number that no busy machine changes. Not here: any expectation."""
+"""Counts Python function calls, a measure of cost that does not depend on the machine's load."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ __all__ = ["functions_in"]
 
 
 def functions_in(call: Callable[[], Any]) -> int:
-    """How many functions of the package run in it."""
+    """Run ``call``, and return the number of calls to Python functions of the ``broker`` package."""
     count = 0
 
-    def note(frame: FrameType, event: str, _arg: Any) -> None:
+    def on_profile_event(frame: FrameType, event: str, _arg: Any) -> None:
         nonlocal count
         count += event == "call" and "/broker/" in frame.f_code.co_filename
 
-    sys.setprofile(note)
+    sys.setprofile(on_profile_event)
     try:
         call()
     finally:

@@ -1,4 +1,4 @@
-"""The rule of conftest.py itself: in CI a test that does not run, or is expected to fail, fails."""
+"""The rule in conftest.py that a test which is skipped or expected to fail counts as failed in CI."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def run(pytester: pytest.Pytester, tests: str, *, ci: bool, monkeypatch: pytest.
     pytester.makeconftest(RULES)
     pytester.makepyfile(tests)
     monkeypatch.setenv("CI", "true" if ci else "")
-    # A process of its own: the profiles and the plugins of this run stay untouched.
+    # Use a subprocess, so that the profiles and plugins of this run are not affected.
     return pytester.runpytest_subprocess("-p", "no:cacheprovider", "-o", "addopts=")
 
 
@@ -50,7 +50,9 @@ def test_a_module_that_skips_itself_fails_in_ci(pytester: pytest.Pytester, monke
     assert result.ret == pytest.ExitCode.INTERRUPTED
 
 
-def test_elsewhere_they_stay_what_they_are(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_skips_and_expected_failures_pass_outside_ci(
+    pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch
+) -> None:
     result = run(pytester, SKIPS, ci=False, monkeypatch=monkeypatch)
     assert result.parseoutcomes() == {"skipped": 3, "xfailed": 1, "passed": 1}
     assert result.ret == pytest.ExitCode.OK

@@ -1,4 +1,4 @@
-"""What is shipped: an sdist that builds without the checkout, and one small wheel with the package and nothing else."""
+"""The release packages: an sdist that builds without the checkout, and one small wheel with only the package."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import re
 import subprocess
 import sys
 import tarfile
+import tomllib
 import zipfile
 from pathlib import Path
 
@@ -16,8 +17,9 @@ from scripts.wheels import Repository, address_of, description
 from tests.builds import alone
 
 ROOT = Path(__file__).resolve().parent.parent
+VERSION = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
 MAX_WHEEL_BYTES = 10 * 1024 * 1024
-PLACE = "https://git.example.org/team/broker"
+REPOSITORY_URL = "https://git.example.org/team/broker"
 CONSOLE = {path.relative_to(ROOT).as_posix() for path in (ROOT / "broker/hub/console/static").iterdir()}
 WAN_ROUTER = "broker/lab/wan_router.c"
 TOOLS = {**os.environ, "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
@@ -40,39 +42,39 @@ def test_sdist_holds_what_a_build_needs_and_no_more(sdist: Path) -> None:
 
 
 @pytest.mark.system
-@pytest.mark.timeout(1200)  # compiles the crate: minutes where the shared target directory is cold
-def test_make_wheels_gives_what_pypi_takes(tmp_path: Path) -> None:
-    """The script builds from the sdist, has twine and auditwheel check, and runs the demo in a fresh environment."""
-    command = [sys.executable, "-m", "scripts.wheels", "--repository", PLACE, "--out", tmp_path]
+@pytest.mark.timeout(1200)  # compiles the crate, which takes minutes if the shared target directory is cold
+def test_make_wheels_builds_packages_that_pypi_accepts(tmp_path: Path) -> None:
+    """The script builds from the sdist, checks with twine and auditwheel, and runs the demo in a new environment."""
+    command = [sys.executable, "-m", "scripts.wheels", "--repository", REPOSITORY_URL, "--out", tmp_path]
     with alone():
         subprocess.run(command, cwd=ROOT, check=True)
     [wheel], [sdist] = tmp_path.glob("*.whl"), tmp_path.glob("*.tar.gz")
     assert "-cp311-abi3-manylinux_" in wheel.name
     assert wheel.stat().st_size < MAX_WHEEL_BYTES
     with zipfile.ZipFile(wheel) as archive, tarfile.open(sdist) as source:
-        names, metadata = archive.namelist(), archive.read("iroh_broker-0.1.0.dist-info/METADATA").decode()
-        assert source.extractfile("iroh_broker-0.1.0/PKG-INFO").read().decode() == metadata
-    assert {name.partition("/")[0] for name in names} == {"broker", "iroh_broker-0.1.0.dist-info"}
+        names, metadata = archive.namelist(), archive.read(f"iroh_broker-{VERSION}.dist-info/METADATA").decode()
+        assert source.extractfile(f"iroh_broker-{VERSION}/PKG-INFO").read().decode() == metadata
+    assert {name.partition("/")[0] for name in names} == {"broker", f"iroh_broker-{VERSION}.dist-info"}
     assert {"broker/_gossip_ext.abi3.so", "broker/_gossip_ext.pyi", "broker/py.typed", *CONSOLE} <= set(names)
     assert WAN_ROUTER in names
-    assert f"Project-URL: Source, {PLACE}\n" in metadata
-    assert f"]({PLACE}/blob/" in metadata
+    assert f"Project-URL: Source, {REPOSITORY_URL}\n" in metadata
+    assert f"]({REPOSITORY_URL}/blob/" in metadata
 
 
-@pytest.mark.parametrize("repository", [Repository(PLACE, "abc"), None])
-def test_the_description_has_no_link_that_leads_nowhere(repository: Repository | None) -> None:
+@pytest.mark.parametrize("repository", [Repository(REPOSITORY_URL, "abc"), None])
+def test_the_description_has_no_relative_link(repository: Repository | None) -> None:
     assert re.findall(r"\]\((?!https://|#).*", description((ROOT / "README.md").read_text(), repository)) == []
 
 
 def test_links_lead_to_the_commit_or_become_text() -> None:
     same = " `a[b](c)` [up](#up) [far](https://example.org)\n```\nd[e](f)\n```"
-    text = "[![p](docs/images/calls.png)](docs/) [`g`](docs/guide.md#topics)" + same
+    text = "[![p](docs/images/calls.png)](docs/) [`g`](docs/concepts.md#glossary)" + same
     assert description(text, None) == " `g`" + same
-    assert description(text, Repository(PLACE, "abc")) == (
-        f"[![p]({PLACE}/raw/abc/docs/images/calls.png)]({PLACE}/tree/abc/docs/) "
-        f"[`g`]({PLACE}/blob/abc/docs/guide.md#topics){same}"
+    assert description(text, Repository(REPOSITORY_URL, "abc")) == (
+        f"[![p]({REPOSITORY_URL}/raw/abc/docs/images/calls.png)]({REPOSITORY_URL}/tree/abc/docs/) "
+        f"[`g`]({REPOSITORY_URL}/blob/abc/docs/concepts.md#glossary){same}"
     )
-    for broken in ("[a](docs/none.md)", '<img src="docs/images/calls.png">', "[a]: docs/guide.md"):
+    for broken in ("[a](docs/none.md)", '<img src="docs/images/calls.png">', "[a]: docs/concepts.md"):
         with pytest.raises(SystemExit, match="README"):
             description(broken, None)
 
@@ -85,8 +87,8 @@ def test_links_lead_to_the_commit_or_become_text() -> None:
         ("", "git@inside.example.org:a/b.git", None),
         ("", "git@github.com:a/b.git", "https://github.com/a/b"),
         ("", "https://me:token@gitlab.com/a/b/c", "https://gitlab.com/a/b/c"),
-        (f"{PLACE}.git/", "git@github.com:a/b.git", PLACE),
+        (f"{REPOSITORY_URL}.git/", "git@github.com:a/b.git", REPOSITORY_URL),
     ],
 )
-def test_the_address_is_given_or_a_public_remotes(given: str, remote: str, address: str | None) -> None:
+def test_the_address_is_explicit_or_from_a_public_remote(given: str, remote: str, address: str | None) -> None:
     assert address_of(given, remote) == address

@@ -1,4 +1,4 @@
-"""The second look of CI, on test files that fail always, once, or by ending their process."""
+"""The plugin that reruns failed tests in CI, with tests that always fail, fail once, or crash their process."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.unstable import MOST
+from tests.unstable import MAX_RERUNS
 
 pytestmark = pytest.mark.timeout(180)
 
@@ -67,14 +67,14 @@ def test_crashes_once():
 
 @pytest.fixture(params=["-n0", "-n2 --dist worksteal", "-n2 --dist loadscope --max-worker-restart 0"])
 def workers(request: pytest.FixtureRequest) -> list[str]:
-    """By itself, as `make test` and as `make test-system`."""
+    """Provide the xdist options for a single process, for `make test` and for `make test-system`."""
     return str(request.param).split()
 
 
 @pytest.fixture
 def outcomes(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
-    # Each of its tests starts up to seven more processes of pytest: with the one plugin that they need.
+    # Each test starts up to seven more pytest processes, so load only the plugin that they need.
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
     monkeypatch.setenv("PYTEST_PLUGINS", "xdist.plugin")
     pytester.makeini("[pytest]")
@@ -90,7 +90,7 @@ def kinds(outcomes: Path) -> set[str]:
     return {line.partition(":")[0] for line in outcomes.read_text().splitlines()} if outcomes.exists() else set()
 
 
-def test_what_passes_alone_is_unstable_and_no_failure(
+def test_a_test_that_passes_alone_is_unstable_and_not_a_failure(
     pytester: pytest.Pytester, outcomes: Path, workers: list[str]
 ) -> None:
     files = {"good": PASSES, "once": FAILS_ONCE, "fixture": FAILS_ONCE_IN_A_FIXTURE}
@@ -101,10 +101,10 @@ def test_what_passes_alone_is_unstable_and_no_failure(
         "unstable: test_fixture.py::test_with_a_server[a b]: AssertionError: did not stop",
         "unstable: test_once.py::test_fails_once: AssertionError: the first time",
     ]
-    result.stdout.fnmatch_lines(["*the first time*", "*again, alone: test_once.py::test_fails_once*", "1 passed in *"])
+    result.stdout.fnmatch_lines(["*the first time*", "*rerun alone: test_once.py::test_fails_once*", "1 passed in *"])
 
 
-def test_what_fails_again_is_a_failure_with_both_outputs(pytester: pytest.Pytester, outcomes: Path) -> None:
+def test_a_test_that_fails_twice_is_a_failure_with_both_outputs(pytester: pytest.Pytester, outcomes: Path) -> None:
     result = run(pytester, outcomes, good=PASSES, once=FAILS_ONCE, always=FAILS_ALWAYS)
     assert result.ret == pytest.ExitCode.TESTS_FAILED
     assert result.parseoutcomes() == {"passed": 1, "unstable": 1, "failed": 1}
@@ -112,7 +112,7 @@ def test_what_fails_again_is_a_failure_with_both_outputs(pytester: pytest.Pytest
         ["failed", "test_always.py::test_fails_always"],
         ["unstable", "test_once.py::test_fails_once"],
     ]
-    result.stdout.fnmatch_lines(["E *run 1", "*again, alone: test_always.py::test_fails_always*", "E *run 2"])
+    result.stdout.fnmatch_lines(["E *run 1", "*rerun alone: test_always.py::test_fails_always*", "E *run 2"])
     result.stdout.fnmatch_lines(["FAILED test_always.py::test_fails_always*"])
     result.stdout.no_fnmatch_line("FAILED test_once.py*")
 
@@ -131,10 +131,10 @@ def test_a_module_that_cannot_be_collected_is_never_unstable(pytester: pytest.Py
 
 
 def test_many_failures_are_not_run_again(pytester: pytest.Pytester, outcomes: Path) -> None:
-    result = run(pytester, outcomes, **{f"always{n}": FAILS_ALWAYS for n in range(MOST + 1)})
+    result = run(pytester, outcomes, **{f"always{n}": FAILS_ALWAYS for n in range(MAX_RERUNS + 1)})
     assert result.ret == pytest.ExitCode.TESTS_FAILED
-    assert result.parseoutcomes() == {"failed": MOST + 1}
-    assert (pytester.path / "runs").read_text() == "x" * (MOST + 1)
+    assert result.parseoutcomes() == {"failed": MAX_RERUNS + 1}
+    assert (pytester.path / "runs").read_text() == "x" * (MAX_RERUNS + 1)
 
 
 def test_without_its_option_nothing_runs_again(pytester: pytest.Pytester) -> None:
@@ -154,14 +154,14 @@ lint:
 
 
 def ci(folder: Path, *, lint: str, **files: str) -> subprocess.CompletedProcess[str]:
-    """`.ci/run` as it is, in a project of two test folders and a lint."""
+    """Run the real `.ci/run` in a project that has two test folders and a lint target."""
     (folder / ".ci").mkdir()
     shutil.copy(ROOT / ".ci/run", folder / ".ci")
     (folder / "Makefile").write_text(MAKEFILE.format(lint, lint))
     for target, text in files.items():
-        place = folder / target.replace("_", "-")
-        place.mkdir()
-        (place / f"test_{target}.py").write_text(text)
+        directory = folder / target.replace("_", "-")
+        directory.mkdir()
+        (directory / f"test_{target}.py").write_text(text)
     return subprocess.run([folder / ".ci/run"], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
 
 
@@ -181,10 +181,12 @@ def test_ci_runs_every_target_and_then_fails(outcomes: Path) -> None:
     assert targets == "failed: test lint"
 
 
-def test_settings_that_pytest_misses_are_named(pytester: pytest.Pytester, outcomes: Path, tmp_path: Path) -> None:
-    """Written as two words, a file in another folder would have every test run without the project's settings."""
+def test_the_option_as_two_arguments_is_a_usage_error(
+    pytester: pytest.Pytester, outcomes: Path, tmp_path: Path
+) -> None:
+    """Passed as two arguments, a file in another folder would make pytest ignore the project's settings."""
     outcomes = tmp_path / "outcomes"
     outcomes.touch()
     result = pytester.runpytest_subprocess("-p", "tests.unstable", "--again-to", outcomes)
     assert result.ret == pytest.ExitCode.USAGE_ERROR
-    result.stderr.fnmatch_lines(["*write --again-to=FILE, in one word"])
+    result.stderr.fnmatch_lines(["*write --again-to=FILE as one argument"])

@@ -1,4 +1,4 @@
-"""Files that an editor of Windows has saved: with a byte order mark, or in UTF-16, and with its line ends."""
+"""Files saved by a Windows editor are accepted: with a byte order mark or in UTF-16, and with CRLF line endings."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ SECRET = b"k" * 32
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_they_are_read(tmp_path: Path, encoding: str) -> None:
+def test_config_key_ticket_and_allow_files_are_read(tmp_path: Path, encoding: str) -> None:
     def saved(text: str) -> Path:
         file = tmp_path / "file"
         file.write_bytes(text.replace("\n", "\r\n").encode(encoding))

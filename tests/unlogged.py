@@ -1,4 +1,4 @@
-"""For runs in which things go wrong on purpose, by the thousand."""
+"""Disables logging for tests that cause thousands of errors on purpose."""
 
 import logging
 from contextlib import contextmanager

@@ -1,4 +1,4 @@
-"""The file of addresses: what is kept of whom, what goes, and what a broken file costs."""
+"""The address book: what it stores for each peer, which entries it evicts, and how it handles a broken file."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def ids(count: int) -> list[str]:
     return [f"{n:064x}" for n in range(count)]
 
 
-def test_what_is_learnt_is_there_after_a_restart_newest_first_and_for_its_owner_alone(tmp_path: Path) -> None:
+def test_addresses_survive_a_restart_newest_first_in_a_private_file(tmp_path: Path) -> None:
     path = tmp_path / "peers.json"
     book = AddressBook(path)
     (one, other) = ids(2)
@@ -32,28 +32,30 @@ def test_what_is_learnt_is_there_after_a_restart_newest_first_and_for_its_owner_
     assert not book.keep(other, True)
     book.save()
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
-    again = AddressBook(path)
-    assert again.find(one) == known
-    assert again.find(one).secret == "s"  # type: ignore[union-attr]
-    assert again.kept() == [Ticket(other, ("127.0.0.1:2",))]
-    assert again.find("f" * 64) is None
-    assert [file.name for file in tmp_path.iterdir()] == ["peers.json"], "nothing is left of the writing"
+    reloaded = AddressBook(path)
+    assert reloaded.find(one) == known
+    assert reloaded.find(one).secret == "s"  # type: ignore[union-attr]
+    assert reloaded.kept() == [Ticket(other, ("127.0.0.1:2",))]
+    assert reloaded.find("f" * 64) is None
+    assert [file.name for file in tmp_path.iterdir()] == ["peers.json"], "no temporary file remains"
 
 
-def test_a_file_that_others_can_read_is_told_and_closed(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_file_that_others_can_read_is_logged_and_made_private(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     path = tmp_path / "peers.json"
     book = AddressBook(path)
-    place = book.learn(Ticket(ids(1)[0], ("127.0.0.1:1",), secret="s"))
+    address = book.learn(Ticket(ids(1)[0], ("127.0.0.1:1",), secret="s"))
     book.save()
     path.chmod(0o644)
-    again = AddressBook(path)
-    assert again.find(place.node_id) == place
+    reloaded = AddressBook(path)
+    assert reloaded.find(address.node_id) == address
     assert "others could read the address book" in caplog.text
-    again.save()
+    reloaded.save()
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
 
 
-def test_it_is_bounded_and_the_oldest_that_nobody_decided_about_goes() -> None:
+def test_the_book_is_bounded_and_evicts_the_oldest_unpinned_peer() -> None:
     book = AddressBook(None)
     first, second, *others = ids(MOST_PEERS + 1)
     for node_id in (first, second, *others[:-1]):
@@ -88,8 +90,8 @@ def row(node_id: object) -> dict[str, object]:
         (b"\xff\xfe", "cannot be read"),
     ],
 )
-def test_a_broken_file_is_told_and_begins_anew(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, content: bytes, why: str
+def test_a_broken_file_is_logged_and_the_book_starts_empty(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, content: bytes, reason: str
 ) -> None:
     path = tmp_path / "peers.json"
     path.write_bytes(content)
@@ -98,15 +100,13 @@ def test_a_broken_file_is_told_and_begins_anew(
     assert len(book) == 0
     (record,) = caplog.records
     assert str(path) in record.message
-    assert why in record.message
+    assert reason in record.message
     book.learn(Ticket("0" * 64, ("127.0.0.1:1",)))
     book.save()
     assert AddressBook(path).find("0" * 64) is not None
 
 
-def test_a_file_that_cannot_be_read_or_written_costs_no_more_than_itself(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_the_book_works_in_memory_if_its_file_is_inaccessible(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     path = tmp_path / "peers.json"
     path.mkdir()
     book = AddressBook(path)
@@ -117,7 +117,7 @@ def test_a_file_that_cannot_be_read_or_written_costs_no_more_than_itself(
     assert book.find("0" * 64) is not None
 
 
-async def test_changes_are_gathered_and_written_by_themselves(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_changes_are_batched_and_saved_automatically(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(address_book, "SAVE_DELAY", 0.01)
     path = tmp_path / "peers.json"
     book = AddressBook(path)
@@ -129,4 +129,4 @@ async def test_changes_are_gathered_and_written_by_themselves(tmp_path: Path, mo
     written = path.stat().st_mtime_ns
     book.learn(Ticket(ids(1)[0], ("127.0.0.1:1",)))
     await asyncio.sleep(0.05)
-    assert path.stat().st_mtime_ns == written, "nothing new, nothing written"
+    assert path.stat().st_mtime_ns == written, "an unchanged book is not written again"

@@ -1,4 +1,4 @@
-"""``@FILE`` as a ticket: there later than the spoke, of another hub than before, and not a ticket at all."""
+"""``@FILE`` as a ticket: a file that appears late, that changes to another hub, or that holds no valid ticket."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ async def test_a_file_is_waited_for_and_followed_to_another_hub(
     file = tmp_path / "hub.ticket"
     app = Spoke("faithful", options=FAST)
     serving = asyncio.create_task(app.run(f"@{file}"))
-    file.touch()  # as a shell does for who writes there
+    file.touch()  # as a shell redirection does before the program writes
     await until(lambda: any("waiting for a ticket" in line for line in caplog.messages))
     for _ in range(2):
         async with a_hub() as hub:
@@ -30,7 +30,7 @@ async def test_a_file_is_waited_for_and_followed_to_another_hub(
     await serving
 
 
-async def test_who_is_closed_while_it_waits_for_a_ticket_ends(tmp_path: Path) -> None:
+async def test_closing_a_spoke_ends_its_wait_for_a_ticket(tmp_path: Path) -> None:
     app = Spoke("gone", options=FAST)
     serving = asyncio.create_task(app.run(f"@{tmp_path / 'none'}"))
     await asyncio.sleep(0)
@@ -39,7 +39,7 @@ async def test_who_is_closed_while_it_waits_for_a_ticket_ends(tmp_path: Path) ->
         await serving
 
 
-async def test_what_is_no_ticket_is_told_at_once_and_no_file_at_the_deadline(tmp_path: Path) -> None:
+async def test_an_invalid_ticket_fails_immediately_and_a_missing_file_at_the_timeout(tmp_path: Path) -> None:
     file = tmp_path / "hub.ticket"
     with pytest.raises(TicketError, match="cannot be read: No such file"):
         async with connect(f"@{file}", timeout=0.05):
@@ -50,7 +50,7 @@ async def test_what_is_no_ticket_is_told_at_once_and_no_file_at_the_deadline(tmp
             pass
 
 
-async def test_a_program_hears_that_its_hub_is_away_and_back(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_spoke_logs_that_its_hub_is_unreachable(caplog: pytest.LogCaptureFixture) -> None:
     async with a_hub() as hub:
         ticket = hub.ticket
     app = Spoke("patient", options=FAST)

@@ -1,15 +1,14 @@
-"""The fenced blocks of a Markdown document, and what each one's tag asks for.
+"""Parses the fenced code blocks of a Markdown document. A block's tag decides how the tests run it.
 
 The convention, for README.md and docs/*.md:
 
-    ```bash         run as if pasted, all blocks of a document into one shell, in a directory that is empty at first
-    ```python       saved as a file there, and run with `python FILE`. It is called as its first line says, if that is
-                    `# NAME.py`
+    ```bash         run as if pasted; all blocks of a document share one shell and an initially empty directory
+    ```python       saved in that directory and run with `python FILE`; a first line `# NAME.py` sets the file name
     ```bash make    lines of `make TARGET`: not run, but the targets must exist in the Makefile
     ```js           run in Chromium by tests/browser, if it is in docs/browser.md
-    ```text         not run: a sketch, a format. Likewise the data tags in NOT_RUN
+    ```text         not run, for sketches and formats; the same holds for the other tags in NOT_RUN
 
-Any other tag, or none, is an error: nothing that looks like code goes unchecked by accident.
+Any other tag, or none, is an error, so that no code goes unchecked by accident.
 """
 
 from __future__ import annotations
@@ -23,19 +22,19 @@ FENCE = re.compile(r"^(?P<indent> *)(?P<ticks>`{3,})(?P<info>[^`]*)$")
 
 
 class DocumentError(AssertionError):
-    """A document that breaks the convention, or whose code does not do what it says. Names the place."""
+    """A document breaks the tag convention, or its code fails. The message gives the location."""
 
 
 @dataclass(frozen=True)
 class Block:
     line: int
-    """Of its first line of code."""
+    """The number of the block's first line of code in the document."""
     tag: str
     text: str
 
 
 def parse(document: str, markdown: str) -> list[Block]:
-    """Blocks in their order."""
+    """Return the fenced blocks of ``markdown`` in order. ``document`` is the name used in errors."""
     blocks: list[Block] = []
     fence: re.Match[str] | None = None
     start, inside = 0, list[str]()

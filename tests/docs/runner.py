@@ -1,5 +1,7 @@
-"""Runs what a document tells its readers to type: one shell script, with each command on the line that it has in the
-document. What a tag means: blocks.py."""
+"""Runs the code blocks of a document as one shell script, in which each command has its line number from the document.
+
+blocks.py describes the tags.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,7 @@ from tests.docs.blocks import Block, DocumentError, parse
 IN_BACKGROUND = re.compile(r"(?<!&)&[ \t]*(#.*)?$", re.MULTILINE)
 NAMED = re.compile(r"# ([\w-]+\.py)$", re.MULTILINE)
 BEGIN = """trap 'echo "line $LINENO: $BASH_COMMAND: ended with $?"; exit 1' ERR; started=()"""
-# Last started, first stopped: a client goes before its hub. Who has failed, or does so now, fails the document.
+# Stop background commands in reverse order, so that clients stop before their hub. Any failure fails the document.
 END = """
 trap - ERR
 for ((n = ${#started[@]} - 1; n >= 0; n--)); do
@@ -30,7 +32,7 @@ done
 
 
 def run(document: str, markdown: str, directory: Path, *, makefile: str = "", timeout: float = 240.0) -> None:
-    """DocumentError says what does not do what it should."""
+    """Run the code blocks of ``markdown`` in ``directory``. Raise DocumentError if one fails or time runs out."""
     lines = [BEGIN, *markdown.splitlines()[1:]]
     code = {0}
     for block in parse(document, markdown):
@@ -45,7 +47,7 @@ def run(document: str, markdown: str, directory: Path, *, makefile: str = "", ti
             lines[number] = line
             code.add(number)
     script = "\n".join(line if number in code else "" for number, line in enumerate(lines)) + END
-    with TemporaryFile("w+", errors="replace") as output:  # of a pipe what goes on in the background would hold the end
+    with TemporaryFile("w+", errors="replace") as output:  # background commands would keep a pipe open
         shell = subprocess.Popen(
             ["bash", "-c", script],
             stdin=subprocess.DEVNULL,
@@ -56,15 +58,15 @@ def run(document: str, markdown: str, directory: Path, *, makefile: str = "", ti
             start_new_session=True,
         )
         try:
-            why = f"ended with {shell.wait(timeout)}"
+            outcome = f"ended with {shell.wait(timeout)}"
         except subprocess.TimeoutExpired:
-            why = f"did not end within {timeout} s"
+            outcome = f"did not end within {timeout} s"
         finally:
             with suppress(ProcessLookupError):
                 os.killpg(shell.pid, signal.SIGKILL)
         output.seek(0)
         if shell.wait() != 0:
-            raise DocumentError(f"{document} {why}:\n{output.read()}")
+            raise DocumentError(f"{document} {outcome}:\n{output.read()}")
 
 
 def _save(block: Block, directory: Path) -> str:
@@ -75,7 +77,7 @@ def _save(block: Block, directory: Path) -> str:
 
 
 def _environment(home: Path) -> dict[str, str]:
-    """A reader's: the venv first in PATH, a home of its own, nothing that configures the broker from outside."""
+    """Return a reader's environment: the venv first in PATH, a separate home, and no settings for the broker."""
     inherited = {key: value for key, value in os.environ.items() if not key.startswith(("BROKER_", "XDG_", "PYTEST_"))}
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     return inherited | {"PATH": path, "HOME": str(home), "TERM": "dumb", "COLUMNS": "120"}

@@ -1,4 +1,4 @@
-"""The runner itself, on small documents: it runs what it should and, above all, fails when it should."""
+"""The runner for documentation code, on small documents: it runs the right blocks, and fails when they fail."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def run(markdown: str, directory: Path, *, timeout: float = 20.0) -> None:
     runner.run("sample.md", "# Sample\n" + textwrap.dedent(markdown), directory, makefile=MAKEFILE, timeout=timeout)
 
 
-def refused(markdown: str, directory: Path, match: str, *, timeout: float = 20.0) -> None:
+def assert_fails(markdown: str, directory: Path, match: str, *, timeout: float = 20.0) -> None:
     with pytest.raises(DocumentError, match=match):
         run(markdown, directory, timeout=timeout)
 
@@ -29,8 +29,8 @@ def test_blocks_have_tag_text_and_line() -> None:
 
 
 @pytest.mark.parametrize("markdown", ["```\nx\n```", "```pyhton\nx\n```"], ids=["no tag", "misspelt"])
-def test_a_tag_nobody_knows_is_an_error(markdown: str, tmp_path: Path) -> None:
-    refused(markdown, tmp_path, "sample.md:2: unknown tag")
+def test_an_unknown_tag_is_an_error(markdown: str, tmp_path: Path) -> None:
+    assert_fails(markdown, tmp_path, "sample.md:2: unknown tag")
 
 
 def test_an_open_block_is_an_error() -> None:
@@ -95,8 +95,8 @@ def test_the_shell_finds_this_environment_and_no_settings(tmp_path: Path, monkey
         ("bash make\nrm -rf x", "is not a make line"),
     ],
 )
-def test_what_fails_fails(block: str, match: str, tmp_path: Path) -> None:
-    refused(f"```{block}\n```", tmp_path, match, timeout=1 if "within" in match else 20)
+def test_a_failing_block_fails_the_document(block: str, match: str, tmp_path: Path) -> None:
+    assert_fails(f"```{block}\n```", tmp_path, match, timeout=1 if "within" in match else 20)
 
 
 def test_a_background_command_runs_until_the_end_and_may_drain(tmp_path: Path) -> None:
@@ -125,5 +125,5 @@ def test_a_background_command_runs_until_the_end_and_may_drain(tmp_path: Path) -
         os.kill(int((tmp_path / "pid").read_text()), 0)
 
 
-def test_what_is_not_code_is_not_run(tmp_path: Path) -> None:
+def test_text_data_and_make_blocks_are_not_run(tmp_path: Path) -> None:
     run('```text\nexit 1\n```\n```json\n{\n```\n```bash make\nmake test  # all\nmake demo ARGS="x"\n\n```', tmp_path)

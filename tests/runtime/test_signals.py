@@ -1,4 +1,4 @@
-"""Programs that run by `broker.run`, in processes of their own, and what SIGTERM and control-C do to them."""
+"""How SIGTERM and SIGINT (Ctrl-C) affect programs that use `broker.run`. Each program runs in its own process."""
 
 from __future__ import annotations
 
@@ -50,11 +50,11 @@ class Program:
         assert self.process.stdout is not None
         return (await self.process.stdout.readline()).decode().strip()
 
-    def tell(self, number: signal.Signals) -> None:
+    def send_signal(self, number: signal.Signals) -> None:
         self.process.send_signal(number)
 
     async def end(self) -> tuple[int, str]:
-        """Its status, and what it has written to stderr."""
+        """Wait for the program to exit, and return its exit status and its stderr."""
         _, errors = await self.process.communicate()
         assert self.process.returncode is not None
         return self.process.returncode, errors.decode()
@@ -62,16 +62,16 @@ class Program:
 
 @asynccontextmanager
 async def program(text: str, *args: str) -> AsyncIterator[Program]:
-    """One that has said that it is ready."""
+    """Start a Python program, and wait until it prints "ready"."""
     pipe = asyncio.subprocess.PIPE
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-c", PRELUDE + text, *args), stdin=pipe, stdout=pipe, stderr=pipe, cwd=ROOT
     )
     try:
         async with asyncio.timeout(2 * PATIENCE):
-            made = Program(process)
-            assert await made.line() == "ready", await made.end()
-            yield made
+            started = Program(process)
+            assert await started.line() == "ready", await started.end()
+            yield started
     finally:
         if process.returncode is None:
             process.kill()
@@ -79,17 +79,17 @@ async def program(text: str, *args: str) -> AsyncIterator[Program]:
 
 
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGTERM, 143), (signal.SIGINT, 130)], ids=["TERM", "INT"])
-async def test_what_it_published_arrives_though_it_is_told_to_stop(number: signal.Signals, status: int) -> None:
+async def test_published_events_arrive_despite_a_stop_signal(number: signal.Signals, status: int) -> None:
     async with a_hub() as hub, spokes(hub.ticket, "sub") as (sub,), sub.subscribe("notes", since="start") as events:
-        async with program(PUBLISHES.replace("SIGNAL", number.name), hub.ticket) as told:
-            assert told.process.stdin is not None
-            told.process.stdin.write(b"\n")
-            assert await told.end() == (status, "")
+        async with program(PUBLISHES.replace("SIGNAL", number.name), hub.ticket) as child:
+            assert child.process.stdin is not None
+            child.process.stdin.write(b"\n")
+            assert await child.end() == (status, "")
         assert details(await take(events, COUNT + 1)) == list(range(-1, COUNT))
 
 
-async def test_the_same_signal_twice_at_once_is_one_and_another_one_ends_it(tmp_path: Path) -> None:
-    """Its hub takes nothing any more, and it would wait an hour for that hub: only a signal can end it."""
+async def test_an_immediately_repeated_signal_counts_once_and_a_later_one_forces_the_exit(tmp_path: Path) -> None:
+    """The hub is frozen and the program would wait an hour for it, so only a signal can end the program."""
     text = f"""
 async def main():
     async with broker.connect(sys.argv[1], timeout={PATIENCE}, leave_timeout=3600) as spoke:
@@ -103,18 +103,18 @@ async def main():
             ready()
 broker.run(main())
 """
-    async with hub_process(tmp_path) as (process, hub), program(text, hub["ticket"]) as told:
+    async with hub_process(tmp_path) as (process, hub), program(text, hub["ticket"]) as child:
         process.send_signal(signal.SIGSTOP)
-        assert told.process.stdin is not None
-        told.process.stdin.write(b"\n")
-        assert await told.line() == "ready"
-        told.tell(signal.SIGTERM)
-        told.tell(signal.SIGTERM)
-        assert await told.line() == "ready"
+        assert child.process.stdin is not None
+        child.process.stdin.write(b"\n")
+        assert await child.line() == "ready"
+        child.send_signal(signal.SIGTERM)
+        child.send_signal(signal.SIGTERM)
+        assert await child.line() == "ready"
         with pytest.raises(TimeoutError):
-            await asyncio.wait_for(told.process.wait(), 5 * ECHO)
-        told.tell(signal.SIGTERM)
-        status, errors = await told.end()
+            await asyncio.wait_for(child.process.wait(), 5 * ECHO)
+        child.send_signal(signal.SIGTERM)
+        status, errors = await child.end()
         assert status == 143
         assert "notes 1 to 1" in errors
         assert "Traceback" not in errors
@@ -131,14 +131,14 @@ except KeyboardInterrupt:
     print("caught")
 print(signal.getsignal(signal.SIGTERM) is signal.SIG_DFL, signal.getsignal(signal.SIGINT) is signal.default_int_handler)
 """
-    async with program(text) as told:
-        told.tell(signal.SIGINT)
-        assert await told.line() == "caught"
-        assert await told.line() == "True True"
-        assert await told.end() == (0, "")
+    async with program(text) as child:
+        child.send_signal(signal.SIGINT)
+        assert await child.line() == "caught"
+        assert await child.line() == "True True"
+        assert await child.end() == (0, "")
 
 
-async def test_a_loop_that_has_no_turn_is_interrupted_by_the_second_signal() -> None:
+async def test_a_blocked_loop_is_interrupted_by_the_second_signal() -> None:
     text = """
 async def main():
     ready()
@@ -148,15 +148,15 @@ async def main():
         ready()
 broker.run(main())
 """
-    async with program(text) as told:
-        told.tell(signal.SIGTERM)
-        await asyncio.sleep(0.3)  # else it is the same word
-        told.tell(signal.SIGTERM)
-        assert await told.line() == "ready"
-        assert await told.end() == (143, "")
+    async with program(text) as child:
+        child.send_signal(signal.SIGTERM)
+        await asyncio.sleep(0.3)  # otherwise the two signals count as one
+        child.send_signal(signal.SIGTERM)
+        assert await child.line() == "ready"
+        assert await child.end() == (143, "")
 
 
-async def test_a_program_that_sees_to_a_signal_itself_goes_on_doing_so() -> None:
+async def test_a_programs_own_signal_handler_stays_installed() -> None:
     text = """
 signal.signal(signal.SIGTERM, lambda *_: print("mine", flush=True))
 async def main():
@@ -164,12 +164,12 @@ async def main():
     await asyncio.to_thread(sys.stdin.readline)
 broker.run(main())
 """
-    async with program(text) as told:
-        told.tell(signal.SIGTERM)
-        assert await told.line() == "mine"
-        assert told.process.stdin is not None
-        told.process.stdin.write(b"\n")
-        assert await told.end() == (0, "")
+    async with program(text) as child:
+        child.send_signal(signal.SIGTERM)
+        assert await child.line() == "mine"
+        assert child.process.stdin is not None
+        child.process.stdin.write(b"\n")
+        assert await child.end() == (0, "")
 
 
 async def test_a_child_process_can_be_ended() -> None:
@@ -189,12 +189,12 @@ async def main():
     print(child.exitcode, flush=True)
 broker.run(main())
 """
-    async with program(text) as told:
-        assert await told.line() == str(-signal.SIGTERM)
+    async with program(text) as child:
+        assert await child.line() == str(-signal.SIGTERM)
 
 
 async def test_two_loops_in_two_threads() -> None:
-    """A hub on one, a spoke on the other."""
+    """A hub runs in one thread and a spoke in the other."""
     text = """
 import threading
 tickets, stop = [], threading.Event()

@@ -1,8 +1,8 @@
-//! iroh-gossip alone: one author, N spokes with an endpoint each, one event a message, iroh-gossip's own settings except
-//! for the message size. No hub, no signature, no sequence and no repair: what is lost stays lost.
+//! A baseline with iroh-gossip alone: one publisher and N spokes, each with its own endpoint, and one event per
+//! message. It uses iroh-gossip's defaults except for the message size. There is no hub, signature, ordering or repair.
 //!
-//! `bare_gossip SPOKES EVENTS SIZE RATE` (events a second; 0: flat out) prints one line of JSON. The author has a thread
-//! of its own, the spokes share two, as in the run that it stands beside.
+//! `bare_gossip SPOKES EVENTS SIZE RATE` prints one line of JSON. RATE is in events per second; 0 means full speed.
+//! The publisher has its own thread and the spokes share two, as in the benchmark of our hub.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -26,20 +26,21 @@ type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 const SPOKE_THREADS: usize = 2;
 const MESSAGE_BYTES: usize = 4_096;
 const JOIN_LIMIT: Duration = Duration::from_secs(60);
-/// The overlay comes to rest before it is measured.
+/// The wait for the swarm to converge before the measurement.
 const SETTLE: Duration = Duration::from_secs(2);
-/// What has not come so long after the last delivery is missing.
+/// Events that have not arrived this long after the last delivery count as missing.
 const QUIET: Duration = Duration::from_secs(3);
 const RUN_LIMIT: Duration = Duration::from_secs(120);
-/// A message that is not taken for so long never will be: the actors of two members wait for room at each other, and none
-/// of them reads meanwhile. Seen flat out in 3 runs of 9 on a busy machine. What was published until then counts.
+/// A broadcast that blocks for this long is deadlocked: the actors of two members each wait for space in the other's
+/// queue, and neither reads. This happened at full speed in 3 of 9 runs on a busy machine. The events published until
+/// then are counted.
 const STUCK: Duration = Duration::from_secs(10);
-/// Messages before the first that counts: plumtree finds its tree with them.
-const WARM: u64 = 200;
+/// The number of warm-up messages, with which Plumtree forms its broadcast tree.
+const WARM_UP_MESSAGES: u64 = 200;
 const WARM_PAUSE: Duration = Duration::from_millis(20);
 const WARM_NUMBER: u64 = u64::MAX;
 const HEADER: usize = 16;
-/// Events that one subscription may lag behind, the default of iroh-gossip.
+/// The number of events by which a subscription may lag; the default of iroh-gossip.
 const CAPACITY: usize = 2_048;
 
 #[derive(Clone, Copy)]
@@ -50,14 +51,14 @@ struct Run {
     rate: f64,
 }
 
-/// What all threads see.
+/// The state that the publisher's and the spokes' threads share.
 struct Shared {
     lookup: MemoryLookup,
     start: Instant,
     joined: AtomicUsize,
     received: AtomicU64,
     lagged: AtomicU64,
-    /// When the last delivery was, in ns since `start`.
+    /// The time of the last delivery, in nanoseconds since `start`.
     last: AtomicU64,
 }
 
@@ -90,9 +91,10 @@ async fn join(shared: &Shared, peers: Vec<EndpointId>) -> Result<(Endpoint, Rout
     Ok((endpoint, router, topic))
 }
 
-/// One spoke: takes what comes, and keeps how long each event took.
-async fn spoke(shared: Arc<Shared>, author: EndpointId, late: mpsc::UnboundedSender<u64>) {
-    let (_endpoint, _router, mut topic) = join(&shared, vec![author]).await.expect("a spoke joins");
+/// Runs one spoke, which counts the events it receives and reports the latency of each.
+async fn spoke(shared: Arc<Shared>, publisher: EndpointId, latency_tx: mpsc::UnboundedSender<u64>) {
+    let (_endpoint, _router, mut topic) =
+        join(&shared, vec![publisher]).await.expect("a spoke joins");
     timeout(JOIN_LIMIT, topic.joined())
         .await
         .expect("a neighbour in time")
@@ -106,7 +108,7 @@ async fn spoke(shared: Arc<Shared>, author: EndpointId, late: mpsc::UnboundedSen
                 };
                 if field(0) != WARM_NUMBER {
                     let now = shared.now();
-                    let _ = late.send(now - field(8));
+                    let _ = latency_tx.send(now - field(8));
                     shared.received.fetch_add(1, Relaxed);
                     shared.last.fetch_max(now, Relaxed);
                 }
@@ -128,17 +130,17 @@ fn message(shared: &Shared, number: u64, size: usize) -> Bytes {
     bytes.into()
 }
 
-/// When publishing began and ended, and whether it ended early, stuck.
+/// The start and end time of publishing, and whether it ended early in a deadlock.
 struct Published {
     began: u64,
     ended: u64,
     stuck: bool,
 }
 
-/// Publishes and waits for what comes.
+/// Publishes the events and waits for their delivery.
 async fn publish(shared: &Shared, run: Run, topic: GossipTopic) -> Result<Published> {
     let (sender, mut receiver) = topic.split();
-    // Somebody must read it, or its queue is in the way.
+    // The receiver must be drained, or its full queue gets in the way of publishing.
     tokio::spawn(async move { while receiver.next().await.is_some() {} });
     let deadline = Instant::now() + JOIN_LIMIT;
     while shared.joined.load(Relaxed) < run.spokes {
@@ -148,7 +150,7 @@ async fn publish(shared: &Shared, run: Run, topic: GossipTopic) -> Result<Publis
         sleep(Duration::from_millis(10)).await;
     }
     sleep(SETTLE).await;
-    for _ in 0..WARM {
+    for _ in 0..WARM_UP_MESSAGES {
         sender
             .broadcast(message(shared, WARM_NUMBER, run.size))
             .await?;
@@ -202,17 +204,17 @@ fn on_a_runtime<T>(work: impl Future<Output = T>) -> T {
 fn start_spokes(
     shared: &Arc<Shared>,
     count: usize,
-    author: EndpointId,
-    late: &mpsc::UnboundedSender<u64>,
+    publisher: EndpointId,
+    latency_tx: &mpsc::UnboundedSender<u64>,
 ) {
     for thread in 0..SPOKE_THREADS {
-        let (shared, late) = (shared.clone(), late.clone());
+        let (shared, latency_tx) = (shared.clone(), latency_tx.clone());
         let share = count / SPOKE_THREADS + usize::from(thread < count % SPOKE_THREADS);
-        // Not joined: the process ends when the figures are out.
+        // The thread is not joined: the process exits once it has printed the results.
         thread::spawn(move || {
             on_a_runtime(async {
                 let all: Vec<_> = (0..share)
-                    .map(|_| tokio::spawn(spoke(shared.clone(), author, late.clone())))
+                    .map(|_| tokio::spawn(spoke(shared.clone(), publisher, latency_tx.clone())))
                     .collect();
                 for one in all {
                     let _ = one.await;
@@ -241,10 +243,10 @@ fn main() -> Result<()> {
         lagged: AtomicU64::default(),
         last: AtomicU64::default(),
     });
-    let (late, mut latencies) = mpsc::unbounded_channel();
+    let (latency_tx, mut latencies) = mpsc::unbounded_channel();
     let published = on_a_runtime(async {
         let (endpoint, _router, topic) = join(&shared, vec![]).await?;
-        start_spokes(&shared, run.spokes, endpoint.id(), &late);
+        start_spokes(&shared, run.spokes, endpoint.id(), &latency_tx);
         publish(&shared, run, topic).await
     })?;
     let mut all = Vec::new();
