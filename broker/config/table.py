@@ -2,7 +2,7 @@
 
 To rename a key, annotate the new field with :func:`renamed` and add a property with the old name. The old name then
 works in TOML files, ``BROKER_*`` variables, constructor keywords, ``model_validate``, ``model_copy`` and attribute
-reads, without a warning.
+reads, without a warning. ``model_dump`` writes the old name, because released programs read and edit its result.
 """
 
 from __future__ import annotations
@@ -18,7 +18,9 @@ __all__ = ["Table", "old_names", "renamed"]
 class Table(BaseModel):
     """An immutable table of config keys. Every key has a type and a default, and unknown keys are rejected."""
 
-    model_config = ConfigDict(frozen=True, extra="forbid", use_attribute_docstrings=True, hide_input_in_errors=True)
+    model_config = ConfigDict(
+        frozen=True, extra="forbid", use_attribute_docstrings=True, hide_input_in_errors=True, serialize_by_alias=True
+    )
 
     def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
         """Return a copy of this table with some values replaced.
@@ -34,7 +36,7 @@ class Table(BaseModel):
 
 def renamed(old: str, *, to: str) -> Any:
     """Return the annotation for the field ``to`` that makes validation accept the name ``old`` as well."""
-    return Field(validation_alias=AliasChoices(to, old))
+    return Field(validation_alias=AliasChoices(to, old), serialization_alias=old)
 
 
 def old_names(model: type[BaseModel]) -> dict[str, str]:

@@ -134,3 +134,12 @@ def test_only_new_names_are_listed():
     keys = {row.key for row in describe_keys()}
     assert keys.issuperset(new for _, new, _ in RENAMED)
     assert keys.isdisjoint(old for old, _, _ in RENAMED)
+
+
+def test_a_dump_has_the_released_keys_and_can_be_edited_and_loaded():
+    dump = HubConfig().model_dump()
+    dump["names"]["tries"] += 1
+    dump["topics"]["keep"] = {"a.>": False}
+    config = HubConfig.model_validate(dump)
+    assert config.groups.max_attempts == HubConfig().groups.max_attempts + 1
+    assert list(config.topics.retention) == ["a.>"]

@@ -127,8 +127,8 @@ async def test_the_example_worker_survives_kill_9_of_itself_and_of_the_hub(hub, 
     worker.end(signal.SIGTERM)
     said += worker.stdout.read().decode().splitlines()
     assert {one for one in said if one.startswith("done")} == {f"done {n}" for n in range(24)}
-    begun = [one for one in said if one.startswith("begun")]
-    assert len(begun) == len(set(begun)), "a redelivered event is flagged"
+    started = [one for one in said if one.startswith("started")]
+    assert len(started) == len(set(started)), "a redelivered event is flagged"
     assert row["dead"] == row["lost"] == 0
 
 
@@ -136,17 +136,17 @@ async def test_a_frozen_member_loses_its_event_and_a_slow_one_does_not(hub, star
     hub(session_timeout=2.0)
     await publish("jobs.resize", {"picture": "a", "seconds": 3})
     frozen = start(command=example("09_worker"))
-    assert await line(frozen) == "begun a"
+    assert await line(frozen) == "started a"
     frozen.process.send_signal(signal.SIGSTOP)
     slow = start(command=example("09_worker"))
-    assert [await line(slow), await line(slow)] == ["again a", "done a"]
+    assert [await line(slow), await line(slow)] == ["redelivered a", "done a"]
     await at_rest()
     slow.end(signal.SIGTERM)
     assert slow.stdout.read() == b""
     frozen.process.send_signal(signal.SIGCONT)
     assert await line(frozen) == "done a"
     await publish("jobs.resize", {"picture": "b"})
-    assert [await line(frozen) for _ in range(2)] == ["begun b", "done b"]
+    assert [await line(frozen) for _ in range(2)] == ["started b", "done b"]
 
 
 async def test_an_event_that_kills_its_members_becomes_a_dead_letter_and_no_other(hub, start):

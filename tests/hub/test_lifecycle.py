@@ -347,7 +347,7 @@ async def test_a_listening_spoke_refuses_peers_without_its_secret_and_sends_them
         async with a_peer(without, hello=False) as stranger:
             stranger.say("hub.register", {"operations": [], **first})
             code, reason = await stranger.end()
-            assert (code, "no secret of its ticket" in reason) == (CloseCode.NOT_ADMITTED, True)
+            assert (code, "neither the secret of its ticket" in reason) == (CloseCode.NOT_ADMITTED, True)
             assert stranger.received == []
     async with a_peer(without, hello=False) as stranger:
         stranger.raw(b"not JSON")

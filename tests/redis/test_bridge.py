@@ -15,7 +15,7 @@ from broker.targets.redis_bridge import Bridge
 from tests.cli.processes import broker
 from tests.redis.servers import PASSWORD, LossyProxy
 from tests.rig import a_hub, details, spokes, take, until
-from tests.targets.links import Ear
+from tests.targets.rig import EventRecorder
 
 pytestmark = pytest.mark.system
 
@@ -100,13 +100,13 @@ async def test_one_topic_goes_both_ways_without_a_loop(scene, server, history):
     server.client.publish("in.t", "junk")
     server.client.xadd(KEY, {"event": "junk"})
     async with create_redis_event_target(server.url, history=history) as target:
-        ear = Ear(target, "in.t")
+        ear = EventRecorder(target, "in.t")
         for turn in (0, 2, 4):
             target.dispatch_event(Event("in.t", turn))
             assert details(await take(scene.events, 1)) == [turn]
             await scene.spoke.publish("in.t", turn + 1)
             assert details(await take(scene.events, 1)) == [turn + 1]
-            await ear.hears(turn + 2)
+            await ear.wait_for(turn + 2)
         row = await stopped(bridge)
     assert (ear.details, ear.events[1].meta["author"]) == (list(range(6)), scene.spoke.node_id)
     assert (row["in"], row["bad"], row["lost"]) == (3, 1, 0)

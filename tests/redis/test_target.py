@@ -11,7 +11,7 @@ from broker.redis import Missed, RedisFails, Server, channels
 from broker.redis.stream import KEY
 from broker.targets import CLOSE, DRAIN, ERROR, Event, create_redis_event_target
 from tests.redis.servers import PASSWORD, LossyProxy, RedisServer
-from tests.targets.links import Ear, dispatch
+from tests.targets.rig import EventRecorder, dispatch
 
 pytestmark = pytest.mark.system
 either_way = pytest.mark.parametrize("history", [0, 1000], ids=["pubsub", "stream"])
@@ -19,9 +19,9 @@ either_way = pytest.mark.parametrize("history", [0, 1000], ids=["pubsub", "strea
 
 async def ears(target):
     """Return listeners for events and for errors, once the event 0 has made the round trip."""
-    ear, errors = Ear(target, "t"), Ear(target, ERROR)
+    ear, errors = EventRecorder(target, "t"), EventRecorder(target, ERROR)
     target.dispatch_event(Event("t", 0))
-    await ear.hears()
+    await ear.wait_for()
     return ear, errors
 
 
@@ -40,10 +40,10 @@ async def test_events_dispatched_while_redis_is_down_are_sent_afterwards(server,
     async with create_redis_event_target(server.url, history=history) as target:
         ear, errors = await ears(target)
         server.kill()
-        await errors.hears()
+        await errors.wait_for()
         assert target.dispatch_event(Event("t", 1))
         server.start()
-        await ear.hears(2)
+        await ear.wait_for(2)
     assert ear.details == [0, 1]
     assert type(errors.details[0]) is RedisFails
     assert any("was disconnected for" in str(error) for error in errors.details) == (not history)
@@ -55,7 +55,7 @@ async def test_a_late_target_begins_now_or_with_the_history(server):
         for number in range(1, 6):
             first.dispatch_event(Event("t", number))
     async with create_redis_event_target(server.url, history=9, since="start") as whole:
-        ear, errors = Ear(whole, "t"), Ear(whole, ERROR)
+        ear, errors = EventRecorder(whole, "t"), EventRecorder(whole, ERROR)
     async with create_redis_event_target(server.url, history=9) as late:
         own, _ = await ears(late)
     assert (ear.details, errors.details, own.details) == ([3, 4, 5], [], [0])
@@ -85,24 +85,24 @@ async def test_a_rollback_to_an_older_snapshot_is_reported(tmp_path):
             ear, errors = await ears(target)
             server.client.save()
             add(server, [1])
-            await ear.hears(2)
+            await ear.wait_for(2)
             server.kill()
             server.start()
             add(server, [2, 3])
-            await ear.hears(4)
+            await ear.wait_for(4)
     assert ear.details == [0, 1, 2, 3]
     assert [type(error) for error in errors.details] == [RedisFails, Missed]
 
 
 async def test_while_redis_is_full_the_queue_fills_and_nothing_is_lost(server):
     async with create_redis_event_target(server.url, history=100) as target:
-        (ear, errors), drained, sent = await ears(target), Ear(target, DRAIN), 0
+        (ear, errors), drained, sent = await ears(target), EventRecorder(target, DRAIN), 0
         with server.full():
             while target.dispatch_event(Event("t", [sent, "x" * 100_000])):
                 sent += 1
-            await errors.hears()
+            await errors.wait_for()
             assert (len(ear.events), drained.events) == (1, [])
-        await drained.hears()
+        await drained.wait_for()
     assert [number for number, _ in ear.details[1:]] == list(range(10))
     assert ["maxmemory" in str(error) for error in errors.details] == [True]
 
@@ -114,9 +114,9 @@ async def test_a_slow_server_times_out_without_duplicates(server, monkeypatch, h
         with server.frozen(), monkeypatch.context() as patch:
             patch.setattr("broker.redis.server.REPLY_TIMEOUT", 0.2)
             target.dispatch_event(Event("t", 1))
-            await errors.hears()
+            await errors.wait_for()
         await dispatch(target, Event("t", 2))
-        await Ear(target, "t").hears()
+        await EventRecorder(target, "t").wait_for()
     assert "no answer within" in str(errors.details[0])
     assert ear.details == [0, 1, 2] or (ear.details == [0, 2] and "1 events were being sent" in str(errors.details))
 
@@ -126,8 +126,8 @@ async def test_a_silent_subscription_is_found_out(server, monkeypatch):
     async with create_redis_event_target(server.url) as target:
         _, errors = await ears(target)
         with server.frozen():
-            await errors.hears()
-        assert [type(one.detail) for one in await errors.hears(2)] == [RedisFails, Missed]
+            await errors.wait_for()
+        assert [type(one.detail) for one in await errors.wait_for(2)] == [RedisFails, Missed]
 
 
 async def test_a_batch_whose_answer_was_lost_is_in_the_stream_once(server):
@@ -135,7 +135,7 @@ async def test_a_batch_whose_answer_was_lost_is_in_the_stream_once(server):
         ear, errors = await ears(target)
         line.cut_at = b"once"
         target.dispatch_event(Event("t", "once"))
-        await errors.hears()
+        await errors.wait_for()
     assert (ear.details, server.client.xlen(KEY), target.closed.error) == ([0, "once"], 2, None)
 
 
@@ -150,14 +150,14 @@ async def test_closing_while_redis_is_down_reports_the_unsent_events(server, his
 @either_way
 async def test_a_wrong_password_closes_the_target(server, history, caplog):
     target = create_redis_event_target(server.url.replace(PASSWORD, "mistaken"), history=history)
-    [close] = await Ear(target, CLOSE).hears()
+    [close] = await EventRecorder(target, CLOSE).wait_for()
     assert isinstance(close.detail.error, ConnectionLost)
     assert ("password" in caplog.text, "mistaken" in caplog.text) == (True, False)
 
 
 async def test_a_key_that_is_not_a_stream_closes_the_target(server):
     server.client.set("theirs", "kept")
-    [close] = await Ear(create_redis_event_target(server.url, history=1, stream="theirs"), CLOSE).hears()
+    [close] = await EventRecorder(create_redis_event_target(server.url, history=1, stream="theirs"), CLOSE).wait_for()
     assert ("WRONGTYPE" in close.detail.reason, server.client.get("theirs")) == (True, b"kept")
 
 
