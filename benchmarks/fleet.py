@@ -79,7 +79,7 @@ class Plan:
     rounds: int
     scale: float = 1.0
     parallel: int = 1
-    """How many runs of ``stream`` and ``nats`` may overlap. ``ours`` needs the processors and always runs alone."""
+    """The most runs of ``stream`` and ``nats`` that may overlap. ``ours`` needs all cores and always runs alone."""
 
 
 def check(plan: Plan) -> None:

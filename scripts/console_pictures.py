@@ -43,7 +43,7 @@ async def sell(spoke: Spoke) -> None:
 
 
 async def read(spoke: Spoke, pattern: str, pause: float) -> None:
-    async with spoke.subscribe(pattern, patience=0) as events:
+    async with spoke.subscribe(pattern, max_block=0) as events:
         async for _ in events:
             await asyncio.sleep(pause)
 

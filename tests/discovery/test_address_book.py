@@ -77,7 +77,7 @@ def row(node_id: object) -> dict[str, object]:
 
 
 @pytest.mark.parametrize(
-    ("content", "why"),
+    ("content", "reason"),
     [
         (b"", "cannot be read"),
         (b'{"version":1,"peers":[{"id":"', "cannot be read"),
