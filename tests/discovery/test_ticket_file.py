@@ -55,6 +55,6 @@ async def test_a_spoke_logs_that_its_hub_is_unreachable(caplog: pytest.LogCaptur
         ticket = hub.ticket
     app = Spoke("patient", options=FAST)
     serving = asyncio.create_task(app.run(ticket))
-    await until(lambda: any(line.startswith("not connected yet, trying on: ") for line in caplog.messages))
+    await until(lambda: any(line.startswith("not connected yet, still trying: ") for line in caplog.messages))
     await app.close()
     await serving
