@@ -238,14 +238,15 @@ class CallAborted(CallError):
 
 
 class ExecutionFailed(CallError):
-    """The operation's handler raised an exception, or its spoke disconnected (which is ``retryable``)."""
+    """A call failed because the operation's handler raised an exception, or because the spoke that served it
+    disconnected (which is ``retryable``)."""
 
     code = "EXECUTION_ERROR"
 
 
 class HubAway(ExecutionFailed, ConnectError):
-    """There is no connection to the hub. The call was not sent, or its response was lost, in which case the operation
-    may have run. Not ``retryable`` if the hub has refused this spoke."""
+    """A call failed because the spoke has no connection to the hub. The call was not sent, or its response was lost, in
+    which case the operation may have run. Not ``retryable`` if the hub has refused this spoke."""
 
 
 class UnknownFailure(CallError):

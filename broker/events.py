@@ -80,7 +80,8 @@ class Event(Message):
 
     @property
     def reliable(self) -> bool:
-        """Whether the event has a sequence number, so that verdicts cover it. False for a datagram."""
+        """Whether the event has a sequence number, so that its loss would be detected and show in the subscription's
+        verdict. False for a datagram."""
         return "seq" in self.meta
 
     # Consumer groups override the following. Other subscriptions neither acknowledge nor redeliver events.

@@ -45,7 +45,8 @@ class Issued:
 
 
 class Authority:
-    """A new certificate authority. It writes its own certificate to ``ca.pem`` in ``directory``."""
+    """A newly generated TLS certificate authority for labs and tests. It writes its own certificate to ``ca.pem`` in
+    ``directory``."""
 
     def __init__(self, directory: Path) -> None:
         self._directory, self._secret = directory, ext.generate_secret()

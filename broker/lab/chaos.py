@@ -43,9 +43,9 @@ __all__ = [
 
 POLL_INTERVAL: Final = 0.25
 RECOVERY_TIMEOUT: Final = 60.0
-"""Seconds that each health check before and after a scenario may take to become true."""
+"""Seconds that each health check of the testbed, before and after a fault scenario, may take to pass."""
 DIRECT_PATH_TIMEOUT: Final = 150.0
-"""Seconds within which all spokes must have a direct path.
+"""Seconds within which all spokes of a testbed with NAT must have a direct (not relayed) path to their hub.
 
 iroh looks for one only every minute (its UPGRADE_INTERVAL), and fails until it has learned of a new port.
 """
@@ -59,10 +59,11 @@ UNACCOUNTED: Final = (
     'sum(broker_spoke_events_published_total{job="spoke"})'
     f" - sum({OBSERVER_METRICS['received']}) - sum({OBSERVER_METRICS['lost']})"
 )
-"""A query for published events that the observer has neither received nor reported as lost. Normally they are in
-flight."""
+"""A Prometheus query for the published events that the testbed's observing subscriber has neither received nor reported
+as lost. Normally they are in flight."""
 IN_FLIGHT_TOLERANCE: Final = '5 * sum(rate(broker_spoke_events_published_total{job="spoke"}[30s]))'
-"""A query for how much UNACCOUNTED may change during a scenario.
+"""A Prometheus query for how much the number of events neither received nor reported as lost (UNACCOUNTED) may change
+during a fault scenario.
 
 It allows for events in flight, and for nodes and observer being scraped at different moments (every 1 to 2 s).
 """
@@ -111,7 +112,8 @@ class Faults(Protocol):
         """Raise UsageError if this testbed cannot run the scenario."""
 
     def apply(self, step: Step, context: StepContext) -> None:
-        """Carry out a scenario step. The runner handles ``see`` and ``wait`` steps itself."""
+        """Inject or undo the fault that one step of a scenario describes. The runner handles ``see`` and ``wait`` steps
+        itself."""
 
     def restore(self) -> None:
         """Undo all injected faults, even if the scenario ended early."""
@@ -122,7 +124,8 @@ class Faults(Protocol):
 
 
 def draw_spokes(spokes: Iterable[str], seed: int) -> dict[str, list[str]]:
-    """Choose the spokes that the selectors "one", "half" and "rest" stand for, at random from ``seed``."""
+    """Choose, at random from ``seed``, the spokes that a fault scenario means when it targets "one", "half" or the
+    "rest"."""
     drawn = list(spokes)
     random.Random(seed).shuffle(drawn)
     middle = len(drawn) // 2
@@ -130,8 +133,8 @@ def draw_spokes(spokes: Iterable[str], seed: int) -> dict[str, list[str]]:
 
 
 def busiest_hub(prometheus: str) -> str:
-    """Return the name of the hub with the most spokes, or hub1 without data. A fault in another hub would
-    prove little."""
+    """Ask Prometheus for the name of the hub with the most spokes; hub1 if there is no data. Faults target that hub,
+    since a fault in another would prove little."""
     hubs = _query(prometheus, "sum by (node) (broker_spokes_connected)")
     return max(hubs, key=itemgetter(1), default=({"node": "hub1"}, 0.0))[0]["node"]
 
@@ -220,8 +223,8 @@ class Chaos:
             self._wait(POLL_INTERVAL)
 
     def _check_not_yet_true(self) -> None:
-        """Raise CheckFailed if the first ``see`` query is already true, because it would then not show the fault's
-        effect."""
+        """Raise CheckFailed if the Prometheus query that is to detect the scenario's fault (its first ``see`` step) is
+        already true before any fault is injected."""
         first = next(step.see for step in self._scenario.steps if step.see is not None)
         if any(self._query(first)):
             raise CheckFailed(f"already true before any fault was injected: {first}")
@@ -255,7 +258,8 @@ class Chaos:
         return [value for _, value in _query(self._faults.prometheus, expression)]
 
     def _check_traffic(self, when: str) -> None:
-        """Wait until all processes are up and connected (directly, in a lab with NAT) and events reach the observer."""
+        """Wait until all testbed processes are up and connected (directly, in a lab with NAT), and events reach the
+        observing subscriber."""
         targets, connected = self._faults.expected_counts()
         self.expect(f'(sum(up{{job=~"hub|spoke|observer"}}) == {targets})', RECOVERY_TIMEOUT)
         self.expect(f"(sum(broker_spoke_connected) == {connected})", RECOVERY_TIMEOUT)
@@ -270,7 +274,8 @@ class Chaos:
         return {what: self._wait_for_value(f"sum({metric})") for what, metric in OBSERVER_METRICS.items()}
 
     def _check_verdicts(self) -> None:
-        """Check the observer's verdicts for the events since the scenario began. Earlier losses do not count."""
+        """Raise CheckFailed if the observing subscriber's counts of lost and unaccounted events are worse than the
+        fault scenario allows. Earlier losses do not count."""
         self.expect('(sum(broker_observer_sequences{verdict="pending"}) == bool 0)', RECOVERY_TIMEOUT)
         counts = self._observer_counts()
         if counts["received"] >= self._before["received"]:  # otherwise the observer has restarted

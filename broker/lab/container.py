@@ -25,7 +25,8 @@ from broker.lab.scenario import Scenario, Step
 __all__ = ["ContainerFaults", "HubProcess", "hub_process", "paused_pids"]
 
 SERVICES: Final = {"hubs": ("hub1", "hub2"), "spokes": ("spoke",), "observer": ("observer",)}
-"""The Compose service names, which the testbed's DNS resolves, for each selector that scenarios use."""
+"""The Docker Compose service names behind each group of processes that a fault scenario can target. The testbed's DNS
+resolves them."""
 RESTART_TIMEOUT: Final = 15.0
 """Seconds within which the container must have restarted a killed hub."""
 COMMAND_TIMEOUT: Final = 20.0
@@ -131,8 +132,8 @@ class ContainerFaults:
             time.sleep(0.05)
 
     def _cut(self, step: Step) -> None:
-        """Drop the packets from ``step.cut`` to ``step.from_``, and in the other direction too unless
-        ``step.one_way``."""
+        """Partition the network with firewall rules: drop the packets from the hosts ``step.cut`` to the hosts
+        ``step.from_``, and in the other direction too unless ``step.one_way``."""
         sends = step.cut == self.hub
         others = ", ".join(self._members(step.from_ if sends else str(step.cut)))
         if not others:
@@ -143,7 +144,8 @@ class ContainerFaults:
             _nft(f"add rule {TABLE} arriving ip saddr {{ {others} }} drop")
 
     def _members(self, selector: str) -> list[str]:
-        """Resolve a scenario's selector to IP addresses. Selectors for several members exclude this hub."""
+        """Return the IP addresses of the containers that a fault scenario's target, such as "spokes" or "half", stands
+        for. Targets that name a group exclude this container's hub."""
         spokes = sorted(_addresses("spoke"))
         own = _addresses(self.hub)
         hubs = [address for name in SERVICES["hubs"] for address in _addresses(name) if address not in own]
@@ -152,7 +154,7 @@ class ContainerFaults:
         return groups[selector] if selector in groups else _addresses(selector)
 
     def restore(self) -> None:
-        """Undo all faults, including any that an earlier, killed run left behind."""
+        """Undo all faults injected into the hub, including any that an earlier, killed run left behind."""
         self._reset_firewall()
         if self._supervisor:
             self._start()

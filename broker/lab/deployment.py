@@ -38,7 +38,7 @@ __all__ = ["Deployment"]
 
 BROKER: Final = (sys.executable, "-m", "broker")
 SPOKE_WORKER: Final = (sys.executable, "-P", fleet_worker.__file__)
-"""The command that starts a fleet process.
+"""The command that starts a fleet: one process that runs many spokes on the emulated network.
 
 It runs the file by path, so that the environment decides which ``broker`` it imports. -P keeps the file's folder out
 of sys.path.
@@ -46,14 +46,15 @@ of sys.path.
 HUB_PORT: Final = 4433
 RELAY_PORT: Final = 3340
 METRICS: Final = ("127.0.0.1", 9464)
-"""The hub's HTTP address. It is on the namespace's loopback, so that scrapes are neither delayed nor counted as
-traffic."""
+"""The address at which the hub on the emulated network serves its metrics over HTTP. It is on the namespace's loopback,
+so that scrapes are neither delayed nor counted as traffic."""
 START_SECONDS: Final = 60.0
 POLL_SECONDS: Final = 0.05
 
 
 class Deployment:
-    """An async context manager that creates the network, and at the end kills every process on it.
+    """An async context manager that creates an emulated wide-area network on which to start a hub, a relay and spokes,
+    and at the end kills every process on it.
 
     Args:
         directory: The working directory of all processes. It receives ``ticket``, ``hub.log``, ``relay.log`` and
@@ -62,7 +63,7 @@ class Deployment:
     """
 
     hub: subprocess.Popen[bytes]
-    """The hub that was started last."""
+    """The process of the hub that was started last."""
     relay: subprocess.Popen[bytes]
 
     def __init__(self, directory: Path, *, seed: int = 0) -> None:
@@ -80,7 +81,8 @@ class Deployment:
         await self._cleanup.aclose()
 
     async def start_relay(self) -> None:
-        """Start ``broker relay`` with TLS on the host RELAY. Hubs and spokes that start afterwards use it."""
+        """Start ``broker relay`` with TLS on the emulated network's relay host. Hubs and spokes that start afterwards
+        use it."""
         authority = Authority(self.directory / "relay")
         issued = authority.issue("relay", [address(RELAY)])
         flags = ["--open", "--bind", f"{address(RELAY)}:{RELAY_PORT}", "--name", address(RELAY)]
@@ -89,7 +91,8 @@ class Deployment:
         self._relay_ca = authority.file
 
     async def start_hub(self, *flags: str, config: str = "", env: Mapping[str, str] | None = None) -> None:
-        """Start an open hub on the host HUB and wait for its ticket. May be called again after :meth:`kill_hub`.
+        """Start a hub that admits every spoke on the emulated network, and wait for its ticket. May be called again
+        after :meth:`kill_hub`.
 
         Args:
             flags: Further arguments of ``broker hub``, such as ``"--data", "data"``.
@@ -113,7 +116,8 @@ class Deployment:
         self.hub.wait()
 
     async def start_server(self, command: Sequence[str], host: int, port: int, *, log: str) -> subprocess.Popen[bytes]:
-        """Start any program, and wait until it accepts TCP connections on this host and port."""
+        """Start a server program on the emulated network, and wait until it accepts TCP connections on this host and
+        port."""
 
         def listening() -> bool:
             with self.wan.open_socket(host, socket.SOCK_STREAM) as probe:
@@ -127,12 +131,12 @@ class Deployment:
     async def start_fleet(
         self, *, env: Mapping[str, str] | None = None, command: Sequence[str] = SPOKE_WORKER, server: str = ""
     ) -> Fleet:
-        """Start a fleet process, as yet without spokes.
+        """Start a fleet: a process that can run many spokes on the emulated network. It has none until `Fleet.connect`.
 
         Args:
             env: Additional environment variables. With ``PYTHONPATH`` set to a directory that holds the ``broker``
                 package of another release, including its extension, the spokes are of that release.
-            command: Another program that serves a ``fleet_worker.Worker``, for the clients of another broker.
+            command: Another program that serves a ``fleet_worker.FleetWorker``, for another broker's clients.
             server: What the clients connect to; by default the ticket of the hub that was started last.
         """
 
@@ -146,7 +150,9 @@ class Deployment:
     async def run_broker(
         self, *arguments: str, timeout: float = 30.0, env: Mapping[str, str] | None = None
     ) -> subprocess.CompletedProcess[str]:
-        """Run a ``broker`` command to its end, from the host UNBOUND. ``@ticket`` names the hub.
+        """Run a ``broker`` CLI command on the emulated network, and return its exit status and output.
+
+        It runs on the host UNBOUND. The argument ``@ticket`` names the hub.
 
         Raises:
             subprocess.TimeoutExpired: The command ran for more than ``timeout`` seconds and was killed.
@@ -163,13 +169,14 @@ class Deployment:
             return subprocess.CompletedProcess(command, status, stdout.read(), stderr.read())
 
     async def metrics(self, prefix: str = "") -> dict[str, float]:
-        """Scrape the hub. Returns the samples whose name starts with ``prefix``, keyed as ``name{label="value"}``."""
+        """Scrape the hub's Prometheus metrics. Returns the samples whose name starts with ``prefix``, keyed as
+        ``name{label="value"}``."""
         lines = (await asyncio.to_thread(self._scrape)).splitlines()
         samples = (line.rpartition(" ") for line in lines if line.startswith(prefix) and not line.startswith("#"))
         return {series: float(value) for series, _, value in samples if series}
 
     def read_log(self, name: str = "hub") -> str:
-        """Return the output so far of ``hub``, ``relay`` or ``fleet``."""
+        """Return the log output so far of the process ``name``: ``hub``, ``relay`` or ``fleet``."""
         return self.wan.namespace.read_log(name)
 
     def _scrape(self) -> str:

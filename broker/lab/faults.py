@@ -124,7 +124,8 @@ class LabFaults:
                 context.note(f"the disk of {name} is full: {error.strerror}")
 
     def _restart_with_clock_offset(self, name: str, by: str) -> None:
-        """Restart a member with its clock shifted ``by``. Uses libfaketimeMT, as libfaketime deadlocks with threads."""
+        """Restart the lab process ``name`` with its wall clock shifted by the offset ``by``, such as ``+1d``. Uses
+        libfaketimeMT, as libfaketime deadlocks with threads."""
         self._lab.stop(name, signal.SIGTERM)
         library = next(iter(sorted(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"))), None)
         if library is None:

@@ -31,15 +31,15 @@ class FleetError(BrokerError):
 
 
 class Burst(NamedTuple):
-    """The events of one :meth:`Fleet.publish` call."""
+    """The numbers and the start time of the test events that one :meth:`Fleet.publish` call published."""
 
     numbers: list[int]
     started_at: float
 
 
 class Delivery(NamedTuple):
-    """One event that a subscriber of a fleet received. Times are from ``time.monotonic()``, which all
-    processes share."""
+    """One test event that a subscriber on the emulated network received, with the times of sending and arrival. Times
+    are from ``time.monotonic()``, which all processes share."""
 
     topic: str
     publisher: int
@@ -50,17 +50,18 @@ class Delivery(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class SubscriberReport:
-    """The events that one subscriber of a fleet has received since the last reset, and its current state."""
+    """The test events that one subscriber on the emulated network has received since the last reset, and its current
+    state."""
 
     deliveries: list[Delivery]
     """The received events in order of arrival, without duplicates."""
     duplicates: int
     out_of_order: int
-    """Events that arrived after a later event of the same publisher and topic."""
+    """The number of events that arrived after a later event of the same publisher and topic."""
     verdict: str = ""
-    """The subscription's verdict, or ``closed``."""
+    """The subscription's delivery status, such as ``complete`` or ``pending``; ``closed`` if its spoke is closed."""
     carriers: dict[str, str] = field(default_factory=dict)
-    """The current delivery mode of each topic from which the spoke has received events."""
+    """The current delivery mode (stream or gossip) of each topic from which the spoke has received events."""
     counts: dict[str, int] = field(default_factory=dict)
     gossip_counts: dict[str, int] = field(default_factory=dict)
     error: str = ""
@@ -77,7 +78,8 @@ class SubscriberReport:
 
 
 class Fleet:
-    """A fleet process. Its methods may run concurrently, and raise FleetError if they fail in the process."""
+    """A handle on a child process that runs many spokes on the emulated network. Its methods may run concurrently, and
+    raise FleetError if they fail in the process."""
 
     def __init__(
         self,
@@ -102,7 +104,8 @@ class Fleet:
         defaults: Callable[[], tuple[str, Mapping[str, Any]]],
         env: Mapping[str, str] | None = None,
     ) -> Self:
-        """Start a worker. ``defaults`` returns the ticket (or URL) and the spoke options for each :meth:`connect`."""
+        """Start a process that can run many spokes on the emulated network, and return its handle. ``defaults`` returns
+        the ticket (or URL) and the spoke options for each :meth:`connect`."""
         ours, theirs = socket.socketpair()
         with theirs:
             process = wan.namespace.start(command, log=LOG, env=env, stdin=theirs)
@@ -118,7 +121,7 @@ class Fleet:
         timeout: float = 30.0,
         **subscribe: Any,
     ) -> None:
-        """Start a spoke on each host, and return when the hub knows all their subscriptions.
+        """Start a spoke on each of these emulated hosts, and return when the hub knows all their subscriptions.
 
         A host that this fleet has closed before comes back with the same NodeId, and its report continues.
 
@@ -158,7 +161,7 @@ class Fleet:
         flush: bool = True,
         **options: Any,
     ) -> Burst:
-        """Publish numbered events, rotating through the topics and the hosts.
+        """Publish numbered test events from this process's spokes, rotating through the topics and the hosts.
 
         Args:
             topics: At least one topic.
@@ -179,27 +182,29 @@ class Fleet:
         return Burst(list(range(first, first + count)), started_at)
 
     async def flush(self, timeout: float = 60.0) -> None:
-        """Wait until the hub has acknowledged everything that this fleet has published."""
+        """Wait until the hub has acknowledged everything that this process's spokes have published."""
         await self._call("flush", timeout=timeout)
 
     async def wait(self, count: int, *, timeout: float = 30.0, hosts: Sequence[int] | None = None) -> bool:
-        """Wait until ``hosts`` (default: all connected subscribers) each have ``count`` distinct events since the last
-        reset. Returns False after ``timeout`` seconds."""
+        """Wait until the subscribers on ``hosts`` (default: all that are connected) have each received ``count``
+        distinct events since :meth:`report` last reset the counts. Returns False after ``timeout`` seconds."""
         return bool(await self._call("wait", count=count, timeout=timeout, hosts=hosts))
 
     async def report(self, *, reset: bool = True) -> dict[int, SubscriberReport]:
-        """Return each subscriber's report by host. With ``reset``, the next report and :meth:`wait` count from here."""
+        """Return what each subscriber has received, by host number. With ``reset``, the next report and :meth:`wait`
+        count from here."""
         return {
             host: SubscriberReport(**{**fields, "deliveries": [Delivery(*values) for values in fields["deliveries"]]})
             for host, fields in (await self._call_by_host("report", reset=reset)).items()
         }
 
     async def carriers(self, topic: str) -> dict[int, str]:
-        """Return the topic's present carrier at each connected spoke."""
+        """Return the topic's current delivery mode (stream or gossip) at each connected spoke, by host number."""
         return await self._call_by_host("carriers", topic=topic)
 
     async def positions(self) -> dict[int, Any]:
-        """Return ``Subscription.positions()`` of each subscriber, for :meth:`connect`."""
+        """Return each subscriber's offsets (``Subscription.positions()``) by host number, from which :meth:`connect`
+        can resume."""
         return await self._call_by_host("positions")
 
     async def package(self) -> str:

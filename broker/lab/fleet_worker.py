@@ -1,4 +1,5 @@
-"""The program of a fleet process: many spokes, each bound to its own address, that record what they receive.
+"""A child process of the testbed (a "fleet") that runs many spokes, each bound to its own address, and records the
+events that they receive.
 
 fleet.py starts this file as a script and calls its methods with JSON lines over a socket on standard input. The script
 also runs against older releases of the package, so it imports nothing from ``broker.lab`` and uses only API that the
@@ -38,7 +39,7 @@ class Inbox:
 
     def record(self, topic: str, detail: Json) -> None:
         publisher, number, sent_at = detail["publisher"], detail["number"], detail["sent_at"]
-        # Numbers restart with each publishing process; the time tells such events apart and orders them.
+        # Event numbers restart with each publishing process; the send time tells such events apart and orders them.
         identity = sent_at, number
         if identity in self._seen:
             self.duplicates += 1
@@ -55,7 +56,8 @@ class Inbox:
 
 
 class FleetWorker(ABC):
-    """The base class of a fleet process: publishes and records events, independently of the broker under test.
+    """The base class of a load-test process that runs many clients, publishes test events and records their arrival,
+    independently of the broker under test.
 
     Benchmarks subclass it, so that they treat other brokers identically. The public methods are documented at their
     callers in ``Fleet``.
@@ -68,7 +70,8 @@ class FleetWorker(ABC):
 
     @abstractmethod
     async def open_client(self, host: int, address: str, settings: Json) -> None:
-        """Connect one client, and subscribe it to ``settings["topics"]`` if there are any."""
+        """Connect one client of the broker under test from ``address``, and subscribe it to ``settings["topics"]`` if
+        there are any."""
 
     @abstractmethod
     async def close_client(self, host: int) -> None: ...
@@ -80,7 +83,8 @@ class FleetWorker(ABC):
     async def flush_client(self, host: int, timeout: float) -> None: ...
 
     def describe(self, host: int) -> Json:
-        """Return the fields of a connected client's report that depend on the broker."""
+        """Return the broker-specific status fields, such as counters, to add to the delivery report of the client on
+        ``host``."""
         return {}
 
     async def connect(self, addresses: list[tuple[int, str]], interval: float, settings: Json) -> None:
@@ -149,7 +153,7 @@ class FleetWorker(ABC):
 
 
 class SpokeWorker(FleetWorker):
-    """A worker whose clients are spokes."""
+    """A load-test process whose clients are this package's spokes, as opposed to the clients of another broker."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -220,7 +224,8 @@ class SpokeWorker(FleetWorker):
 
 
 async def serve(worker: FleetWorker) -> None:
-    """Answer requests, concurrently, until the other end closes the socket."""
+    """Run the parent process's JSON requests as method calls on ``worker``, concurrently, until the parent closes the
+    socket on standard input."""
     reader, writer = await asyncio.open_connection(sock=socket.socket(fileno=0), limit=MAX_MESSAGE_BYTES)
 
     async def answer(request: Json) -> None:

@@ -36,7 +36,7 @@ NATS: Final[tuple[Nat, ...]] = get_args(Nat)
 PUBLIC: Final = "203.0.113"
 PRIVATE: Final = "192.168"
 REBIND_PORTS: Final = "20000-29999"
-"""The range of public ports that a router uses after :meth:`Lan.rebind`.
+"""The range of public UDP ports that an emulated NAT router uses after :meth:`Lan.rebind` has reset its mappings.
 
 It lies below the kernel's ephemeral ports (from 32768). A router would preserve a source port within this range, and
 then the mapping would not change.
@@ -47,7 +47,7 @@ CHAINS: Final = {
     "strange": "filter hook forward priority 1",
     "knocking": "filter hook input priority 1",
 }
-"""The nftables chains of a router, with the type, hook and priority of each."""
+"""The nftables chains of an emulated NAT router, with the type, hook and priority of each."""
 CONNTRACK_FILE: Final = "/proc/net/nf_conntrack"
 NAMESPACE_DIRECTORY: Final = Path("/run/netns")
 NAMESPACE_PREFIX: Final = "bn"
@@ -67,7 +67,7 @@ def nat_rules(nat: Nat, outside: str = "eth0") -> dict[str, tuple[str, ...]]:
 
 
 class Internet(Network):
-    """The public segment of the emulated internet. Its hosts are servers and the routers of :attr:`lans`.
+    """An emulated internet: a public network segment whose hosts are servers and the NAT routers of :attr:`lans`.
 
     Without ``subnet``, the segment is isolated and belongs to this process; :func:`sweep` removes it if the process is
     killed. With ``subnet``, this machine is attached to it, and it outlives the process as a :class:`Network` does.
@@ -135,7 +135,8 @@ class Internet(Network):
             self._claim.close()
 
     def allow_inbound(self, host: str, port: int) -> None:
-        """Let a public host connect to a TCP port on all hosts behind the existing routers."""
+        """Open the existing NAT routers so that the public ``host`` can connect to a TCP port on all hosts
+        behind them."""
         for router, lan in self.lans.items():
             run_command(
                 "ip", "-n", self._namespace(host), "route", "add", f"{lan.subnet}.0/24", "via", self.address(router)
@@ -270,7 +271,8 @@ def _has_translated_flow(flows: str) -> bool:
 
 
 def _claim(prefix: str) -> socket.socket | None:
-    """Lock a namespace prefix by binding an abstract socket, which the kernel releases when this process ends.
+    """Lock a prefix of network namespace names, to mark its lab as alive, by binding an abstract socket that the kernel
+    releases when this process ends.
 
     Returns None if another process holds the lock.
     """

@@ -16,7 +16,7 @@ from broker.runtime.ffi import attach
 __all__ = ["KINDS", "misbehave"]
 
 PAUSE: Final = 0.5
-"""Seconds between two protocol violations."""
+"""Seconds between two protocol violations that the testbed's misbehaving client sends."""
 KINDS: Final = {
     "json": b"{this is not JSON",
     "words": encode("hub.nonsense", {}),

@@ -41,13 +41,14 @@ class Namespace:
             raise
 
     def call(self, function: Callable[[], T]) -> T:
-        """Run a short function inside the namespace. Sockets that it creates stay there, whichever thread uses them."""
+        """Run a short function inside the network namespace, and return its result. Sockets that it creates stay there,
+        whichever thread uses them."""
         return self._thread.submit(function).result()
 
     def start(
         self, command: Sequence[str], *, log: str, env: Mapping[str, str] | None = None, **options: Any
     ) -> subprocess.Popen[bytes]:
-        """Start a process inside the namespace.
+        """Start a process inside the network namespace.
 
         Args:
             command: The program and its arguments.
@@ -58,7 +59,7 @@ class Namespace:
         arguments = [*KILL_WITH_PARENT, *command]
         with self._log_path(log).open("ab") as output:
             options = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output, **options}
-            # Its own process group keeps control-C away from it: close() decides when it ends.
+            # A separate process group keeps Ctrl-C from reaching the child: close() decides when it ends.
             options |= {"cwd": self.directory, "env": {**_environment(), **(env or {})}, "process_group": 0}
             process: subprocess.Popen[bytes] = self.call(lambda: subprocess.Popen(arguments, **options))
         self._processes.append(process)
@@ -68,7 +69,8 @@ class Namespace:
         return self._log_path(log).read_text(errors="replace")
 
     def close(self) -> None:
-        """Kill all processes. The kernel removes the namespace when its last socket is closed."""
+        """Kill all processes that were started in the network namespace. The kernel removes the namespace when its last
+        socket is closed."""
         for process in self._processes:
             process.kill()
         for process in self._processes:
@@ -89,7 +91,8 @@ def _unshare() -> None:
 
 
 def _environment() -> dict[str, str]:
-    """The caller's environment without broker settings and proxies, and with the caller's ``broker`` package."""
+    """Return the environment for child processes: this process's own, without ``BROKER_*`` and proxy variables, and
+    with a PYTHONPATH that selects this ``broker`` package."""
     inherited = {
         name: value
         for name, value in os.environ.items()

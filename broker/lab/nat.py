@@ -32,7 +32,8 @@ HOSTS_BEHIND_NAT: Final = ("hub", "server", "caller")
 START_TIMEOUT: Final = 30.0
 """Seconds that a program of the NAT lab may take to become ready, allowing for a busy machine."""
 CALLER_GRACE: Final = 45.0
-"""Seconds that the caller may run beyond its configured duration before the run counts as failed."""
+"""Seconds that the NAT lab's measuring client may run beyond its configured duration before the run counts
+as failed."""
 POLL_INTERVAL: Final = 0.01
 LOG_TAIL_LINES: Final = 3
 
@@ -46,7 +47,8 @@ class NatLabStopped(Exception):
 
 
 def expected_path(hub_nat: Nat, spoke_nat: Nat) -> str:
-    """Return the path that a connection should end up on. Hole punching works only if both routers preserve ports."""
+    """Return the network path, ``direct`` or ``relay``, that a connection between these NAT types should end up on.
+    Hole punching works only if both routers preserve ports."""
     return "direct" if hub_nat == spoke_nat == "port-keeping" else "relay"
 
 
@@ -65,7 +67,7 @@ class NatRun:
 
     @staticmethod
     def from_rows(lines: Iterable[dict[str, Any]]) -> NatRun:
-        """Build the measurements from the JSON lines that ``broker lab probe`` printed."""
+        """Build one connection's measurements from the JSON lines that ``broker lab probe`` printed."""
         rows = {row["event"] + row.get("path", "") * (row["event"] == "path"): row for row in reversed(list(lines))}
         end = rows["calls"]
         return NatRun(
@@ -90,7 +92,8 @@ class Pair:
 
     @property
     def passed(self) -> bool:
-        """Whether every run completed on the expected path without a failed call."""
+        """Whether every run for this pair of NAT types completed on the expected path (direct or relayed) without a
+        failed call."""
         wanted = expected_path(self.hub_nat, self.spoke_nat)
         return (
             bool(self.runs)
@@ -99,8 +102,8 @@ class Pair:
         )
 
     def row(self) -> dict[str, Any]:
-        """Summarise the runs for output, using medians. ``path`` is the most frequent path, or ``none`` without any
-        run."""
+        """Summarise the runs for this pair of NAT types as one output row, using medians. ``path`` is the most frequent
+        path, or ``none`` without any run."""
         paths = Counter(run.path for run in self.runs)
         direct = [run.direct_ms for run in self.runs if run.direct_ms is not None]
         return {
@@ -127,7 +130,8 @@ def _median(values: Iterable[float | None]) -> float | None:
 
 
 class NatLab:
-    """A context manager that creates the NAT lab, and removes everything except the logs in ``directory`` at the end.
+    """A context manager that sets up emulated NAT routers and a relay to measure NAT traversal, and removes everything
+    except the logs in ``directory`` at the end.
 
     In each run, the caller waits up to ``watch`` seconds for a direct path. It then makes calls for ``seconds``, with
     ``inflight`` of them at a time.
@@ -193,8 +197,8 @@ class NatLab:
             lab.add(LabProcess(name, "hub" if name == "hub" else "spoke", "", [*command, *lab.relay_ca_flags]))
 
     def run(self, pair: Pair) -> None:
-        """Do one run with new processes, and add its result or error to ``pair``. Raises NatLabStopped if ``stop`` is
-        set."""
+        """Measure one connection between the NAT types of ``pair``, with new processes, and add the result or error to
+        ``pair``. Raises NatLabStopped if ``stop`` is set."""
         try:
             pair.runs.append(self._run(pair.hub_nat, pair.spoke_nat))
         except LabProcessError as fault:

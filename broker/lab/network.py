@@ -19,7 +19,8 @@ __all__ = ["TABLE", "Network", "check_privileges", "run_command"]
 TOOLS: Final = {"ip": "iproute2", "nft": "nftables", "tc": "iproute2"}
 """The programs that the emulated network needs, and the Debian package of each."""
 GATEWAY: Final = 1
-"""The last byte of the address of the bridge's owner: this machine, or the router of a local network."""
+"""The last byte of the gateway's IP address in an emulated network. The gateway is this machine, or the NAT router of a
+local network."""
 COMMAND_TIMEOUT: Final = 20.0
 TABLE: Final = "inet lab"
 
@@ -47,7 +48,7 @@ def run_command(*command: str, check: bool = True) -> str:
 
 
 class Network:
-    """A bridge, and the network namespaces that are attached to it as hosts.
+    """An emulated network: a Linux bridge, and the network namespaces that are attached to it as hosts.
 
     Args:
         prefix: Starts the name of every namespace and device; at most 8 characters.
@@ -74,7 +75,7 @@ class Network:
         return ["ip", "netns", "exec", self._namespace(host), *command]
 
     def up(self) -> None:
-        """Create the bridge, and attach this machine to it."""
+        """Create the emulated network's Linux bridge, and attach this machine to it."""
         outside, inside = f"{self.prefix}0", f"{self.prefix}0b"
         run_command("ip", "netns", "add", self._bridge_namespace)
         self._add_bridge()
@@ -90,7 +91,7 @@ class Network:
         run_command("ip", "-n", self._bridge_namespace, "link", "set", "bridge", "up")
 
     def add(self, host: str) -> str:
-        """Create a host on the bridge, and return its IP address."""
+        """Create a host (a network namespace) in the emulated network, and return its IP address."""
         number = next(number for number in range(GATEWAY + 1, 255) if number not in self.hosts.values())
         self.hosts[host] = number
         namespace, device = self._namespace(host), f"{self.prefix}{number}"
@@ -110,7 +111,7 @@ class Network:
         del self.hosts[host]
 
     def down(self) -> None:
-        """Remove all hosts and the bridge, even if :meth:`up` or :meth:`add` did not finish."""
+        """Remove all hosts and the bridge of the emulated network, even if :meth:`up` or :meth:`add` did not finish."""
         for host in list(self.hosts):
             self.remove(host)
         run_command("ip", "link", "delete", f"{self.prefix}0", check=False)

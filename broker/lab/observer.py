@@ -16,7 +16,8 @@ from broker.spoke.topics.subscription import Subscription
 __all__ = ["VERDICT_STATUSES", "VerdictCollector"]
 
 VERDICT_STATUSES = ("complete", "repaired", "lost", "pending", "unknown")
-"""The possible statuses of a verdict, without the details in parentheses."""
+"""The possible delivery statuses (verdicts) of a publisher's events at a subscriber, without the details in
+parentheses."""
 COUNTER_HELP = {
     "received": "Events that the testbed's observer received, without duplicates.",
     "duplicates": "Duplicate events that the testbed's observer discarded.",
@@ -26,7 +27,7 @@ COUNTER_HELP = {
 
 
 class VerdictCollector(Collector):
-    """A Prometheus collector for one subscription's verdicts and event counts."""
+    """A Prometheus collector for one subscription's delivery statuses (verdicts) and event counts."""
 
     def __init__(self, events: Subscription) -> None:
         self._events = events

@@ -21,9 +21,11 @@ __all__ = ["OPERATION", "PathProbe", "app"]
 
 OPERATION: Final = "lab.echo"
 PATH_POLL_INTERVAL: Final = 0.002
-"""Seconds between checks of the connection's path. It is short because a direct path can appear within milliseconds."""
+"""Seconds between checks whether the measured connection to the hub is direct or relayed. It is short because a direct
+path can appear within milliseconds."""
 MAX_CALLS_IN_FLIGHT: Final = 4_096
-"""The maximum number of concurrent calls at a fixed rate. Further calls are skipped and counted."""
+"""The maximum number of concurrent calls while the NAT probe calls at a fixed rate. Further calls are skipped and
+counted."""
 CALL_TIMEOUT: Final = 30.0
 
 app = Spoke("echo", options=SpokeOptions(direct=False))  # the lab measures the path to the hub
@@ -49,8 +51,8 @@ class PathProbe:
 
     @asynccontextmanager
     async def connect(self, ticket: str, timeout: float) -> AsyncIterator[None]:
-        """Connect and make a first call, then watch the path until the context ends. Raises like
-        ``Spoke.wait_connected``."""
+        """Connect to the hub and make a first call, then report each change of network path (direct or relayed) until
+        the context ends. Raises like ``Spoke.wait_connected``."""
         self._began = time.monotonic()
         self._spoke.start(ticket)
         watching = asyncio.create_task(self._watch_path())
@@ -64,7 +66,8 @@ class PathProbe:
             await asyncio.gather(watching, return_exceptions=True)
 
     async def wait_direct(self, timeout: float) -> None:
-        """Wait until the connection's path is direct, or until ``timeout`` seconds have passed."""
+        """Wait until the connection to the hub is direct rather than relayed, or until ``timeout`` seconds
+        have passed."""
         try:
             await asyncio.wait_for(self._direct.wait(), timeout)
         except TimeoutError:

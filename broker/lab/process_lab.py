@@ -74,7 +74,8 @@ def _free_port(kind: int = socket.SOCK_STREAM) -> int:
 
 
 class ProcessLab:
-    """A testbed of local processes. Add each member, then start it. If ``network`` is None, all run on loopback."""
+    """A testbed of local processes (its "members"), such as hubs, spokes and Prometheus. Add each process, then start
+    it. If ``network`` is None, all run on loopback."""
 
     def __init__(self, directory: Path, *, network: Network | None) -> None:
         # The path must be absolute: it identifies the lab's processes, and later commands may run in other directories.
@@ -124,8 +125,8 @@ class ProcessLab:
         self.save()
 
     def add_relay(self, name: str, port: int = RELAY_PORT) -> tuple[str, ...]:
-        """Add an open relay, whose certificate all members added later trust. Return the flags that make a
-        hub use it."""
+        """Add a relay server without access control to the lab. All processes added later trust its certificate. Return
+        the flags that make a hub use it."""
         host, http = self._add_host(name, HTTP_PORT)
         authority = Authority(self.data("certificates"))
         issued = authority.issue(name, [host])
@@ -169,7 +170,8 @@ class ProcessLab:
         return self.add(LabProcess(name, "misfit", http, ["lab", "misfit", f"@{self.ticket(hub)}", kind]))
 
     def add_prometheus(self) -> LabProcess | None:
-        """Add a Prometheus server that scrapes all members and itself. Return None if Prometheus is not installed."""
+        """Add a Prometheus server that scrapes the lab's processes and itself. Return None if Prometheus is not
+        installed."""
         program = shutil.which("prometheus")
         if program is None:
             return None
@@ -187,7 +189,7 @@ class ProcessLab:
         return self.add(LabProcess("prometheus", "prometheus", http, command))
 
     def write_scrape_targets(self) -> None:
-        """Write the lab's current members to the file from which Prometheus discovers its targets."""
+        """Write the HTTP addresses of the lab's processes to the file from which Prometheus discovers its targets."""
         folder = self.directory / "prometheus"
         if folder.exists():
             rows = [
@@ -217,7 +219,8 @@ class ProcessLab:
         shutil.rmtree(backup)
 
     def restore_disk(self, hub: str) -> None:
-        """Undo :meth:`shrink_disk`, preserving what the hub has written since. The hub must be stopped."""
+        """Move a hub's data directory back from the small tmpfs of :meth:`shrink_disk`, preserving what the hub has
+        written since. The hub must be stopped."""
         data = self.data(hub)
         backup = self.directory / "data" / f".{hub}"
         shutil.copytree(data, backup)
@@ -244,7 +247,8 @@ class ProcessLab:
         return file
 
     def _add_host(self, name: str, port: int, router: str | None = None) -> tuple[str, str]:
-        """Create a host, behind ``router`` if the lab has routers. Return its IP address and its HTTP address."""
+        """Create an emulated host for a lab process, behind the NAT router ``router`` if the lab has routers. Return
+        its IP address and its HTTP address."""
         if self.network is None:
             return "127.0.0.1", f"127.0.0.1:{_free_port()}"
         lan = self.internet.lans[router] if self.internet and router else self.network
@@ -252,14 +256,15 @@ class ProcessLab:
         return host, f"{host}:{port}"
 
     def add(self, member: LabProcess) -> LabProcess:
-        """Register a member without starting it. Its host must already exist, unless the lab runs on loopback."""
+        """Register a process with the lab without starting it. Its host must already exist, unless the lab runs on
+        loopback."""
         self.members[member.name] = member
         self.write_scrape_targets()
         self.save()
         return member
 
     def remove(self, name: str) -> None:
-        """Kill a member, and remove it and its host from the lab."""
+        """Kill the lab process ``name``, and remove it and its emulated host from the lab."""
         self.stop(name, signal.SIGKILL)
         if self.network is not None:
             self.network.remove(name)
@@ -294,7 +299,7 @@ class ProcessLab:
         self.save()
 
     def is_running(self, name: str) -> bool:
-        """Return whether a member's process exists, belongs to this lab and is not a zombie."""
+        """Return whether the lab process ``name`` exists, belongs to this lab and is not a zombie."""
         pid = self.members[name].pid
         try:
             environment = _environment(pid)
@@ -308,7 +313,7 @@ class ProcessLab:
             os.kill(self.members[name].pid, number)
 
     def stop(self, name: str, number: signal.Signals = signal.SIGTERM) -> None:
-        """Send a member a signal and wait until it has exited. Kill it after STOP_TIMEOUT."""
+        """Send a signal to the lab process ``name``, and wait until it has exited. Kill it after STOP_TIMEOUT."""
         self.send(name, signal.SIGCONT)
         self.send(name, number)
         self._wait_for_exit(name, time.monotonic() + STOP_TIMEOUT)
@@ -340,7 +345,7 @@ class ProcessLab:
         (self.directory / STATE_FILE).unlink(missing_ok=True)
 
     def rows(self) -> list[dict[str, Any]]:
-        """Return one row for each member, as ``broker lab status`` prints them."""
+        """Return one status row for each process of the lab, as ``broker lab status`` prints them."""
         return [
             {
                 "name": member.name,
@@ -380,7 +385,8 @@ def _reap(pid: int) -> None:
 def build(
     directory: Path, *, hubs: int, spokes: int, rate: float, size: int, calls: float, plain: bool, nat: bool = False
 ) -> ProcessLab:
-    """Create and start a lab. With ``nat``, the hub and the spokes are behind two routers, with a relay between them.
+    """Create and start a testbed of local processes: hubs, load-generating spokes, an observing subscriber and
+    Prometheus. With ``nat``, the hub and the spokes are behind two routers, with a relay between them.
 
     Raises:
         UsageError: A lab already exists in ``directory``, or the new one cannot be created. Nothing of it is left
@@ -416,7 +422,8 @@ def build(
 
 
 def _add_routers_and_relay(lab: ProcessLab) -> tuple[str, ...]:
-    """Add two port-keeping routers, and start a relay between them. Return the flags that make a hub use the relay."""
+    """Add two port-preserving NAT routers to the lab, and start a relay between them. Return the flags that make a hub
+    use the relay."""
     assert lab.internet is not None
     for router in (HOME, AWAY):
         lab.internet.add_lan(router, "port-keeping")

@@ -1,4 +1,5 @@
-"""The rounds of ``broker lab havoc``: choosing the next scenario, taking turns between containers, and metrics.
+"""Runs fault scenarios one after another for ``broker lab havoc``: chooses the next scenario, takes turns with other
+containers, and exports metrics.
 
 container.py injects the faults, and chaos.py checks the outcome.
 """
@@ -26,13 +27,13 @@ from broker.lab.scenario import Scenario
 __all__ = ["Rounds", "register_scrape_target", "take_turn"]
 
 LOCK_POLL_INTERVAL: Final = 0.5
-"""Seconds between attempts to take the lock that allows only one scenario at a time."""
+"""Seconds between attempts to take the file lock that allows only one fault scenario at a time."""
 TURN_FILE: Final = "turn"
 
 
 class Rounds:
-    """A seeded random sequence of the scenarios that can be run from the container of ``hub``, with metrics
-    about them."""
+    """A seeded random sequence of the fault scenarios that can be run from the container of ``hub``, with Prometheus
+    metrics about them."""
 
     def __init__(self, hub: str, chosen: Iterable[Scenario], seed: int, prometheus: str) -> None:
         self.hub, self._seed, self._prometheus = hub, seed, prometheus
@@ -62,13 +63,13 @@ class Rounds:
         return busiest_hub(self._prometheus) == self.hub
 
     def draw(self, number: int) -> Scenario:
-        """Return the scenario of round ``number``. All scenarios run once, in a seeded random order, before any
-        repeats."""
+        """Return the fault scenario to run in round ``number``. All scenarios run once, in a seeded random order,
+        before any repeats."""
         cycle, index = divmod(number, len(self._scenarios))
         return random.Random(f"{self._seed} {self.hub} {cycle}").sample(self._scenarios, len(self._scenarios))[index]
 
     def begin(self, number: int, report: Callable[[str], None], stop: threading.Event) -> Chaos:
-        """Mark the scenario of round ``number`` as active, and return its runner."""
+        """Mark the fault scenario of round ``number`` as active in the metrics, and return the object that runs it."""
         one = self.draw(number)
         report(f"{one.name}: {one.text}")
         self._active.labels(one.name).set(1)
@@ -80,7 +81,8 @@ class Rounds:
 
 
 def _supported_scenarios(chosen: Iterable[Scenario], faults: ContainerFaults) -> Iterator[Scenario]:
-    """Yield the chosen scenarios that can be run from this container. Raise UsageError if there is none."""
+    """Yield those of the chosen fault scenarios that can be run from this container. Raise UsageError if
+    there is none."""
     found, fault = False, UsageError("no scenario was given")
     for one in chosen:
         try:

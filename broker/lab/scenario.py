@@ -18,13 +18,15 @@ ACTIONS: Final = {
     "see": ("within",), "clock": ("by",), "cut": ("from_", "one_way"), "lose": ("percent",), "slow": ("kbit",),
     "add": ("rate", "size"), "rebind": (),
 }  # fmt: skip
-"""The actions that a scenario step can have, with the additional fields that each accepts."""
+"""The actions that a step of a fault scenario can have, with the additional fields that each accepts."""
 BEGAN: Final = "$began"
-"""The placeholder in a ``see`` query for the scenario's start time in Unix seconds, as in ``METRIC @ $began``."""
+"""The placeholder for a fault scenario's start time, in Unix seconds, in the Prometheus query of a ``see`` step, as in
+``METRIC @ $began``."""
 RESTARTING_ACTIONS: Final = ("kill", "stop", "clock")
 """Scenario actions that replace a process, which resets its counters."""
 NON_PUBLISHERS: Final = ("hub1", "hub2", "hubs", "relay", "prometheus")
-"""Lab members that neither publish nor observe events."""
+"""The testbed processes that neither publish events nor count received ones, so that restarting them does not reset the
+event counts."""
 LINK_ACTIONS: Final = ("cut", "lose", "slow", "mend", "rebind")
 """Scenario actions that change network links, and so need network namespaces."""
 
@@ -114,18 +116,20 @@ class Scenario(BaseModel):
         return self
 
     def for_hub(self, hub: str) -> Scenario:
-        """Return a copy of the scenario in which the names ``hub`` and hub1 are swapped."""
+        """Return a copy of the fault scenario that targets ``hub`` in place of hub1, by swapping the two names."""
         text = self.model_dump_json(by_alias=True, exclude_unset=True)
         return self.model_validate_json(text.replace("hub1", "\0").replace(hub, "hub1").replace("\0", hub))
 
     def with_start_time(self, began: float) -> Scenario:
-        """Return a copy of the scenario in which ``$began`` is replaced with this Unix time."""
+        """Return a copy of the fault scenario in whose queries the placeholder ``$began`` is replaced with this Unix
+        time."""
         text = self.model_dump_json(by_alias=True, exclude_unset=True)
         return self.model_validate_json(text.replace(BEGAN, f"{began:.3f}"))
 
     @property
     def keeps_publishers(self) -> bool:
-        """Whether no node or observer is added or restarted, so that published and received counts can be compared."""
+        """Whether the fault scenario neither adds nor restarts a publisher or the observing subscriber, so that
+        published and received counts can be compared."""
         return all(
             step.action != "add"
             and (step.action not in RESTARTING_ACTIONS or getattr(step, step.action) in NON_PUBLISHERS)
@@ -134,7 +138,8 @@ class Scenario(BaseModel):
 
 
 def scenarios(file: Path = FILE) -> dict[str, Scenario]:
-    """Load the scenarios by name, in file order. Raise UsageError, naming the scenario, if one is invalid."""
+    """Load the fault scenarios of a TOML file, keyed by name and in file order. Raise UsageError, naming the scenario,
+    if one is invalid."""
     found = {}
     for name, row in tomllib.loads(file.read_text()).items():
         try:

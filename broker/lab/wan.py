@@ -44,20 +44,23 @@ RELAY: Final = 2
 PUBLISHER: Final = 3
 FIRST_SPOKE: Final = 10
 UNBOUND: Final = 254
-"""The host number of sockets that are not bound to an address: those of commands, and TCP connections to a relay."""
+"""The host number (last address byte) that the emulated network gives to sockets not bound to an address: those of CLI
+commands, and TCP connections to a relay."""
 ALL_HOSTS: Final = range(1, UNBOUND + 1)
 MAX_SPOKE_HOSTS: Final = UNBOUND - FIRST_SPOKE
 
 SUBNET: Final = "10.77.0"
 BYTES_PER_MBIT: Final = 125_000
 DEVICE_QUEUE_PACKETS: Final = 20_000
-"""Packets that can wait for the router while it is not scheduled."""
+"""The queue length of the emulated network's TUN device: packets that can wait while the router process is not
+scheduled."""
 PROGRAMS: Final = {"ip": "iproute2", "cc": "gcc", "setpriv": "util-linux"}
-"""Required programs and their Debian packages."""
+"""The programs that the emulated wide-area network needs, and the Debian package of each."""
 
 
 class Firewall(IntEnum):
-    """Which incoming packets a host accepts. Outgoing packets always pass."""
+    """The firewall mode of an emulated host, which decides which incoming packets it accepts. Outgoing packets always
+    pass."""
 
     OPEN = 0
     STATEFUL = 1
@@ -69,7 +72,7 @@ class Firewall(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Traffic:
-    """A host's counters. Bytes are those of whole IP packets."""
+    """The packet and byte counters of one host on the emulated network. Bytes are those of whole IP packets."""
 
     sent_bytes: int
     """Bytes that the host's uplink accepted, whether or not they arrived. Excludes traffic to hosts that share the
@@ -78,13 +81,14 @@ class Traffic:
     received_bytes: int
     received_packets: int
     queue_drops: int
-    """Packets from or to this host that found its uplink's or downlink's queue full."""
+    """The number of packets from or to this host that were dropped because its uplink's or downlink's queue
+    was full."""
     lost: int
-    """Packets from this host that random loss removed."""
+    """The number of packets from this host that the emulated random packet loss dropped."""
     blocked: int
     """Packets from this host that a firewall or partition stopped."""
     bytes_to: dict[int, int]
-    """``sent_bytes`` by destination; hosts that were sent nothing are left out."""
+    """The bytes that this host sent, by destination host number; hosts that were sent nothing are left out."""
 
 
 def address(host: int) -> str:
@@ -92,14 +96,16 @@ def address(host: int) -> str:
 
 
 def spoke_hosts(count: int) -> list[int]:
-    """Return the first ``count`` hosts that have no other role."""
+    """Return the numbers of ``count`` emulated hosts for spokes: the first that are not reserved for the hub, the relay
+    or the publisher."""
     if not 0 <= count <= MAX_SPOKE_HOSTS:
         raise ValueError(f"the network has hosts for 0 to {MAX_SPOKE_HOSTS} spokes, not {count}")
     return list(range(FIRST_SPOKE, FIRST_SPOKE + count))
 
 
 def check_requirements() -> None:
-    """Raise UsageError, naming everything that is missing, if this machine cannot run the network."""
+    """Raise UsageError, naming everything that is missing, if this machine cannot run the emulated
+    wide-area network."""
     if sys.platform != "linux":
         raise UsageError("the emulated network needs Linux")
     missing = [f"`{name}` (Debian package {package})" for name, package in PROGRAMS.items() if not shutil.which(name)]
@@ -112,7 +118,8 @@ def check_requirements() -> None:
 
 
 class Wan:
-    """The network, as a context manager. Any number can exist at the same time, also in one process.
+    """An emulated wide-area network with configurable delay, loss and bandwidth, used as a context manager. Any number
+    can exist at the same time, also in one process.
 
     By default spoke hosts have delays spread evenly from 10 to 40 ms, other hosts have 10 ms, and all have 2 ms of
     jitter. That makes 20 to 80 ms one way between two hosts. There is no loss, rate limit or firewall.
@@ -123,7 +130,7 @@ class Wan:
     """
 
     namespace: Namespace
-    """Starts processes inside the network."""
+    """The Linux network namespace of the emulated network, through which processes are started inside it."""
 
     def __init__(self, directory: Path, *, seed: int = 0) -> None:
         self.directory = directory.resolve()
@@ -163,7 +170,8 @@ class Wan:
         firewall: Firewall | None = None,
         server: bool | None = None,
     ) -> None:
-        """Change the links of hosts, with immediate effect. Settings that are not given stay as they are.
+        """Change the emulated delay, loss, bandwidth or firewall of hosts, with immediate effect. Settings that are not
+        given stay as they are.
 
         Args:
             hosts: One host or several.
@@ -204,17 +212,19 @@ class Wan:
                     setattr(self._state.links[host], name, value)
 
     def partition(self, *groups: int | Iterable[int]) -> None:
-        """Cut each group off from all other hosts. Replaces an earlier partition."""
+        """Partition the emulated network, cutting each group of hosts off from all other hosts. Replaces an earlier
+        partition."""
         sides = {host: side for side, group in enumerate(groups, 1) for host in _host_list(group)}
         for host in ALL_HOSTS:
             self._state.links[host].partition = sides.get(host, 0)
 
     def heal(self) -> None:
-        """End the partition."""
+        """End the emulated network's partition, so that no group of hosts is cut off any more."""
         self.partition()
 
     def meter(self) -> Callable[[int], Traffic]:
-        """Return a function that gives a host's traffic since this call."""
+        """Start measuring traffic: return a function that gives an emulated host's packet and byte counts since this
+        call."""
         start = RouterState.from_buffer_copy(self._state)
 
         def traffic(host: int) -> Traffic:
@@ -226,7 +236,8 @@ class Wan:
         return traffic
 
     def overruns(self) -> int:
-        """Count the packets lost because the router could not keep up. Above 0, a measurement is distorted."""
+        """Count the packets lost because the emulated network's router process could not keep up. Above 0, a
+        measurement is distorted."""
         devices = self.namespace.call(Path("/proc/thread-self/net/dev").read_text)
         columns = devices.partition(f"{DEVICE}:")[2].split()
         transmit_drops = columns[11]
@@ -255,7 +266,8 @@ def _host_list(hosts: int | Iterable[int]) -> list[int]:
 
 
 def _route_through_device() -> None:
-    """Set up addresses and routes. Must run inside the namespace.
+    """Set up the emulated hosts' addresses, and route the packets between them through the router's TUN device. Must
+    run inside the namespace.
 
     The kernel would deliver packets between its own addresses over loopback. So the rule that looks up local addresses
     moves behind one that sends the subnet to the TUN device, and comes first only for packets that return from there.

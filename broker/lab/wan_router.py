@@ -1,4 +1,5 @@
-"""Builds and starts the packet router (wan_router.c), and maps the settings and counters that it shares with Python.
+"""Builds and starts the packet router of the emulated wide-area network (wan_router.c), and maps the settings and
+counters that it shares with Python.
 
 The meaning of the settings, and the interface for users, are in wan.py.
 """
@@ -51,7 +52,7 @@ class RouterState(ctypes.Structure):
 
 
 def start_router(namespace: Namespace, seed: int) -> tuple[subprocess.Popen[bytes], RouterState]:
-    """Compile the router, create its TUN device in ``namespace`` and start it there."""
+    """Compile the emulated network's packet router, create its TUN device in ``namespace`` and start it there."""
     program = _compile(namespace.directory)
     with open(os.memfd_create("wan-state"), "r+b") as memory, open(namespace.call(_create_device), "rb") as device:
         memory.truncate(ctypes.sizeof(RouterState))
@@ -62,7 +63,8 @@ def start_router(namespace: Namespace, seed: int) -> tuple[subprocess.Popen[byte
 
 
 def _compile(directory: Path) -> Path:
-    """Compile the router into ``directory``. That takes a fraction of a second, so the result is not cached."""
+    """Compile the packet router's C source into ``directory``, and return the program's path. That takes a fraction of
+    a second, so the result is not cached."""
     program = directory / "wan_router"
     result = subprocess.run(["cc", "-O2", "-o", program, SOURCE], capture_output=True, text=True, check=False)
     if result.returncode:

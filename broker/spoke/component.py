@@ -14,7 +14,7 @@ Acceptor = Callable[[int, str], None]
 """A function that takes over an incoming connection, given its id and the peer's NodeId. The connection's frames
 follow, ``hub.register`` first."""
 Control = Callable[[Any], None]
-"""A handler for the detail of one type of control message from the hub. Raising FrameError closes the connection."""
+"""A handler for the payload of one type of control message from the hub. Raising FrameError closes the connection."""
 
 
 class ConnectedHub(NamedTuple):
@@ -35,7 +35,8 @@ class HubRefusal(NamedTuple):
     message: str
     about: str
     action: str | None
-    """The refused action, such as "publish". It is needed because a topic and an operation may have the same name."""
+    """The action that the hub refused, such as "publish". It is needed because a topic and an operation may have the
+    same name."""
 
 
 class Component:
@@ -45,7 +46,8 @@ class Component:
     """The component's handlers for control messages from the hub, by message type."""
 
     def extend_registration(self, registration: dict[str, Any]) -> None:
-        """Add fields to the detail of the ``hub.register`` message that this spoke sends."""
+        """Add this component's fields to the registration message (``hub.register``) that the spoke sends
+        to its hub."""
 
     def on_started(self) -> None:
         """Handle the start of the spoke, which now has its NodeId."""
@@ -68,7 +70,7 @@ class Component:
         return None
 
     async def leave(self) -> None:
-        """Prepare for the spoke's close, while messages still reach the hub."""
+        """Do this component's last work before the spoke closes, while messages still reach the hub."""
 
     def close(self) -> None:
         """Release the component's resources when the spoke closes. This may be called twice."""

@@ -22,11 +22,12 @@ from broker.spoke.topics.publisher import Publisher
 __all__ = ["LEAVE_TIMEOUT", "drain", "flush_before_close"]
 
 POLL_INTERVAL: Final = 0.005
-"""Seconds between checks of the transport's send queue, which has no event for becoming empty."""
+"""Seconds between checks whether a closing spoke's send queue is empty; the transport has no event for that."""
 
 
 async def drain(link: Link, calls: CallClient, answers: CallServer, directs: DirectManager, timeout: float) -> int:
-    """Finish the running calls and those still in transit, and return the number cancelled after ``timeout`` seconds.
+    """Let a spoke that is shutting down finish its incoming calls, including those still in transit, and return the
+    number cancelled after ``timeout`` seconds.
 
     The hub must already have been told that this spoke provides no operations.
     """

@@ -77,10 +77,11 @@ class SpokeOptions:
     """A PEM file of the certificate authorities to trust for a ``wss://`` hub. None uses the system's, or
     ``SSL_CERT_FILE``."""
     subscription_events: int = 4_096
-    """The number of unread events at which a subscription's policy applies."""
+    """The number of unread events at which a subscription's queue is full, and its policy (block, drop_oldest or
+    disconnect) applies."""
     subscription_bytes: int | None = None
-    """The size of unread events, as JSON, at which a subscription's policy applies. None: 16 KiB for each of
-    ``subscription_events``, and at least 64 MiB."""
+    """The size in bytes of unread events, as JSON, at which a subscription's queue is full and its policy applies.
+    None: 16 KiB for each of ``subscription_events``, and at least 64 MiB."""
 
     def message_bytes(self, ticket: Ticket | None) -> int:
         """Return the size limit of gossip messages, in bytes.
@@ -93,12 +94,13 @@ class SpokeOptions:
 
     @property
     def introduced(self) -> bool:
-        """Whether other spokes may open direct connections to this one, after the hub has introduced them."""
+        """Whether other spokes may open direct connections to this one, when the hub permits them to."""
         return self.accept or self.gossip if self.direct is None else self.direct
 
 
 def own_frame_limit(options: SpokeOptions) -> int | None:
-    """Return ``max_frame_bytes`` if the program set it, and None if the spoke adopts its hub's limit."""
+    """Return the frame size limit that the program set in ``max_frame_bytes``, or None if the spoke adopts its hub's
+    limit."""
     return None if isinstance(options.max_frame_bytes, _Default) else options.max_frame_bytes
 
 

@@ -116,7 +116,7 @@ class SpokeRuntime:
             self.shortcuts,
             self.members,
         )
-        """The components in the order in which they are notified; of a disconnect they are notified in
+        """The spoke's components, in the order in which they are notified of connection events. A disconnect uses the
         reverse order."""
         self.controls = {**link.controls, "hub.error": self._on_hub_error, **merge_controls(self.components)}
         self.on_event, self.on_batch = self.subscriptions.on_event, self.subscriptions.on_batch

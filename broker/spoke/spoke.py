@@ -229,8 +229,8 @@ class Spoke(Offering):
 
     @property
     def denied(self) -> frozenset[str]:
-        """The operations that are declared but not offered, because the hub does not allow them or they exceed the
-        limit."""
+        """The ids of the operations that this spoke declared but cannot serve, because the hub does not allow them or
+        they exceed the limit on operations per spoke."""
         return frozenset([*self._answers.denied, *self.operations[MAX_OPERATIONS:]])
 
     @property
@@ -288,7 +288,7 @@ class Spoke(Offering):
             self._runtime.start(ticket)
 
     def _rebuild_if_closed(self) -> None:
-        """Give a closed spoke a new runtime, so that it can start again."""
+        """Create new components and connection state for a closed spoke, so that it can start again."""
         if self._runtime.closing:
             raise RuntimeError("this spoke is being closed; await close() before starting it again")
         if self._runtime.closed.is_set():
@@ -796,7 +796,8 @@ class Spoke(Offering):
         return {**own, "by_hub": calls.started_count - calls.direct_count, **directs.resumer.counts, **directs.counts}
 
     def verdict_counts(self) -> dict[str, int]:
-        """Count the publishers' event sequences in the open subscriptions by verdict.
+        """Count the event sequences (one per topic, publisher and epoch) in the open subscriptions by delivery status
+        (verdict).
 
         Returns:
             The number of sequences that are complete, repaired, lost, pending and unknown.

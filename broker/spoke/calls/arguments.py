@@ -26,7 +26,8 @@ __all__ = ["Arguments", "build_output_writer"]
 log = logging.getLogger("broker.spoke")
 
 CALL_PARAMETER: Final = "call"
-"""The name of the parameter that receives the ``Call`` object, whatever its annotation."""
+"""The parameter name through which an operation's handler receives the call's context (a ``Call``), whatever its
+annotation."""
 UNNAMED_PARAMETER_ADVICE: Final = "name each parameter (a decorator that hides them needs functools.wraps)"
 DEPENDS_WARNING: Final = (
     "%s: Depends is not supported, so nothing is passed for the parameter %s, and callers cannot set it; "
@@ -77,8 +78,8 @@ class Arguments:
             else:
                 fields[name] = _field(hint, parameter.default)
         self._ignored = unbound.keys() - fields.keys() - {CALL_PARAMETER}
-        """Input keys that earlier releases accepted and that are now ignored, so that callers who still send them are
-        not refused."""
+        """The handler's parameters that callers cannot set, and that are dropped from a call's input. Earlier releases
+        accepted them, so callers who still send them are not refused."""
         self._warned = False
         # A TypedDict accepts any key name, whereas a pydantic model reserves some.
         keys = cast("Any", TypedDict)(f"{id} input", fields)
@@ -124,8 +125,8 @@ class Arguments:
 def build_output_writer(
     function: HandlerFunction, id: str, *, streams: bool
 ) -> tuple[Callable[[Any], Any], dict[str, Any] | None]:
-    """Return a function that converts a result or stream item to JSON, and its JSON Schema if the return type is
-    annotated."""
+    """Return a function that converts a handler's result or stream item to JSON, and the result's JSON Schema if the
+    return type is annotated."""
     hint = _hints(function).get("return", inspect.Parameter.empty)
     annotated = hint is not inspect.Parameter.empty
     if not annotated:

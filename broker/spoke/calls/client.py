@@ -43,8 +43,9 @@ MAX_RESUMED_STREAM_BYTES: Final = 4_194_304
 queue for one connection. A full direct connection pauses a stream, but a full hub queue ends it."""
 
 MAX_BURST: Final = 32
-"""Number of calls after which queued requests are sent without waiting for the end of the event loop iteration.
-Otherwise all concurrent calls travel as one batch, and only one of caller, hub and provider works at a time."""
+"""The number of consecutive RPC calls after which their queued requests are sent without waiting for the end of the
+event loop iteration. Otherwise all concurrent calls travel as one batch, and only one of caller, hub and provider works
+at a time."""
 
 PROBE_REQUEST: Final = {"operationId": "hub.topics", "input": {"limit": 1}}
 """The request that is sent only to get a reply from a hub or peer. Any reply serves, including the error from one that
@@ -58,21 +59,24 @@ class DirectRoute(Protocol):
     """A direct connection to a provider, on which calls bypass the hub. `DirectLink` implements it."""
 
     in_flight: dict[str, tuple[dict[str, Any], float]]
-    """The unfinished calls on this route, by request id: the ``call.requested`` detail and the time it was sent."""
+    """The unfinished calls on this direct connection, by request id: the ``call.requested`` payload and the time it was
+    sent."""
     resumes_streams: bool
-    """Whether the provider can resume a stream through the hub after this connection is lost."""
+    """Whether the spoke at the other end can resume a streaming call through the hub after this direct connection is
+    lost."""
     largest_frame: int
-    """The size in bytes of the largest frame received on this route."""
+    """The size in bytes of the largest frame received on this direct connection."""
     report: CallReporter | None
-    """The callback for finished calls if this route is a shortcut, on which the caller counts calls and enforces
-    deadlines in place of the hub."""
+    """The callback that records each finished call for the hub; None unless this direct connection was set up
+    automatically. On such a connection the caller counts calls and enforces deadlines in place of the hub."""
 
     def send_request(self, detail: dict[str, Any]) -> bool:
-        """Send a ``call.requested``, or return False if the call must go through the hub. Raises as
+        """Send an RPC request on this direct connection, or return False if the call must go through the hub. Raises as
         `Link.send` does."""
 
     def control(self, type: str, detail: Any) -> None:
-        """Send a control message, such as an abort or credit, queueing it if the connection is full."""
+        """Send a control message, such as a call's abort or flow-control credit, on this direct connection, queueing it
+        if the connection is full."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +111,8 @@ class RollCall:
 
 
 class _StreamBuffer:
-    """The received items of one stream that the program has not read yet. The stream's window bounds it."""
+    """The received items of one streaming call that the program has not read yet. The call's flow-control window bounds
+    their number."""
 
     __slots__ = ("done", "error", "items", "waiter")
 
@@ -138,19 +143,21 @@ class CallClient(Component):
         self._results: dict[str, asyncio.Future[Any]] = {}
         self._streams: dict[str, _StreamBuffer] = {}
         self._routes: dict[str, DirectRoute] = {}
-        """The direct route of each call that bypasses the hub, by request id."""
+        """The direct connection of each call that bypasses the hub, by request id."""
         self._ids = map(f"{link.rng.randbytes(4).hex()}-{{}}".format, count(1))
         self.started_count = 0
         """The number of calls, streams and scatter-gather calls started so far."""
         self._burst = 0
-        """The number of calls started since the last response or the last early send."""
+        """The number of calls started since a response last arrived or queued requests were last flushed. At
+        `MAX_BURST` they are flushed."""
         self._alarm = Alarm(link.clock, self._tick)
-        """The timer for local deadlines. They are late by design, so that the hub's TIMEOUT normally arrives first."""
+        """The timer that fails outgoing calls at their local deadlines. These are late by design, so that the hub's
+        TIMEOUT normally arrives first."""
         self.hub_supports_roll_call = True
         """Whether the connected hub supports scatter-gather calls."""
         self.direct_count = self.resumed_count = 0
-        """The number of calls sent on direct routes. ``resumed_count`` counts those that were then resumed through the
-        hub."""
+        """The number of calls sent on direct connections, bypassing the hub. ``resumed_count`` counts those that were
+        then resumed through the hub."""
 
     def on_hub_connected(self, hub: ConnectedHub) -> None:
         self.hub_supports_roll_call = "call.all" in hub.registration.capabilities
@@ -166,8 +173,8 @@ class CallClient(Component):
         route: DirectRoute | None = None,
         result: Any = None,
     ) -> Any:
-        """Call an operation, over ``route`` if given, and return its output, converted to the type ``result`` unless
-        that is None."""
+        """Call an operation, over the direct connection ``route`` if given, and return its output, converted to the
+        type ``result`` unless that is None."""
         request_id = next(self._ids)
         self._start(request_id, operation, input, timeout, parent=parent, route=route)
         future: asyncio.Future[Any] = asyncio.Future(loop=self._loop)
@@ -194,8 +201,8 @@ class CallClient(Component):
         find_route: Callable[[], DirectRoute | None],
         result: Any = None,
     ) -> AsyncGenerator[Any, None]:
-        """Yield the outputs of a streaming call. The check for a foreign event loop is here, because only the first
-        read reveals the loop."""
+        """Call a streaming operation and yield its outputs. It may be read on another event loop than the spoke's; that
+        is checked here, because only the first read reveals the loop."""
         if self._owner.is_foreign():
             same = self.stream(
                 operation, input, timeout=timeout, window=window, parent=parent, find_route=find_route, result=result
@@ -270,7 +277,8 @@ class CallClient(Component):
                 self._end_direct_call(request_id)
 
     async def round_trip(self, route: DirectRoute | None = None) -> None:
-        """Wait for one round trip to the hub, or over ``route``, or until that connection ends.
+        """Send a probe request to the hub, or over the direct connection ``route``, and wait for its reply or for the
+        end of that connection.
 
         Messages keep their order, so afterwards each side has everything that the other sent before. The probe does not
         count towards the limit of calls in flight, which the program may have reached.
@@ -299,7 +307,8 @@ class CallClient(Component):
     # Events of the hub connection.
 
     def on_response(self, type: str, detail: Any) -> None:
-        """Handle a ``call.responded``, ``call.completed`` or ``call.error``."""
+        """Pass a response message (``call.responded``, ``call.completed`` or ``call.error``) to the outgoing call that
+        waits for it."""
         self._burst = 0
         if effects := self._outgoing.on_message(type, detail, self._clock.monotonic()):
             self._apply(effects)
@@ -319,12 +328,13 @@ class CallClient(Component):
     # Events of direct connections.
 
     def on_direct_response(self, route: DirectRoute, type: str, detail: Any) -> None:
-        """Handle a response that arrived on a direct route, ignoring it unless its call was sent on that route."""
+        """Handle an RPC response that arrived on a direct connection, ignoring it unless its call was sent on that
+        connection."""
         if self._routes.get(request_id_of(detail, type)) is route:
             self.on_response(type, detail)
 
     def on_route_lost(self, route: DirectRoute, again: dict[str, Any] | None) -> None:
-        """Resume the calls of a lost direct route through the hub, each with its remaining timeout.
+        """Resume the calls of a lost direct connection through the hub, each with its remaining timeout.
 
         ``again`` identifies the connection and the responses received, so that the provider can tell what is missing.
         It is None if the hub does not support resuming and might pick another provider; the calls then fail.
@@ -360,8 +370,8 @@ class CallClient(Component):
     # Starting and ending calls.
 
     def _release_round_trips(self, route: DirectRoute | None) -> None:
-        """Complete the round trips that wait on a lost connection (None is the hub's), after its calls have been failed
-        or resumed."""
+        """Wake the `round_trip` callers that wait for a reply on a lost connection (None is the hub's). Call it after
+        that connection's calls have been failed or resumed."""
         for request_id in [one for one in self._results if self._routes.get(one) is route]:
             self._apply([caller.CallResolved(request_id, None)])
 
@@ -428,8 +438,8 @@ class CallClient(Component):
         self._fail(request_id, call_error("ABORTED", "the parent call was aborted"))
 
     def _end_direct_call(self, request_id: str, answer: asyncio.Future[Any] | None = None) -> None:
-        """Remove a finished call from its direct route and report it if that is a shortcut. Do nothing if it moved to
-        the hub."""
+        """Remove a finished call from its direct connection, and record it for the hub if that connection was set up
+        automatically. Do nothing if the call has moved to the hub."""
         if (route := self._routes.pop(request_id, None)) is None:
             return
         detail, since = route.in_flight.pop(request_id)

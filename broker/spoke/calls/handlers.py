@@ -26,8 +26,8 @@ THREAD_NOTE: Final = "a plain function runs in a thread of its own; with quick=T
 
 
 class HandlerFunction:
-    """An operation's callable, and the decision where to run it. ``inner`` is the function beneath decorators and
-    partials."""
+    """A wrapper for an operation's handler that decides whether it runs in the event loop or in a worker thread.
+    ``inner`` is the function beneath decorators and partials."""
 
     def __init__(self, function: Callable[..., Any], *, quick: bool = False) -> None:
         if not callable(function):
@@ -40,14 +40,15 @@ class HandlerFunction:
         self.is_generator = inspect.isasyncgenfunction(self.inner) or inspect.isgeneratorfunction(self.inner)
         self.in_thread = not (self.is_async or quick or _needs_loop_thread(self.inner))
         self.runs_inline = _never_waits(function) or not (self.is_async or self.in_thread or self.is_generator)
-        """Whether the function can be called directly when its request arrives, without a task."""
+        """Whether the handler can be called directly when its request arrives, without an asyncio task."""
 
     @property
     def name(self) -> str:
         return str(getattr(self.inner, "__qualname__", None) or repr(self.call))
 
     async def result(self, *args: Any, **named: Any) -> Any:
-        """Call the function, in a thread if necessary, and return its result, awaiting it if it is awaitable."""
+        """Call the operation's handler, in a thread if necessary, and return its result, awaiting it if it is
+        awaitable."""
         if self.in_thread:
             try:
                 result = await in_thread(partial(self._call_and_collect, *args, **named))
@@ -61,7 +62,7 @@ class HandlerFunction:
         return await result if inspect.isawaitable(result) else result
 
     def _call_and_collect(self, *args: Any, **named: Any) -> Any:
-        """Call the function, and collect the result into a list if it is a generator."""
+        """Call the operation's handler, and collect the result into a list if it is a generator."""
         result = self.call(*args, **named)
         return list(result) if inspect.isgenerator(result) else result
 

@@ -22,8 +22,8 @@ class Offering:
     def __init__(self) -> None:
         self._offers: dict[str, Offer] = {}
         self._description_bytes = 0
-        """The minimum number of bytes that the declared operations take in a ``hub.register``, without their
-        descriptions."""
+        """The minimum number of bytes that the declared operations take in the spoke's registration message
+        (``hub.register``), without their descriptions."""
 
     @overload
     def operation(self, id: F, /) -> F: ...
@@ -104,8 +104,8 @@ class Offering:
         self._offers_changed()
 
     def _check_described(self, size: int) -> None:
-        """Raise DeclarationError if operations that take ``size`` bytes would not fit the hub's frame limit. `Spoke`
-        overrides this."""
+        """Raise DeclarationError if operations whose declarations take ``size`` bytes would make the spoke's
+        registration message exceed the frame limit. `Spoke` overrides this."""
 
     def _offers_changed(self) -> None:
         """Announce the changed operations to the hub and to direct peers. `Spoke` overrides this."""

@@ -56,8 +56,8 @@ class Call:
 
 
 class DirectCall(Call):
-    """A call that arrived on a direct connection. Its ``identity`` comes from the connection's NodeId and the hub's
-    grant."""
+    """The context of a call that arrived on a direct connection from another spoke. Its ``identity`` comes from the
+    connection's NodeId and the hub's signed permission (grant)."""
 
     __slots__ = ()
 
@@ -70,7 +70,7 @@ InlineHandler = Callable[[Any, Call], Any]
 
 @dataclass(frozen=True, slots=True)
 class Offer:
-    """An operation together with its handler.
+    """An RPC operation that a spoke provides: its declaration together with its handler.
 
     ``handler(input, call)`` returns an awaitable for the output or, for a subscription, an async iterator of outputs.
     Inputs and outputs are JSON values.
@@ -79,8 +79,8 @@ class Offer:
     operation: Operation
     handler: Callable[[Any, Call], Awaitable[Any]] | Callable[[Any, Call], AsyncIterator[Any]]
     inline: InlineHandler | None = None
-    """A synchronous form of the handler, if it can run without a task. If it returns an awaitable, that is awaited in a
-    task."""
+    """A synchronous form of the operation's handler, or None if the handler needs an asyncio task. If it returns an
+    awaitable, that is awaited in a task."""
 
     @property
     def streams(self) -> bool:
@@ -88,8 +88,8 @@ class Offer:
 
 
 def validate_offer(offer: Offer, others: Collection[str]) -> Offer:
-    """Check a new offer, given the ids of the spoke's ``others``, and return it with its description cut to the hubs'
-    limit.
+    """Validate a newly declared operation, given the ids of the spoke's ``others``, and return it with its description
+    cut to the hubs' limit.
 
     Raise DeclarationError for a duplicate id, or for anything that would make a hub refuse the spoke's whole
     registration.
@@ -112,8 +112,8 @@ def validate_offer(offer: Offer, others: Collection[str]) -> Offer:
 
 
 def fit_registration(detail: dict[str, Any], max_bytes: int) -> dict[str, Any]:
-    """Return a ``hub.register`` detail with its descriptions shortened, as far as needed and possible, to fit
-    ``max_bytes``."""
+    """Return the payload of a spoke's ``hub.register`` message with its operations' descriptions shortened, as far as
+    needed and possible, to fit ``max_bytes``."""
     longest = MAX_DESCRIPTION
     with suppress(NotJson):  # `check_registration` reports this error
         while longest and len(encode("hub.register", detail)) > max_bytes:
@@ -131,7 +131,7 @@ def _truncate_description(operation: dict[str, Any], longest: int) -> dict[str, 
 
 
 def raw_offer(operation: Operation, handler: Handler, *, quick: bool = False) -> Offer:
-    """Build an offer from a handler that takes and returns plain JSON values."""
+    """Pair an operation with a handler that takes and returns plain JSON values, without validation."""
     function = HandlerFunction(handler, quick=quick)
     if operation.kind == "subscription":
         return Offer(operation, handler if inspect.isasyncgenfunction(handler) else function.items)
@@ -149,9 +149,10 @@ def typed_offer(
     description: str | None = None,
     quick: bool = False,
 ) -> Offer:
-    """Build an offer from a function's signature. A parameter named ``call`` or annotated :class:`Call` receives the
-    call; the others are keys of the input object (see ``Arguments``). Results are limited to the fields of the return
-    type. Raises TypeError if the function cannot be an operation."""
+    """Turn a function into an operation and its handler, with JSON schemas and input validation derived from its type
+    hints. A parameter named ``call`` or annotated :class:`Call` receives the call; the others are keys of the input
+    object (see ``Arguments``). Results are limited to the fields of the return type. Raises TypeError if the function
+    cannot be an operation."""
     handler_function = HandlerFunction(function, quick=quick)
     streams = handler_function.is_generator and (
         kind == "subscription" or inspect.isasyncgenfunction(handler_function.inner)

@@ -1,4 +1,4 @@
-"""The result of a typed operation as JSON, limited to the fields that its return type declares.
+"""Converts the result of a typed operation to JSON, limited to the fields that its return type declares.
 
 Pydantic leaves undeclared fields out only while a value matches its type; a dict in place of a model is written whole.
 So the written JSON is filtered, by a tree of nodes built from pydantic's core schema. It is not validated: that would
@@ -48,11 +48,12 @@ SCALARS: Final[dict[str, tuple[type, ...]]] = {
     **dict.fromkeys(("str", "bytes", "decimal", "fraction", "complex", "uuid", "url", "multi-host-url"), (str,)),
     "missing-sentinel": (),
 }
-"""The Python types of the JSON that is written for each type of core schema."""
+"""For each scalar type of pydantic's core schema, the Python types that its serialized JSON value may have."""
 ARRAYS: Final = ("list", "set", "frozenset", "deque", "generator")
 MAPS: Final = ("dict", "frozendict", "ordered-dict")
 INNER: Final = {"json-or-python": "json_schema", "lax-or-strict": "lax_schema"}
-"""The key of the schema that a wrapping schema serializes by, where that is not ``schema``."""
+"""For the pydantic core schemas that wrap another, the key of the wrapped schema that is used for serialization, where
+that key is not ``schema``."""
 
 
 class OutputWriter:
@@ -69,7 +70,8 @@ class OutputWriter:
         self._logged: set[str] = set()
 
     def write(self, result: Any) -> Any:
-        """Return ``result`` as JSON without undeclared fields. Any other mismatch is logged and left as it is."""
+        """Return an operation's ``result`` as JSON, without the fields that its return type does not declare. Any other
+        mismatch is logged and left as it is."""
         before = None
         if type(result) not in self._unwritten.accepts:
             result = self._unwritten.filter(result, "the result", before := _Findings({}))
@@ -92,22 +94,24 @@ class OutputWriter:
 
 @dataclass(slots=True)
 class _Findings:
-    """The findings of filtering one value. Problems name fields and types, never values, which may be secret."""
+    """The mismatches found while checking a value of an operation's result against its declared type. Problems name
+    fields and types, never values, which may be secret."""
 
     unions: dict[tuple[int, int], tuple[Any, _Findings, Any]]
-    """A cache of the best member for each (union, value) pair, by object ids. It holds the value so that its id is not
-    reused. Without the cache, a recursive union takes exponential time."""
+    """A cache of the union member that best fits a value, keyed by the object ids of union and value. It holds the
+    value so that its id is not reused. Without the cache, a recursive union takes exponential time."""
     problems: dict[str, bool] = field(default_factory=dict)
-    """The description of each problem, mapped to whether it must be logged before serializing because the JSON will not
-    show it."""
+    """The description of each mismatch between a result and its declared type. It maps to True if it must be logged
+    from the pass before serializing, because the JSON will not show it."""
     misplaced: int = 0
-    """The number of objects and arrays found where the type declares something else."""
+    """The number of JSON objects and arrays found in a result where its return type declares something else."""
     wrong_tags: int = 0
     mismatches: int = 0
     removed: int = 0
 
     def rank(self) -> tuple[int, ...]:
-        """Return a key that is lowest for the member of a union that fits best."""
+        """Return a sort key for how badly a value fits a type, so that the best member of a union has the
+        lowest key."""
         return self.misplaced, self.wrong_tags, self.mismatches, self.removed
 
     def add(self, other: _Findings) -> None:
@@ -125,16 +129,17 @@ class _Findings:
 
 
 class _TypeNode:
-    """A node in the filter tree of a declared type. This base class stands for a scalar type, or for ``Any`` if it
-    accepts everything."""
+    """A node in the tree that mirrors an operation's return type and removes undeclared fields from its results. This
+    base class stands for a scalar type, or for ``Any`` if it accepts everything."""
 
     def __init__(self, *accepts: type) -> None:
         self.accepts = accepts
-        """The Python types whose values need no filtering. Callers test this first, which saves a call for
-        most values."""
+        """The Python types whose values match this part of the return type as they are, and need no check for
+        undeclared fields. Callers test this first, which saves a call for most values."""
 
     def filter(self, value: Any, where: str, findings: _Findings) -> Any:
-        """Return ``value`` without undeclared fields. The argument is not changed."""
+        """Return ``value`` without the fields that this node's type does not declare, and record mismatches in
+        ``findings``. The argument is not changed."""
         if type(value) not in self.accepts:
             findings.mismatch(where, JSON_NAMES[self.accepts[0]] if self.accepts else "absent", value)
         return value
@@ -156,8 +161,8 @@ class _Literal(_TypeNode):
 
 
 class _Secret(_TypeNode):
-    """The filter node of a pydantic secret type, applied before serializing. It wraps a bare value so that it is
-    masked."""
+    """The result filter for a pydantic secret type such as ``SecretStr``, applied before serializing. It wraps a bare
+    value so that it is masked."""
 
     def filter(self, value: Any, where: str, findings: _Findings) -> Any:
         if value is None or hasattr(value, "get_secret_value"):
@@ -169,8 +174,8 @@ class _Secret(_TypeNode):
 
 
 class _AnyModel(_TypeNode):
-    """The filter node of a bare ``BaseModel``, applied after serializing. It stands for any model, so it removes
-    nothing."""
+    """The result filter for a value that is declared as a bare ``BaseModel``, applied after serializing. It stands for
+    any model, so it removes nothing."""
 
     def filter(self, value: Any, where: str, findings: _Findings) -> Any:
         if type(value) is not dict:
@@ -182,8 +187,8 @@ class _AnyModel(_TypeNode):
 
 
 class _Array(_TypeNode):
-    """The filter node of a list, set or tuple. ``first`` has the nodes of a tuple's leading items, and ``rest`` that of
-    all other items."""
+    """The result filter for a list, set or tuple, which removes undeclared fields from each item. ``first`` has the
+    nodes of a tuple's leading items, and ``rest`` that of all other items."""
 
     def __init__(self, rest: _TypeNode, first: tuple[_TypeNode, ...] = ()) -> None:
         super().__init__(*([list] if rest is ANY and not first else []))
@@ -215,18 +220,21 @@ class _Field(NamedTuple):
 
 
 class _Object(_TypeNode):
-    """The filter node of a model, dataclass or TypedDict, or of a dict, all of whose values are filtered by
-    ``extra``."""
+    """The result filter for a model, dataclass, TypedDict or dict, which removes undeclared fields. The values of a
+    dict are all filtered by ``extra``."""
 
     def __init__(self, name: str, extra: _TypeNode | None = None, *, keeps_class: bool = False) -> None:
         super().__init__()
         self.keeps_class = keeps_class
-        """Whether a mapping that needs no change is returned as it is: a custom serializer may need its class."""
+        """Whether a mapping that needs no filtering is returned as it is instead of as a plain dict: a custom
+        serializer may need its class."""
         self.name, self.extra = name, extra
         self.fields: dict[str, _Field | None] = {}
-        """The declared fields, by name and by alias. None marks a field that is excluded from serialization."""
+        """The declared fields of a model, dataclass or TypedDict, by name and by alias. None marks a field that is
+        excluded from serialization."""
         self.required: dict[str, set[str]] = {}
-        """The key under which each required field is written, with all the keys that may stand for it."""
+        """The JSON key of each required field, mapped to all the keys (name and aliases) that may stand for
+        that field."""
 
     def filter(self, value: Any, where: str, findings: _Findings) -> Any:
         if type(value) is not dict and not isinstance(value, Mapping):
@@ -264,7 +272,8 @@ class _Optional(_TypeNode):
 
 
 class _Union(_TypeNode):
-    """The filter node of a union type, which filters a value by the member that fits it best."""
+    """The result filter for a union type, which removes undeclared fields according to the member type that fits the
+    value best."""
 
     def __init__(self, members: list[_TypeNode]) -> None:
         super().__init__(*(kind for member in members for kind in member.accepts))
@@ -287,15 +296,14 @@ class _Union(_TypeNode):
 
 
 class _Recursion(_TypeNode):
-    """A reference to a type that contains itself. ``filter`` is replaced by that type's once it is built."""
+    """A placeholder in the tree of result filters for a type that contains itself. ``filter`` is replaced by that
+    type's once it is built."""
 
 
 class _Builder:
-    """Builds the nodes for a core schema. What it does not know is treated as ``Any``.
-
-    ``written``: the nodes describe the output of custom serializers; otherwise their input.
-    ``removes``: they remove undeclared fields.
-    """
+    """Builds, from a pydantic core schema, the tree of filters that remove undeclared fields from an operation's
+    result. Unknown schema types are treated as ``Any``. With ``written`` the filters describe the output of custom
+    serializers, otherwise their input. They remove fields only if ``removes`` is set."""
 
     def __init__(self, *, written: bool, removes: bool) -> None:
         self._written, self._removes = written, removes
@@ -305,8 +313,9 @@ class _Builder:
         self._uses_bounds = False
 
     def build_annotated(self, schema: CoreSchema, hint: Any) -> _TypeNode:
-        """Build the node of a result or a field. Pydantic gives a bound TypeVar the same schema as ``SerializeAsAny``,
-        so only the annotation ``hint`` tells them apart."""
+        """Build the filter that removes undeclared fields from a result or one of its fields, given its pydantic schema
+        and type annotation. Pydantic gives a bound TypeVar the same schema as ``SerializeAsAny``, so only the
+        annotation ``hint`` tells them apart."""
         outer, self._uses_bounds = self._uses_bounds, _uses_bounds(hint)
         node = self.build(schema)
         self._uses_bounds = outer
@@ -413,7 +422,8 @@ def _annotations(cls: Any) -> dict[str, Any]:
 
 
 def _uses_bounds(hint: Any) -> bool:
-    """Whether ``hint`` has a TypeVar whose bound limits the fields, and no ``SerializeAsAny``.
+    """Return whether a type annotation has a TypeVar whose bound limits which fields are serialized, and no
+    ``SerializeAsAny``.
 
     A model without fields, such as an application's common base class, limits nothing.
     """
@@ -426,14 +436,16 @@ def _uses_bounds(hint: Any) -> bool:
 
 
 def _is_required(field: CoreSchema) -> bool:
-    """Whether every value of the type is written with this field. A computed field is absent from a dict."""
+    """Return whether a field of a pydantic core schema is present in every serialized value of its type. A computed
+    field is absent from a dict."""
     if "schema" not in field or field.get("serialization_exclude_if"):
         return False
     return bool(field.get("required", True)) and field["schema"]["type"] != "default"
 
 
 def _alias_keys(alias: Any) -> list[str]:
-    """Return the keys that a validation alias names: it is a key, a path or a list of paths."""
+    """Return the top-level keys that a pydantic validation alias names. The alias is a key, a path or a
+    list of paths."""
     if not isinstance(alias, list):
         return [] if alias is None else [alias]
     return [path[0] for path in (alias if isinstance(alias[0], list) else [alias]) if len(path) == 1]

@@ -15,8 +15,8 @@ CoreSchema = Mapping[str, Any]
 
 
 def is_custom(serializer: CoreSchema | None) -> bool:
-    """Return whether a serializer may write something other than its schema describes. Pydantic's own
-    wrappers do not."""
+    """Return whether a pydantic serializer is a custom one, which may write something other than its schema describes.
+    Pydantic's own wrappers do not."""
     if serializer is None or serializer["type"] == "any":
         return False
     return not (serializer["type"] == "function-wrap" and _module(serializer).startswith("pydantic."))
@@ -28,7 +28,7 @@ def is_secret(serializer: CoreSchema | None) -> bool:
 
 
 def has_custom(schema: CoreSchema) -> bool:
-    """Return whether there is a custom serializer at any depth of ``schema``."""
+    """Return whether a pydantic core schema has a custom serializer at any depth."""
     parts: list[Any] = [schema]
     seen = set()
     for part in parts:

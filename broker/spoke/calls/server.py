@@ -43,15 +43,16 @@ CANCEL_TIMEOUT = 2.0
 """Seconds to wait for a cancelled handler to finish before abandoning it."""
 
 MAX_ERROR_BYTES = 65_536
-"""Maximum size of a ``call.error``, unless the frame limit is lower. A larger error loses its details, and its message
-is cut to a sixteenth as many characters, since one character can take 6 bytes."""
+"""The maximum size in bytes of the error response to a call (``call.error``), unless the frame limit is lower. A larger
+error loses its details, and its message is cut to a sixteenth as many characters, since one character can take 6 bytes.
+"""
 
 CallEndedListener = Callable[[str, str, float], None]
 """A callback that receives the operation, result code and duration in seconds of each call that this spoke served."""
 
 
 class RunningHandler:
-    """The state of a call whose handler runs as a task."""
+    """The state of an incoming call whose handler runs as an asyncio task."""
 
     __slots__ = ("call", "children", "live", "task", "timed_out")
 
@@ -62,8 +63,8 @@ class RunningHandler:
         self.timed_out = False
         """Whether the task was cancelled because the call's deadline passed."""
         self.children: dict[str, Callable[[str], None]] = {}
-        """Abort callbacks, by request id, for the child calls that the hub cannot abort because they or their parent
-        are direct."""
+        """Abort callbacks, by request id, for the calls that this handler has made and that the hub cannot abort,
+        because they or the handler's own call use a direct connection."""
 
     @property
     def hub_request_id(self) -> str | None:
@@ -101,7 +102,7 @@ class CallServer(Component):
         call: type[Call] = Call,
         resume: Callable[[answering.StartCall], Offer | None] | None = None,
     ) -> None:
-        """Create a server for the operations in ``offers``.
+        """Create an RPC server for the operations in ``offers``.
 
         ``send`` sends outputs and may return False, in which case they wait for :meth:`on_drained`. ``control`` sends
         errors and stream ends. ``call`` is the class of the context that handlers receive. ``resume`` returns the offer
@@ -123,7 +124,8 @@ class CallServer(Component):
         self._alarm = Alarm(clock, self._tick)
         self._loop: asyncio.AbstractEventLoop
         self._placeholder_task: asyncio.Task[None]
-        """A finished task that is made the current task while a handler runs inline."""
+        """A finished task that stands in as ``asyncio.current_task()`` while a handler runs without a task
+        of its own."""
         self._credit: dict[str, asyncio.Event] = {}
 
     def on_hub_connected(self, hub: ConnectedHub) -> None:
@@ -146,7 +148,8 @@ class CallServer(Component):
         await self.finish(0)
 
     def on_requested(self, detail: Any) -> None:
-        """Handle a ``call.requested``: run the operation's handler inline or as a task, or reply with an error."""
+        """Handle an incoming RPC request: run the operation's handler, directly or as a task, or reply with
+        an error."""
         start = self._incoming.on_requested(detail)
         if not isinstance(start, answering.StartCall):
             if start is not None:
@@ -164,11 +167,13 @@ class CallServer(Component):
             self._spawn(self._stream(work, call) if offer.streams else self._respond(work, call), call, start.timeout)
 
     def on_message(self, type: str, detail: Any) -> None:
-        """Handle a ``call.aborted`` or ``call.credit``."""
+        """Handle a caller's message that aborts a running call (``call.aborted``) or allows its stream more items
+        (``call.credit``)."""
         self._apply(self._incoming.on_message(type, detail, self._clock.monotonic()))
 
     def on_connected(self, *, peer_gives_credit: bool, max_frame_bytes: int) -> None:
-        """Prepare for a new connection, given whether its peer supports stream credit and its frame limit."""
+        """Prepare to serve calls on a new connection, given its frame limit and whether its peer supports flow control
+        (credit) for streams."""
         self._incoming.peer_gives_credit = peer_gives_credit
         self._max_error_bytes = min(MAX_ERROR_BYTES, max_frame_bytes)
         self._loop = asyncio.get_running_loop()
@@ -187,7 +192,7 @@ class CallServer(Component):
         self.on_drained()  # outputs that waited for the send queue now go to the result cache
 
     def ensure_credit(self, request_id: str, n: int) -> None:
-        """Raise the credit of a stream to at least ``n`` items."""
+        """Let a streaming call send at least ``n`` more items, by topping up its flow-control credit."""
         if (more := n - self._incoming.credit(request_id)) > 0:
             self.on_message("call.credit", {"requestId": request_id, "n": more})
 
@@ -256,8 +261,8 @@ class CallServer(Component):
     # Inline handlers.
 
     def _try_inline(self, inline: InlineHandler, call: Call, start: answering.StartCall) -> bool:
-        """Run a handler inline. Return False if a task is currently running, which the handler must not see
-        as its own."""
+        """Run an operation's handler synchronously, without a task of its own. Return False if a task is currently
+        running, which the handler must not see as its own."""
         try:
             _enter_task(self._loop, self._placeholder_task)
         except RuntimeError:
@@ -349,15 +354,15 @@ class CallServer(Component):
         return "OK"
 
     async def _deliver(self, call: Call, output: Any) -> str:
-        """Send an output, waiting while the send queue is full. Outputs are never dropped while the
-        connection lasts."""
+        """Send a call's result or stream item to its caller, waiting while the send queue is full. Outputs are never
+        dropped while the connection lasts."""
         while not self._send("call.responded", {"requestId": call.request_id, "output": output}):
             await self._writable.wait()
         return "OK"
 
     async def _stream(self, outputs: AsyncGenerator[Any, None], call: Call) -> str:
-        """Send a generator's items as credit allows, so that a slow caller slows the generator. Return the call's
-        result code."""
+        """Send a streaming handler's items as the caller's flow-control credit allows, so that a slow caller slows the
+        generator. Return the call's result code."""
         request_id = call.request_id
         async with aclosing(outputs) as items:
             async for output in items:
@@ -407,8 +412,8 @@ class CallServer(Component):
 
 
 def unknown_result_offer(start: answering.StartCall) -> Offer:
-    """Return an offer that fails a resumed call with a retryable error, because it is not known whether the call has
-    run."""
+    """Return a stand-in handler that fails a call with a retryable error. It serves a call that is resumed after its
+    direct connection was lost, when it is not known whether the call has run."""
 
     async def fails(_input: Any, _call: Call) -> Any:
         raise unknown_result_error(start.operation)
@@ -429,4 +434,5 @@ def _safe_str(value: object) -> str:
 
 
 async def _nothing() -> None:
-    """Return immediately; this is the body of the placeholder task."""
+    """Return immediately; this is the body of the finished task that stands in as the current task for handlers that
+    run without one."""

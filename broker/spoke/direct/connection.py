@@ -1,4 +1,5 @@
-"""One direct connection between two spokes, on which each side may call what the hub's grant allows it.
+"""One direct connection between two spokes, on which each side may call the operations that a signed permission from
+the hub (a grant) allows it.
 
 The messages are those of a hub connection: first a ``hub.register`` from each side, then calls. The callee takes over
 the hub's duties: it checks the caller's access, and sets the call's identity from the connection's NodeId and the
@@ -39,18 +40,20 @@ MAX_BACKLOG_BYTES: Final = 8 * 1024 * 1024
 """Maximum bytes of frames that wait for capacity on a direct connection. Beyond it, the peer is disconnected as a slow
 consumer."""
 MAX_HELD_CALL_BYTES: Final = MAX_BACKLOG_BYTES - 1024 * 1024
-"""The share of the backlog that requests and responses on a shortcut may fill; the rest is for control messages."""
+"""Maximum bytes of requests and responses that wait to be sent on an automatic direct connection; the rest of its
+backlog is reserved for control messages."""
 RESPONSE_TYPES: Final = ("call.responded", "call.completed", "call.error")
 
 
 class PeerStatus(Protocol):
-    """The facts about the other spoke that a direct connection reads. They change as the hub sends news."""
+    """The state of the spoke at the other end of a direct connection, as the hub has last reported it."""
 
     node_id: str
     calls_by_shortcut: bool
     """Whether the other spoke calls this one over an automatic direct connection."""
     left_hub: bool
-    """Whether the hub has reported that the other spoke disconnected from it."""
+    """Whether the spoke at the other end of the direct connection has disconnected from the hub, as reported by the
+    hub."""
 
 
 class DirectLinkOwner(Protocol):
@@ -74,8 +77,8 @@ class DirectLinkOwner(Protocol):
 
 
 class DirectLink:
-    """A direct connection to another spoke. It is the `DirectRoute` of outgoing calls, and serves incoming calls that a
-    grant allows."""
+    """A direct connection to another spoke, which carries calls without the hub. It is the `DirectRoute` of outgoing
+    calls, and serves the incoming calls that the hub's signed permission (grant) allows."""
 
     def __init__(
         self,
@@ -99,7 +102,7 @@ class DirectLink:
         # Outgoing calls.
         self.in_flight: dict[str, tuple[dict[str, Any], float]] = {}
         self.accepted = False
-        """Whether the other spoke has accepted this spoke's grant."""
+        """Whether the other spoke has accepted this spoke's permission from the hub (its grant) to call it directly."""
         self.operations: dict[str, Kind] = {}
         """The operations that the other spoke lets this one call, with their kinds."""
         self.resumes_streams = False
@@ -117,7 +120,8 @@ class DirectLink:
         assert hub.transport is not None
         self._transport = hub.transport
         self._max_frame = self._max_shortcut_frame = hub.peer_frame_bytes
-        """The largest frame to send, in bytes. On a shortcut the hub's limit applies too (``_max_shortcut_frame``)."""
+        """The largest frame to send on this direct connection, in bytes. If it was set up automatically, the hub's
+        limit applies too (``_max_shortcut_frame``)."""
         self._backlog: deque[tuple[bytes, str | None] | asyncio.Future[None]] = deque()
         """Frames that wait to be sent, each with the request id if it is a response, and futures that block the frames
         behind them."""
@@ -150,7 +154,8 @@ class DirectLink:
 
     @property
     def resume_info(self) -> dict[str, Any]:
-        """The fields of ``again`` that identify this connection when its calls are resumed through the hub."""
+        """The fields that identify this direct connection, and count its responses, when its calls are resumed through
+        the hub. They are sent in the request's ``again`` field."""
         return {"id": self.node_id, "connection": self._connection_id, "heard": self._responses_received}
 
     def _response_handler(self, type: str) -> Callable[[Any], None]:
@@ -168,7 +173,8 @@ class DirectLink:
         return self.peer.calls_by_shortcut
 
     def granted_operations(self) -> tuple[Operation, ...]:
-        """Return this spoke's operations that the other spoke's grant allows it to call; none while draining."""
+        """Return this spoke's operations that the hub has permitted the other spoke to call directly; none while this
+        spoke drains."""
         if self.peer_claims is None or self._owner.draining:
             return ()
         names = self.peer_claims.operations
@@ -214,7 +220,8 @@ class DirectLink:
         self.server.on_message("call.credit", detail)
 
     def _send_response(self, type: str, detail: Any) -> bool:
-        """Send and cache a call's output or a stream item. Return False if the send queue is full."""
+        """Send a call's output or a stream item, and cache it in case the call is resumed through the hub. Return False
+        if the send queue is full."""
         request_id = detail["requestId"]
         is_shortcut = self.peer.calls_by_shortcut
         frame = self._encode_checked(type, detail, self._max_shortcut_frame if is_shortcut else self._max_frame)
@@ -238,7 +245,8 @@ class DirectLink:
         return True
 
     def _send_final(self, type: str, detail: Any) -> None:
-        """Cache and send a ``call.error`` or ``call.completed``."""
+        """Send the last message of a call (``call.error`` or ``call.completed``), and cache it in case the call is
+        resumed through the hub."""
         request_id = detail["requestId"]
         frame = encode(type, detail)
         self._cache_final(request_id, frame)
@@ -257,8 +265,8 @@ class DirectLink:
     # Registration and grants.
 
     def send_registration(self) -> None:
-        """Send a ``hub.register`` with this spoke's name, its own grant, and the operations that the other spoke may
-        call."""
+        """Send the other spoke a ``hub.register`` message with this spoke's name, its permission from the hub (grant),
+        and the operations that the other spoke may call."""
         self._announced = self.granted_operations()
         self._hub.set_receive_limit(self.conn, self._hub.peer_frame_bytes)
         registration = Registration(
@@ -361,7 +369,8 @@ class DirectLink:
         self._owner.on_link_ended(self, code, reason)
 
     def mark_ended(self) -> None:
-        """Record that the connection has ended. Running handlers continue, because their calls may be resumed."""
+        """Record that this direct connection has ended. Running handlers continue, because their calls may
+        be resumed."""
         self.ended = True
         self._backlog.clear()
         self.server.suspend()
@@ -374,7 +383,7 @@ class DirectLink:
         return frame
 
     def _send_on_shortcut(self, frame: bytes, request_id: str | None = None) -> bool:
-        """Send or queue a request or response on a shortcut. Return False if the backlog is full.
+        """Send or queue a request or response on an automatic direct connection. Return False if the backlog is full.
 
         The frame waits until the hub has this spoke's earlier changes of subscriptions and operations, so that a
         program that subscribes and then starts a job receives the job's first event.

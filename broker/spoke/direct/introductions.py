@@ -1,4 +1,5 @@
-"""A spoke's view of the hub's introductions, and the rule that picks one of two connections to the same peer."""
+"""Parses the hub's introductions, which give a spoke the addresses of another and permission for direct calls, and
+picks one of two connections to the same peer."""
 
 from __future__ import annotations
 
@@ -10,14 +11,14 @@ from broker.protocol.topics.positions import MAX_ID_CHARS
 __all__ = ["SIMULTANEOUS_DIAL_WINDOW", "Introduction", "keep_newer", "parse_introduction"]
 
 SIMULTANEOUS_DIAL_WINDOW: Final = 3.0
-"""Seconds within which two connections count as dialled simultaneously. If they are further apart, the older one is
-presumed broken."""
+"""Seconds within which two direct connections between the same two spokes count as dialled simultaneously. If they are
+further apart, the older one is presumed broken."""
 MAX_REASON: Final = 300
 
 
 class Introduction(NamedTuple):
-    """Another spoke's addresses and the hub's grant for calls between the two. A ``grant`` of None revokes the
-    introduction."""
+    """The hub's message that prepares a direct connection: another spoke's addresses, and a signed permission (grant)
+    for calls between the two. A ``grant`` of None revokes the introduction."""
 
     node_id: str
     name: str | None
@@ -25,17 +26,18 @@ class Introduction(NamedTuple):
     relays: tuple[str, ...]
     grant: dict[str, Any] | None
     now: float
-    """The hub's clock when it sent the introduction, in Unix milliseconds."""
+    """The hub's clock, in Unix milliseconds, when it sent this introduction of another spoke."""
     ref: str
-    """The id that the callee must quote in its reply to the hub."""
+    """The correlation id that the called spoke must quote when it tells the hub whether it accepts the direct
+    connection."""
     reason: str
     shortcut: bool = False
-    """Whether the introduction is for an automatic direct connection, which no program asked for."""
+    """Whether the direct connection is being set up automatically, rather than because a program asked for it."""
 
 
 def parse_introduction(detail: Any) -> Introduction:
-    """Parse a ``hub.introduce`` message, or the result of a ``hub.introduce`` call. Raise FrameError if it is
-    malformed."""
+    """Parse the hub's introduction of another spoke for a direct connection: a ``hub.introduce`` message, or the result
+    of a call of that name. Raise FrameError if it is malformed."""
     if isinstance(detail, dict) and "grant" in detail and detail["grant"] is None:
         revocation = RevocationMessage.read(detail)
         return Introduction(revocation.id, None, (), (), None, 0.0, "", str(revocation.reason)[:MAX_REASON])

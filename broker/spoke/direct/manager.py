@@ -35,7 +35,7 @@ __all__ = ["DirectManager", "Neighbour"]
 log = logging.getLogger("broker.spoke")
 
 REGISTER_TIMEOUT: Final = 10.0
-"""Seconds within which a new direct connection must deliver its ``hub.register``."""
+"""Seconds within which the other spoke must send its registration (``hub.register``) on a new direct connection."""
 DUPLICATE_REASON: Final = "these spokes already have another connection"
 
 
@@ -49,7 +49,8 @@ class Neighbour(NamedTuple):
 
 
 class DirectManager(Component):
-    """The spoke component that owns all direct connections, as their `ConnectionHandler` and `DirectLinkOwner`."""
+    """The spoke component that owns all direct connections to other spokes. It is their `ConnectionHandler` and
+    `DirectLinkOwner`."""
 
     def __init__(
         self,
@@ -65,12 +66,13 @@ class DirectManager(Component):
         self.resumer = CallResumer(offers, link.clock)
         self.peers = DirectPeers(link, calls, dial=self._dial, on_change=self.update_routes)
         self.counts = self.peers.counts
-        """The counters of `DirectPeers`, to which connections add the direct calls that were ``answered`` and
-        ``denied``."""
+        """The counters for direct connections, shared with `DirectPeers`. Each connection adds the calls that it
+        ``answered`` and ``denied``."""
         self._accept: Acceptor = link.peer_connections.acceptor_for(self)
         self._links: dict[int, DirectLink] = {}
         self.explicit_routes: dict[str, list[DirectLink]] = {}
-        """The connections that the program asked for, by the ids of the operations that can be called on them."""
+        """The direct connections that the program asked for, by the ids of the operations that can be
+        called on them."""
         self.shortcut_routes: dict[str, DirectLink] = {}
         """The automatic direct connection of each operation that has one."""
         self.hub_answers_pings = False
@@ -101,7 +103,8 @@ class DirectManager(Component):
         return [_neighbour(peer) for peer in self.peers.by_id.values() if peer.usable]
 
     def find_route(self, operation: str, *, stream: bool = False) -> DirectLink | None:
-        """Return the least busy explicitly requested connection that provides ``operation``, or None to use the hub.
+        """Return the least busy direct connection that the program asked for and that provides ``operation``, or None
+        to use the hub.
 
         The operation's kind must match: ``stream`` for a subscription, and a single response for the other kinds.
         """
@@ -143,16 +146,18 @@ class DirectManager(Component):
         return self.peers.stopping
 
     def verify_grant(self, grant: Any, *, caller: str) -> Claims:
-        """Return the claims of a grant that the spoke ``caller`` presents. Raise BadGrant if it is not valid here."""
+        """Verify the hub-signed permission for direct calls (grant) that the spoke ``caller`` presents, and return its
+        claims. Raise BadGrant if it is not valid here."""
         return self.peers.verify_grant(grant, caller=caller)
 
     def grant_for(self, node_id: str) -> dict[str, Any] | None:
-        """Return this spoke's own grant for calls to ``node_id``, or None if it has none."""
+        """Return this spoke's hub-signed permission (grant) to call ``node_id`` directly, or None if it has none."""
         peer = self.peers.by_id.get(node_id)
         return None if peer is None else peer.grant
 
     def on_peer_registered(self, node_id: str) -> None:
-        """Update routes, name and grant timers after a direct peer has sent a ``hub.register``."""
+        """Update the call routes, the peer's name and the expiry timers of its permissions, after a directly connected
+        spoke has sent its registration."""
         self.update_routes()
         if (peer := self.peers.by_id.get(node_id)) is not None:
             if peer.link is not None:
@@ -161,8 +166,8 @@ class DirectManager(Component):
             peer.signal()
 
     def on_peer_error(self, node_id: str, message: str) -> None:
-        """Record a direct peer's ``hub.error``, usually a rejection of this spoke's grant, as the reason why connecting
-        failed."""
+        """Record an error from a directly connected spoke, usually a rejection of this spoke's permission to call it,
+        as the reason why connecting failed."""
         if (peer := self.peers.by_id.get(node_id)) is not None and not peer.usable:
             peer.failure = Refused(f"{peer} refuses: {message}", reason=message)
             peer.signal()
@@ -170,7 +175,8 @@ class DirectManager(Component):
     # Connections.
 
     def admit(self, node_id: str, registration: Mapping[str, Any] | None) -> Acceptor | None:
-        """Return an acceptor if the connecting spoke was introduced or presents a valid grant, and otherwise None.
+        """Return the callback that accepts an incoming direct connection, if the hub has introduced that spoke or it
+        presents a valid hub-signed permission (grant); otherwise None.
 
         A grant alone is enough because this spoke may have forgotten the introduction while the hub is unreachable.
         """
@@ -188,7 +194,7 @@ class DirectManager(Component):
         return self._accept if self.peers.add_from_grant(node_id, claims) else None
 
     def _dial(self, peer: DirectPeer) -> None:
-        """Dial a peer, unless it has been dropped, is connected or is being dialled."""
+        """Dial another spoke for a direct connection, unless it has been dropped, is connected or is being dialled."""
         if not self.peers.is_current(peer) or peer.link is not None or peer.token or self.hub.endpoint is None:
             return
         try:
@@ -260,7 +266,7 @@ class DirectManager(Component):
                 peer.signal()
 
     def on_link_ended(self, link: DirectLink, code: int | None, reason: str, *, gone: bool = False) -> None:
-        """Clean up after a direct connection, and resume its outgoing calls through the hub.
+        """Clean up after a direct connection has ended, and resume its outgoing calls through the hub.
 
         ``gone`` means that the other spoke has stopped and will not resume its own calls.
         """
@@ -283,8 +289,8 @@ class DirectManager(Component):
         self.calls.on_route_lost(link, link.resume_info if self.peers.hub_introduces else None)
 
     def on_caller_gone(self, node_id: str) -> None:
-        """Handle a shortcut caller's disconnect from the hub: its calls are cancelled when its connection ends, as they
-        would be at the hub."""
+        """Handle the news that a spoke which calls this one over an automatic direct connection has left the hub. Its
+        calls are cancelled when that connection ends, as they would be at the hub."""
         self.resumer.on_caller_gone(node_id)
         if (peer := self.peers.by_id.get(node_id)) is not None and peer.calls_by_shortcut:
             peer.left_hub, peer.inbound_until = True, 0.0
@@ -314,8 +320,8 @@ class DirectManager(Component):
                 link.send_registration_if_changed()
 
     async def finish(self, timeout: float) -> int:
-        """Stop admitting peers, and wait for the handlers of all direct connections as `CallServer.finish` does. Return
-        the number cancelled."""
+        """Stop accepting direct connections, wait up to ``timeout`` seconds for the handlers of direct calls, and
+        cancel the rest. Return the number cancelled."""
         self.peers.stopping = True
         self.on_offers_changed()
         return sum(await asyncio.gather(*(link.server.finish(timeout) for link in self._links.values())))

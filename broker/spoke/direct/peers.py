@@ -1,4 +1,5 @@
-"""The spokes that the hub has introduced to this one, with the grants in both directions and their expiry.
+"""Tracks the spokes with which this one may have a direct connection, and the hub-signed permissions (grants) for calls
+in both directions, with their expiry.
 
 A spoke that wants to call another directly asks the hub (``hub.introduce``), which gives each the other's addresses.
 Grants are renewed halfway through their lifetime while a hub is connected. Without a hub, a grant and its connection
@@ -42,29 +43,33 @@ __all__ = ["DIAL_TIMEOUT", "DirectPeer", "DirectPeers"]
 log = logging.getLogger("broker.spoke")
 
 MAX_PEERS: Final = 64
-"""Maximum number of direct peers of one spoke, callers and callees together."""
+"""Maximum number of other spokes with which one spoke has direct connections, callers and callees together."""
 MAX_SHORTCUTS: Final = 32
-"""Number of direct peers at which no further shortcut is set up, leaving the rest for connections that programs ask
-for."""
+"""The number of directly connected spokes at which no further direct connection is set up automatically, leaving the
+rest for those that programs ask for."""
 HEAD_START: Final = 0.15
-"""Seconds that the callee waits before it dials too. If no NAT is in the way, the caller's dial has
-succeeded by then."""
+"""Seconds that the called spoke waits before it dials the caller too, when a direct connection is set up. If no NAT is
+in the way, the caller's dial has succeeded by then."""
 DIAL_TIMEOUT: Final = 10.0
 EXPIRY_MARGIN_MS: Final = 1_000
-"""Milliseconds before a grant's expiry during which no new call is sent under it."""
+"""Milliseconds before the hub's permission for direct calls (a grant) expires, during which no new call is sent under
+it."""
 INITIAL_BACKOFF, MAX_BACKOFF = 0.5, 30.0
 """The initial and maximum backoff, in seconds, between attempts to restore a direct connection."""
 RENEWAL_SPREAD: Final = 1.0
-"""Seconds over which spokes randomly spread their grant renewals after reconnecting to a hub."""
+"""Seconds over which spokes randomly spread the renewal of their permissions for direct calls, after reconnecting to a
+hub."""
 MAX_REVOKED: Final = 1_024
-"""Maximum number of revoked NodeIds that are remembered; the one whose grants expire first is evicted."""
+"""Maximum number of NodeIds remembered as having had their permission for direct calls revoked; the one whose
+permission expires first is evicted."""
 CLOSE_LINGER: Final = 1.5
-"""Maximum seconds that the extension takes to send a connection's remaining data and close it."""
+"""Maximum seconds that the Rust extension takes to send a connection's remaining data and close it."""
 EXPIRED_REASON: Final = "not admitted: the grant has expired"
 
 
 class DirectPeer:
-    """Another spoke that the hub has introduced: its addresses, grants, connection and renewal state."""
+    """Another spoke with which the hub allows this one a direct connection: its addresses, call permissions (grants),
+    connection and renewal state."""
 
     def __init__(self, node_id: str) -> None:
         self.node_id = node_id
@@ -75,23 +80,27 @@ class DirectPeer:
         self.claims: Claims | None = None
         """The verified content of ``grant``, the hub's signed permission for this spoke to call the peer."""
         self.inbound_until = 0.0
-        """The hub time, in Unix milliseconds, until which the peer may call this spoke and is therefore admitted."""
+        """The time by the hub's clock, in Unix milliseconds, until which the peer may call this spoke directly and is
+        therefore admitted."""
         self.link: DirectLink | None = None
         self.token = 0
-        """The token of the dial in progress, or 0 if there is none."""
+        """The id of the connection attempt to this peer that is in progress, or 0 if there is none."""
         self.wanted = False
-        """Whether the program currently wants the connection, so that its grant is renewed and it is redialled."""
+        """Whether the program currently wants the direct connection to this peer, so that its permission is renewed and
+        it is redialled."""
         self.explicit = False
-        """Whether the program has ever asked for this connection, so that all granted operations use it."""
+        """Whether the program has ever asked for the direct connection to this peer, so that calls of all permitted
+        operations use it."""
         self.shortcut_allowed = self.shortcut_active = frozenset[str]()
-        """The operations for which the hub allows a shortcut to this peer. ``shortcut_active`` has those that use it
-        already."""
+        """The operations that the hub allows this spoke to call at this peer over an automatic direct connection.
+        ``shortcut_active`` has those that use it already."""
         self.calls_by_shortcut = self.left_hub = False
-        """Whether the peer calls this spoke over a shortcut. ``left_hub`` is set if it has since disconnected from the
-        hub."""
+        """Whether the peer calls this spoke over an automatic direct connection. ``left_hub`` is set if it has since
+        disconnected from the hub."""
         self.attempt = 0
         self.renew_at = math.inf
-        """The hub time, in Unix milliseconds, at which to request a new introduction."""
+        """The time by the hub's clock, in Unix milliseconds, at which to ask the hub to renew the permission to call
+        this peer directly."""
         self.failure: BaseException | None = None
         self.change = asyncio.Event()
         self.timer: Timer | None = None
@@ -111,21 +120,22 @@ class DirectPeer:
 
     @property
     def usable(self) -> bool:
-        """Whether this spoke can call the peer now: it is connected, and has accepted an unexpired grant."""
+        """Whether this spoke can call the peer directly now: the peer is connected, and has accepted this spoke's
+        unexpired permission from the hub."""
         return self.link is not None and self.link.accepted and self.claims is not None
 
     @property
     def operations(self) -> tuple[str, ...]:
-        """The operations that can be called at the peer: those that it announces, limited to the grant because it could
-        announce anything."""
+        """The operations that can be called directly at the peer: those that it announces and the hub has permitted. A
+        peer could announce anything."""
         if self.link is None or self.claims is None:
             return ()
         return tuple(id for id in self.link.operations if id in self.claims.operations)
 
 
 class DirectPeers:
-    """The table of a spoke's direct peers. ``dial`` opens a connection, and ``on_change`` is called when the callable
-    operations change."""
+    """The table of the other spokes with which this spoke may have direct connections. ``dial`` opens a connection, and
+    ``on_change`` is called when the callable operations change."""
 
     def __init__(
         self,
@@ -138,13 +148,15 @@ class DirectPeers:
         self._link, self._calls = link, calls
         self._dial, self._on_change = dial, on_change
         self.counts: Counter[str] = Counter()
-        """Counters of refused grants (``refused_<reason>``) and of connections that the hub revoked (``cut``)."""
+        """Counters of the permissions for direct calls that this spoke refused (``refused_<reason>``), and of the
+        direct connections that the hub revoked (``cut``)."""
         self.stopping = False
         self.hub_introduces = False
-        """Whether the hub supports introductions and resumed calls."""
+        """Whether the hub supports setting up direct connections between spokes, and resuming their calls."""
         self.by_id: dict[str, DirectPeer] = {}
         self._revoked: dict[str, float] = {}
-        """The NodeIds that the hub has revoked, each with the expiry of its last known grant."""
+        """The NodeIds whose permission for direct calls the hub has revoked, each with the expiry of its last known
+        permission."""
         self._hubs: tuple[str, ...] = ()
         self._hub_time, self._hub_time_at = 0.0, 0.0
 
@@ -166,7 +178,8 @@ class DirectPeers:
     # The hub.
 
     def on_hub_up(self, hub: Registration, node_id: str) -> None:
-        """Report the direct peers to a newly connected hub, so that it can revoke them, and schedule grant renewals."""
+        """Tell a newly connected hub which spokes this one has direct connections with, so that it can revoke them, and
+        schedule the renewal of their permissions."""
         self._hubs = tuple(dict.fromkeys((node_id, *hub.hubs)))
         self.hub_introduces = DIRECT in hub.capabilities
         if self.hub_introduces and self.by_id:
@@ -202,7 +215,8 @@ class DirectPeers:
         self._link.clock.call_later(HEAD_START, self._dial, peer)
 
     def _check_introduction(self, introduction: Introduction) -> int:
-        """Return the expiry of an incoming introduction's grant, or raise BadGrant with the reason for refusing it."""
+        """Check the hub's request that this spoke accept direct calls from another, and return when the caller's
+        permission expires. Raise BadGrant with the reason for refusing it."""
         if not self._link.options.introduced:
             raise BadGrant("takes_none", "it does not accept direct connections (SpokeOptions.direct)")
         if self.stopping:
@@ -212,8 +226,8 @@ class DirectPeers:
         return self.verify_grant(introduction.grant, caller=introduction.node_id).until
 
     async def introduce(self, spoke: str, timeout: float) -> DirectPeer:
-        """Ask the hub for an introduction to ``spoke`` and return the peer. Raise CallError if the hub or that spoke
-        refuses."""
+        """Ask the hub for the addresses of ``spoke`` and for permission to call it directly, start dialling it, and
+        return the peer. Raise CallError if the hub or that spoke refuses."""
         if self._link.transport is None:
             raise Closed("the spoke was closed, or has not started")
         if self._link.endpoint is None:
@@ -227,8 +241,8 @@ class DirectPeers:
         return self.accept_grant(introduction, explicit=True)
 
     def accept_grant(self, introduction: Introduction, *, explicit: bool = False) -> DirectPeer:
-        """Store the hub's grant for calling another spoke, and dial it if necessary. Raise ExecutionFailed if the grant
-        is invalid."""
+        """Store the hub's signed permission (grant) to call another spoke directly, and dial that spoke if necessary.
+        Raise ExecutionFailed if the grant is invalid."""
         self._set_hub_time(introduction.now)
         try:
             claims = read(introduction.grant, self._hubs, ext.verify)
@@ -248,7 +262,8 @@ class DirectPeers:
         return peer
 
     async def wait_usable(self, peer: DirectPeer) -> None:
-        """Wait until ``peer`` can be called. Raise Refused or Unreachable if connecting fails."""
+        """Wait until ``peer`` can be called over a direct connection. Raise Refused or Unreachable if
+        connecting fails."""
         while not peer.usable:
             if not self.is_current(peer):
                 raise peer.failure or Refused(f"the direct connection to {peer} was closed or revoked")
@@ -264,8 +279,8 @@ class DirectPeers:
     # Grants.
 
     def verify_grant(self, grant: Any, *, caller: str) -> Claims:
-        """Return the claims of a grant that ``caller`` presents. Raise BadGrant unless it is currently valid for calls
-        to this spoke."""
+        """Verify the hub-signed permission for direct calls (grant) that ``caller`` presents, and return its claims.
+        Raise BadGrant unless it is currently valid for calls to this spoke."""
         claims = read(grant, self._hubs, ext.verify)
         check(claims, caller=caller, callee=self.own_node_id, now=self.hub_time())
         return claims
@@ -274,8 +289,8 @@ class DirectPeers:
         self._hub_time, self._hub_time_at = now, self._link.clock.monotonic()
 
     def hub_time(self) -> float:
-        """Return the hub's clock in Unix milliseconds, extrapolated from its last report. Grants expire by
-        that clock."""
+        """Return the hub's clock in Unix milliseconds, extrapolated from its last report. Permissions for direct calls
+        expire by that clock."""
         if not self._hub_time:
             return self._link.clock.time() * 1000
         return self._hub_time + (self._link.clock.monotonic() - self._hub_time_at) * 1000
@@ -290,8 +305,8 @@ class DirectPeers:
         return peer
 
     def add_from_grant(self, node_id: str, claims: Claims) -> bool:
-        """Add a peer that presents a valid grant without an introduction. Return False if the table is full or the
-        grant was revoked."""
+        """Add a spoke to the direct peers because it presents a valid hub-signed permission (grant), although the hub
+        has not announced it. Return False if the table is full or the grant was revoked."""
         if len(self.by_id) >= MAX_PEERS or claims.until <= self._revoked.get(node_id, 0):
             return False
         peer = self.by_id[node_id] = DirectPeer(node_id)
@@ -300,12 +315,13 @@ class DirectPeers:
         return True
 
     def _update_allow_list(self) -> None:
-        """Configure the endpoint to admit the current peers, and everyone if the spoke listens (``accept``)."""
+        """Configure the iroh endpoint to admit connections from the current direct peers, and from everyone if
+        `SpokeOptions.accept` is set."""
         if (endpoint := self._link.endpoint) is not None:
             endpoint.admit(open=self._link.options.accept, allow=list(self.by_id), deny=[])
 
     def drop(self, peer: DirectPeer, code: int, reason: str) -> None:
-        """Remove a peer from the table and close its connection with this code and reason."""
+        """Forget a direct peer, and close the connection to it with this code and reason."""
         self.by_id.pop(peer.node_id, None)
         peer.wanted, peer.grant, peer.claims = False, None, None
         peer.failure = peer.failure or Refused(reason, close_code=code, reason=reason)
@@ -317,7 +333,7 @@ class DirectPeers:
         peer.signal()
 
     def revoke(self, node_id: str, reason: str) -> None:
-        """Drop a peer and reject its existing grants, until the hub introduces it again."""
+        """Disconnect a direct peer and reject its existing call permissions, until the hub issues it a new one."""
         if (peer := self.by_id.get(node_id)) is not None:
             theirs = peer.link.peer_claims if peer.link is not None else None
             self._revoked[node_id] = max(peer.inbound_until, theirs.until if theirs is not None else 0)
@@ -329,14 +345,16 @@ class DirectPeers:
     # Expiry and renewal.
 
     def keep_connected(self, peer: DirectPeer) -> None:
-        """Keep renewing the grant for ``peer`` and restoring its connection, until it is dropped."""
+        """Keep renewing the permission to call ``peer`` directly, and restoring the connection, until the peer is
+        dropped."""
         peer.wanted, peer.attempt = True, 0
         if peer.claims is not None:
             peer.renew_at = peer.claims.until - peer.claims.lifetime_ms / 2
         self.check_grants(peer)
 
     def renew_after_backoff(self, peer: DirectPeer, attempt: int = 0) -> None:
-        """Schedule a new introduction to ``peer`` after the backoff for ``attempt`` earlier retries."""
+        """Schedule another attempt to set up the direct connection to ``peer``, after the backoff for ``attempt``
+        earlier retries."""
         self._renew_in(peer, backoff_delay(self._link.rng.uniform, attempt, INITIAL_BACKOFF, MAX_BACKOFF))
 
     def _renew_in(self, peer: DirectPeer, seconds: float) -> None:
@@ -344,7 +362,8 @@ class DirectPeers:
         self.check_grants(peer)
 
     def check_grants(self, peer: DirectPeer) -> None:
-        """Expire a peer's grants, start a renewal if one is due, and set a timer for the next such check."""
+        """Discard the expired permissions for direct calls to and from a peer, start a renewal if one is due, and set a
+        timer for the next such check."""
         if not self.is_current(peer):
             return
         now, link = self.hub_time(), peer.link
@@ -373,14 +392,15 @@ class DirectPeers:
             peer.timer = self._link.clock.call_later(seconds, self.check_grants, peer)
 
     def _start_renewal(self, peer: DirectPeer) -> None:
-        """Start a task that renews the grant for ``peer`` and reconnects to it, unless one is running."""
+        """Start a task that renews the permission to call ``peer`` directly and reconnects to it, unless one is
+        running."""
         peer.renew_at = math.inf
         if peer.renewal is None:
             peer.renewal = asyncio.create_task(self._renew(peer), name=f"broker-direct-{peer}")
 
     async def _renew(self, peer: DirectPeer) -> None:
-        """Renew a peer's grant and connection, and schedule the next renewal or a retry. Without a hub, redial with the
-        existing grant."""
+        """Renew the permission to call a peer directly, restore the connection, and schedule the next renewal or a
+        retry. Without a hub, redial with the existing permission."""
         try:
             async with asyncio.timeout(DIAL_TIMEOUT):
                 if self._link.up or peer.claims is None:

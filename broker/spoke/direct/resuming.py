@@ -30,12 +30,13 @@ from broker.spoke.calls.server import CallServer, unknown_result_error, unknown_
 __all__ = ["CallResumer"]
 
 PREFETCH_ITEMS: Final = 4
-"""Number of items that a resumed stream produces ahead of demand. One at a time takes twice as long; each is buffered
-and can be as large as a frame."""
+"""The number of items that a streaming call produces ahead of demand once it has moved from a lost direct connection to
+the hub. One at a time takes twice as long; each is buffered and can be as large as a frame."""
 
 
 class ResumableLink(Protocol):
-    """A direct connection as `CallResumer` uses it: its calls keep running in ``server`` after it has ended."""
+    """The part of a direct connection that is needed to resume its calls through the hub. Those calls keep running in
+    ``server`` after the connection has ended."""
 
     node_id: str
     ended: bool
@@ -47,28 +48,28 @@ class ResumableLink(Protocol):
 
 
 class CallResumer:
-    """The owner of a spoke's result cache. It serves resumed calls from the cache and from the handlers that are still
-    running."""
+    """Serves the calls that their callers resume through the hub after losing a direct connection. It owns the spoke's
+    result cache, and answers from that and from the handlers that are still running."""
 
     def __init__(self, offers: Mapping[str, Offer], clock: Clock) -> None:
         self._offers, self._clock = offers, clock
         self.cache = ResultCache()
         self.counts = {"resumed": 0, "forgotten": 0}
-        """Counters of the calls that were ``resumed`` here, and of those cancelled because nobody resumed them
-        (``forgotten``)."""
+        """Counters of the calls of lost direct connections that were ``resumed`` here through the hub, and of those
+        cancelled because nobody resumed them (``forgotten``)."""
         self._links: dict[ConnectionResults, ResumableLink] = {}
         self._waiting: dict[CallResults, asyncio.Future[None]] = {}
 
     def on_link_opened(self, link: ResumableLink, connection_id: str) -> ConnectionResults | None:
-        """Start caching results for a connection under its caller's id for it. Return None if the cache refuses the
-        connection."""
+        """Start caching the call results of a new direct connection, under the id that its caller gave it, so that the
+        calls can be resumed. Return None if the cache refuses the connection."""
         if (results := self.cache.open(link.node_id, connection_id)) is not None:
             self._links[results] = link
         return results
 
     def on_link_ended(self, results: ConnectionResults, link: ResumableLink, *, permanently: bool) -> None:
-        """Start the retention period of an ended connection's results or, if ``permanently``, cancel its calls and
-        discard them."""
+        """Keep an ended direct connection's cached call results for a limited time or, if ``permanently``, cancel its
+        calls and discard the results."""
         if permanently:
             link.server.on_connection_lost()
             self._forget(results)
@@ -77,19 +78,21 @@ class CallResumer:
         self._clock.call_later(RETENTION_SECONDS, self._tick)
 
     def on_caller_gone(self, caller: str) -> None:
-        """Cancel the calls from the ended shortcuts of a caller that has left the hub and will not resume them."""
+        """Cancel the calls left over from a caller's ended automatic direct connections, because it has left the hub
+        and will not resume them."""
         for results, link in list(self._links.items()):
             if results.caller == caller and link.ended and link.serves_shortcut:
                 self.on_link_ended(results, link, permanently=True)
 
     def on_result(self, call: CallResults) -> None:
-        """Wake the resumed call that waits for this call's next response, if there is one."""
+        """Signal that a direct call has a new cached response, waking the task that forwards it through the hub if the
+        call was resumed there."""
         if (waiter := self._waiting.get(call)) is not None and not waiter.done():
             waiter.set_result(None)
 
     def resume(self, start: StartCall) -> Offer | None:
-        """Return the offer that serves a resumed call, or None if the call is new and its operation is not provided
-        here."""
+        """Return the handler for a call that its caller resumes through the hub after losing a direct connection.
+        Return None if the call never started here and its operation is not provided."""
         assert start.resume is not None
         caller, again = str((start.identity or {}).get("id")), start.resume
         connection, request_id = again["connection"], again["requestId"]
@@ -136,7 +139,8 @@ class CallResumer:
         return items
 
     async def _next_response(self, call: CallResults, link: ResumableLink) -> tuple[str, Any]:
-        """Wait for the next response that the caller has missed, and return its type and detail.
+        """Wait for the next response of a resumed call that its caller missed when the direct connection was lost, and
+        return its type and payload.
 
         A stream's generator gets new credit only after all of its cached items have been delivered.
         """
@@ -154,8 +158,8 @@ class CallResumer:
         return type, detail
 
     def _release(self, call: CallResults, link: ResumableLink) -> None:
-        """Remove a resumed call from the cache after it has finished or was aborted, and cancel its handler if that
-        still runs."""
+        """Remove a call that was resumed through the hub from the result cache after it has finished or was aborted,
+        and cancel its handler if that still runs."""
         if call.running:
             link.server.on_message("call.aborted", {"requestId": call.request_id, "reason": "the caller gave up"})
         self.cache.drop(call.connection, call.request_id)
@@ -163,7 +167,8 @@ class CallResumer:
     # Expiry.
 
     def _tick(self) -> None:
-        """Discard the connections whose retention has expired, and cancel their calls that were not resumed."""
+        """Discard the cached results of direct connections that ended too long ago, and cancel their calls that were
+        not resumed."""
         for results in self.cache.tick(self._clock.monotonic()):
             link = self._links.pop(results)
             self.counts["forgotten"] += link.server.abort_all_except(results.calls)

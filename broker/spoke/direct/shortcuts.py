@@ -35,25 +35,28 @@ __all__ = ["Shortcuts"]
 log = logging.getLogger("broker.spoke")
 
 TRIGGER_CALLS, TRIGGER_WINDOW = 32, 10.0
-"""A shortcut is requested after this many calls of one operation within this many seconds, which justifies a
-handshake and keep-alives."""
+"""An automatic direct connection is requested after this many calls of one operation within this many seconds, which
+justifies a handshake and keep-alives."""
 INITIAL_COOLDOWN, MAX_COOLDOWN = 2.0, 600.0
-"""The initial and maximum seconds before another shortcut is requested for an operation. The time quadruples after
-each failed attempt."""
+"""The initial and maximum seconds before an automatic direct connection is requested again for an operation. The time
+quadruples after each failed attempt."""
 MAX_TRACKED_OPERATIONS: Final = 1_024
-"""Maximum number of operations whose calls are counted; the oldest entry is evicted."""
+"""Maximum number of operations whose calls are counted to decide on an automatic direct connection; the oldest is
+evicted."""
 POLL_INTERVAL: Final = 0.5
-"""Seconds between checks of a shortcut, and the longest delay of the call reports to the hub."""
+"""Seconds between health checks of an automatic direct connection, and the longest delay before its calls are reported
+to the hub."""
 MAX_SILENT_POLLS: Final = 3
-"""Number of polls without a packet from a callee that owes a reply, after which calls return to the hub. QUIC's own
-timeout would take 6 s."""
+"""The number of health checks of an automatic direct connection without a packet from a callee that owes a reply, after
+which calls return to the hub. QUIC's own timeout would take 6 s."""
 MAX_CALLS_PER_REPORT: Final = 256
-"""Maximum number of calls in one ``hub.called`` message."""
+"""Maximum number of finished direct calls that one ``hub.called`` message reports to the hub."""
 
 
 @dataclass(slots=True)
 class _Demand:
-    """The recent calls of one operation through the hub, and the earliest time for its next shortcut request."""
+    """The count of one operation's recent calls through the hub, and the earliest time at which an automatic direct
+    connection may next be requested for it."""
 
     since: float
     calls: int = 0
@@ -62,8 +65,8 @@ class _Demand:
 
 
 class Shortcuts(Component):
-    """The spoke component that requests and maintains shortcuts for outgoing calls. Each shortcut is one task, from the
-    request to its end."""
+    """The spoke component that requests and maintains shortcuts: automatic direct connections to the providers of
+    frequently called operations. Each shortcut is one task, from the request to its end."""
 
     def __init__(self, link: Link, manager: DirectManager) -> None:
         self._link, self._manager, self._peers, self._clock = link, manager, manager.peers, link.clock
@@ -75,7 +78,8 @@ class Shortcuts(Component):
         self._refs = count(1)
         self._pending: dict[str, asyncio.Future[DirectPeer]] = {}
         self._durations: dict[tuple[str, str], list[int]] = {}
-        """The durations in microseconds of the calls not yet reported to the hub, by operation and result code."""
+        """The durations in microseconds of the finished direct calls not yet reported to the hub, by operation and
+        result code."""
         self._last_request_ids: dict[tuple[str, str], str] = {}
         self._in_flight = 0
         self._alarm = Alarm(link.clock, self._send_report)
@@ -84,8 +88,8 @@ class Shortcuts(Component):
         return len(set(self._manager.shortcut_routes.values()))
 
     def find_route(self, operation: str) -> DirectLink | None:
-        """Return the direct route for a call that is about to be made, or None for the hub, and count it towards a
-        shortcut."""
+        """Return the direct connection for a call that is about to be made, or None to use the hub. Calls through the
+        hub are counted, and enough of them trigger an automatic direct connection."""
         manager = self._manager
         if type(operation) is not str:
             return None  # the call itself then raises TypeError
@@ -110,7 +114,8 @@ class Shortcuts(Component):
         self._enabled, self._in_flight = able and self._link.options.direct is not False, 0
 
     def on_hub_disconnected(self) -> None:
-        """Stop using shortcuts, because no hub could withdraw them now. Calls that are already on one finish there."""
+        """Stop using automatic direct connections, because no hub could withdraw them now. Calls that are already on
+        one finish there."""
         self._enabled = False
         self._demands.clear()
         for task in self._tasks:
@@ -176,7 +181,8 @@ class Shortcuts(Component):
                 await asyncio.sleep(POLL_INTERVAL)
 
     async def _maintain(self, peer: DirectPeer, link: DirectLink) -> None:
-        """Renew and monitor a shortcut until it ends, or until it has been unused for half of a grant's lifetime."""
+        """Monitor an automatic direct connection and renew the hub's permission for it, until it ends or has been
+        unused for half of that permission's lifetime."""
         received, silent, renewed, last_count = self._bytes_received(link), 0, link.call_count, link.call_count
         while not link.ended and not peer.explicit and peer.shortcut_allowed and peer.claims is not None:
             if not peer.shortcut_allowed <= peer.shortcut_active:
@@ -200,7 +206,7 @@ class Shortcuts(Component):
             await asyncio.sleep(POLL_INTERVAL)
 
     async def _activate(self, peer: DirectPeer, link: DirectLink) -> None:
-        """Route the allowed operations over the shortcut without reordering calls.
+        """Start sending the allowed operations' calls over an automatic direct connection, without reordering calls.
 
         The first direct calls wait for a request that follows the earlier calls through the hub to the callee.
         """
@@ -251,7 +257,8 @@ class Shortcuts(Component):
             self._manager.update_routes()
 
     def _record_call(self, request_id: str, operation: str, code: str, seconds: float) -> None:
-        """Record a finished call on a shortcut for the next report to the hub."""
+        """Record the result code and duration of a call that finished on an automatic direct connection, for the next
+        report to the hub."""
         key = operation, code if code == "OK" or code in ERROR_CODES else "UNKNOWN_ERROR"
         if (times := self._durations.get(key)) is None:
             times = self._durations[key] = []

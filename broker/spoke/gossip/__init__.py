@@ -1,2 +1,2 @@
-"""Gossip delivery at a spoke: its swarms, its responses to repair requests, and repair between members
-without a hub."""
+"""Gossip delivery at a spoke: joining topics' gossip swarms, resending events that others have missed, and fetching
+missed events from other spokes while there is no hub."""

@@ -1,4 +1,4 @@
-"""Repair between the members of a swarm while no hub is reachable.
+"""Fetches missed events from other members of a topic's gossip swarm while no hub is reachable.
 
 A spoke requests a gap from its publisher or from a neighbour, over a separate connection, and responds to such requests
 (repairs.py). The requester proves that it knows the swarm's id without revealing it. The proof is valid only between
@@ -34,27 +34,32 @@ __all__ = ["PeerRepair", "membership_proof"]
 log = logging.getLogger("broker.spoke")
 
 MAX_OUTGOING: Final = 4
-"""The most members to which a spoke has repair connections open. A gap that would need another is retried later."""
+"""The most gossip swarm members to which a spoke has connections open to fetch missed events. A gap that would need
+another is retried later."""
 MAX_INCOMING: Final = 16
-"""The most members whose repair connections a spoke accepts at one time. If a thousand members have the same gap, those
-that are refused ask their neighbours."""
+"""The most gossip swarm members that may be connected to a spoke at one time to fetch missed events from it. If a
+thousand members have the same gap, those that are refused ask their neighbours."""
 MAX_QUEUED_REQUESTS: Final = 256
-"""The most repair requests queued for a member while it is being dialled. The oldest is dropped and retried later."""
+"""The most requests for missed events that are queued for a gossip swarm member while it is being dialled. The oldest
+is dropped and retried later."""
 DIAL_TIMEOUT: Final = 3.0
 IDLE_TIMEOUT: Final = 5.0
-"""Seconds without a request or response after which a repair connection is closed."""
+"""Seconds without a request or response after which a spoke closes a connection that it opened to fetch missed events
+from another spoke."""
 MAX_DIAL_JITTER: Final = 0.25
-"""The longest random delay before a member is dialled for a repair, in seconds. Requests made meanwhile share the
-connection."""
+"""The longest random delay, in seconds, before a gossip swarm member is dialled to fetch missed events. Requests made
+meanwhile share the connection."""
 MAX_TRACKED_SEQUENCES: Final = 1_024
-"""The most sequences for which a spoke remembers which members it has asked."""
+"""The most event sequences (topic, publisher, epoch) for which a spoke remembers which gossip swarm members it has
+asked for missed events."""
 PROOF_BYTES: Final = 20
 
 SequenceKey = tuple[str, str, str]
 
 
 def membership_proof(id: str, requester: str, responder: str) -> str:
-    """Return a proof that ``requester`` knows the swarm ``id`` (64 hex digits), valid only towards ``responder``.
+    """Return a keyed hash which proves that ``requester`` knows the secret ``id`` (64 hex digits) of a gossip swarm,
+    valid only towards ``responder``.
 
     Both are NodeIds.
     """
@@ -63,7 +68,8 @@ def membership_proof(id: str, requester: str, responder: str) -> str:
 
 
 class _RepairPeer:
-    """A swarm member from which repairs are requested. ``conn`` is None until the connection is open."""
+    """A gossip swarm member from which this spoke requests missed events. ``conn`` is None until the connection is
+    open."""
 
     __slots__ = ("conn", "idle_timer", "node_id", "requests")
 
@@ -75,7 +81,8 @@ class _RepairPeer:
 
 
 class _Attempts:
-    """The members that have been asked for one sequence's events, and the one that responded last."""
+    """The gossip swarm members that have been asked for one publisher's missed events on a topic, and the one that
+    responded last."""
 
     __slots__ = ("last_responder", "members")
 
@@ -85,7 +92,7 @@ class _Attempts:
 
 
 class PeerRepair(Component):
-    """Requests missing events from other swarm members while no hub is reachable, and accepts their requests.
+    """Requests missing events from other gossip swarm members while no hub is reachable, and accepts their requests.
 
     It adds these counters to those of ``repairs``. For outgoing requests: ``members_asked``, ``members_full`` (over a
     limit), ``members_failed`` (no connection) and ``members_lacked`` (the member lacks the events). For incoming
@@ -99,7 +106,8 @@ class PeerRepair(Component):
         self._dials: dict[int, _RepairPeer] = {}
         self._outgoing: dict[int, _RepairPeer] = {}
         self._incoming: dict[int, tuple[str, Timer]] = {}
-        """The incoming repair connections, each with the requester's NodeId and the timer that closes it when idle."""
+        """The connections on which other spokes fetch missed events from this one, each with the requester's NodeId and
+        the timer that closes it when idle."""
         self._attempts: dict[SequenceKey, _Attempts] = {}
         self._take = self._connections.acceptor_for(self)
         self.controls = {"hub.peers": self.on_peers}
@@ -107,7 +115,7 @@ class PeerRepair(Component):
     # Outgoing requests.
 
     def request(self, repair: Repair) -> bool:
-        """Request a range of events from a swarm member, and return False if none can be asked now."""
+        """Request a range of missed events from a gossip swarm member, and return False if none can be asked now."""
         node_id = self._choose_peer(repair)
         if node_id is None:
             return False
@@ -126,7 +134,8 @@ class PeerRepair(Component):
         return True
 
     def _choose_peer(self, repair: Repair) -> str | None:
-        """Choose the member to ask: the last responder, else the publisher, else a neighbour that has not been asked.
+        """Choose the gossip swarm member to ask for missed events: the last one that responded, else the publisher,
+        else a neighbour that has not been asked.
 
         Once all have been asked, the rotation starts again.
         """
@@ -163,7 +172,8 @@ class PeerRepair(Component):
             self._dials[token] = member
 
     def _on_dial_failure(self, member: _RepairPeer) -> None:
-        """Redirect the requests that were queued for an unreachable member to other members."""
+        """Redirect the requests for missed events that were queued for an unreachable gossip swarm member to other
+        members."""
         self._counts["members_failed"] += 1
         requests = list(member.requests)
         self._drop(member)
@@ -171,8 +181,8 @@ class PeerRepair(Component):
             self._try_another(repair, member.node_id)
 
     def _try_another(self, repair: Repair, node_id: str) -> None:
-        """Request a range that ``node_id`` could not supply from another member. If all were asked, it is retried
-        later."""
+        """Ask another gossip swarm member for a range of missed events that ``node_id`` could not supply. If all were
+        asked, it is retried later."""
         attempts = self._attempts.get(repair[:3])
         if attempts is not None and not self._link.up:
             attempts.members.add(node_id)
@@ -187,7 +197,8 @@ class PeerRepair(Component):
         self._restart_idle_timer(member)
 
     def _claim(self, topic: str, member: _RepairPeer) -> dict[str, str]:
-        """Return the topic and membership proof to send to a member. The proof is empty if this spoke has no swarm."""
+        """Return the topic, and the proof that this spoke is in its gossip swarm, to send to another member with a
+        request. The proof is empty if this spoke is not in that swarm."""
         ids = self._swarms.ids(topic)
         return {"topic": topic, "proof": membership_proof(ids[0], self._own_id(), member.node_id) if ids else ""}
 
@@ -210,8 +221,8 @@ class PeerRepair(Component):
     # Incoming requests.
 
     def admit(self, node_id: str, said: Mapping[str, Any] | None) -> Acceptor | None:
-        """Return an acceptor for an incoming connection that proves membership of one of this spoke's swarms, else
-        None."""
+        """Return the callback that takes over an incoming connection if the peer proves that it is in one of this
+        spoke's gossip swarms, else None."""
         claim = said.get("member") if said is not None else None
         if not isinstance(claim, dict) or not self._is_proof_valid(node_id, claim):
             return None
@@ -234,7 +245,8 @@ class PeerRepair(Component):
         return any(hmac.compare_digest(offered, valid) for valid in valid_proofs)
 
     def _on_request(self, conn: int, node_id: str, detail: Any) -> None:
-        """Respond to a member's repair request. Each request needs a proof, since topics differ and members change."""
+        """Respond to a gossip swarm member's request for missed events. Each request needs a proof, since topics differ
+        and members change."""
         repair = RepairMessage.read(detail).range
         if not self._is_proof_valid(node_id, detail):
             self._counts["members_unproved"] += 1
@@ -252,7 +264,8 @@ class PeerRepair(Component):
         self._incoming[conn] = node_id, end
 
     def on_peers(self, detail: Any) -> None:
-        """Close the repair connections with NodeIds that the hub has removed from the peer list (``hub.peers``)."""
+        """Close the connections for fetching missed events to and from the NodeIds that the hub has removed from the
+        allowed gossip peers (``hub.peers``)."""
         if not self._incoming and not self._outgoing:
             return
         message = PeerList.read(detail)
@@ -305,7 +318,8 @@ class PeerRepair(Component):
                 attempts.last_responder = member.node_id
 
     def on_drained(self, conn: int) -> None:
-        """Do nothing: a request that did not fit into the send queue is retried when its gap is due again."""
+        """Ignore the notice that a connection's send queue has capacity again: a request for missed events that did not
+        fit is repeated later anyway."""
 
     def on_closed(self, conn: int, code: int | None, reason: str, remote: bool) -> None:
         if (incoming := self._incoming.pop(conn, None)) is not None:

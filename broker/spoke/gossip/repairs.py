@@ -1,4 +1,4 @@
-"""Responds to repair requests that this spoke receives.
+"""Responds to repair requests, in which the hub or another spoke asks this spoke to resend events that it has missed.
 
 A hub is sent this spoke's own events as plain frames, and other publishers' events as the signed batches in which they
 arrived. Another swarm member (peer_repair.py) is sent signed batches only. Responses are limited in size and rate, and
@@ -30,14 +30,14 @@ __all__ = ["RepairResponder", "Requester"]
 log = logging.getLogger("broker.spoke")
 
 MAX_RESPONSE_BYTES: Final = 262_144
-"""The most bytes of events in one response to a repair request."""
+"""The most bytes of events in one response to a request to resend missed events."""
 MAX_BYTES_PER_SECOND: Final = 8 * 1024 * 1024
-"""The rate limit on all of a spoke's repair responses. The hub of a topic with a thousand members keeps asking
-whichever one responds."""
+"""The rate limit on all events that a spoke resends to the hub or to other spokes that missed them. The hub of a topic
+with a thousand members keeps asking whichever one responds."""
 
 
 class Requester(NamedTuple):
-    """The means of responding to the hub or member that has requested a repair.
+    """The functions for replying to the hub or gossip swarm member that has asked for missed events.
 
     ``send`` returns False if the send queue is full. ``control``, if present, sends a control message that is not
     dropped while the connection lasts.
@@ -46,11 +46,12 @@ class Requester(NamedTuple):
     send: Callable[[list[bytes]], bool]
     control: Callable[[str, Any], None] | None = None
     max_frame_bytes: int = MAX_FRAME_BYTES
-    """The largest frame that the requester accepts, in bytes."""
+    """The largest frame, in bytes, that the hub or spoke asking for missed events accepts."""
 
 
 class RepairResponder(Component):
-    """Responds to repair requests from this spoke's publish buffer and batch cache, and accepts the batches it is sent.
+    """Resends the events that the hub or another spoke has missed, from this spoke's publish buffer or its cache of
+    gossip messages. It also accepts the signed batches of events that are resent to this spoke.
 
     Args:
         open_batch: Verifies a signed batch and returns its publisher, epoch, first sequence number and events.
@@ -66,7 +67,7 @@ class RepairResponder(Component):
         self.counts: Counter[str] = Counter()
 
     def on_hub_request(self, detail: Any) -> None:
-        """Respond to the hub's ``topic.repair`` request for a range of events."""
+        """Respond to the hub's request (``topic.repair``) to resend a range of events that it lacks."""
         repair, hub = RepairMessage.read(detail).range, Requester(self._send, self._control, self._link.max_frame_bytes)
         publication = self._publisher.publication_of(repair.topic, repair.epoch)
         if publication is None or publication.publisher != repair.publisher:
@@ -75,8 +76,8 @@ class RepairResponder(Component):
             self._send_own_events(hub, repair, publication)
 
     def respond(self, requester: Requester, repair: Repair) -> None:
-        """Send the cached signed batches that cover a requested range, and ``topic.lost`` for the parts that none
-        covers."""
+        """Answer a request for missed events with the cached signed gossip messages that hold them, and with
+        ``topic.lost`` for the ranges that are not cached."""
         if self._admit_request():
             self._send_batches(requester, repair)
 
@@ -92,7 +93,8 @@ class RepairResponder(Component):
         return self._tokens > 0
 
     def _send_own_events(self, requester: Requester, repair: Repair, publication: Publication) -> None:
-        """Send this spoke's own events of a requested range, and ``topic.lost`` for those that it no longer holds."""
+        """Resend the requested range of events that this spoke itself published, and send ``topic.lost`` for those that
+        it no longer holds."""
         last = min(repair.last, publication.next_seq - 1)
         runs = publication.runs(repair.first, last, MAX_RESPONSE_BYTES)
         at = repair.first
@@ -123,7 +125,8 @@ class RepairResponder(Component):
             self._send_lost(requester, repair, at, repair.last)
 
     def _ranges_in_batch(self, repair: Repair, data: bytes) -> list[tuple[int, int]]:
-        """Return the requested ranges of sequence numbers for which a signed batch holds complete events."""
+        """Return the ranges of requested sequence numbers whose events a signed gossip message (``data``) holds in
+        full, rather than by hash only."""
         _, _, first, frames = self._open_batch(repair.topic, data, self._swarms.hubs(repair.topic))
         ranges: list[tuple[int, int]] = []
         for seq, frame in enumerate(frames, first):
@@ -152,12 +155,12 @@ class RepairResponder(Component):
             requester.send([encode("topic.lost", lost)])
 
     def on_batch(self, detail: Any) -> None:
-        """Handle ``topic.batch`` from the hub: a signed batch that responds to this spoke's repair request."""
+        """Handle ``topic.batch``: a signed batch of events that the hub resends because this spoke missed them."""
         self.accept_batch(detail)
 
     def accept_batch(self, detail: Any) -> tuple[str, str, str] | None:
-        """Verify a ``topic.batch`` and deliver its events. Return its topic, publisher and epoch, or None if it is
-        invalid."""
+        """Verify the signature of a resent batch of events (``topic.batch``), and deliver the events to the
+        subscriptions. Return its topic, publisher and epoch, or None if it is invalid."""
         message = SignedBatch.read(detail)
         topic, data = message.topic, message.data
         try:

@@ -1,4 +1,4 @@
-"""The state that a spoke keeps for one gossip topic. It is driven by swarms.py."""
+"""The state that a spoke keeps for one topic that is delivered by gossip. It is driven by swarms.py."""
 
 from __future__ import annotations
 
@@ -15,12 +15,13 @@ from broker.protocol.gossip.progress import report_due
 __all__ = ["MAX_SEQUENCES", "GossipedSequence", "SwarmTopic"]
 
 MAX_SEQUENCES: Final = 4_096
-"""The most sequences that a spoke tracks for one gossip topic. An evicted one counts as new if it is received again."""
+"""The most event sequences (one per publisher and epoch) that a spoke tracks for one gossip topic. An evicted one
+counts as new if it is received again."""
 
 
 class GossipedSequence:
-    """The ``newest`` sequence number that gossip has delivered of one publisher, and the last one ``reported`` to the
-    hub."""
+    """A spoke's progress in one publisher's events on a gossip topic: the ``newest`` sequence number seen, and the last
+    one ``reported`` to the hub."""
 
     __slots__ = ("newest", "reported")
 
@@ -29,7 +30,8 @@ class GossipedSequence:
 
 
 class SwarmTopic:
-    """A spoke's state for one gossip topic: its membership, the extension's swarm handles by id, and its progress."""
+    """A spoke's state for one gossip topic: its swarm membership, the Rust extension's swarm handles by id, and the
+    newest sequence number seen from each publisher."""
 
     def __init__(self, name: str, counts: Counter[str], rng: random.Random) -> None:
         self.name, self._counts = name, counts
@@ -41,15 +43,19 @@ class SwarmTopic:
         self.waiters: list[asyncio.Future[None]] = []
         self.heads = HeadSchedule()
         self.join_finished = False
-        """Whether the wait for the swarm is over: this spoke has joined it, or is served by stream instead."""
+        """Whether the attempt to join the topic's gossip swarm is over: this spoke has joined it, or the hub sends it
+        the events instead."""
         self.unreported: dict[tuple[str, str], GossipedSequence] = {}
-        """The sequences with progress that has not been reported to the hub."""
+        """The publishers, keyed with their epoch, whose newest sequence number seen by gossip has not been reported to
+        the hub."""
         self.unreported_since = 0.0
         self.unreported_bytes = 0
-        """The bytes received from the swarm since ``unreported_since`` that have not been reported to the hub."""
+        """The bytes of events received by gossip since ``unreported_since`` whose arrival has not been reported to the
+        hub."""
 
     def record(self, publisher: str, epoch: str, newest: int) -> GossipedSequence:
-        """Record that the swarm has carried a publisher's events up to ``newest``, and return that sequence's state."""
+        """Record that the gossip swarm has carried a publisher's events up to sequence number ``newest``, and return
+        the progress record for that publisher and epoch."""
         sequence = self.sequences.pop((publisher, epoch), None) or GossipedSequence()
         while len(self.sequences) >= MAX_SEQUENCES:
             del self.sequences[next(iter(self.sequences))]
@@ -59,7 +65,8 @@ class SwarmTopic:
         return sequence
 
     def next_due(self) -> float | None:
-        """Return the next time at which a membership timer, a head or a progress report is due, or None."""
+        """Return the time of this gossip topic's next timed action, or None: a swarm membership timeout, an
+        announcement of this spoke's newest sequence number, or a progress report to the hub."""
         return min(
             [due for due in (self.membership.next_due(), self.heads.due, self.report_due) if due is not None],
             default=None,
@@ -67,5 +74,6 @@ class SwarmTopic:
 
     @property
     def report_due(self) -> float | None:
-        """The time at which the progress should be reported to the hub, or None if there is nothing to report."""
+        """The time at which to tell the hub which events have arrived by gossip, or None if there is
+        nothing to report."""
         return report_due(self.unreported_since, self.unreported_bytes) if self.unreported else None

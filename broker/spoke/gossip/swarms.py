@@ -1,4 +1,4 @@
-"""Manages a spoke's swarms: joining and leaving them, receiving their events, and publishing into them.
+"""Manages a spoke's gossip swarms: joining and leaving them, receiving their events, and publishing into them.
 
 Each topic has one state machine (protocol/gossip/membership.py), and two swarms while it migrates to a new generation.
 Received events are decoded and passed to the subscriptions as if they had come by stream. The subscriptions detect what
@@ -38,25 +38,28 @@ __all__ = ["JOIN_TIMEOUT", "SpokeSwarms"]
 log = logging.getLogger("broker.spoke")
 
 MAX_SWARMS: Final = 1_000
-"""The most topics whose swarms one spoke joins. It receives further topics by stream."""
+"""The most topics whose gossip swarms one spoke joins. It receives further topics from the hub, by stream."""
 MAX_HEADS: Final = 256
-"""The most sequences of a topic whose positions are reported together. After a reconnect these are the most recently
-active."""
+"""The most event sequences (publisher and epoch) of a gossip topic whose newest sequence numbers are reported to the
+hub together. After a reconnect these are the most recently active."""
 REPAIR_DELAY_RANGE: Final = (0.25, 0.5)
-"""The range of seconds from which each gossip topic draws its delay before a gap is requested. A swarm reorders batches
-and recovers what its tree missed in 0.2 s, and a thousand spokes with the same gap should not all ask together."""
+"""The range of seconds from which each gossip topic draws its random delay before missing events are requested. A swarm
+reorders batches and recovers what its tree missed in 0.2 s, and a thousand spokes with the same gap should not all ask
+together."""
 REPAIR_DELAY_ROUND_TRIPS: Final = 12
-"""The number of round trips to the hub that are added to the repair delay. A swarm waits for ten before it repairs its
-tree (gossip_ext/src/wire/tree.rs)."""
+"""The number of round-trip times to the hub that are added to the delay before a gossip topic's missing events are
+requested. A swarm waits for ten before it repairs its tree (gossip_ext/src/wire/tree.rs)."""
 MAX_ROUND_TRIP_DELAY: Final = 1.2
-"""The most seconds that round trips to the hub add to a gossip topic's repair delay."""
+"""The most seconds that the round-trip time to the hub adds to the delay before a gossip topic's missing events are
+requested."""
 CHUNK_TIMEOUT: Final = 2.0
-"""Seconds without a chunk after which an incomplete large event is requested by stream."""
+"""Seconds without a further chunk of a large event arriving by gossip, after which the whole event is requested from
+the hub."""
 GAUGE_COUNTERS: Final = ("neighbours", "queued_events", "kept_bytes", "chunk_bytes")
-"""The swarm statistics that are current values rather than totals, and so are not kept when a swarm is left."""
+"""The gossip statistics that are current values rather than totals, and so are not kept when a spoke leaves a swarm."""
 ACTIVITY_INTERVAL: Final = 0.25
-"""The minimum seconds between notifications to the membership state machine that messages are arriving. Its timeouts
-are whole seconds, so it need not see every event."""
+"""The minimum seconds between notifications to a gossip swarm's membership state machine that messages are arriving.
+Its timeouts are whole seconds, so it need not see every event."""
 JOIN_TIMEOUT: Final = 10.0
 """Seconds that a program which asks for gossip waits to join the topic's swarm."""
 Batch = list[Frame] | Parts | int
@@ -65,7 +68,8 @@ Batch = list[Frame] | Parts | int
 
 @dataclass(slots=True)
 class _Handle:
-    """The topic and swarm id behind one of the extension's swarm handles, and when its activity was last notified."""
+    """The topic and swarm id behind one of the Rust extension's gossip swarm handles, and when the membership state
+    machine was last told of traffic in that swarm."""
 
     topic: SwarmTopic
     id: str
@@ -84,7 +88,8 @@ class SpokeSwarms(Component):
         self._alarm = Alarm(link.clock, self._tick)
         self._counts: Counter[str] = Counter()
         self._managed = False
-        """Whether the current or most recent hub has the capability ``gossip/2``."""
+        """Whether the current or most recent hub decides who is in each gossip swarm and watches the members' progress
+        (capability ``gossip/2``)."""
         self._denied: set[str] = set()
         """The topics for which the program asked for gossip and the current hub denied access to the swarm."""
         self._stream_only: set[str] = set()
@@ -92,13 +97,14 @@ class SpokeSwarms(Component):
 
     @property
     def has_swarms(self) -> bool:
-        """Whether this spoke is in at least one swarm."""
+        """Whether this spoke is in at least one gossip swarm."""
         return bool(self._handles)
 
     # Requests from the program.
 
     async def join(self, topic: str, timeout: float = JOIN_TIMEOUT) -> None:
-        """Ask for gossip delivery of a topic, and wait until this spoke has joined the swarm or is left on the stream.
+        """Ask for gossip delivery of a topic, and wait until this spoke has joined its swarm or keeps using its
+        connection to the hub instead.
 
         Raises:
             TopicError: Gossip is turned off for this spoke, or the hub refuses a swarm for the topic.
@@ -155,12 +161,13 @@ class SpokeSwarms(Component):
                 yield from ((entry.name, *event) for event in swarm.arriving(CHUNK_TIMEOUT))
 
     def join_finished(self, topic: str) -> bool:
-        """Return whether a publisher need not wait for a topic's swarm: it was joined, or the stream is
-        used instead."""
+        """Return whether a publisher need not wait to join a topic's gossip swarm: it has joined, or sends its events
+        to the hub instead."""
         return topic in self._denied or ((entry := self._topics.get(topic)) is not None and entry.join_finished)
 
     def use_stream_only(self, pattern: str) -> None:
-        """Leave the swarms of the topics that match a pattern, and decline invitations to them from now on."""
+        """Leave the gossip swarms of the topics that match a pattern, and decline the hub's invitations to them from
+        now on."""
         self._stream_only.add(pattern)
         for topic, entry in list(self._topics.items()):
             if matches(pattern, topic):
@@ -169,7 +176,8 @@ class SpokeSwarms(Component):
     # Messages from the hub.
 
     def on_invitation(self, detail: Any) -> None:
-        """Handle ``topic.swarm``: the hub's invitation to a topic's swarm, or a dismissal if it has no id."""
+        """Handle ``topic.swarm``: the hub's invitation to join a topic's gossip swarm or, if it has no swarm id, its
+        instruction to leave."""
         message = InvitationMessage.read(detail)
         topic, entry = message.topic, self._topics.get(message.topic)
         if message.id is None and entry is not None:
@@ -203,8 +211,8 @@ class SpokeSwarms(Component):
         return has_capacity
 
     def _learn_addresses(self, bootstrap: tuple[Contact, ...]) -> tuple[str, ...]:
-        """Give the endpoint the addresses of the bootstrap peers, and return their NodeIds, without this
-        spoke's own."""
+        """Give the iroh endpoint the addresses of a gossip swarm's bootstrap peers, and return their NodeIds, without
+        this spoke's own."""
         endpoint = self._link.endpoint
         assert endpoint is not None
         others = [peer for peer in bootstrap if peer.id != endpoint.node_id]
@@ -243,7 +251,8 @@ class SpokeSwarms(Component):
             self._step(entry, m.SwarmRefused())
 
     def on_hub_connected(self, hub: ConnectedHub) -> None:
-        """Report this spoke's swarm memberships and positions to a newly connected hub, which may lack those events.
+        """Tell a newly connected hub which gossip swarms this spoke is in, and the newest sequence numbers that it has
+        seen there, since the hub may lack those events.
 
         It must run after the subscriptions have been sent.
         """
@@ -271,7 +280,7 @@ class SpokeSwarms(Component):
             self._step(entry, m.HubDown())
 
     def close(self) -> None:
-        """Leave all swarms, and fail pending joins. The extension keeps sending queued messages for a moment."""
+        """Leave all gossip swarms, and fail pending joins. The extension keeps sending queued messages for a moment."""
         self._alarm.cancel()
         for entry in self._topics.values():
             for waiter in entry.waiters:
@@ -312,7 +321,8 @@ class SpokeSwarms(Component):
             self._step(handle.topic, m.MessageReceived(handle.id))
 
     def lagged(self, swarm: int) -> None:
-        """Report to the hub that this spoke was overrun, so that it slows the publishers. The loss shows up as gaps."""
+        """Report to the hub that gossip messages arrived faster than this spoke could read them, so that it slows the
+        publishers. The dropped events show up as gaps."""
         if (handle := self._handles.get(swarm)) is not None:
             self._step(handle.topic, m.Overrun(handle.id))
 
@@ -321,7 +331,8 @@ class SpokeSwarms(Component):
             self._publisher().update_route(handle.topic.name)
 
     def accept_batch(self, topic: str, publisher: str, epoch: str, first_seq: int, batch: Batch) -> None:
-        """Deliver a verified batch, from a swarm or a repair, to the subscriptions. A mere reference leaves a gap."""
+        """Deliver a verified batch of gossiped events, received from the swarm or resent on request, to the
+        subscriptions. A large event of which the batch has only the hash leaves a gap."""
         if (entry := self._topics.get(topic)) is None or (
             entry.publishers is not None and publisher not in entry.publishers
         ):
@@ -354,7 +365,7 @@ class SpokeSwarms(Component):
     # Sending, for the publisher (topics/publisher.py).
 
     def is_open(self, topic: str) -> bool:
-        """Return whether this spoke can publish a topic's events into its swarm now."""
+        """Return whether this spoke can publish a topic's events into its gossip swarm now."""
         entry = self._topics.get(topic)
         if (
             entry is None
@@ -388,7 +399,8 @@ class SpokeSwarms(Component):
         return min((entry.swarms[id].max_event_bytes() for id in entry.membership.ids), default=0)
 
     def batches(self, topic: str, publisher: str, epoch: str, first: int, last: int, max_bytes: int) -> list[bytes]:
-        """Return the cached signed batches that hold any of a publisher's events ``first`` to ``last``."""
+        """Return the cached signed gossip messages that hold any of a publisher's events with sequence numbers
+        ``first`` to ``last``."""
         entry = self._topics.get(topic)
         for swarm in entry.swarms.values() if entry is not None else ():
             if batches := swarm.batches(publisher, epoch, first, last, max_bytes):
@@ -396,11 +408,12 @@ class SpokeSwarms(Component):
         return []
 
     def ids(self, topic: str) -> tuple[str, ...]:
-        """Return the ids of the swarms that this spoke is in for a topic, the current generation first."""
+        """Return the ids of the gossip swarms that this spoke is in for a topic, the current one first. There are two
+        while the topic migrates to a new swarm."""
         return tuple(entry.membership.ids) if (entry := self._topics.get(topic)) is not None else ()
 
     def neighbours_of(self, topic: str) -> set[str]:
-        """Return the NodeIds of this spoke's neighbours in a topic's swarms, except hubs."""
+        """Return the NodeIds of this spoke's direct neighbours in a topic's gossip swarms, except hubs."""
         entry = self._topics.get(topic)
         swarms = entry.swarms.values() if entry is not None else ()
         return {node_id for swarm in swarms for node_id in swarm.neighbours()} - set(self.hubs(topic))
@@ -501,7 +514,8 @@ class SpokeSwarms(Component):
         )
 
     def _record_received(self, entry: SwarmTopic, publisher: str, epoch: str, newest: int, size: int) -> None:
-        """Record the events that a swarm has delivered, and report that progress to the hub now or soon."""
+        """Record that a gossip swarm has delivered a publisher's events up to sequence number ``newest``, and report
+        that to the hub now or soon."""
         sequence = entry.record(publisher, epoch, newest)
         if sequence.newest - sequence.reported >= REPORT_EVENTS:
             self._report(entry, publisher, epoch, sequence)
@@ -521,8 +535,8 @@ class SpokeSwarms(Component):
             self._report(entry, publisher, epoch, sequence)
 
     def _report(self, entry: SwarmTopic, publisher: str, epoch: str, sequence: GossipedSequence) -> None:
-        """Send the hub this spoke's position in a sequence (``topic.head``), for flow control and to reveal what it
-        lacks."""
+        """Send the hub the newest sequence number that this spoke has seen of a publisher by gossip (``topic.head``),
+        for flow control and so that the hub notices events that it lacks."""
         sequence.reported = sequence.newest
         entry.unreported.pop((publisher, epoch), None)
         self._link.control(
@@ -537,7 +551,8 @@ class SpokeSwarms(Component):
     # Time.
 
     def _schedule(self, entry: SwarmTopic) -> None:
-        """Set the shared timer no later than a topic's next deadline. If it fires early, it checks all topics again."""
+        """Set the timer that all gossip topics share to no later than this topic's next deadline. If it fires early, it
+        checks all topics again."""
         if self._topics.get(entry.name) is entry:
             self._alarm.set(entry.next_due())
 
@@ -563,7 +578,7 @@ class SpokeSwarms(Component):
 
 
 def _size(batch: Batch) -> int:
-    """Return the size in bytes of the event data in a batch; 0 if only the count of its events is known."""
+    """Return the size in bytes of the events in a gossip message; 0 if only their count is known."""
     if isinstance(batch, int):
         return 0
     if isinstance(batch, tuple):

@@ -1,4 +1,5 @@
-"""Tracks the executor calls of a consumer group's job that go on after the job has failed or was cancelled.
+"""Tracks the executor (thread pool) calls of a consumer group's event handler that keep running after the handler has
+failed or was cancelled.
 
 Cancelling ``asyncio.to_thread`` or ``loop.run_in_executor`` does not stop a function that has started, and asyncio has
 no way to ask whether it has ended. This module therefore wraps the running loop's ``run_in_executor``. Calls made
@@ -22,19 +23,21 @@ _wrapped_loops: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
 
 
 class ExecutorWork:
-    """The executor calls of one job. ``on_call_end`` is called on the event loop after each has ended."""
+    """The ``run_in_executor`` calls made during one job, that is, one attempt to process a consumer group's event.
+    ``on_call_end`` is called on the event loop after each has ended."""
 
     __slots__ = ("_calls", "_failed", "_on_call_end")
 
     def __init__(self, on_call_end: Callable[[], object]) -> None:
         self._on_call_end = on_call_end
         self._calls: dict[asyncio.Future[Any], Future[Any]] = {}
-        """Maps each future that the job awaits to one that completes when the function in the executor has really
-        ended."""
+        """Maps the asyncio future of each ``run_in_executor`` call to a future that completes when the function in the
+        executor has really ended."""
         self._failed = False
 
     def track(self) -> None:
-        """Attribute the calls of the current task, and of tasks that it creates from now on, to this job."""
+        """Start recording here the ``run_in_executor`` calls of the current task, and of tasks that it creates from now
+        on."""
         loop = asyncio.get_running_loop()
         if loop not in _wrapped_loops:
             _wrapped_loops.add(loop)
@@ -43,12 +46,13 @@ class ExecutorWork:
         _current.set(self)
 
     def on_failure(self) -> None:
-        """Treat all executor calls of the job as abandoned. A failure need not cancel them: ``asyncio.gather`` does
-        not."""
+        """Record that processing the event has failed, so that all its executor calls count as abandoned. A failure
+        need not cancel them: ``asyncio.gather`` does not."""
         self._failed = True
 
     def abandoned(self) -> list[Future[Any]]:
-        """Return the calls that still run although the job has failed or their caller was cancelled."""
+        """Return the executor calls that still run although processing their event has failed or their caller was
+        cancelled."""
         calls = self._calls.items()
         return [call for awaited, call in calls if (self._failed or awaited.cancelled()) and not call.done()]
 
@@ -75,7 +79,8 @@ class ExecutorWork:
 
 
 class _Wrapper:
-    """Replaces an event loop's ``run_in_executor``, to record the calls that a consumer group's job makes."""
+    """Replaces an event loop's ``run_in_executor``, to record the calls made while a consumer group's event is
+    processed."""
 
     def __init__(self, run: Callable[..., asyncio.Future[Any]]) -> None:
         self._run = run
@@ -94,7 +99,8 @@ class _Wrapper:
 
 
 class _Recorder(Executor):
-    """Submits one call to another executor and keeps its future."""
+    """An executor that forwards one call to another executor and keeps its future, so that the real end of the call can
+    be observed."""
 
     submitted: Future[Any]
 

@@ -17,7 +17,7 @@ __all__ = ["error_in_progress", "exit_in_progress"]
 
 
 def error_in_progress() -> BaseException | None:
-    """Return the exception after which ``asyncio.run`` is cancelling tasks."""
+    """Return the exception that is making ``asyncio.run`` cancel the remaining tasks, or None."""
     return _runner_exit_arguments().get("exc_val")
 
 

@@ -25,8 +25,8 @@ from broker.spoke.link.link import Link
 __all__ = ["Memberships"]
 
 MAX_EVENT_BYTES = 64 * 1024 * 1024
-"""The largest event of any hub. The present hub's limit does not apply: it may have been higher when an event was
-stored."""
+"""The size limit in bytes for an event that a consumer group member receives, which is the largest that any hub allows.
+The present hub's limit does not apply: it may have been higher when an event was stored."""
 
 
 class Memberships(Component):
@@ -46,7 +46,8 @@ class Memberships(Component):
     def subscribe(
         self, patterns: Sequence[str], name: str, *, since: Any, in_order: bool, concurrency: int | None
     ) -> GroupSubscription:
-        """Create a consumer group subscription to valid patterns. Nothing is sent until it is entered."""
+        """Create a subscription that will join the consumer group ``name``, for patterns that are already validated.
+        Nothing is sent until it is entered."""
         check_group_name(name)
         if since not in (None, "start", "last"):
             raise ValueError(f"since must be 'start', 'last' or None for a consumer group; got {since!r:.60}")

@@ -1,4 +1,4 @@
-"""Announces a spoke's presence and will to its hub. The hub decides when the spoke is offline
+"""Announces a spoke's online status (presence) and last will to its hub. The hub decides when the spoke is offline
 (hub/groups/presence.py)."""
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ __all__ = ["PresenceAnnouncer", "Will", "is_crash"]
 log = logging.getLogger("broker.spoke")
 
 GOODBYE_TIMEOUT: Final = 1.0
-"""Seconds that a closing spoke waits for its goodbye to reach the hub."""
+"""Seconds that a closing spoke waits for the hub to receive its notice that it is going offline on purpose."""
 ORDERLY_STATUSES: Final = (None, 0, 128 + signal.SIGINT, 128 + signal.SIGTERM)
 """Exit statuses of a program that has finished or was asked to stop."""
 
@@ -80,15 +80,15 @@ class Will:
 
 
 class PresenceAnnouncer(Component):
-    """The spoke component that sends its presence and will to each hub, and a goodbye on close unless the program
-    crashed."""
+    """The spoke component that registers the spoke's online status and last will with each hub, and announces an
+    orderly close unless the program crashed."""
 
     def __init__(self, link: Link, calls: CallClient, presence: Presence | None) -> None:
         self._link, self._calls, self._presence = link, calls, presence
         self._announced = self._left = False
         self.crashed = False
-        """Whether the program has crashed. If set before the spoke is closed, no goodbye is sent and the hub publishes
-        the will."""
+        """Whether the program has crashed. If set before the spoke is closed, the close is not announced, and the hub
+        publishes the spoke's last will."""
 
     def on_hub_connected(self, hub: ConnectedHub) -> None:
         self._announced = self._presence is not None and GROUPS_CAPABILITY in hub.registration.capabilities

@@ -33,23 +33,27 @@ log = logging.getLogger("broker.spoke")
 
 JOIN_TIMEOUT: Final = 30.0
 LEAVE_TIMEOUT: Final = 2.0
-"""Seconds for the hub to store a leaving member's last outcomes. Events whose outcome it lacks are redelivered."""
+"""Seconds that a member leaving a consumer group waits for the hub to store its last outcomes (acknowledgements and
+failures). Events whose outcome it lacks are redelivered."""
 YIELD_INTERVAL: Final = 0.005
-"""Seconds after which a busy loop over events yields to the event loop, so that reports are sent."""
+"""Seconds after which a busy loop over a consumer group's events yields to the event loop, so that acknowledgements are
+sent."""
 SETTLE_POLL_INTERVAL: Final = 0.1
 LOSS_LOG_INTERVAL: Final = 60.0
-"""The shortest time between two log lines about a group's lost events, in seconds."""
+"""The shortest time between two log lines about a consumer group's lost events, in seconds."""
 THREAD_WAIT_ON_FAILURE: Final = 30.0
-"""Seconds for which a key stays held for a thread that outlives its failed job. This is short because a handler may use
-a timeout to get past a thread that hangs."""
+"""Seconds for which a consumer group member keeps an event's ordering key locked while a thread of its failed handler
+still runs. This is short because a handler may use a timeout to get past a thread that hangs."""
 THREAD_WAIT_ON_LEAVE: Final = 600.0
-"""Seconds for which a leaving member holds a key for a thread that outlives its cancelled job."""
+"""Seconds for which a member leaving a consumer group keeps an event's ordering key locked while a thread of its
+cancelled handler still runs."""
 
 _handler_job: ContextVar[Job | None] = ContextVar("handler_job", default=None)
 
 
 def check_handler(function: Callable[..., object]) -> None:
-    """Raise TypeError if a handler cannot be called with one event: it would turn every event into a dead letter."""
+    """Raise TypeError if a consumer group's handler cannot be called with one event: it would turn every event into a
+    dead letter."""
     try:
         with suppress(ValueError):  # it has no signature
             inspect.signature(function, follow_wrapped=False).bind(None)
@@ -62,14 +66,15 @@ def _bad_handler_error(function: object) -> TypeError:
 
 
 def _is_failure(error: BaseException | None) -> bool:
-    """Return whether an exception is the job's own failure, as opposed to a request to stop."""
+    """Return whether an exception means that processing an event has failed, as opposed to being a cancellation or
+    another request to stop."""
     return error is not None and not isinstance(
         error, asyncio.CancelledError | GeneratorExit | KeyboardInterrupt | Stopped
     )
 
 
 def _describe(error: BaseException) -> str:
-    """Return the reason that the hub stores for a failed attempt."""
+    """Format an exception as the reason that the hub stores for a failed attempt to process an event."""
     try:
         return str(error) if isinstance(error, Retry) else f"{type(error).__name__}: {error}"
     except Exception:
@@ -82,7 +87,8 @@ def _list_jobs(jobs: Iterable[Job]) -> str:
 
 
 def _exit_caused_by(job: Job) -> SystemExit | None:
-    """Return the SystemExit that is ending the program, if the job's handler started the task that raised it."""
+    """Return the SystemExit that is ending the program, if the handler of this consumer group event started the task
+    that raised it."""
     if (found := exit_in_progress()) is None:
         return None
     error, context = found
@@ -90,7 +96,8 @@ def _exit_caused_by(job: Job) -> SystemExit | None:
 
 
 class GroupOwner(Protocol):
-    """The spoke's side of a `GroupSubscription`, which registers it and sends its reports to the hub."""
+    """The services that a consumer group subscription needs from its spoke: joining, leaving, and sending its reports
+    to the hub."""
 
     def begin(self, subscription: GroupSubscription) -> None: ...
     def end(self, subscription: GroupSubscription) -> None: ...
@@ -98,7 +105,8 @@ class GroupOwner(Protocol):
 
 
 class _HeldFailure(NamedTuple):
-    """A failed attempt that is reported when the job's executor calls have ended, or at its deadline."""
+    """A failed attempt to process an event, whose report to the hub waits until the handler's executor calls have
+    ended, or until ``deadline``."""
 
     error: BaseException
     deadline: Timer
@@ -129,7 +137,8 @@ class _GroupEvent(Event):
 
 
 class _LoopIterator:
-    """The iterator of one ``async for``. It lets the subscription tell a loop's next turn from a new loop."""
+    """The iterator of one ``async for`` loop over a consumer group subscription. It lets the subscription tell a loop's
+    next turn from a new loop."""
 
     def __init__(self, subscription: GroupSubscription, source: object) -> None:
         self._subscription, self._source = subscription, source
@@ -165,18 +174,20 @@ class GroupSubscription:
         self._change = asyncio.Event()
         self._current: Job | None = None
         self._current_reader: object = None
-        """The iterator that returned ``_current``: a `_LoopIterator`, or this object for ``anext(events)``."""
+        """The iterator that returned the event now being processed: a `_LoopIterator`, or this subscription for
+        ``anext(events)``."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._executor_work: dict[int, ExecutorWork] = {}
-        """The executor calls of the running jobs that have a key, by `Job.order`."""
+        """The ``run_in_executor`` calls made for each event that is being processed and has an ordering key, by
+        `Job.order`."""
         self._held_failures: dict[int, _HeldFailure] = {}
         self._in_handler: set[int] = set()
-        """The jobs whose handler has not returned."""
+        """The events, identified by `Job.order`, whose handler function has not returned yet."""
         self._dispatcher: asyncio.Task[object] | None = None
-        """The task that runs `handle`."""
+        """The task that runs `handle`, and so starts a handler for each of the consumer group's events."""
         self._entered = self._reading = self._waits_to_leave = False
         self._last_verdict = ""
-        """The verdict at the time that the subscription ended; empty until then."""
+        """The consumer group's delivery status (verdict) at the time that this subscription ended; empty until then."""
         self._error: Exception | None = None
         self._yielded_at = self._logged_lost_at = -math.inf
         self._logged_lost = 0
@@ -185,7 +196,7 @@ class GroupSubscription:
 
     @property
     def verdict(self) -> str:
-        """The delivery status of the whole group, by the hub's last report. The first of these that applies:
+        """The delivery status of the whole consumer group, by the hub's last report. The first of these that applies:
 
         - ``lost(n)``: n events were lost since the group was created or rewound.
         - ``pending``: events are waiting, or the hub is disconnected.
@@ -196,12 +207,14 @@ class GroupSubscription:
 
     @property
     def why(self) -> str:
-        """The reason for the verdict ``lost(n)`` or ``unknown``; empty if there is none."""
+        """The reason why the consumer group's delivery status (:attr:`verdict`) is ``lost(n)`` or ``unknown``; empty if
+        there is none."""
         lost = self.member.status.why if self.member.status else ""
         return lost or ("the hub's store was lost or replaced" if self.member.unknown_history else "")
 
     async def settle(self, timeout: float = 5.0) -> str:
-        """Poll the hub until the group's verdict is no longer ``pending``.
+        """Poll the hub until the consumer group has no more events waiting, so that its :attr:`verdict` is no longer
+        ``pending``.
 
         Args:
             timeout: Seconds to wait.
@@ -218,7 +231,8 @@ class GroupSubscription:
         return self._last_verdict or self.verdict.replace("complete", "pending")
 
     async def __aenter__(self) -> Self:
-        """Join the group, and return once it is stored, so that no event published from then on is missed.
+        """Join the consumer group, and return once the hub has stored the group, so that no event published from then
+        on is missed.
 
         Raises:
             TopicError: The hub refused the group; ``code`` says why.
@@ -232,7 +246,7 @@ class GroupSubscription:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Leave the group. An exception in the block fails the attempt on the current event."""
+        """Leave the consumer group. An exception in the block fails the attempt on the current event."""
         if self._current is not None and _is_failure(error):
             self.ended(self._current, error)
         await self.leave()
@@ -251,7 +265,8 @@ class GroupSubscription:
         return await self._advance(self, self)
 
     async def handle(self, function: Callable[[Event], Awaitable[object]]) -> None:
-        """Run a handler on the group's events, ``concurrency`` at a time, until the spoke is drained or closed.
+        """Run a handler on the consumer group's events, ``concurrency`` at a time, until the spoke is drained or
+        closed.
 
         Cancelling this call cancels the running handlers. However it ends, the member leaves the group.
 
@@ -278,7 +293,8 @@ class GroupSubscription:
     # For the spoke.
 
     async def serve(self, function: Callable[[Event], Awaitable[object]]) -> None:
-        """Join the group, waiting for a hub indefinitely, and then run :meth:`handle`. `Spoke.on` uses this.
+        """Join the consumer group, waiting for a hub indefinitely, and then process its events with :meth:`handle`.
+        `Spoke.on` uses this.
 
         Args:
             function: The async function that handles each event.
@@ -288,7 +304,7 @@ class GroupSubscription:
             await self.handle(function)
 
     async def stored(self, timeout: float | None) -> None:
-        """Wait until the hub has stored all acknowledgements and failures of this member so far.
+        """Wait until the hub has stored all acknowledgements and failures of this consumer group member so far.
 
         Args:
             timeout: Seconds to wait; None waits indefinitely.
@@ -311,7 +327,7 @@ class GroupSubscription:
             ) from None
 
     async def drain(self, timeout: float) -> int:
-        """Stop accepting events, and wait for those that have started.
+        """Stop accepting the consumer group's events, and wait for those that are being processed.
 
         Args:
             timeout: Seconds to wait.
@@ -327,12 +343,13 @@ class GroupSubscription:
         return self._count_unfinished()
 
     def spare(self, task: asyncio.Task[object] | None) -> None:
-        """Exempt a handler's task from cancellation when the member leaves, so that a handler can close its
-        own spoke."""
+        """Exempt a handler's task from being cancelled when this member leaves its consumer group, so that a handler
+        can close its own spoke."""
         self._tasks -= {task}
 
     async def leave(self) -> None:
-        """Cancel running handlers and leave the group. Unfinished events are redelivered without counting an attempt.
+        """Cancel running handlers and leave the consumer group. Unfinished events are redelivered without counting an
+        attempt.
 
         Waits up to 10 minutes for threads that still work on an event with a key, and up to 2 seconds for the hub.
         """
@@ -353,8 +370,9 @@ class GroupSubscription:
             self._leave_now()
 
     def _leave_now(self) -> None:
-        """Leave the group without waiting, so that unfinished events count no attempt. If a thread still works on a
-        key, do not tell the hub: it then holds the key until this member times out."""
+        """Leave the consumer group without waiting, so that unfinished events count no failed attempt. If a thread
+        still works on an event with an ordering key, do not tell the hub: it then keeps that key locked until this
+        member times out."""
         if not any(work.abandoned() for work in self._executor_work.values()):
             self.member.leave()
         self._send_report()
@@ -372,8 +390,9 @@ class GroupSubscription:
             self.moved()
 
     def ended(self, job: Job, error: BaseException | None) -> None:
-        """Record a job's outcome; only the first counts. A failure is held back while the job's executor calls run,
-        so that they cannot overlap with the next attempt."""
+        """Record the outcome of an attempt to process an event: acknowledged, or failed with ``error``. Only the first
+        outcome counts. A failure is held back while the handler's executor calls run, so that they cannot overlap with
+        the next attempt."""
         if job.order in self._held_failures:
             return
         if error is not None and not self._last_verdict and (work := self._executor_work.get(job.order)) is not None:
@@ -386,7 +405,8 @@ class GroupSubscription:
         self._record(job, error)
 
     def answered(self, standing: GroupStatus) -> None:
-        """Apply the group's status from the hub, and log skipped events, losses and this member's removal."""
+        """Apply a status message about the consumer group from the hub, and log skipped events, losses and this
+        member's removal."""
         if standing.skipped and self.member.status is None:
             log.warning("%s", describe_skipped(self.name, standing.skipped))
         if standing.removed and (count := self.member.unconfirmed):
@@ -407,7 +427,8 @@ class GroupSubscription:
             )
 
     def moved(self) -> None:
-        """Wake the waiting tasks and reschedule the next report, after the member's state has changed."""
+        """Wake the waiting tasks and reschedule the next report to the hub, after this consumer group member's state
+        has changed."""
         self._alarm.set(self.member.next_due())
         self._change.set()
         self._change.clear()
@@ -432,7 +453,8 @@ class GroupSubscription:
         self._alarm.set(self.member.next_due())
 
     async def _next_job(self) -> Job | None:
-        """Wait for the next job that may start, or return None once the member drains or has left."""
+        """Wait for the consumer group's next event that this member may start processing, or return None once the
+        member drains or has left."""
         if not self._entered:
             raise RuntimeError("this subscription has not started; use `async with spoke.subscribe(...) as events:`")
         if self._reading:
@@ -454,12 +476,14 @@ class GroupSubscription:
         return job
 
     def _count_unfinished(self) -> int:
-        """Count the jobs that a drain waits for. A handler may acknowledge its event and then drain its own spoke."""
+        """Count the events still being processed, for which a graceful shutdown waits. The calling handler's own event
+        does not count once it is acknowledged, so that a handler can drain its own spoke."""
         caller = _handler_job.get()
         return len(self.member.running) + sum(job is not caller for job in self.member.finishing.values())
 
     async def _advance(self, reader: object, source: object) -> Event:
-        """End the previous event and return the next one to ``reader``, an iterator that was made from ``source``."""
+        """Acknowledge or fail the consumer group's previous event, and return the next one to ``reader``, an iterator
+        that was made from ``source``."""
         self._end_current(reader, source)
         if (job := await self._next_job()) is None:
             raise StopAsyncIteration
@@ -467,7 +491,8 @@ class GroupSubscription:
         return self._start(job)
 
     def _record(self, job: Job, error: BaseException | None) -> None:
-        """Report an outcome, which frees the job's key. A handler keeps its slot until it returns."""
+        """Report an event as acknowledged, or as failed with ``error``, which lets the next event with its ordering key
+        start. A handler keeps its slot until it returns."""
         self._executor_work.pop(job.order, None)
         if job.order in self._in_handler:
             self.member.retain_slot(job)
@@ -478,10 +503,12 @@ class GroupSubscription:
         self.moved()
 
     def _end_current(self, reader: object, source: object) -> None:
-        """Acknowledge the previous event if its iterator continues; otherwise fail it.
+        """Acknowledge the event that iteration returned last, if the same loop asks for the next one; otherwise count a
+        failed attempt.
 
         An iterator cannot see whether its loop ended by ``break`` or by an exception. Both count an attempt, or an
-        event that always raises would come back without delay and for ever."""
+        event that always raises would come back without delay and for ever.
+        """
         if (job := self._current) is None:
             return
         if self._current_reader is reader or self._current_reader is source:
@@ -509,7 +536,8 @@ class GroupSubscription:
         self._record(job, held.error)
 
     async def _wait_for_threads(self) -> None:
-        """Hold the keys of a leaving member while executor calls work on them. Several callers may wait at once."""
+        """Before leaving the consumer group, wait for the executor calls that still work on events with ordering keys,
+        so that no other member gets those keys. Several callers may wait at once."""
 
         def count_cancelled() -> int:
             works = self._executor_work.items()
@@ -537,7 +565,8 @@ class GroupSubscription:
         log.warning("consumer group %s: releasing keys although their executor calls still run", self.name)
 
     def _start(self, job: Job) -> Event:
-        """Return the job's event. Call it in the task that will process the event."""
+        """Return the `Event` to hand to the program for a consumer group job, and start tracking its executor calls if
+        it has an ordering key. Call it in the task that will process the event."""
         if job.key is not None:
             work = self._executor_work[job.order] = ExecutorWork(partial(self._on_call_end, job))
             work.track()
@@ -592,8 +621,8 @@ class GroupSubscription:
         self._send_report()
 
     def _is_stopping(self) -> bool:
-        """Return whether the current handler was cancelled because this member stops. At the end of a program, asyncio
-        cancels all tasks in any order, so a handler may notice before `handle` does."""
+        """Return whether the current handler was cancelled because this consumer group member is stopping. At the end
+        of a program, asyncio cancels all tasks in any order, so a handler may notice before `handle` does."""
         task = asyncio.current_task()
         leaving = self.member.draining or (self._dispatcher is not None and self._dispatcher.cancelling() > 0)
         return leaving and task is not None and task.cancelling() > 0

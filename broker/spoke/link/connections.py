@@ -18,7 +18,8 @@ from broker.transport import CALLS, Transport
 __all__ = ["ConnectionHandler", "PeerConnections"]
 
 FIRST_MESSAGE_TIMEOUT: Final = 10.0
-"""Seconds that an unknown peer has to send the first message, which decides its admission."""
+"""Seconds that an unknown peer has, after connecting to a spoke, to send its first message, which decides whether it is
+admitted."""
 HANDSHAKE_LINGER: Final = 4.0
 """Seconds for which QUIC keeps the state of an unanswered handshake."""
 
@@ -29,8 +30,8 @@ NOT_ADMITTED_REASON: Final = (
 
 
 class ConnectionHandler(Protocol):
-    """The receiver of a peer connection's events. They arrive in order, and :meth:`on_closed` is the last for each
-    connection."""
+    """The callbacks for the events (opened, frames, closed) of a spoke's connection to a peer other than its hub. They
+    arrive in order, and :meth:`on_closed` is the last for each connection."""
 
     def on_opened(self, conn: int, node_id: str, token: int) -> None:
         """Handle a new connection: an accepted one if ``token`` is 0, and otherwise the result of the dial with that
@@ -90,7 +91,7 @@ class PeerConnections:
         return token
 
     def acceptor_for(self, handler: ConnectionHandler) -> Callable[[int, str], None]:
-        """Return the acceptor that an admission check returns in order to give a connection to ``handler``."""
+        """Return a callback that hands an admitted incoming connection over to ``handler``."""
 
         def accept(conn: int, node_id: str) -> None:
             self._handlers[conn] = handler
@@ -99,7 +100,8 @@ class PeerConnections:
         return accept
 
     def send(self, conn: int, frames: list[bytes], lane: int = CALLS) -> bool:
-        """Send frames on a connection. Return False if the lane's queue is full or the connection is gone."""
+        """Send frames on a connection to a peer, through its send queue ``lane`` (calls or topics). Return False if
+        that queue is full or the connection is gone."""
         transport = self._transport()
         return transport is not None and transport.send(conn, frames, lane)
 
@@ -110,7 +112,8 @@ class PeerConnections:
     # Events forwarded by the link.
 
     def on_incoming(self, conn: int, node_id: str) -> None:
-        """Accept an incoming connection by its NodeId, or hold it as pending until its first message."""
+        """Accept an incoming connection if its NodeId alone admits it, or else hold it until its first
+        message arrives."""
         if (accept := self.incoming.admit(node_id, None)) is not None:
             accept(conn, node_id)
         elif self.incoming.add(conn, node_id):
@@ -119,7 +122,8 @@ class PeerConnections:
             self.close(conn, CloseCode.LIMIT, "too many connections are waiting for admission; try again")
 
     def on_dialled(self, conn: int, node_id: str, token: int) -> bool:
-        """Give a dialled connection to its handler. Return False if ``token`` does not belong to one of these dials."""
+        """Pass a newly opened outgoing connection to the handler that dialled it. Return False if ``token`` does not
+        belong to one of these dials."""
         if (handler := self._dials.pop(token, None)) is None:
             return False
         self._handlers[conn] = handler

@@ -45,8 +45,8 @@ class KnownHubs:
         return next(iter(self._hubs), None)
 
     def set_ticket(self, ticket: Ticket, file: TicketFile | None = None) -> None:
-        """Replace the known hubs with those of ``ticket``. ``file`` is the ticket file that it was read
-        from, if any."""
+        """Replace the hubs that the spoke can connect to with those that ``ticket`` names. ``file`` is the ticket file
+        that it was read from, if any."""
         self._hubs = {one.node_id: one for one in (ticket, *ticket.others)}
         self._file = file
 
@@ -68,8 +68,8 @@ class KnownHubs:
         return self._hubs[own].secret if own is not None and own in (node_id, ANYBODY) else None
 
     def nth(self, turn: int) -> Ticket:
-        """Return the ticket to dial on attempt number ``turn``, cycling through the hubs, with all known addresses and
-        relays."""
+        """Return the ticket of the hub to dial on connection attempt number ``turn``, cycling through the hubs, with
+        all known addresses and relays."""
         given = list(self._hubs.values())[turn % len(self._hubs)]
         known = self._book.find(given.node_id) or given
         addrs = tuple(dict.fromkeys((*known.addrs, *given.addrs)))

@@ -21,25 +21,29 @@ from broker.spoke.component import Acceptor
 __all__ = ["MAX_PENDING", "AdmissionCheck", "HubAdmission", "PendingConnections"]
 
 MAX_PENDING = 8
-"""Maximum number of connections that wait for admission; each normally waits for one round trip."""
+"""Maximum number of incoming connections at a spoke that wait to be admitted; each normally waits for one
+round trip."""
 SECRET_BYTES = 20
 
 _NODE_ID = re.compile(r"[0-9a-f]{64}")
 
 AdmissionCheck = Callable[[str, Mapping[str, Any] | None], Acceptor | None]
-"""A function that returns the acceptor for a connecting peer, or None if it has no reason to admit it. It receives the
-NodeId and the ``hub.register`` detail, which is None before the first message."""
+"""A function that decides whether a spoke admits a connecting peer. It returns the callback that takes over the
+connection, or None if it has no reason to admit the peer. It receives the NodeId and the ``hub.register`` detail, which
+is None before the first message."""
 
 
 class PendingConnections:
-    """The incoming connections that wait for their first message. ``admit`` is the check that decides on them."""
+    """A spoke's incoming connections that wait for their first message, which decides whether they are admitted.
+    ``admit`` is the check that decides on them."""
 
     def __init__(self, admit: AdmissionCheck) -> None:
         self.admit = admit
         self._pending: dict[int, str] = {}
 
     def add(self, conn: int, node_id: str) -> bool:
-        """Hold a connection until its first message. Return False if too many are pending."""
+        """Hold an incoming connection until its first message decides whether it is admitted. Return False if too many
+        are pending."""
         if len(self._pending) < MAX_PENDING:
             self._pending[conn] = node_id
         return conn in self._pending
@@ -48,12 +52,12 @@ class PendingConnections:
         return conn in self._pending
 
     def remove(self, conn: int) -> str | None:
-        """Remove a connection and return its NodeId, or None if it was not pending."""
+        """Stop holding a connection that waited for admission, and return its NodeId, or None if it was not waiting."""
         return self._pending.pop(conn, None)
 
     def on_first_frame(self, conn: int, frame: bytes) -> tuple[str, Acceptor | None]:
-        """Remove a pending connection, and return its NodeId with the acceptor that its first frame earns, or with
-        None."""
+        """Decide from its first frame whether a waiting connection is admitted, and stop holding it. Return its NodeId
+        and the callback that takes it over, or None for the callback if it is refused."""
         node_id = self._pending.pop(conn)
         try:
             type, detail, _ = decode(frame)

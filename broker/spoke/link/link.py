@@ -47,21 +47,21 @@ LEAVE_TIMEOUT = 3.0
 """Default seconds that a closing spoke waits for the hub to acknowledge what was published. The hub may delay
 acknowledgements for a slow subscriber's backpressure budget, 2 s by default."""
 CLOSE_TIMEOUT = 1.0
-"""Seconds that closing waits for the last messages to reach the hub."""
+"""Seconds that a closing spoke waits for its last messages to reach the hub."""
 MAX_BACKLOG_BYTES = 8 * 1024 * 1024
-"""Maximum bytes of control messages that wait for capacity in the send queue. Beyond it, the spoke assumes that the hub
-is not reading, and reconnects."""
+"""Maximum bytes of control messages that wait for capacity in a spoke's send queue to the hub. Beyond it, the spoke
+assumes that the hub is not reading, and reconnects."""
 COALESCE_DELAY = 0.005
 """Seconds during which changes to the spoke's operations are merged into one ``hub.register``, since each repeats all
 operations and can fill a frame."""
 QUICK_CLOSE_TIMEOUT = 0.1
-"""Seconds for closing the transport when the hub is unreachable, which is enough to notify direct peers and swarm
-members."""
+"""Seconds allowed for closing a spoke's transport when the hub is unreachable, which is enough to notify directly
+connected spokes and gossip neighbours."""
 REGISTER_TIMEOUT = 10.0
 """Seconds within which a hub that accepted the connection must send its ``hub.register``, or the attempt fails."""
 STABLE_AFTER = 5.0
-"""Seconds that a connection must last before the backoff is reset, so that one that fails immediately is not redialled
-at the shortest delay forever."""
+"""Seconds that a connection to the hub must last before the reconnect backoff is reset, so that one that fails
+immediately is not redialled at the shortest delay forever."""
 FAILOVER_DIAL_TIMEOUT = 3.0
 """Dial timeout in seconds for one hub, if the spoke knows others to fail over to."""
 MAX_SWARM_BACKOFF = 3.0
@@ -73,8 +73,8 @@ PROTOCOL_ERROR_CODES = range(CloseCode.EMPTY_FRAME, CloseCode.BAD_MESSAGE + 1)
 
 
 class LinkListener(Protocol):
-    """The receiver of the link's events, which `SpokeRuntime` implements for all components. `Component` documents the
-    hooks."""
+    """The callbacks through which a spoke's connection to its hub reports connects, disconnects and messages.
+    `SpokeRuntime` implements them for all components. `Component` documents the hooks."""
 
     @property
     def controls(self) -> Mapping[str, Control]: ...
@@ -117,12 +117,13 @@ class Link:
         self.hub_node_id = ""
         self._token = self.connects = self.message_bytes = 0
         self.changes = 0
-        """A counter of the changes to this spoke's operations and subscriptions."""
+        """A counter of the changes to this spoke's operations and subscriptions. Automatic direct connections use it to
+        hold calls back until the hub has seen those changes."""
         self._conn: int | None = None
         self._backlog: deque[bytes] = deque()
         self._backlog_bytes = 0
         self._coalesced: Callable[[], None] | None = None
-        """The pending callback that `coalesce` was given, if any."""
+        """The postponed callback that announces the spoke's changed operations to the hub (see `coalesce`), or None."""
         self._registered = self._closing = False
         self._change = asyncio.Event()
         self._failure: ConnectError | None = None
@@ -131,14 +132,14 @@ class Link:
     # Lifecycle.
 
     def configure(self, secret: bytes, options: SpokeOptions) -> None:
-        """Replace the secret key and the options. This must happen before :meth:`bind`."""
+        """Replace the spoke's secret key and options. This must happen before :meth:`bind`."""
         self._secret, self.options = secret, options
         self.max_frame_bytes = options.max_frame_bytes
         """The largest frame to send to the hub: the smaller of this spoke's own limit and the one that the hub
         announces."""
         self.peer_frame_bytes = options.max_frame_bytes
-        """The largest frame on a direct connection: no less than any hub has allowed, because calls move there
-        automatically."""
+        """The frame size limit, in bytes, for direct connections to other spokes. It is no less than any hub has
+        allowed, because calls move there automatically."""
         self.hubs = KnownHubs(options.address_book)
         self.hub_admission = HubAdmission(secret, options.hubs, self._accept_hub)
 
@@ -175,7 +176,7 @@ class Link:
         return None if self._registered else self._failure or Unreachable("this spoke is not connected")
 
     async def wait_up(self, timeout: float | None) -> None:
-        """Wait until the hub has registered.
+        """Wait until the spoke is connected to a hub and has received that hub's registration message.
 
         Raise Refused or Closed as soon as that is known. After ``timeout`` seconds, raise the latest ConnectError, or
         Unreachable.
@@ -196,8 +197,8 @@ class Link:
             raise failure
 
     async def wait_closed(self, insist: bool) -> None:
-        """Wait until :meth:`close` is called. Unless ``insist`` is set, raise Refused if the hub refuses a spoke that
-        has never connected."""
+        """Wait until the spoke closes its connection to the hub for good. Unless ``insist`` is set, raise Refused if
+        the hub refuses a spoke that has never connected."""
         while not self._closing:
             if isinstance(self._failure, Refused) and not self.connects and not insist:
                 raise self._failure
@@ -245,17 +246,16 @@ class Link:
         self.changes += 1
 
     def _flush_coalesced(self) -> None:
-        """Run the pending `coalesce` callback, unless there is a backlog; `_send_backlog` then calls this again."""
+        """Send the postponed announcement of the spoke's changed operations, if any. While control messages are queued
+        it stays postponed, and `_send_backlog` calls this again."""
         if self._coalesced is not None and not self._backlog:
             send, self._coalesced = self._coalesced, None
             send()
 
     def send(self, type: str, detail: Any) -> bool:
-        """Send a request or response, ahead of all events. Return False if the link is not :attr:`up` or the queue is
-        full.
-
-        Raise ValueError if ``detail`` is not JSON, and EventTooLarge if the message exceeds the frame limit.
-        """
+        """Send an RPC request or response to the hub, ahead of all events. Return False if there is no hub or the send
+        queue is full. Raise ValueError if ``detail`` is not JSON, and EventTooLarge if the message exceeds the frame
+        limit."""
         frame = encode(type, detail)
         limit = self.max_frame_bytes
         if len(frame) > limit:
@@ -272,15 +272,16 @@ class Link:
         return self._registered and conn is not None and transport is not None and transport.send(conn, [frame], CALLS)
 
     def control(self, type: str, detail: Any) -> None:
-        """Send a control message, queueing it in order if necessary. It is dropped only if the connection ends or there
-        is none."""
+        """Send a control message to the hub, queueing it in order if necessary. It is dropped only if the connection
+        ends or there is none."""
         if self._conn is not None:
             self._flush_coalesced()
             self.send_control_frame(encode(type, detail))
 
     def send_topic_control(self, type: str, detail: dict[str, Any]) -> None:
-        """Send a control message, split into chunks if its ``topics`` exceed a frame or the number that a hub accepts
-        in one message. Only the last chunk carries the tag."""
+        """Send the hub a control message about topics, such as a subscribe request, split into chunks if its ``topics``
+        exceed a frame or the number that a hub accepts in one message. Only the last chunk carries the request's id
+        (``tag``)."""
         if "topics" not in detail:
             self.control(type, detail)
         elif self._conn is not None:
@@ -291,7 +292,7 @@ class Link:
                 self.send_control_frame(frame)
 
     def send_control_frame(self, frame: bytes) -> None:
-        """Send an encoded control message, or append it to the backlog if the send queue is full."""
+        """Send an encoded control message to the hub, or queue it for later if the transport's send queue is full."""
         if self._conn is None or self.transport is None:
             return
         if not self._backlog and self.send_calls([frame]):
@@ -434,7 +435,7 @@ class Link:
                 f"the hub did not answer: {message}; is it running, and is the ticket its current one?"
             )
             if self.endpoint is not None:
-                self.endpoint.renew_relays()  # a connection to one may be dead, or wait long for its next try
+                self.endpoint.renew_relays()  # a relay connection may be dead, or be in a long reconnect backoff
         self._token = -1
         self._signal()
 
@@ -446,8 +447,8 @@ class Link:
         self._listener.on_batch()
 
     def on_register(self, hub_registration: Any) -> None:
-        """Handle the hub's ``hub.register``. The first one brings the link up; later ones only update the hub's
-        addresses."""
+        """Handle the hub's registration message (``hub.register``). The first one completes the connection; later ones
+        only update the hub's addresses."""
         stats = self.stats()
         seen = stats.remote_addr if stats is not None and stats.path == "direct" else None
         hub = parse(hub_registration, from_hub=True)
@@ -485,8 +486,8 @@ class Link:
         self._change = asyncio.Event()
 
     async def _stay_connected(self) -> None:
-        """Connect and reconnect until cancelled. After a failure, try the next hub immediately, and back off once all
-        have been tried."""
+        """Keep the spoke connected to a hub, reconnecting until cancelled. After a failure, try the next hub
+        immediately, and back off once all have been tried."""
         attempt = turn = 0
         logged = set[type]()  # the types of failure that were already logged during this outage
         while True:
@@ -514,7 +515,7 @@ class Link:
             attempt += 1
 
     async def _dial(self, ticket: Ticket) -> bool:
-        """Make one connection attempt, and return whether the hub has registered."""
+        """Make one attempt to connect to a hub, and return whether the hub answered with its registration message."""
         assert self.transport is not None
         self._token = token = self.rng.getrandbits(62)
         try:

@@ -17,8 +17,9 @@ from broker.transport.base import Bounds
 __all__ = ["BoundTransport", "Network", "bind_for_ticket", "bind_iroh"]
 
 INBOX_BYTES: Final = 131_072
-"""Bytes that the extension reads ahead of the program: a few hundred events. More would leave the CPU cache before they
-are read (measured: 2.9 us of subscriber CPU per event instead of 2.2). QUIC's windows buffer the rest."""
+"""Bytes of received frames that the Rust extension buffers ahead of the program: a few hundred events. More would leave
+the CPU cache before they are read (measured: 2.9 us of subscriber CPU per event instead of 2.2). QUIC's windows buffer
+the rest."""
 
 
 class BoundTransport(NamedTuple):
@@ -26,7 +27,7 @@ class BoundTransport(NamedTuple):
 
     transport: Transport
     detach: Callable[[], None]
-    """A function that stops the delivery of events to the handler."""
+    """A function that stops the transport from delivering network events to its handler."""
     close: Callable[[float], None]
     """A function that closes the transport, waiting at most the given seconds to notify peers. It may be
     called twice."""

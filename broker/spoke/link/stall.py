@@ -24,11 +24,12 @@ class Prober(Protocol):
     """An object that can send the hub a request whose only purpose is to get a reply."""
 
     def probe(self) -> asyncio.Future[Any] | None:
-        """Send the request and return a future for its reply, or None if the send queue is full."""
+        """Send the hub a liveness probe, and return a future for its reply, or None if the send queue is full."""
 
 
 class StallWatch(Component):
-    """The spoke component that polls the hub connection's paths, sends probes, and disconnects after a stall."""
+    """The spoke component that probes the connection to the hub, and disconnects if it stays open but
+    delivers no data."""
 
     def __init__(self, link: Link, calls: Prober) -> None:
         self._link, self._calls = link, calls
@@ -37,7 +38,8 @@ class StallWatch(Component):
         self._alarm = Alarm(link.clock, self._on_alarm)
 
     def on_hub_connected(self, hub: ConnectedHub) -> None:
-        """Start polling, but only if the endpoint uses relays: QUIC abandons dead direct paths quickly by itself."""
+        """Start checking the new hub connection for stalls, but only if the endpoint uses relays: QUIC abandons dead
+        direct paths quickly by itself."""
         self._detector, self._answer = StallDetector(self._link.options.idle_timeout), None
         if (endpoint := self._link.endpoint) is not None and endpoint.relay_urls():
             self._alarm.set(self._link.clock.monotonic() + POLL_INTERVAL)

@@ -1,1 +1,2 @@
-"""A spoke's reports of what it has received (reporter.py), and receipts for what it has published (receipts.py)."""
+"""Delivery confirmation: a subscriber reports to the hub which events it has received (reporter.py), and a publisher
+asks which subscribers have its events (receipts.py)."""

@@ -1,4 +1,5 @@
-"""Receipts for published events: the result types, and the polling of the hub's ``hub.receipts`` operation."""
+"""Delivery receipts, which tell a publisher which subscribers have an event: the result types, and the polling of the
+hub's ``hub.receipts`` operation."""
 
 from __future__ import annotations
 
@@ -18,7 +19,7 @@ __all__ = ["Receipt", "Receipts", "Status", "fetch_receipts"]
 FIRST_POLL, SLOWEST_POLL = 0.02, 0.5
 """The first and the longest interval between queries while waiting for receipts, in seconds."""
 QUERY_TIMEOUT: Final = 10.0
-"""Seconds that the hub has to answer one query for receipts."""
+"""Seconds that the hub has to answer one query about which subscribers have received an event."""
 
 Status = Literal["received", "behind", "offline", "missed", "unreported", "late"]
 
@@ -46,8 +47,8 @@ class Receipts:
 
     subscribers: tuple[Receipt, ...]
     partial: str | None = None
-    """The reason why the list may lack subscribers: ``cluster`` (other hubs exist) or ``restarted`` (the hub crashed
-    recently). None if the list is whole."""
+    """The reason why the list of receipts may lack subscribers: ``cluster`` (other hubs exist) or ``restarted`` (the
+    hub crashed recently). None if the list is whole."""
 
     @property
     def received(self) -> list[Receipt]:
@@ -61,7 +62,8 @@ class Receipts:
 
     @property
     def complete(self) -> bool:
-        """Whether at least one subscriber has the event, none is missing, and the list is not :attr:`partial`."""
+        """Whether all subscribers have confirmed the event: at least one has it, none is missing, and the hub's list of
+        subscribers is not :attr:`partial`."""
         return bool(self.received) and not self.missing and self.partial is None
 
     def __bool__(self) -> bool:
@@ -78,8 +80,8 @@ async def fetch_receipts(
     timeout: float,
     max_offline: float | None,
 ) -> Receipts:
-    """Poll the hub for the receipts of the events ``first`` to ``last``, until they are final or ``timeout`` seconds
-    pass."""
+    """Poll the hub for which subscribers have received the events ``first`` to ``last``, until the answer is final or
+    ``timeout`` seconds pass."""
     if not first.seq:
         raise ValueError("a datagram has no receipts: publish with another carrier")
     if last.epoch != first.epoch or last.seq < first.seq:

@@ -1,4 +1,4 @@
-"""Sends ``topic.report``: collects the sequences that changed, and reports them when the schedule says so.
+"""Periodically tells the hub which events a spoke's subscriptions have received or lost, in ``topic.report`` messages.
 
 The arithmetic and the schedule are in protocol/reports/tally.py.
 """
@@ -27,17 +27,20 @@ from broker.spoke.topics.subscription import Subscription
 __all__ = ["MAX_PENDING", "Reporter"]
 
 INTERVAL: Final = (2.0, 3.0)
-"""The range of seconds between a subscriber's reports under load. Each spoke draws its own value, so that a fleet does
-not report in step."""
+"""The range of seconds between a busy subscriber's delivery reports to the hub. Each spoke draws its own value, so that
+a fleet does not report in step."""
 RECHECK: Final = 0.25
-"""Seconds between checks of a sequence with a gap, or with events that may still be dropped."""
+"""Seconds between checks whether a delivery report to the hub is due, while events are missing or may still be dropped
+from a subscription's queue."""
 CLOCK_INTERVAL: Final = 60.0
-"""Seconds between the empty reports from which the hub estimates an active publisher's clock offset."""
+"""Seconds between the empty delivery reports that an active publisher sends, so that the hub can estimate the offset of
+its clock."""
 MAX_PENDING: Final = MAX_TRACKERS
-"""The most sequences that wait to be reported. The limit applies separately to those with and without new events."""
+"""The most event sequences (topic, publisher, epoch) whose delivery status waits to be reported to the hub. The limit
+applies separately to those with and without new events."""
 MAX_FINAL_SEQUENCES: Final = 4 * MAX_ROWS
-"""The most sequences that are reported when a subscription or the spoke closes. This stays within the hub's
-rate limit."""
+"""The most event sequences (topic, publisher, epoch) whose delivery status is reported to the hub when a subscription
+or the spoke closes. This stays within the hub's rate limit."""
 MAX_REPORT_BYTES: Final = 131_072
 ENVELOPE_BYTES: Final = 256
 
@@ -55,16 +58,18 @@ class Reporter(Component, Observer):
         self._schedule = ReportSchedule(shortest + (longest - shortest) * link.rng.random())
         self._alarm, self._clock_alarm = Alarm(link.clock, self._on_due), Alarm(link.clock, self._on_clock_due)
         self._arrivals: dict[SequenceKey, Arrivals] = {}
-        """The sequences with new events since the last report. They are reported first."""
+        """The counts of events received since the last report to the hub, by topic, publisher and epoch. They are
+        reported first."""
         self._changed: dict[SequenceKey, None] = {}
-        """Sequences whose position may have changed without an event."""
+        """The event sequences (topic, publisher, epoch) whose delivery status may have changed without an event
+        arriving, and so must be checked for the next report to the hub."""
         self._tallies: dict[SequenceKey, Tally] = {}
         self._prune_at = MAX_PENDING
         self._skipped = self._published_before = 0
         self._hub_accepts = False
 
     def hub_is_too_old(self) -> bool:
-        """Return whether the connected hub lacks reports and receipts."""
+        """Return whether the connected hub is too old to support subscribers' delivery reports and receipts."""
         return self._link.up and not self._hub_accepts
 
     # Observer.
@@ -100,10 +105,11 @@ class Reporter(Component, Observer):
         ending.sort(key=lambda key: key not in self._arrivals)
         self._report(ending[:MAX_FINAL_SEQUENCES])
 
-    # Part.
+    # Component hooks.
 
     def on_hub_connected(self, hub: ConnectedHub) -> None:
-        """Repeat all positions: this may be another hub, or the last report may have been lost."""
+        """Schedule a fresh report of all that the subscriptions have received: this may be another hub, or the last
+        report may have been lost."""
         self._hub_accepts = REPORTS in hub.registration.capabilities
         if self._hub_accepts:
             self._send([])
@@ -137,7 +143,8 @@ class Reporter(Component, Observer):
         return arrivals
 
     def _latency(self, event: Event) -> int | None:
-        """Return milliseconds since the event's ``ts``; None without one, and while history is replayed."""
+        """Return an event's delivery latency: milliseconds since its publish timestamp. Return None if it has no
+        timestamp or is replayed history."""
         sent = event.meta.get("ts")
         if type(sent) is not int or not 0 <= sent <= MAX_SEQ:
             return None
@@ -167,7 +174,8 @@ class Reporter(Component, Observer):
         self._clock_alarm.set(self._clock.monotonic() + CLOCK_INTERVAL)
 
     def _report(self, keys: list[SequenceKey]) -> bool:
-        """Report what changed in these sequences, and return whether anything had."""
+        """Send the hub the changes in the delivery status of these event sequences (topic, publisher, epoch), and
+        return whether there were any."""
         if not self._link.up:
             return False
         droppable: dict[Subscription, dict[SequenceKey, int]] = {}
@@ -200,7 +208,8 @@ class Reporter(Component, Observer):
         return readings
 
     def _prune(self) -> None:
-        """Discard the tallies of sequences that no subscription tracks any more, once the table has doubled in size."""
+        """Discard the reporting state of the event sequences that no subscription tracks any more, once that table has
+        doubled in size."""
         if len(self._tallies) > self._prune_at:
             matching = self._subscriptions.matching
             self._tallies = {

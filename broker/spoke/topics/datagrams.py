@@ -57,7 +57,7 @@ class SpokeDatagrams:
         self._subscriptions.on_datagram(event)
 
     def counts(self) -> dict[str, int]:
-        """Return the datagram counters by name.
+        """Return the numbers of datagrams sent, unsent, received and malformed, keyed by counter name.
 
         ``datagrams_unsent`` counts those dropped for lack of a hub or of buffer space, and ``datagrams_bad`` malformed
         ones.

@@ -1,4 +1,4 @@
-"""Events that another thread publishes while the spoke's event loop is blocked.
+"""Queues the events that another thread publishes while the spoke's event loop is blocked.
 
 That loop may be waiting for the very thread, as in ``Thread.join()``, so the thread must not wait for the loop. Its
 events are checked, copied and queued, and the loop publishes them in order at its next turn. Only the loop can number
@@ -31,11 +31,12 @@ __all__ = ["DeferredEvents"]
 log = logging.getLogger("broker.spoke")
 
 DEFER_AFTER: Final = 1.0
-"""Seconds for which a thread waits for the spoke's loop before its event is queued instead."""
+"""Seconds for which a publishing thread waits for the spoke's blocked event loop before its event is queued instead."""
 MAX_DEFERRED_BYTES: Final = 64 * 1024 * 1024
-"""The size limit of the queue of deferred events. Beyond it a thread waits for the loop, as for any other call."""
+"""The byte limit of the queue of events that other threads publish while the spoke's event loop is blocked. Beyond it a
+thread waits for the loop, as for any other call."""
 ENTRY_BYTES: Final = 512
-"""The estimated memory that a queued event takes in addition to its payload."""
+"""The estimated memory, in bytes, that an event queued by another thread takes in addition to its payload."""
 
 PublishFunction = Callable[[Any, float | None], Awaitable[Published]]
 """A function that publishes a payload, with a timeout, on the spoke's event loop."""
@@ -56,17 +57,18 @@ class DeferredEvents(Component):
     def __init__(self, owner: OwnerLoop, link: Link, publisher: Publisher) -> None:
         self._owner, self._link, self._publisher = owner, link, publisher
         self.queue: deque[_DeferredEvent] = deque()
-        """The deferred events. Each stays queued until it is published, and an operation that must not overtake it
-        calls `wait`."""
+        """The events that other threads published while the spoke's event loop was blocked. Each stays queued until it
+        is published, and an operation that must not overtake it calls `wait`."""
         self._lock = threading.Lock()
         self._bytes = 0
         self._blocked = False
-        """Whether the spoke's event loop has not run since an event was queued."""
+        """Whether the spoke's event loop counts as blocked: it has not run since another thread queued an event."""
         self._warned = False
         self._task: asyncio.Task[None] | None = None
 
     async def hand_over(self, topic: str, detail: Any, send: PublishFunction, timeout: float | None) -> Published:
-        """Publish from another thread: on the spoke's loop if that responds, otherwise through the queue."""
+        """Publish an event from another thread: run ``send`` on the spoke's event loop if that responds, and otherwise
+        queue the event for later."""
 
         async def in_order() -> Published:
             await self.wait(timeout)
@@ -101,7 +103,8 @@ class DeferredEvents(Component):
             )
 
     async def wait(self, timeout: float | None) -> None:
-        """Wait until the queued events are published. Raises CallTimeout."""
+        """Wait until the events that other threads queued while the event loop was blocked are published. Raises
+        CallTimeout."""
         if (task := self._start()) is not None and not (await asyncio.wait([task], timeout=timeout))[0]:
             raise CallTimeout(f"{len(self.queue)} events from other threads are still queued after {timeout} s")
 

@@ -80,7 +80,8 @@ class ForeignSubscription(Subscription):
             yield self._without_waiting(items.__anext__)
 
     def _without_waiting(self, function: Callable[[], Awaitable[T]]) -> T:
-        """Run a coroutine function that has nothing to wait for on the spoke's loop."""
+        """Run a coroutine function on the spoke's event loop in one step, and return its result. It must
+        not suspend."""
 
         def step() -> Any:
             try:

@@ -35,7 +35,7 @@ class TopicListeners(Component):
         self._subscribe = subscribe
         self._all: list[tuple[str, ListenerLoop]] = []
         self._tasks: list[asyncio.Task[None]] | None = None
-        """The tasks of the listeners, or None while the spoke is not running."""
+        """The task of each ``@spoke.on`` listener, or None while the spoke is not running."""
         self._reconnected = asyncio.Event()
 
     @property
@@ -43,7 +43,8 @@ class TopicListeners(Component):
         return tuple(pattern for pattern, _ in self._all)
 
     def add(self, pattern: str, listener: Listener, join_group: Callable[[], GroupSubscription] | None = None) -> None:
-        """Register a listener for a pattern. For a consumer group, ``join_group`` creates its subscription."""
+        """Register an async function to be called with each event that matches a topic pattern. For a consumer group,
+        ``join_group`` creates its subscription."""
         if not inspect.iscoroutinefunction(listener):
             raise TypeError(f"a listener must be an async function, and {listener!r} is not")
         if join_group is not None:

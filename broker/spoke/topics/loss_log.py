@@ -17,14 +17,14 @@ __all__ = ["FIRST_LOSS_LOG_DELAY", "LOSS_LOG_INTERVAL", "LossLog"]
 log = logging.getLogger("broker.spoke")
 
 FIRST_LOSS_LOG_DELAY: Final = 1.0
-"""Seconds for which a subscription's first losses are collected into one warning."""
+"""Seconds for which a subscription's first lost events are collected into one log warning."""
 LOSS_LOG_INTERVAL: Final = 60.0
-"""Seconds for which later losses are collected into one warning."""
+"""Seconds for which a subscription's lost events are collected into one log warning, after the first warning."""
 MAX_LISTED_PATTERNS: Final = 5
 
 
 class LossLog:
-    """Logs the losses of one subscription at a limited rate.
+    """Logs rate-limited warnings about the events that one subscription has lost.
 
     Args:
         patterns: The subscription's patterns, to name in the warning.
@@ -43,7 +43,7 @@ class LossLog:
         self._too_large = 0
         """The number of events skipped since the last warning because they exceed the spoke's frame limit."""
         self._hub_reason = ""
-        """The hub's reason code for the latest loss, if it gave one."""
+        """The hub's reason code for the events that it most recently reported as lost, if it gave one."""
 
     def on_paused(self) -> None:
         """Record that the subscription's queue is full, which is the likely cause of any loss that follows."""
@@ -54,16 +54,16 @@ class LossLog:
         self._too_large += 1
 
     def on_lost(self, reason: str) -> None:
-        """Record the hub's reason code for a loss; it may be empty."""
+        """Record the hub's reason code for lost events, to quote in the next warning; it may be empty."""
         self._hub_reason = reason
 
     def schedule(self, clock: Clock) -> None:
-        """Start the timer for the next warning, because events may have been lost."""
+        """Start the timer for the next log warning about lost events, because the subscription may have lost some."""
         if self._timer is None and (not self._drops_by_choice or self._too_large):
             self._timer = clock.call_later(LOSS_LOG_INTERVAL if self._logged else FIRST_LOSS_LOG_DELAY, self._warn)
 
     def flush(self) -> None:
-        """Log a scheduled warning immediately."""
+        """Log the scheduled warning about lost events immediately, if there is one."""
         if self._timer is not None:
             self._timer.cancel()
             self._warn()

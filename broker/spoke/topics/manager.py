@@ -1,4 +1,5 @@
-"""Manages all subscriptions of a spoke: subscribes at the hub, routes arriving events, and requests repairs.
+"""Manages all subscriptions of a spoke: subscribes at the hub, routes arriving events, and requests missed events
+again.
 
 Patterns are reference-counted, so the spoke unsubscribes from one only when its last subscription ends.
 """
@@ -34,12 +35,14 @@ __all__ = ["SubscriptionManager"]
 log = logging.getLogger("broker.spoke")
 
 MAX_PATTERNS_PER_MESSAGE = 1_000
-"""The number of patterns in one subscribe request, chosen so that it fits in a frame together with its positions."""
+"""The most topic patterns in one subscribe request, chosen so that it fits in a frame together with the offsets to
+resume from."""
 
 STRICTNESS: tuple[Policy, ...] = ("disconnect", "drop_oldest", "block")
 
 ASSUMED_MAX_BLOCK = 2.0
-"""The default ``max_block``, in seconds, that is assumed for a hub that does not announce its own."""
+"""The seconds for which a slow subscriber may delay publishers (``max_block``), as assumed for a hub that does not
+announce its default."""
 
 MAX_CACHED_ROUTES = 10_000
 """The number of topics whose matching subscriptions are cached. The cache is cleared when it is full."""
@@ -52,11 +55,11 @@ MAX_REASON_CHARS = 16
 """The length to which the hub's reason code for lost events is truncated."""
 
 SYNC_TIMEOUT = 300.0
-"""The seconds to wait for the reply to ``topic.sync``. It allows for megabytes queued ahead of it on a 100
-kbit/s link."""
+"""Seconds to wait for the reply to ``topic.sync``, a barrier that the hub answers after all events that it has already
+sent. It allows for megabytes queued ahead of it on a 100 kbit/s link."""
 
 CHUNK_WAIT = 0.5
-"""Seconds by which the repair of an event is postponed while its chunks arrive."""
+"""Seconds by which the request for a missing large event is postponed while its chunks are still arriving by gossip."""
 
 REFUSAL_CODES = ("BAD_PATTERN", "RESERVED_TOPIC", "ACCESS_DENIED", "LIMIT")
 
@@ -93,13 +96,14 @@ class SubscriptionManager(Component):
         self._all: dict[Subscription, None] = {}
         self._count = 0
         self._by_pattern: dict[str, dict[Subscription, None]] = {}
-        """The subscriptions that use each pattern."""
+        """The subscriptions that use each topic pattern."""
         self._patterns = TopicTrie()
-        """An index of the keys of ``_by_pattern``, for lookup by topic."""
+        """A trie of all subscribed patterns, for finding those that match a topic."""
         self._paused: set[str] = set()
-        """The patterns that the hub was asked to pause."""
+        """The topic patterns for which the hub was asked to stop sending, because their subscriptions'
+        queues are full."""
         self._with_gaps: dict[Subscription, None] = {}
-        """The subscriptions that may have missing events, and so may need a repair request."""
+        """The subscriptions that may have missing events, and so may need to request them again."""
         self._references = PatternRefCounts()
         self._routes: dict[str, list[Subscription]] = {}
         self._datagram_routes: dict[str, list[Subscription]] = {}
@@ -107,13 +111,15 @@ class SubscriptionManager(Component):
         self._alarm = Alarm(clock, self._on_repair_timer)
         self._connected = self._hub_reports_starts = self._hub_has_last_values = self._hub_syncs = False
         self._sync_deadline: float | None = None
-        """The time until which the reply to ``topic.sync`` is awaited, or None if no sync is in progress."""
+        """The time until which the hub's reply to the ``topic.sync`` barrier is awaited before missing events are
+        requested, or None if no barrier is outstanding."""
         self._hub = ""
         self._request_count = 0
         self._requests: dict[str, Subscription] = {}
         """The subscription that waits for each unanswered request to the hub, keyed by the request's tag."""
         self._listed_so_far: dict[str, set[tuple[str, str, str]]] = {}
-        """For each reply that arrives in several chunks, the sequences that it has listed so far, keyed by tag."""
+        """For each reply to a subscribe request that arrives in several chunks, the event sequences (topic, publisher,
+        epoch) listed so far, keyed by the request's tag."""
         self.controls = {
             "topic.begin": self.on_begin,
             "topic.head": self.on_head,
@@ -128,7 +134,8 @@ class SubscriptionManager(Component):
         self.received = self.repairs = 0
         self.observer = Observer()
         self.repair_delays: dict[str, float] = {}
-        """For each topic whose swarm this spoke has joined, the seconds to wait before a gap is requested."""
+        """For each topic whose gossip swarm this spoke has joined, the seconds to wait before missing events are
+        requested."""
 
     # The SubscriptionOwner interface.
 
@@ -198,7 +205,8 @@ class SubscriptionManager(Component):
         self._schedule_repairs()
 
     def _update_pauses(self, patterns: Iterable[str], resumed: Subscription | None = None) -> None:
-        """Pause at the hub those of ``patterns`` whose subscriptions are all full, and resume the others.
+        """Ask the hub to stop sending those of ``patterns`` whose subscriptions all have full queues, and to resume the
+        others.
 
         One slow subscription therefore never stops another. ``resumed`` is the subscription that gets the hub's reply
         about the events that were withheld.
@@ -234,8 +242,8 @@ class SubscriptionManager(Component):
             subscription.finish(None)
 
     def verdict_counts(self) -> dict[str, int]:
-        """Return the number of sequences in all subscriptions by status: ``complete``, ``lost``,
-        ``pending`` and so on."""
+        """Count the event sequences (topic, publisher, epoch) of all subscriptions by delivery status: ``complete``,
+        ``lost``, ``pending`` and so on."""
         found: dict[str, int] = {}
         for subscription in self._all:
             for verdict in subscription.verdicts:
@@ -254,7 +262,7 @@ class SubscriptionManager(Component):
         self.resubscribe_all(hub.node_id, begins=BEGIN in hub.registration.capabilities)
 
     def resubscribe_all(self, hub: str = "", *, begins: bool = False) -> None:
-        """Subscribe every subscription at a newly connected hub, from its current position.
+        """Send every subscription to a newly connected hub, resuming after the events that it has already received.
 
         ``begins`` tells whether that hub reports where sequences start.
         """
@@ -279,7 +287,8 @@ class SubscriptionManager(Component):
         self._schedule_repairs()
 
     def on_event(self, event: Event, frames: list[bytes], at: int) -> int:
-        """Deliver ``event``, decoded from ``frames[at]``, and the following frames that continue its sequence.
+        """Deliver ``event``, decoded from ``frames[at]``, to the matching subscriptions, together with the following
+        frames that hold the same publisher's next events on the topic.
 
         The extension finds those frames, and they are decoded as one text without their shared fields. Returns the
         number of frames consumed.
@@ -332,11 +341,11 @@ class SubscriptionManager(Component):
             self._to_wake[subscription] = None
 
     def wants(self, topic: str) -> bool:
-        """Return whether any subscription receives a topic's sequenced events."""
+        """Return whether any subscription receives a topic's events, not counting those that take only datagrams."""
         return bool(self._route(topic))
 
     def matching(self, topic: str) -> Sequence[Subscription]:
-        """Return the subscriptions that receive a topic's sequenced events."""
+        """Return the subscriptions whose patterns match a topic, except those that take only datagrams."""
         return self._route(topic)
 
     def on_gossip(
@@ -350,7 +359,8 @@ class SubscriptionManager(Component):
         *,
         size: int = 0,
     ) -> None:
-        """Deliver consecutive events of one sequence that arrived from a topic's swarm.
+        """Deliver consecutive events of one publisher, received from a topic's gossip swarm, to the matching
+        subscriptions.
 
         A subscription whose start is not confirmed yet only notes that they exist. ``size`` is their size as stream
         frames.
@@ -374,7 +384,8 @@ class SubscriptionManager(Component):
             self._to_wake[subscription] = None
 
     def on_swarm_head(self, topic: str, publisher: str, epoch: str, seq: int) -> None:
-        """Tell the subscriptions the newest number of a sequence, as announced in its swarm.
+        """Tell the subscriptions a publisher's newest sequence number, as announced in the topic's gossip swarm, so
+        that they notice missing events.
 
         This also announces events that are only available by stream.
         """
@@ -384,8 +395,8 @@ class SubscriptionManager(Component):
             self._to_wake[subscription] = None
 
     def switch_to_stream(self, topic: str) -> None:
-        """Ask the hub to send a topic by stream from each subscription's position, because it no longer arrives by
-        gossip."""
+        """Ask the hub to send a topic's events itself, from where each subscription has got to, because they no longer
+        arrive by gossip."""
         if not self._connected:
             return
         now = self.clock.monotonic()
@@ -400,7 +411,8 @@ class SubscriptionManager(Component):
         self._schedule_repairs()
 
     def on_begin(self, detail: Any) -> None:
-        """Handle a ``topic.begin`` message: the starts and newest numbers of sequences, a watermark, or both.
+        """Handle a ``topic.begin`` message, in which the hub gives each publisher's starting and newest sequence
+        numbers, a point to resume from (watermark), or both.
 
         A message with a tag is the reply to one subscription's request. Any other applies to all subscriptions.
         """
@@ -447,7 +459,8 @@ class SubscriptionManager(Component):
         self._to_wake[requester] = None
 
     def on_head(self, detail: Any) -> None:
-        """Handle a ``topic.head`` message. It is used only if the hub does not report where sequences start."""
+        """Handle a ``topic.head`` message, which announces a publisher's newest sequence number. It is used only if the
+        hub does not report where sequences start."""
         if self._hub_reports_starts:
             return
         message, now = HeadMessage.read(detail), self.clock.monotonic()
@@ -460,7 +473,8 @@ class SubscriptionManager(Component):
         self._schedule_repairs()
 
     def on_lost(self, detail: Any) -> None:
-        """Handle a ``topic.lost`` message by reporting its range as lost to the subscriptions of that topic."""
+        """Handle a ``topic.lost`` message, which names a range of events that will never arrive, by marking them as
+        lost in that topic's subscriptions."""
         message, now = LostMessage.read(detail), self.clock.monotonic()
         for subscription in self._route(message.topic):
             subscription.lost(*message.range, now, (message.why or "")[:MAX_REASON_CHARS])
@@ -472,7 +486,8 @@ class SubscriptionManager(Component):
             subscription.on_pending(gap)
 
     def on_batch(self) -> None:
-        """Wake the readers and schedule repairs, once after each batch of messages from the network."""
+        """Wake the tasks that read subscriptions, and schedule requests for missing events, once after each batch of
+        messages from the network."""
         if self._to_wake:
             for subscription in self._to_wake:
                 subscription.wake()
@@ -486,7 +501,8 @@ class SubscriptionManager(Component):
     def _subscribe_from_position(
         self, subscription: Subscription, patterns: Iterable[str] | None = None, *, exact: bool = False
     ) -> None:
-        """Send a subscription's subscribe request, from its current position or its requested start.
+        """Send the hub a subscribe request for a subscription, resuming after the events that it has received, or else
+        from its requested start (``since``).
 
         ``patterns`` restricts the request to some of its patterns. With ``exact`` it carries the positions in all
         topics.
@@ -514,7 +530,8 @@ class SubscriptionManager(Component):
         )
 
     def _send_request(self, subscription: Subscription, type: str, detail: dict[str, Any]) -> None:
-        """Send a tagged request for a subscription, and record it as open if this hub replies to requests."""
+        """Send the hub a request for a subscription, with a tag that identifies the reply, and record it as unanswered
+        if this hub replies to requests."""
         tag = subscription.tag
         if self._hub_reports_starts:
             self._request_count += 1
@@ -536,8 +553,8 @@ class SubscriptionManager(Component):
                 self._send_request(subscription, "__subscribe", {"topics": topics, **options, **fields})
 
     def _options(self, pattern: str) -> tuple[Policy, float | None]:
-        """Return the strictest policy and ``max_block`` among a pattern's subscriptions, as the hub keeps only one of
-        each.
+        """Return the strictest slow-consumer policy and ``max_block`` among the subscriptions to a pattern, as the hub
+        keeps only one of each.
 
         A ``max_block`` of None means the hub's default.
         """
@@ -571,7 +588,7 @@ class SubscriptionManager(Component):
         self._datagram_routes.clear()
 
     def _schedule_repairs(self) -> None:
-        """Set the single timer to the earliest repair that is due in any subscription.
+        """Set the timer to the earliest time at which any subscription is due to request missing events.
 
         While the hub is disconnected, repairs are only scheduled if there is a swarm whose members can be asked.
         """

@@ -1,4 +1,5 @@
-"""The interface through which subscriptions announce changes in their sequences. spoke/reports/ implements it."""
+"""The callback interface through which subscriptions announce received, dropped and lost events. spoke/reports/
+implements it."""
 
 from __future__ import annotations
 
@@ -11,19 +12,22 @@ __all__ = ["Observer"]
 
 
 class Observer:
-    """Receives notifications about the sequences of a spoke's subscriptions. This base class ignores them all."""
+    """Receives notifications about the events that a spoke's subscriptions receive, drop and lose. This base class
+    ignores them all."""
 
     def on_events(
         self, key: SequenceKey, events: Sequence[Event], size: int, now: float, *, gossip: bool = False
     ) -> None:
-        """Handle the arrival of consecutive events of ``size`` bytes. Called once per run, before subscriptions get
-        them."""
+        """Handle the arrival of consecutive events of one publisher on one topic, of ``size`` bytes in all. Called once
+        for each such group, before subscriptions get them."""
 
     def on_change(self, key: SequenceKey) -> None:
-        """Handle a possible change in a sequence's start, newest number or lost events."""
+        """Handle a possible change in what a subscription knows of a publisher's events on a topic: its starting or
+        newest sequence number, or which events are lost."""
 
     def on_drop(self, key: SequenceKey, tag: str) -> None:
-        """Handle an unread event of a sequence being discarded by the subscription with this tag."""
+        """Handle the discarding of one unread event from the full queue of the subscription whose id is ``tag``."""
 
     def on_end(self, keys: Iterable[SequenceKey]) -> None:
-        """Handle the imminent end of a subscription that was tracking these sequences."""
+        """Handle the imminent end of a subscription that was receiving these event sequences (topic,
+        publisher, epoch)."""

@@ -18,10 +18,11 @@ from broker.spoke.topics.refusals import Origins, Refusal
 __all__ = ["MAX_TOPICS", "Outbox", "Outboxes"]
 
 MAX_TOPICS: Final = 10_000
-"""The number of topics for which a spoke keeps an outbox. Each retains its newest events to refill a restarted hub."""
+"""The most topics for which a publishing spoke keeps a send buffer (outbox). Each retains its newest events to refill a
+restarted hub."""
 MAX_UNACKED_BYTES: Final = 256 * 1024 * 1024
-"""The limit on unacknowledged bytes over all topics. One topic can fill only a 32nd, so a few slow ones block no
-others."""
+"""The limit on the bytes of a spoke's published events that the hub has not acknowledged, over all topics. One topic
+can fill only a 32nd, so a few slow ones block no others."""
 
 
 class Outbox:
@@ -58,51 +59,57 @@ class Outbox:
         # Bounded by the publication: only unacknowledged or retained events are ever in here.
         self.unsent: deque[bytes] = deque()
         self.live = False
-        """Whether the hub has told us where to continue on the current connection, so that events may be sent."""
+        """Whether this topic's events may be sent on the current connection, because the hub has said from which
+        sequence number to continue."""
         self.by_swarm = False
-        """Whether events go to the gossip swarm, starting at ``next_for_swarm``. Otherwise ``unsent`` goes
-        to the hub."""
+        """Whether this topic's events are sent to its gossip swarm, starting at sequence number ``next_for_swarm``.
+        Otherwise ``unsent`` goes to the hub."""
         self.next_for_swarm = 1
         self.gossiped = 0
-        """The highest sequence number that was handed to a swarm."""
+        """The highest sequence number of this topic's events that was sent by gossip."""
         self.streamed = 0
-        """The highest sequence number that was sent to the hub by stream as well as to the swarm."""
+        """The highest sequence number of this topic's events that was sent straight to the hub in addition to being
+        sent by gossip."""
         self.window: int | None = None
-        """The number of unacknowledged events that the hub allows in the swarm, or None for no limit."""
+        """The flow-control window for gossip: how many unacknowledged events of this topic the hub allows, or None for
+        no limit."""
         self.holding = BatchDelay()
-        """The state that decides how long events for the swarm wait to be batched with later ones."""
+        """The state that decides how long events to be sent by gossip wait to be batched with later ones."""
         self.timer: Timer | None = None
-        """The timer that sends the events that are waiting to be batched."""
+        """The timer that sends the events that are waiting to be batched into one gossip message."""
         self.stream_only = False
-        """Whether the program asked for ``carrier="stream"`` in its latest publish on this topic."""
+        """Whether the program's latest publish on this topic asked to send only to the hub, never by gossip
+        (``carrier="stream"``)."""
         self.acked_at = self.swarm_barred_until = 0.0
         self.held_from: int | None = None
-        """During a switch to gossip, the first number that waits for the swarm until the hub has acknowledged all
-        before it."""
+        """While the topic switches to gossip, the first sequence number that is held back until the hub has
+        acknowledged all earlier events; otherwise None."""
         self.waiters: deque[asyncio.Future[None]] = deque()
         self.refused: str | None = None
-        """The hub's reason for refusing this topic, or None if it does not."""
+        """The hub's reason for refusing events published on this topic, or None if it accepts them."""
         self.refusal: Refusal | None = None
-        """The refusal of this topic's unacknowledged events, until a caller has been told of it."""
+        """The record of this topic's unacknowledged events that the hub refused, kept until the program has been told
+        of them."""
         self.rechecking = False
-        """Whether we are waiting for the hub to answer if it still refuses this topic."""
+        """Whether the publisher is waiting for the hub to say if it still refuses events on this topic."""
         self.origins = Origins()
         self.counted_bytes = 0
-        """The number of bytes that this topic contributes to `Outboxes.unacked_bytes`."""
+        """The bytes of this topic's unacknowledged events that are counted in the total for all topics,
+        `Outboxes.unacked_bytes`."""
 
     def is_ready(self) -> bool:
         """Return whether ``publish`` can stop waiting: the buffer has capacity, or the hub refuses the topic."""
         return self.refused is not None or not self.publication.full
 
     def advance_swarm(self, seq: int) -> None:
-        """Record that all events up to ``seq`` were handed to the swarm."""
+        """Record that all events up to sequence number ``seq`` were handed to the topic's gossip swarm."""
         self.next_for_swarm = seq + 1
         if self.publication.gossiped_offline is not None:
             self.publication.gossiped_offline = seq
 
     def batching_delay(self, newest: int, message_bytes: int, now: float) -> float:
-        """Return the seconds for which the next events for the swarm, up to ``newest``, should wait for more to batch
-        with.
+        """Return the seconds for which the unsent events up to sequence number ``newest`` should wait, to share a
+        gossip message with later ones.
 
         It is 0 if they already fill a gossip message, judging by the mean size of the unacknowledged events.
         """
@@ -113,16 +120,19 @@ class Outbox:
 
 
 class Outboxes(dict[str, Outbox]):
-    """A publisher's outboxes by topic, at most `MAX_TOPICS`, with the byte limits and waiters that they share."""
+    """A publisher's send buffers (outboxes) by topic, at most `MAX_TOPICS`, with the byte limits and waiting callers
+    that they share."""
 
     def __init__(self) -> None:
         super().__init__()
         self.unacked: dict[Outbox, None] = {}
-        """The outboxes that have unacknowledged events."""
+        """The send buffers of the topics that have events which the hub has not acknowledged."""
         self._idle: OrderedDict[str, None] = OrderedDict()
-        """The topics that may be evicted, oldest first: those that are fully acknowledged or refused by the hub."""
+        """The topics whose send buffers may be evicted, oldest first: those that the hub has fully acknowledged or
+        refuses."""
         self.waiters: deque[asyncio.Future[None]] = deque()
-        """The callers that wait for capacity for another topic, or for the shared byte limit."""
+        """The futures of the ``publish`` calls that wait because the limit on topics, or on unacknowledged bytes over
+        all topics, is reached."""
         self.unacked_bytes = 0
         self._retained = RetentionBudget(MAX_RETAINED_BYTES)
         self._retained_durable = RetentionBudget(MAX_RETAINED_DURABLE_BYTES)
@@ -142,12 +152,14 @@ class Outboxes(dict[str, Outbox]):
         return bool(self._flushes)
 
     def retain(self, box: Outbox, *, durable: bool) -> None:
-        """Count a topic's acknowledged events against the retention budget for durable or for in-memory topics."""
+        """Count the acknowledged events that a topic keeps for resending against the shared memory budget for durable
+        topics, or the one for other topics."""
         (self._retained if durable else self._retained_durable).remove(box.publication)
         (self._retained_durable if durable else self._retained).update(box.publication)
 
     def refresh(self, box: Outbox) -> None:
-        """Update the shared accounting for one outbox, and wake the callers that waited for it.
+        """Update the totals of unacknowledged and idle topics after one topic's send buffer has changed, and wake the
+        ``publish`` and ``flush`` calls that can now continue.
 
         Call this when it gets its first unacknowledged event, after an acknowledgement, and when a refusal starts or
         ends.
@@ -173,13 +185,14 @@ class Outboxes(dict[str, Outbox]):
                     done.set_result(None)
 
     def evict_idle(self) -> bool:
-        """Evict the longest-idle topics to make space for a new one, and return whether there is space now."""
+        """Evict the send buffers of the longest-idle topics to make space for a new topic, and return whether there is
+        space now."""
         while len(self) >= MAX_TOPICS and self._idle:
             self.remove(next(iter(self._idle)))
         return len(self) < MAX_TOPICS
 
     def remove(self, topic: str) -> None:
-        """Drop a topic with all its events."""
+        """Discard a topic's send buffer with all its events."""
         box = self.pop(topic)
         self.unacked.pop(box, None)
         self._idle.pop(topic, None)

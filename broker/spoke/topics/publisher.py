@@ -39,20 +39,24 @@ __all__ = ["Published", "Publisher", "SwarmSender", "check_carrier"]
 log = logging.getLogger("broker.spoke")
 
 MAX_SEND_BATCH = 256
-"""The number of events passed to the extension in one call: enough to amortize the call, and few enough for a 1 MiB
-queue."""
+"""The most events passed to the Rust extension for sending in one call: enough to amortize the call, and few enough for
+a 1 MiB queue."""
 
 SWARM_ACK_TIMEOUT = 4.0
-"""The seconds without an acknowledgement after which a gossiped topic falls back to the stream.
+"""Seconds without an acknowledgement from the hub after which a publisher stops gossiping a topic, and sends its events
+straight to the hub (by stream).
 
 It exceeds the 2 s for which a hub withholds acknowledgements for a slow subscriber by default.
 """
 SWARM_BAR_SECONDS = 30.0
-"""The seconds for which a topic stays on the stream after a fallback, as the swarm may keep rejecting its events."""
+"""Seconds for which a publisher avoids gossip for a topic after its gossiped events went unacknowledged, as the swarm
+may keep rejecting them."""
 MAX_LISTED_TOPICS = 5
-"""The number of topics that a warning lists by name. The rest are only counted."""
+"""The most topics that are named in a closing spoke's warning about unacknowledged events. The rest are
+only counted."""
 RECHECK_TIMEOUT = 5.0
-"""Seconds for the hub to answer whether it still refuses a topic. Without an answer the refusal stands."""
+"""Seconds that ``publish`` waits for the hub to answer whether it still refuses events on a topic. Without an answer
+the refusal stands."""
 REFUSAL_CODES = ("BAD_TOPIC", "RESERVED_TOPIC", "ACCESS_DENIED")
 CARRIERS = ("auto", "stream", "gossip", "datagram")
 
@@ -67,10 +71,10 @@ class SwarmSender(Protocol):
     """The interface through which the publisher sends events into the gossip swarms that its spoke has joined."""
 
     def is_open(self, topic: str) -> bool:
-        """Return whether a topic's events can be sent to its swarm."""
+        """Return whether this spoke can send a topic's events to its gossip swarm now."""
 
     def publish(self, topic: str, epoch: str, first_seq: int, frames: list[bytes]) -> bool:
-        """Hand consecutive events to a topic's swarm. Return False if its queue is full.
+        """Hand consecutive events to a topic's gossip swarm for broadcast. Return False if its queue is full.
 
         `Publisher.update_route` is called when the queue has capacity again.
         """
@@ -79,8 +83,8 @@ class SwarmSender(Protocol):
         """Return how many bytes of events fill one gossip message of a topic."""
 
     def max_event_bytes(self, topic: str) -> int:
-        """Return the size of the largest event that a topic's swarm carries. Larger ones are also sent to the hub by
-        stream."""
+        """Return the size in bytes of the largest event that a topic's gossip swarm carries. Larger ones are also sent
+        to the hub by stream."""
 
 
 class Published(NamedTuple):
@@ -118,17 +122,18 @@ class Publisher(Component):
         self._boxes = Outboxes()
         self._connected = False
         self.hub_acknowledges = True
-        """Whether the hub acknowledges events. An upstream hub does not."""
+        """Whether the connected hub acknowledges published events. A hub without the capability
+        ``topic.ack`` does not."""
         self._hub_supports_ttl = True
         self._store_failure: HubRefusal | None = None
         self._pump_due = False
         self._sending: dict[str, Outbox] = {}
-        """The outboxes that have events to send, by topic."""
+        """The send buffers that have events waiting to be sent, by topic."""
         self._refusals = Refusals()
         self._leaving = False
         """Whether the publisher has stopped accepting new events."""
         self._closed = False
-        """Whether the publisher has also stopped sending."""
+        """Whether the publisher is closed: it neither accepts nor sends events any more."""
         self.published = self.given_up = self.gone = 0
 
     async def publish(
@@ -198,7 +203,8 @@ class Publisher(Component):
             raise Closed(f"the spoke was closed before the hub had acknowledged {self.unacknowledged} events")
 
     def report_failure(self, topic: str, error: BrokerError) -> None:
-        """Have the next flush report that one event was not published, because its own caller has moved on."""
+        """Have the next flush report that one event was not published, because the ``publish`` call for it has already
+        returned."""
         reason = error if isinstance(error, EventTooLarge) else str(error)
         self._refusals.add(Refusal(topic, reason, Counter[Caller]([None])))
 
@@ -225,7 +231,8 @@ class Publisher(Component):
     # Notifications from the link.
 
     def on_hub_connected(self, hub: ConnectedHub) -> None:
-        """Send the hub the newest number of each topic. Its ``topic.ack`` replies then say where to continue.
+        """Send a newly connected hub the newest sequence number published on each topic. Its ``topic.ack`` replies then
+        say where to continue.
 
         A hub that does not acknowledge is sent each event once, starting with the first unsent one.
         """
@@ -260,8 +267,8 @@ class Publisher(Component):
             self.update_route(topic)
 
     def on_ack(self, detail: Any) -> None:
-        """Handle a ``topic.ack`` message. The first one for a topic on a connection also says where to
-        resume sending."""
+        """Handle the hub's acknowledgement of published events (``topic.ack``). The first one for a topic on a
+        connection also says where to resume sending."""
         ack = AckMessage.read(detail)
         box, seq, window = self._boxes.get(ack.topic), ack.seq, ack.window and max(0, ack.window)
         if box is None or ack.epoch != box.publication.epoch:
@@ -292,7 +299,8 @@ class Publisher(Component):
         self._schedule(box)
 
     def _report_unsendable(self, box: Outbox, first: int, last: int) -> None:
-        """Count and log events that went to the swarm while the hub was disconnected, and have since been evicted."""
+        """Count and log events that cannot be resent to the hub: they were sent only by gossip while it was
+        disconnected, and have since been evicted from the send buffer."""
         self.gone += last - first + 1
         log.warning(
             "%s: events %d to %d were published while the hub was disconnected, and are no longer buffered; "
@@ -301,8 +309,8 @@ class Publisher(Component):
         )
 
     def update_route(self, topic: str) -> None:
-        """Choose between the stream and the swarm for a topic. Call this when its swarm opens, closes or has capacity
-        again."""
+        """Choose whether a topic's events are sent straight to the hub or to the topic's gossip swarm. Call this when
+        its swarm opens, closes or has capacity again."""
         if (box := self._boxes.get(topic)) is None:
             return
         use_swarm = self._swarms.is_open(topic) and not box.stream_only and self.hub_acknowledges
@@ -327,14 +335,16 @@ class Publisher(Component):
         box.holding.reset()
 
     def _switch_to_stream(self, box: Outbox) -> None:
-        """Send a topic by stream from now on, starting with all events that the hub has not acknowledged."""
+        """Send a topic's events straight to the hub instead of by gossip from now on, starting with all that the hub
+        has not acknowledged."""
         box.by_swarm = False
         publication = box.publication
         runs = publication.runs(publication.acked + 1, publication.next_seq - 1) if box.live else []
         box.unsent = deque(frame for _, frames in runs for frame in frames)
 
     def check_swarm_acks(self, topic: str) -> None:
-        """Fall back to the stream if the hub has not acknowledged a gossiped topic for `SWARM_ACK_TIMEOUT` seconds.
+        """Fall back from gossip to sending straight to the hub, if the hub has not acknowledged a topic's events for
+        `SWARM_ACK_TIMEOUT` seconds.
 
         The hub may be rejecting the batches. For example, peers that knew a publisher before consider its batches
         outdated if it restarts with its clock set back.
@@ -348,7 +358,8 @@ class Publisher(Component):
         self.update_route(topic)
 
     def newest_gossiped(self, topic: str) -> tuple[str, int] | None:
-        """Return the epoch and number of the newest event that was handed to a topic's swarm, or None."""
+        """Return the epoch and sequence number of the newest event that this spoke has sent by gossip on a topic, or
+        None."""
         box = self._boxes.get(topic)
         return (box.publication.epoch, box.gossiped) if box is not None and box.gossiped else None
 
@@ -357,12 +368,14 @@ class Publisher(Component):
         return (box := self._boxes.get(topic)) is None or not box.publication.unacked
 
     def publication_of(self, topic: str, epoch: str) -> Publication | None:
-        """Return the buffer of a topic if its current epoch is ``epoch``, otherwise None."""
+        """Return the buffer of the events that this spoke has published on a topic, if its current epoch is ``epoch``;
+        otherwise None."""
         box = self._boxes.get(topic)
         return box.publication if box is not None and box.publication.epoch == epoch else None
 
     def on_refusal(self, refusal: HubRefusal) -> None:
-        """Handle the hub's refusal of a topic. It names no event, so all unacknowledged ones count as refused."""
+        """Handle the hub's refusal to accept events on a topic. The refusal names no event, so all unacknowledged ones
+        count as refused."""
         code, message, topic, action = refusal
         if code == "STORE_FAILS":
             self._store_failure = refusal
@@ -378,8 +391,8 @@ class Publisher(Component):
                 self._drop_refused(box)
 
     def close(self) -> None:
-        """Send the events that are waiting to be batched, stop sending, wake all waiting callers, and log what may be
-        lost."""
+        """Stop the publisher: send the events that are waiting to be batched, wake all waiting callers, and log the
+        events that may be lost."""
         if self._closed:
             return
         for topic, box in self._boxes.items():
@@ -406,7 +419,8 @@ class Publisher(Component):
     # Refusals.
 
     def _record_refusal(self, box: Outbox) -> None:
-        """Record a refused topic's unacknowledged events, replacing an earlier record of them."""
+        """Record the unacknowledged events of a topic that the hub refuses, to report them to the program later. This
+        replaces an earlier record of them."""
         self._withdraw_refusal(box)
         publication = box.publication
         if box.refused is not None and publication.unacked:
@@ -427,7 +441,8 @@ class Publisher(Component):
             self._boxes.refresh(box)
 
     def _drop_refused(self, box: Outbox) -> Outbox:
-        """Drop a topic's refused events, if it has any, and return its outbox.
+        """Discard the buffered events of a topic that the hub refuses, if it has any, and return the send buffer to use
+        from now on.
 
         That begins a new epoch, so subscribers see no gap for events that the hub never accepted.
         """
@@ -443,7 +458,8 @@ class Publisher(Component):
         return new
 
     def _take_refusals(self, topic: str | None = None) -> list[Share]:
-        """Return the refusals to report to the current caller, and drop their events."""
+        """Return the hub's refusals of published events that the calling task must be told of, and discard those
+        events."""
         shares = self._refusals.take(self._caller(), topic)
         for refusal, _ in shares:
             if (box := self._boxes.get(refusal.topic)) is not None and box.refusal is refusal:
@@ -451,7 +467,8 @@ class Publisher(Component):
         return shares
 
     async def _recheck(self, box: Outbox, timeout: float | None) -> None:
-        """Ask the hub whether it still refuses a topic, and raise AccessDenied unless it has stopped."""
+        """Ask the hub whether it still refuses events on a topic, and raise AccessDenied if it does or does
+        not answer."""
         box = self._drop_refused(box)
         if self._connected and self.hub_acknowledges and not box.rechecking:
             box.rechecking, box.live = True, False
@@ -572,7 +589,7 @@ class Publisher(Component):
         return box.held_from is not None or self._pump_stream(box, len(box.unsent))
 
     def _pump_swarm(self, box: Outbox) -> None:
-        """Hand a topic's pending events to its swarm.
+        """Hand a topic's unsent events to its gossip swarm.
 
         Events that do not fit into the swarm's queue wait for `update_route`, and those beyond the hub's window wait
         for an acknowledgement. While acknowledgements are late (protocol/gossip/batching.py), events that do not fill a
@@ -606,7 +623,8 @@ class Publisher(Component):
         self._schedule(box)
 
     def _send_large(self, box: Outbox, first: int, frames: list[bytes]) -> None:
-        """Send the hub, by stream, the events that are too large for the swarm, which carries only references to them.
+        """Send straight to the hub the events that are too large for gossip, which carries only their hashes
+        (references).
 
         All earlier unacknowledged events are sent first, because a hub that has left the swarm would otherwise accept
         the large one across a gap. If the connection is full, the hub requests the rest itself.

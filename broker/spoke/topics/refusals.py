@@ -1,4 +1,5 @@
-"""Remembers who published each unacknowledged event, and reports a refusal to that caller, once.
+"""Remembers which task published each unacknowledged event, so that the hub's refusal of an event is raised once, in
+that task.
 
 An event belongs to the task that published it. When that task has ended, an event from another event loop belongs to
 its thread, since a thread may use one ``asyncio.run`` to publish and another to flush. When no owner is left, the next
@@ -24,22 +25,25 @@ from broker.runtime.owner_loop import Caller, ForeignCaller
 __all__ = ["Origins", "Refusal", "Refusals", "Share", "error_for", "remember_publishing_task"]
 
 MAX_REFUSALS: Final = 1_024
-"""The number of unreported refusals that are kept in full. Of older ones only the number of events is remembered."""
+"""The most records of events refused by the hub that are kept in full until they are reported to the program. Of older
+ones only the number of events is remembered."""
 MAX_LISTED: Final = 5
-"""The number of refusals that one error message describes. The rest are only counted."""
+"""The most refusals of published events that one error message describes. The rest are only counted."""
 OTHER_TOPICS: Final = "other topics"
 
 _publishing_task: ContextVar[ref[asyncio.Task[Any]] | None] = ContextVar("publishing_task", default=None)
 
 
 def remember_publishing_task() -> None:
-    """Make the current task known, as one that publishes, to the tasks that it creates from now on."""
+    """Mark the current task as a publisher in a context variable, so that the tasks it creates from now on are told of
+    its refused events on its behalf."""
     if (task := asyncio.current_task()) is not None:
         _publishing_task.set(ref(task))
 
 
 class Origins(deque[tuple[int, Caller]]):
-    """The callers of one topic's unacknowledged events: the first sequence number of each run by one caller."""
+    """A record of which task or thread published each unacknowledged event of one topic. Each item is the first
+    sequence number of consecutive events by one caller, and that caller."""
 
     __slots__ = ()
 
@@ -47,14 +51,14 @@ class Origins(deque[tuple[int, Caller]]):
         super().__init__(maxlen=MAX_UNACKED_EVENTS)
 
     def forget(self, acked: int, next_seq: int) -> None:
-        """Drop the runs that are wholly acknowledged."""
+        """Forget which tasks published the events that the hub has acknowledged, up to sequence number ``acked``."""
         if acked + 1 >= next_seq:
             self.clear()
         while len(self) > 1 and self[1][0] <= acked + 1:
             self.popleft()
 
     def callers(self, first: int, last: int) -> Counter[Caller]:
-        """Count the events from ``first`` to ``last`` by caller."""
+        """Count how many of the events with sequence numbers ``first`` to ``last`` each task or thread published."""
         counts = Counter[Caller]()
         runs: list[tuple[int, Caller]] = [(0, None), *self, (last + 1, None)]
         for (start, caller), (end, _) in pairwise(runs):
@@ -65,19 +69,21 @@ class Origins(deque[tuple[int, Caller]]):
 
 @dataclass(eq=False, slots=True)
 class Refusal:
-    """Events of one topic that the hub did not accept."""
+    """A record of published events on one topic that the hub did not accept, kept until the program is told."""
 
     topic: str
     reason: str | EventTooLarge
-    """The hub's message, or the error for events above its size limit."""
+    """The reason why the events were refused: the hub's error message, or the exception for events above its size
+    limit."""
     unreported_by_caller: Counter[Caller]
-    """The number of refused events of each caller that has not been told yet."""
+    """The number of refused events for each publishing task or thread that has not been told of them yet."""
     reported: bool = False
-    """Whether the program has been told of all these events, even if not through each event's own caller."""
+    """Whether the program has been told that all these events were refused, even if not in the task that published
+    each."""
 
 
 Share = tuple[Refusal, int]
-"""A refusal, and the number of its events that one report covers."""
+"""A record of events that the hub refused, and how many of them one error raised to the program covers."""
 
 
 class Refusals:
@@ -89,7 +95,8 @@ class Refusals:
         self._publishers: WeakSet[object] = WeakSet()
         """The tasks and threads that have published."""
         self._flushes: dict[object, list[Share]] = {}
-        """For each flush in progress, the events without an owner that were reported elsewhere meanwhile."""
+        """For each flush in progress, the refused events whose publishing task has ended and that were reported to
+        another caller meanwhile."""
 
     def on_publish(self, caller: Caller) -> None:
         if isinstance(caller, ForeignCaller):
@@ -108,12 +115,13 @@ class Refusals:
             self._pending[self._overflow] = None
 
     def withdraw(self, refusal: Refusal) -> None:
-        """Forget a refusal whose events are sent again."""
+        """Forget a record of events that the hub refused, because they are being sent again."""
         self._pending.pop(refusal, None)
 
     @contextmanager
     def flushing(self) -> Iterator[list[Share]]:
-        """Collect, during a flush, the refusals of ownerless events that are reported to other callers.
+        """Collect, during a flush, the refused events whose publishing task has ended and that are reported to other
+        callers.
 
         Those events may be the flusher's own, so it is told as well.
         """
@@ -124,7 +132,8 @@ class Refusals:
             del self._flushes[key]
 
     def take(self, caller: Caller, topic: str | None = None) -> list[Share]:
-        """Return what ``caller`` is to be told now, of one topic or of all, and count it as told.
+        """Return the refused events that the task or thread ``caller`` must be told of now, on one topic or on all, and
+        mark them as reported.
 
         A caller that has never published can only be asking about the events of others. It is told of all that were
         not reported yet, and their owners are still told as well.
@@ -151,12 +160,12 @@ class Refusals:
         return shares
 
     def unreported(self) -> list[Share]:
-        """Return the refusals that the program has not been told of."""
+        """Return the records of events refused by the hub that the program has not been told of."""
         return [(item, item.unreported_by_caller.total()) for item in self._pending if not item.reported]
 
 
 def error_for(shares: list[Share]) -> BrokerError:
-    """Return one error that describes all of ``shares``. The first one decides its class."""
+    """Return one exception that describes all these refusals of published events. The first one decides its class."""
     lines = [
         f"{count} events of {item.topic} were not accepted: {item.reason}"
         if isinstance(item.reason, str)

@@ -44,30 +44,36 @@ Policy = Literal["block", "drop_oldest", "disconnect"]
 Since = Literal["start", "last"] | int | Positions | None
 
 MAX_IN_TRANSIT_EVENTS = 65_536
-"""The number of events that a full queue still accepts after it has asked the hub to pause.
+"""The number of further events that a subscription's full queue accepts after it has asked the hub to pause.
 
 This is more small events than the hub's send queue, QUIC's windows and the inbox hold together, so only a hub that
-ignores the request exceeds it."""
+ignores the request exceeds it.
+"""
 
 DEFAULT_QUEUE_BYTES = 64 * 1024 * 1024
-"""The lowest default for the byte limit of a subscription's queue."""
+"""The default byte limit of a subscription's queue, unless its limit in events implies a higher one."""
 
 DEFAULT_BYTES_PER_EVENT = 16 * 1024
-"""The default byte limit of a queue allows at least this many bytes for each event that the queue may hold."""
+"""The bytes allowed for each event when the default byte limit of a subscription's queue is derived from its limit in
+events."""
 
 MIN_SPARE_BYTES = 16 * 1024 * 1024
-"""The minimum for the extra bytes that a paused queue accepts, and for the bytes that may wait behind gaps.
+"""The lower bound for two allowances of a subscription: the extra bytes that its full queue accepts after asking the
+hub to pause, and the bytes of events held back until missing earlier ones arrive.
 
-Both normally equal the queue's byte limit. This minimum exceeds what is in transit when the hub is asked to pause."""
+Both normally equal the queue's byte limit. This minimum exceeds what is in transit when the hub is asked to pause.
+"""
 
 MAX_UNREAD_DATAGRAMS = 1_024
-"""The number of unread datagrams that a subscription holds: about one second of a fast feed."""
+"""The most unread datagrams that a subscription holds: about one second's worth on a busy topic."""
 
 MAX_UNSEQUENCED_TOPICS = 16_384
-"""The number of topics for which a subscription numbers events itself. Beyond it, numbering restarts in a new epoch."""
+"""The most topics for which a subscription assigns sequence numbers itself, because their events arrive without any.
+Beyond it, numbering restarts in a new epoch."""
 
 MAX_PENDING_WATERMARKS = 64
-"""The number of watermarks that wait for the program to read earlier events. A further one replaces the newest."""
+"""The most resume points from the hub (watermarks) that a subscription holds until the program has read the events
+before them. A further one replaces the newest."""
 
 ONE_READER = "a subscription can have only one reader at a time; subscribe a second time for a second reader"
 
@@ -90,13 +96,15 @@ class SubscriptionOwner(Protocol):
         """Stop routing events to a subscription, and unsubscribe from the patterns that no other one uses."""
 
     def resubscribe(self, subscription: Subscription) -> None:
-        """Ask the hub again which events exist. If the hub is disconnected, the reconnect will ask."""
+        """Send a subscription's subscribe request again, to learn from the hub which events exist. If the hub is
+        disconnected, the reconnect will ask."""
 
     def pause(self, subscription: Subscription) -> None:
-        """Ask the hub to stop sending, because the subscription's queue is full."""
+        """Ask the hub to stop sending a subscription's events, because its queue is full."""
 
     def resume(self, subscription: Subscription, *, again: bool) -> None:
-        """Ask the hub to continue. With ``again``, events were discarded, so it restarts from the last positions."""
+        """Ask the hub to continue sending the events of a paused subscription. With ``again``, events were discarded,
+        so it restarts from the last positions."""
 
 
 class Subscription:
@@ -155,7 +163,8 @@ class Subscription:
         self.policy, self.patience = policy, patience
         self.only_datagrams = only_datagrams
         self.dropped = 0
-        """The number of events discarded because the queue was full. Under ``block`` they are requested again."""
+        """The number of events discarded because the subscription's queue was full. Under ``block`` they are requested
+        again."""
         self.datagrams = 0
         """The number of datagrams received."""
         self.datagrams_dropped = 0
@@ -163,7 +172,8 @@ class Subscription:
         self.tag = ""
         """The id of this subscription in messages to the hub."""
         self.observer = Observer()
-        """The object that is notified of changes in this subscription's sequences."""
+        """The object that is notified when this subscription drops or loses events, or learns of new ones, so that it
+        can report that to the hub."""
         self._owner, self._gossip = owner, gossip
 
         self._bound, self._hard_bound = bound, bound + (under_way or MAX_IN_TRANSIT_EVENTS)
@@ -174,13 +184,15 @@ class Subscription:
         self._datagrams: deque[Event] = deque()
         self._paused = False
         self._overflowed = False
-        """Whether events were discarded during the current pause."""
+        """Whether arriving events were discarded since the subscription's queue filled up and the hub was asked to
+        pause."""
 
         self._sequences = sequences(
             since, repair_delays=gap_patience, max_held_bytes=spare_bytes, size_of=estimate_size
         )
         self.handshake = Handshake(self.patterns, since, self._sequences, gap_patience)
-        """The state machine that tracks what the hub has confirmed. It is internal to the spoke."""
+        """The state machine that tracks the hub's confirmation of where this subscription starts, and derives its
+        delivery status. It is internal to the spoke."""
         self.since = self.handshake.since
         self._loss_log = LossLog(self.patterns, self._sequences.summary, drops_by_choice=policy == "drop_oldest")
         self._unsequenced: dict[str, int] = {}
@@ -188,17 +200,18 @@ class Subscription:
         self._unsequenced_epoch = 0
 
         self._queued_total = 0
-        """The number of events that were ever put into the queue."""
+        """The number of events that were ever put into the subscription's queue of unread events."""
         self._checkpoints: deque[tuple[int, HubWatermark, float]] = deque()
-        """Watermarks that the program has not read up to: (events queued before it, watermark, arrival time)."""
+        """The hub's resume points (watermarks) that cannot be saved yet, because earlier events are unread: (events
+        queued before it, watermark, arrival time)."""
         self._consumed_watermarks = dict(self.handshake.watermarks)
-        """For each hub, the latest watermark whose events the program has all read."""
+        """For each hub, the latest resume point (watermark) before which the program has read all events."""
         self._consumed_at = -math.inf
-        """The arrival time of the latest watermark in ``_consumed_watermarks``."""
+        """The arrival time of the latest resume point (watermark) before which the program has read all events."""
 
         self._waiter: asyncio.Future[None] | None = None
         self._settling: list[asyncio.Future[None]] = []
-        """The futures of the :meth:`settle` calls in progress."""
+        """The futures of the :meth:`settle` calls that are waiting until no event is outstanding."""
         self._error: BrokerError | None = None
         self._entered = self._ended = False
         self._last_verdict = "complete"
@@ -215,7 +228,8 @@ class Subscription:
 
     @property
     def summary(self) -> Summary:
-        """Event counts over all sequences, including those that :attr:`verdicts` no longer has room to list."""
+        """The subscription's totals of received, duplicate, repaired and lost events. They cover all publishers,
+        including those that :attr:`verdicts` no longer has room to list."""
         return self._sequences.summary()
 
     @property
@@ -240,7 +254,8 @@ class Subscription:
 
     @property
     def why(self) -> str:
-        """The reason why the verdict can never be ``complete`` again, as a sentence; empty if there is none."""
+        """The reason why the subscription's delivery status (:attr:`verdict`) can never be ``complete`` again, as a
+        sentence; empty if there is none."""
         return self.handshake.unknown_reason
 
     @property
@@ -250,7 +265,8 @@ class Subscription:
 
     @property
     def paused(self) -> bool:
-        """Whether the queue has filled up under the policy ``block``, and has not yet been read down to half."""
+        """Whether the subscription's queue has filled up under the policy ``block``, and has not yet been read down to
+        half."""
         return self._paused
 
     async def settle(self, timeout: float = 5.0) -> str:
@@ -369,7 +385,8 @@ class Subscription:
         return True
 
     async def _wait_for_arrival(self) -> None:
-        """Wait for the next :meth:`wake`. If the subscription has ended, raise its error or StopAsyncIteration."""
+        """Wait until an event arrives for this subscription or it ends. If the subscription has ended, raise its error
+        or StopAsyncIteration."""
         if self._ended:
             if self._error is not None:
                 raise self._error
@@ -390,11 +407,13 @@ class Subscription:
     # Everything below is for the spoke, not for programs. First, the lifecycle.
 
     def attach(self, tag: str, observer: Observer) -> None:
-        """Give the subscription its id and its observer when it starts."""
+        """Give a starting subscription its id for messages to the hub (``tag``), and the object to notify of dropped
+        and lost events."""
         self.tag, self.observer = tag, observer
 
     def wake(self) -> None:
-        """Wake the reading task if there is something to read, and :meth:`settle` if nothing is outstanding."""
+        """Wake the task that reads this subscription if there is something to read, and the callers of :meth:`settle`
+        if no event is outstanding."""
         waiter = self._waiter
         if waiter is not None and (len(self._unread) or self._datagrams or self._ended) and not waiter.done():
             waiter.set_result(None)
@@ -421,7 +440,8 @@ class Subscription:
     def receive(
         self, topic: str, publisher: str, epoch: str, first: int, events: Sequence[Event], now: float, size: int = 0
     ) -> None:
-        """Take consecutive events of one sequence, of ``size`` bytes in all. Call :meth:`wake` after a batch."""
+        """Accept consecutive events of one publisher on a topic, of ``size`` bytes in all, and queue those that are in
+        order for the program to read. Call :meth:`wake` after a batch."""
         if self._ended or not (self.handshake.phase is CONFIRMED or self.handshake.accepts(topic)):
             return
         blocks = self.policy == "block"
@@ -436,7 +456,8 @@ class Subscription:
     def _receive_one(
         self, topic: str, publisher: str, epoch: str, seq: int, event: Event, now: float, size: int
     ) -> None:
-        """Take a single event when the queue is close to its limit."""
+        """Accept a single arriving event when the subscription's queue is close to its limit, discarding it if the
+        queue overflows."""
         if self._ended:
             return
         if self._paused and self._count_overflow():
@@ -448,7 +469,7 @@ class Subscription:
             self._enqueue(ready, size if len(ready) == 1 else None)
 
     def receive_unplaced(self, topic: str, detail: Any, now: float) -> None:
-        """Take an event without a sequence number, as an upstream hub sends it.
+        """Queue an event that arrived without a sequence number, from a hub that does not provide any.
 
         Such events are numbered locally in order of arrival, so what that hub never sent does not appear as a gap.
         """
@@ -463,7 +484,7 @@ class Subscription:
             self._enqueue(ready)
 
     def _next_local_seq(self, topic: str) -> tuple[str, int]:
-        """Return the epoch and sequence number for the next event of a topic that the hub does not number."""
+        """Assign an epoch and sequence number locally to the next event of a topic whose events arrive without them."""
         if len(self._unsequenced) >= MAX_UNSEQUENCED_TOPICS and topic not in self._unsequenced:
             self._unsequenced.clear()
             self._unsequenced_epoch += 1
@@ -472,7 +493,8 @@ class Subscription:
         return f"{self._unsequenced_epoch:016x}", seq
 
     def skip_too_large(self, topic: str, publisher: str, epoch: str, seq: int, now: float) -> None:
-        """Report an event above the spoke's frame limit as lost. ``seq`` is 0 if the hub did not number it."""
+        """Skip an arriving event that exceeds the spoke's frame size limit, and report it as lost. ``seq`` is 0 if the
+        event has no sequence number."""
         if self._ended or not self.handshake.accepts(topic):
             return
         if not seq:
@@ -491,7 +513,8 @@ class Subscription:
         self._datagrams.append(event)
 
     def _count_overflow(self) -> bool:
-        """Return whether a paused queue has reached its hard bound, and if so count one discarded event."""
+        """Return whether the subscription's full queue has also used up its allowance for events in transit, and if so
+        count one discarded event."""
         if len(self._unread) < self._hard_bound and self._unread.bytes < self._hard_max_bytes:
             return False
         self.dropped += 1
@@ -499,11 +522,13 @@ class Subscription:
         return True
 
     def _exceeds_bytes(self) -> bool:
-        """Return whether the queue is over its byte limit. A single event never is, so any event can be delivered."""
+        """Return whether the subscription's queue of unread events is over its byte limit. A single event never is, so
+        any event can be delivered."""
         return self._unread.bytes > self._max_bytes and len(self._unread) > 1
 
     def _enqueue(self, events: Sequence[Event], size: int | None = None) -> None:
-        """Queue events and apply the policy. ``size`` is their total size on the wire, if known."""
+        """Queue events for the program to read, and apply the slow-consumer policy if the queue is then full. ``size``
+        is their total size on the wire, if known."""
         unread = self._unread
         unread.add(events, sum(map(estimate_size, events)) if size is None else size)
         self._queued_total += len(events)
@@ -530,20 +555,20 @@ class Subscription:
                 )
 
     def _deliver(self, events: list[Event]) -> None:
-        """Queue the events that were waiting behind a gap, if any, and wake the reading task."""
+        """Queue the events that were held back behind missing earlier ones, if any, and wake the reading task."""
         if events:
             self._enqueue(events)
             self.wake()
 
     def _drop(self, event: Event) -> None:
-        """Report an event that was removed from the queue unread as lost."""
+        """Record as lost an unread event that the policy ``drop_oldest`` removed from the full queue."""
         self.dropped += 1
         meta = event.meta
         self._sequences.on_dropped(event.type, meta["author"], meta["epoch"], meta["seq"])
         self.observer.on_drop((event.type, meta["author"], meta["epoch"]), self.tag)
 
     def _resume_if_drained(self) -> None:
-        """Ask the hub to continue once a paused queue is at most half full."""
+        """Ask the hub to continue sending once a paused subscription's queue is at most half full."""
         if len(self._unread) > self._bound // 2 or self._unread.bytes > self._max_bytes // 2:
             return
         self._paused = False
@@ -555,13 +580,15 @@ class Subscription:
     # Control messages. The handshake and the trackers decide; these methods carry out the effects.
 
     def listed(self, topic: str, row: SequenceStart, now: float, *, answer: bool, asked: bool) -> None:
-        """Apply the hub's statement of where a sequence starts, and queue the events that were waiting for it."""
+        """Apply the hub's statement of the sequence number at which this subscription starts for one publisher and
+        topic, and queue the events that were waiting for it."""
         if (ready := self.handshake.on_start(topic, row, now, is_reply=answer, asked=asked)) is not None:
             self._deliver(ready)
             self.observer.on_change((topic, row.publisher, row.epoch))
 
     def answered(self, mark: HubWatermark, named: set[tuple[str, str, str]], now: float, *, gap: bool) -> None:
-        """Handle the end of the hub's reply to a request, which listed the sequences in ``named``.
+        """Handle the end of the hub's reply to a subscribe or resume request. The reply listed the event sequences
+        (topic, publisher, epoch) in ``named``.
 
         ``gap`` means that the hub cannot tell whether other sequences have changed.
         """
@@ -572,21 +599,25 @@ class Subscription:
             self._add_checkpoint(checkpoint, now)
 
     def sent(self, mark: HubWatermark, now: float) -> None:
-        """Handle the hub's notice that it has sent everything up to the watermark ``mark``."""
+        """Handle the hub's notice that it has sent all events up to ``mark``, a hub-wide counter (watermark) from which
+        the subscription can later resume."""
         if (checkpoint := self.handshake.on_watermark(mark, now)) is not None:
             self._add_checkpoint(checkpoint, now)
 
     def head(self, topic: str, author: str, epoch: str, seq: int, *, baseline: bool, now: float) -> None:
-        """Record the newest number of a sequence, as told by a hub that does not report where sequences start."""
+        """Record a publisher's newest sequence number on a topic, as announced by a hub too old to report where a
+        subscription starts."""
         self._sequences.on_head(topic, author, epoch, seq, now, baseline=baseline)
 
     def announced(self, topic: str, publisher: str, epoch: str, seq: int, *, now: float) -> None:
-        """Record the newest number of a sequence that the gossip swarm has announced or delivered."""
+        """Record a publisher's newest sequence number on a topic, as seen in the gossip swarm, so that missing events
+        are noticed."""
         if self.handshake.on_swarm_head(key := (topic, publisher, epoch), seq, now):
             self.observer.on_change(key)
 
     def lost(self, topic: str, author: str, epoch: str, first: int, last: int, now: float, why: str = "") -> None:
-        """Report the events ``first`` to ``last`` of a sequence as lost. ``why`` is the hub's reason code, if any."""
+        """Record a publisher's events with sequence numbers ``first`` to ``last`` as lost, and deliver those that were
+        held back behind them. ``why`` is the hub's reason code, if any."""
         if self.handshake.accepts(topic):
             self._loss_log.on_lost(why)
             self._deliver(self._sequences.on_lost(topic, author, epoch, first, last, now))
@@ -594,14 +625,16 @@ class Subscription:
             self.observer.on_change((topic, author, epoch))
 
     def resumed(self, now: float, *, anew: bool) -> None:
-        """Prepare for the hub to send what was missed, on a new connection (``anew``) or on the same one."""
+        """Prepare the subscription for the hub to resend the events that it missed, on a new connection (``anew``) or
+        on the same one."""
         self._overflowed = False
         self.handshake.on_resubscribe(now, reconnected=anew)
 
     # Repairs.
 
     def wanted(self, now: float) -> list[Repair]:
-        """Return the repair requests that are due, after reporting as lost the gaps that the hub failed to fill.
+        """Return the ranges of missing events that are due to be requested, after marking as lost those that the hub
+        has failed to resend.
 
         While the hub is disconnected, no gap is given up.
         """
@@ -615,35 +648,38 @@ class Subscription:
         return self._sequences.due_repairs(now)
 
     def postpone(self, topic: str, publisher: str, epoch: str, seq: int, due: float) -> None:
-        """Delay the repair request for an event until ``due``, because its chunks are still arriving."""
+        """Delay the request for a missing large event until ``due``, because its chunks are still arriving."""
         self._sequences.postpone(topic, publisher, epoch, seq, due)
 
     def on_pending(self, gap: Repair) -> None:
-        """Keep waiting for events that the hub still expects from their publisher."""
+        """Keep waiting for a range of missing events instead of giving them up, because the hub still expects them from
+        their publisher."""
         self._sequences.expect(*gap)
 
     def next_due(self) -> float | None:
-        """Return the time at which a repair request or the expiry of a gap is next due, or None."""
+        """Return the next time at which missing events are due to be requested or given up as lost, or None."""
         return None if self._paused or self._ended else self._sequences.next_due()
 
     # Positions.
 
     def _add_checkpoint(self, watermark: HubWatermark, now: float) -> None:
-        """Remember a watermark for :meth:`positions`, which may use it once all events queued so far are read."""
+        """Remember a resume point from the hub (watermark), which :meth:`positions` may return once all events queued
+        so far are read."""
         if len(self._checkpoints) >= MAX_PENDING_WATERMARKS:
             self._checkpoints.pop()
         self._checkpoints.append((self._queued_total, watermark, now))
         self._consume_checkpoints()
 
     def _consume_checkpoints(self) -> None:
-        """Move the watermarks that the program has read past into ``_consumed_watermarks``."""
+        """Make the hub's resume points (watermarks) available to :meth:`positions` once the program has read all events
+        before them."""
         consumed = self._queued_total - len(self._unread)
         while self._checkpoints and self._checkpoints[0][0] <= consumed:
             _, watermark, self._consumed_at = self._checkpoints.popleft()
             self._consumed_watermarks[watermark.hub] = watermark.incarnation, watermark.number
 
     def _first_unread(self) -> dict[SequenceKey, int]:
-        """Return the number of the first queued event of each sequence."""
+        """Return the sequence number of the first unread event for each topic, publisher and epoch in the queue."""
         unread: dict[SequenceKey, int] = {}
         for run in self._unread.peek_runs():
             if (first := run[0]).meta["author"]:
@@ -651,21 +687,25 @@ class Subscription:
         return unread
 
     def known(self, max_bytes: int) -> dict[str, dict[str, tuple[str, int]]]:
-        """Return the received positions, cut to about ``max_bytes``, for a hub that does not issue watermarks."""
+        """Return the offsets up to which events were received, cut to about ``max_bytes``, for resubscribing at a hub
+        that issues no resume points (watermarks)."""
         return self._sequences.positions(max_bytes)
 
     # Delivery reports to the hub.
 
     def verdict_of(self, key: SequenceKey) -> Verdict | None:
-        """Return the verdict of one sequence; None if it is not tracked or its events have no publisher."""
+        """Return the delivery report for one topic, publisher and epoch; None if it is not tracked or its events have
+        no publisher."""
         return self._sequences.verdict(*key) if key[1] else None
 
     def droppable(self) -> dict[SequenceKey, int]:
-        """Return, by sequence, the first queued event that the policy may still discard."""
+        """Return, for each topic, publisher and epoch, the sequence number of the first unread event that the policy
+        ``drop_oldest`` may still discard."""
         return self._first_unread() if self.policy == "drop_oldest" else {}
 
     def optional_to(self, key: SequenceKey) -> int:
-        """Return the last sequence number that ``since="start"`` asked for only if the hub still had it."""
+        """Return the sequence number up to which a publisher's events are history that ``since="start"`` asked for only
+        if the hub still had it; 0 for any other ``since``."""
         return self.handshake.replayed_up_to.get(key, 0) if self.since == "start" else 0
 
     def replays(self, event: Event) -> bool:
@@ -677,7 +717,7 @@ class Subscription:
 
     @property
     def placed(self) -> bool:
-        """Whether the subscription knows, for at least one pattern, where it starts."""
+        """Whether the subscription knows, for at least one of its patterns, from which event it starts."""
         return self.handshake.has_start
 
     @property
@@ -687,25 +727,30 @@ class Subscription:
 
     @property
     def questions(self) -> set[str]:
-        """The tags of the requests that the hub has not answered on the current connection."""
+        """The ids (tags) of this subscription's subscribe and resume requests that the hub has not answered on the
+        current connection."""
         return self.handshake.open_requests
 
     @property
     def unanswered(self) -> dict[str, str]:
-        """The patterns whose start the hub has not confirmed, each with the tag of the first request for it."""
+        """The topic patterns for which the hub has not yet confirmed where the subscription starts, each with the id
+        (tag) of the first subscribe request for it."""
         return self.handshake.unconfirmed_patterns
 
     @property
     def marks(self) -> dict[str, tuple[str, int]]:
-        """The incarnation id and number of the latest watermark from each hub, keyed by the hub's NodeId."""
+        """The subscription's latest resume point (watermark) from each hub, keyed by the hub's NodeId: the id of that
+        hub's history, and a counter within it."""
         return self.handshake.watermarks
 
     def asks(self, *, exact: bool = False) -> tuple[Any, bool]:
-        """Return the ``since`` and ``again`` fields of the next subscribe request to the hub."""
+        """Return where the next subscribe request asks the hub to start (its ``since`` field), and whether it is a
+        resubscription (``again``)."""
         return self.handshake.subscribe_position(exact=exact)
 
     def takes(self, topic: str) -> bool:
-        """Return whether the subscription knows where it starts in ``topic``, and so may take its events."""
+        """Return whether the subscription can accept events of ``topic``, because it knows from which event it starts
+        there."""
         return self.handshake.accepts(topic)
 
     def doubts(self, gap: str) -> None:
@@ -713,7 +758,8 @@ class Subscription:
         self.handshake.on_unknown_history(gap)
 
     def without_marks(self) -> None:
-        """Record that the hub does not report where sequences start, so the verdict can no longer be ``complete``."""
+        """Record that the hub is too old to report where a subscription starts, so that the delivery status (verdict)
+        can no longer be ``complete``."""
         self.handshake.on_legacy_hub()
 
 

@@ -28,13 +28,14 @@ class UnreadQueue:
 
     def __init__(self) -> None:
         self.next: deque[Event] = deque()
-        """The remaining events of the run that was unpacked last. When it is empty, `refill` unpacks the next run."""
+        """The events to be read next: the rest of the group of consecutive events (run) that was unpacked last. When it
+        is empty, `refill` unpacks the next run."""
         self._runs: deque[Sequence[Event]] = deque()
         self._sizes: deque[int] = deque()
-        """The size in bytes of each run in ``_runs``."""
+        """The size in bytes of each queued group of consecutive events in ``_runs``."""
         self._later = self._later_bytes = 0
         self._next_size = 0
-        """The average size in bytes of the events in `next`."""
+        """The average size in bytes of the unpacked events that are read next (`next`)."""
 
     def __len__(self) -> int:
         return len(self.next) + self._later
@@ -45,7 +46,8 @@ class UnreadQueue:
         return len(self.next) * self._next_size + self._later_bytes
 
     def add(self, run: Sequence[Event], size: int = 0) -> None:
-        """Append consecutive events of one sequence, of ``size`` bytes in all. They are neither copied nor changed."""
+        """Append consecutive events of one publisher on one topic, of ``size`` bytes in all, to the unread queue. They
+        are neither copied nor changed."""
         if count := len(run):
             self._runs.append(run)
             self._sizes.append(size)
@@ -53,14 +55,16 @@ class UnreadQueue:
             self._later_bytes += size
 
     def refill(self) -> bool:
-        """Unpack the oldest run into `next` if that is empty, and return whether `next` has an event now."""
+        """Unpack the oldest queued group of consecutive events into the deque `next` if that is empty, and return
+        whether an event is ready there."""
         if not self.next and self._runs:
             self._next_size = self._sizes[0] // len(self._runs[0])
             self.next.extend(self.pop_run())
         return bool(self.next)
 
     def pop_run(self) -> Sequence[Event]:
-        """Remove and return the oldest run, or what is left of it. Raises IndexError if the queue is empty."""
+        """Remove and return the oldest group of consecutive events that arrived together, or what is left of it. Raises
+        IndexError if the queue is empty."""
         if self.next:
             run: Sequence[Event] = list(self.next)
             self.next.clear()
@@ -71,7 +75,7 @@ class UnreadQueue:
         return run
 
     def peek_runs(self) -> Iterator[Sequence[Event]]:
-        """Yield the queued runs without removing them."""
+        """Yield the unread events, in the groups of consecutive events in which they arrived, without removing them."""
         if self.next:
             yield self.next
         yield from self._runs
@@ -81,7 +85,7 @@ class UnreadQueue:
         return list(chain.from_iterable(self.pop_all_runs()))
 
     def pop_all_runs(self) -> list[Sequence[Event]]:
-        """Empty the queue, and return its events as a list of runs."""
+        """Empty the queue, and return its events in the groups of consecutive events in which they arrived."""
         runs: list[Sequence[Event]] = [list(self.next), *self._runs] if self.next else list(self._runs)
         self.next.clear()
         self._runs.clear()
