@@ -221,7 +221,7 @@ class Fleet:
         await self._receiver
 
     async def _call_by_host(self, method: str, **args: Any) -> dict[int, Any]:
-        return {int(host): value for host, value in (await self._call(method, **args)).windowed()}
+        return {int(host): value for host, value in (await self._call(method, **args)).items()}
 
     async def _call(self, method: str, **args: Any) -> Any:
         if self._receiver.done():
