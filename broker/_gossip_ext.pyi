@@ -59,7 +59,7 @@ def verify(node_id: str, message: bytes, signature: bytes) -> bool:
     """Return whether the NodeId signed the message. A malformed NodeId or signature gives False, not an exception."""
 
 def topic_id(realm_secret: bytes, topic: str, generation: int) -> bytes:
-    """Derive a topic's 32-byte swarm id with BLAKE3, keyed with the 32-byte cluster secret.
+    """Derive a topic's 32-byte gossip swarm id with BLAKE3, keyed with the 32-byte cluster secret.
 
     Peers need this id to join the swarm.
     """
@@ -70,7 +70,8 @@ def event_hash(message: bytes) -> bytes:
 def run_parts(
     frames: list[bytes], start: int, stop: int, sequence: tuple[str, str, str], first: int
 ) -> tuple[int, bytes]:
-    """Strip the common fields from consecutive event frames, so that they can be decoded as one JSON list.
+    """Strip the topic, publisher and other common fields from consecutive event frames, so that they can be decoded as
+    one JSON list.
 
     This takes the longest prefix of ``frames[start:stop]`` whose frames are the events of ``sequence`` (topic,
     publisher, epoch) numbered from ``first``, have the layout that orjson gives them, and are at most 16 KiB each.
@@ -82,7 +83,8 @@ def run_parts(
 def open_batch(
     topic: str, data: bytes, hubs: Sequence[str] = ...
 ) -> tuple[str, str, int, list[bytes | tuple[int, bytes]]]:
-    """Verify and decode a signed batch that did not arrive by gossip. ``hubs`` may sign for other publishers.
+    """Verify and decode a signed batch of a topic's events, in the gossip format, that did not arrive by gossip.
+    ``hubs`` may sign for other publishers.
 
     Returns:
         The publisher, the epoch, the first sequence number and the events.
@@ -93,10 +95,10 @@ def open_batch(
     """
 
 def start_thread() -> None:
-    """Run the network runtime on a dedicated thread. A second call does nothing."""
+    """Run the extension's network (tokio) runtime on a dedicated thread. A second call does nothing."""
 
 def drive(fd: int, timeout: float | None, keep: bool = False) -> bool:
-    """Run the network runtime on this thread, without the GIL, until Python has something to do.
+    """Run the extension's network (tokio) runtime on this thread, without the GIL, until Python has something to do.
 
     It returns when items arrive in an inbox (or a drain left some), ``fd`` is readable, a signal arrives or the timeout
     expires, and may also return earlier. An inbox that nobody drains ends only one call. To notice signals, it installs
@@ -116,10 +118,11 @@ def drive(fd: int, timeout: float | None, keep: bool = False) -> bool:
     """
 
 def forget(fd: int) -> None:
-    """Unregister a descriptor that was passed to :func:`drive` with ``keep=True``."""
+    """Unregister from the tokio runtime a file descriptor that was passed to :func:`drive` with ``keep=True``."""
 
 def arrived(endpoints: dict[Endpoint, Any]) -> list[Endpoint]:
-    """Return the endpoints among the dictionary's keys whose inbox has items, in the dictionary's order."""
+    """Return the endpoints among the dictionary's keys whose inbox (the queue of received input for Python) has items,
+    in the dictionary's order."""
 
 def runtime_stats() -> dict[str, float]:
     """Return statistics of the tokio runtime, which all endpoints share.
@@ -146,17 +149,19 @@ class ConnectionStats:
     frames_sent: int
     frames_received: int
     queued_bytes: int
-    """Bytes in the connection's two send lanes that have not been handed to QUIC yet."""
+    """Bytes in the connection's two send queues that have not been handed to QUIC yet."""
     queued_frames: int
     inbox_bytes: int
-    """Received bytes that Python has not drained, plus 64 per frame. The ``inbox_bytes`` option limits this value."""
+    """Bytes received on the connection that Python has not yet taken with :meth:`Endpoint.drain`, plus 64 per frame.
+    The ``inbox_bytes`` option limits this value."""
 
 @final
 class Overview:
     """A snapshot of a whole endpoint's statistics. Its dicts are keyed by ALPN: ``alkhub/1`` and ``/iroh-gossip/1``."""
 
     quic: dict[str, dict[str, int]]
-    """QUIC's totals since bind, over open and ended connections. They never decrease.
+    """The endpoint's QUIC counters by ALPN, summed over all open and ended connections since it was bound. They never
+    decrease.
 
     The keys are datagrams_in, datagrams_out, bytes_in, bytes_out (UDP payloads), packets_out, packets_lost, bytes_lost
     (in lost packets, which QUIC resends) and congestion_events. The last half second of an ended gossip connection may
@@ -168,13 +173,14 @@ class Overview:
     Each has the count per bucket (not cumulative, with the overflow bucket last) and the sum in seconds.
     """
     paths: list[tuple[int, str]]
-    """The id and the kind of path of every ``alkhub/1`` connection."""
+    """The id and the kind of network path (such as ``direct`` or ``relay``) of every connection that uses the hub
+    protocol, ALPN ``alkhub/1``."""
     queued_bytes: int
-    """Bytes in the send lanes of all ``alkhub/1`` connections."""
+    """Bytes in the send queues of all connections that use the hub protocol, ALPN ``alkhub/1``."""
     queued_frames: int
     inbox_bytes: int
     sockets: list[str]
-    """The local ``ip:port`` addresses of the UDP sockets; empty after close."""
+    """The local ``ip:port`` addresses of the endpoint's UDP sockets; empty after close."""
 
 @final
 class Endpoint:
@@ -205,7 +211,8 @@ class Endpoint:
         relay_quic_port: int = 0,
         receive_limit: int | None = None,
     ) -> Endpoint:
-        """Bind a new endpoint. It contacts nobody unless relays or a lookup service are given.
+        """Create an iroh endpoint with the secret key ``secret``, and bind its UDP socket. It contacts nobody unless
+        relays or a lookup service are given.
 
         Args:
             secret: The 32-byte secret key.
@@ -263,14 +270,15 @@ class Endpoint:
         """
 
     def insert_relay(self, url: str) -> None:
-        """Allow a relay to be chosen as the home relay.
+        """Add a relay server to those from which the endpoint chooses its home relay, through which peers reach it.
 
         Like the other methods that take a relay's URL, it raises ValueError for a malformed URL, and RuntimeError if
         the endpoint was bound without relays.
         """
 
     def remove_relay(self, url: str) -> None:
-        """Stop using a relay as the home relay. Existing traffic may continue through it for up to a minute."""
+        """Stop using a relay as the home relay, through which peers reach this endpoint. Existing traffic may continue
+        through it for up to a minute."""
 
     def renew_relay(self, url: str) -> None:
         """Replace the connection to a relay, which may be dead, with a new one."""
@@ -288,7 +296,8 @@ class Endpoint:
         """
 
     def rebuilt(self) -> str | None:
-        """Return and clear the result of :meth:`rebuild`: "" for success, an error message, or None if there is none.
+        """Return and clear the result of moving to a new UDP socket with :meth:`rebuild`: "" for success, an error
+        message, or None if there is none.
 
         A failed rebuild changes nothing.
         """
@@ -300,7 +309,8 @@ class Endpoint:
         """
 
     def probe(self, url: str, timeout: float) -> None:
-        """Start dialling this endpoint through one relay, as a peer with no other path would.
+        """Start testing whether this endpoint is reachable through one relay, by dialling it as a peer with no other
+        path would.
 
         Run one probe at a time, and get its result from :meth:`probed`. Diagnosing a failure takes up to 2 s more than
         ``timeout``. The probe uses a NodeId derived from the secret key, which ``broker relay`` admits with a token
@@ -308,7 +318,8 @@ class Endpoint:
         """
 
     def probed(self) -> tuple[str, float, str] | None:
-        """Return and clear the last probe's outcome, duration in seconds and error message; None if there is none.
+        """Return and clear the outcome, duration in seconds and error message of the last relay reachability test
+        (:meth:`probe`); None if there is none.
 
         The outcome is ``ok``, ``unreachable`` (the relay is down), ``silent`` (the relay is up but does not reach this
         endpoint) or ``refused`` (the relay does not admit the probe).
@@ -318,13 +329,16 @@ class Endpoint:
         """Make iroh check addresses and routes again, for systems that do not notify it of changes."""
 
     def fileno(self) -> int:
-        """Return an eventfd that is readable while the inbox has items, for use with ``loop.add_reader``."""
+        """Return an eventfd that is readable while the endpoint has input for :meth:`drain`, for use with
+        ``loop.add_reader``."""
 
     def pending(self) -> bool:
-        """Return whether the inbox has items. This costs one atomic read."""
+        """Return whether the endpoint has received frames or connection events that :meth:`drain` would return. This
+        costs one atomic read."""
 
     def drain(self) -> list[tuple[Any, ...]]:
-        """Remove and return the items in the inbox, in order for each connection.
+        """Remove and return the endpoint's queued input (its inbox of received frames and of connection and gossip
+        events), in order for each connection.
 
         One call returns about 256 KiB of frames at most; the eventfd stays readable if more remain. Returned frames no
         longer count against ``inbox_bytes``.
@@ -333,7 +347,7 @@ class Endpoint:
     def dial(
         self, token: int, node_id: str, addrs: Sequence[str], relay_urls: Sequence[str] = ..., timeout: float = 10.0
     ) -> None:
-        """Start connecting to a peer. The result arrives in the inbox as OPENED or DIAL_FAILED, with ``token``.
+        """Start connecting to a peer. The result is returned by :meth:`drain` as OPENED or DIAL_FAILED, with ``token``.
 
         The kind of a failure is ``unreachable`` (also if the peer is stopping or accepts no connections), ``refused``
         (with the close code, if the peer gave one) or ``closed`` (this endpoint has closed). The stream opens
@@ -346,7 +360,8 @@ class Endpoint:
         """
 
     def send(self, conn: int, frames: bytes | Sequence[bytes] | Frames, lane: int = ...) -> bool:
-        """Queue one payload or several on a connection, all or none. ``lane`` is CALLS by default.
+        """Queue one payload or several on a connection, all or none. ``lane`` selects the send queue: CALLS (the
+        default) or TOPICS.
 
         An empty lane accepts any single send, even one above its capacity.
 
@@ -358,7 +373,8 @@ class Endpoint:
         """
 
     def pack(self, frames: Sequence[bytes]) -> Frames:
-        """Frame payloads once, so that sends to several connections share one buffer. Raises as :meth:`send` does."""
+        """Add the length prefixes to payloads once, so that sends to several connections share one buffer. Raises as
+        :meth:`send` does."""
 
     def send_datagram(self, conn: int, payload: bytes) -> bool:
         """Send one unreliable, unordered QUIC datagram.
@@ -376,12 +392,13 @@ class Endpoint:
         """Return a connection's current datagram limit in bytes; None if it has ended or the peer accepts none."""
 
     def group(self) -> Group:
-        """Create an empty fan-out set for this endpoint's connections."""
+        """Create an empty fan-out set: a set of this endpoint's connections that are all sent the same frames."""
 
     def close_connection(self, conn: int, code: int, reason: str) -> None:
-        """Close a connection once the peer has acknowledged the contents of its CALLS lane, or after 1 s.
+        """Close a connection once the peer has acknowledged the queued calls and control messages (the CALLS lane), or
+        after 1 s.
 
-        Frames in the TOPICS lane are dropped. Only the first close takes effect, and unknown ids are ignored.
+        Queued events (the TOPICS lane) are dropped. Only the first close takes effect, and unknown ids are ignored.
         """
 
     def count_only(self, conn: int) -> None:
@@ -410,7 +427,8 @@ class Endpoint:
         """Return the id and the queued bytes of every connection that has data waiting to be sent."""
 
     def admit(self, *, open: bool, allow: Sequence[str], deny: Sequence[str], draining: bool = False) -> list[int]:
-        """Replace the access lists, and close the connections that they no longer admit.
+        """Replace the lists of NodeIds that may and may not connect, and close the connections that they no longer
+        admit.
 
         ``deny`` takes precedence over ``allow`` and ``open``. The lists are checked after each incoming handshake, for
         every ALPN, without running Python. A refused peer gets code 33 (``banned``) or 32 (``not admitted``); with
@@ -421,7 +439,8 @@ class Endpoint:
         """
 
     def take_refused(self) -> list[tuple[str, int]]:
-        """Return the NodeId and close code of the peers that were refused on ``alkhub/1`` since the last call.
+        """Return the NodeId and close code of the peers that were refused a hub protocol connection (ALPN ``alkhub/1``)
+        since the last call.
 
         The list has the first 64 distinct pairs, oldest first. :meth:`counters` counts all refusals.
         """
@@ -460,7 +479,8 @@ class Endpoint:
         hub_fed: bool = False,
         candidates: Sequence[str] = ...,
     ) -> Swarm:
-        """Join a topic's gossip swarm. A topic may be joined under a second id as well, for a new generation.
+        """Join a topic's gossip swarm. A topic may be joined under a second id as well, for when its swarm is replaced
+        by a new one (a new generation).
 
         Args:
             topic: The topic name.
@@ -482,7 +502,7 @@ class Endpoint:
         """
 
     def gossip_direct_only(self, direct_only: bool) -> None:
-        """Set whether gossip connections need a direct path, except those to a swarm's hubs.
+        """Set whether gossip connections need a direct (not relayed) network path, except those to a swarm's hubs.
 
         A new connection has 4 s to find one. An older one is closed when it carries data through a relay.
         """
@@ -494,7 +514,8 @@ class Endpoint:
         """
 
     def counters(self) -> dict[str, int]:
-        """Return the endpoint's totals since bind, by name. Below, ``x_in/out`` stands for two counters.
+        """Return the endpoint's connection, traffic, relay and gossip counters since it was bound, by name. Below,
+        ``x_in/out`` stands for two counters.
 
         - Connections: accepted, dialled, refused_not_admitted, refused_banned (both include gossip),
           stream_timeouts, second_streams, connections_opened, connections_closed (both of all protocols).
@@ -517,7 +538,8 @@ class Endpoint:
 
 @final
 class Frames:
-    """Payloads that :meth:`Endpoint.pack` has framed once, to be sent to several connections."""
+    """Payloads that :meth:`Endpoint.pack` has encoded once as length-prefixed frames, to be sent to several
+    connections."""
 
 @final
 class Group:
@@ -531,14 +553,16 @@ class Group:
     def __len__(self) -> int: ...
     def __contains__(self, key: int, /) -> bool: ...
     def send(self, frames: Sequence[bytes]) -> list[int]:
-        """Queue the payloads on every member's TOPICS lane as one shared buffer, all or none for each member.
+        """Queue the payloads as one shared buffer on the event send queue (TOPICS lane) of every member connection of
+        this fan-out set, all or none for each member.
 
         Returns:
             The members whose lane was full. They got nothing and were removed; DRAINED follows for each.
         """
 
     def datagram(self, payload: bytes) -> tuple[int, int]:
-        """Send one datagram to every member, and return how many QUIC accepted and how many it did not.
+        """Send one datagram to every member connection of this fan-out set, and return how many QUIC accepted and how
+        many it did not.
 
         No member is removed. :meth:`Endpoint.counters` counts the failures as datagrams_full, datagrams_too_large or
         datagrams_unsupported.
@@ -582,13 +606,15 @@ class Relay:
         """Return the UDP ``ip:port`` of QUIC address discovery, or None without TLS."""
 
     def admit(self, *, open: bool, allow: Sequence[str]) -> int:
-        """Replace the allow list, disconnect the NodeIds that it no longer admits, and return their number.
+        """Replace the list of NodeIds that may use the relay, disconnect the NodeIds that it no longer admits, and
+        return their number.
 
         A connection that is still being established may take up to 30 s to be closed.
         """
 
     def certify(self, tls_cert: bytes, tls_key: bytes) -> None:
-        """Use this certificate for new connections. If it is invalid, raise ValueError and keep the old one."""
+        """Replace the relay's TLS certificate and key, for new connections. If it is invalid, raise ValueError and keep
+        the old one."""
 
     def counters(self) -> dict[str, int]:
         """Return the relay's totals and gauges by name.
@@ -599,7 +625,7 @@ class Relay:
         """
 
     def close(self, timeout: float = 2.0) -> None:
-        """Close all connections and free the ports. A second call does nothing."""
+        """Close all connections of the relay server and free its ports. A second call does nothing."""
 
 @final
 class Swarm:
@@ -607,12 +633,14 @@ class Swarm:
 
     @property
     def id(self) -> int:
-        """The id of this swarm in inbox items. It never equals the id of a connection."""
+        """The number that identifies this gossip swarm in the items that :meth:`Endpoint.drain` returns. It never
+        equals the id of a connection."""
 
     @property
     def topic(self) -> str: ...
     def publish(self, epoch: str, first_seq: int, frames: Sequence[bytes], *, author: str | None = None) -> bool:
-        """Queue consecutive events to be batched, signed and broadcast, all or none. They are not delivered locally.
+        """Queue consecutive events to be batched, signed and broadcast to the gossip swarm, all or none. They are not
+        delivered locally.
 
         A batch is sent when it reaches the message size, or 5 ms after its first event. After a pause of 5 ms, an event
         is sent immediately.
@@ -631,40 +659,46 @@ class Swarm:
         """
 
     def head(self, epoch: str, seq: int, *, author: str | None = None) -> None:
-        """Broadcast a publisher's latest sequence number, signed, after the events that are already queued."""
+        """Broadcast to the gossip swarm a publisher's latest sequence number, signed, after the events that are already
+        queued."""
 
     def relay(self, message: bytes) -> None:
-        """Broadcast an already signed message unchanged, such as one from :meth:`batches`. Blocks for queue
-        capacity."""
+        """Broadcast an already signed message, such as a batch from :meth:`batches`, unchanged to the gossip swarm.
+        Blocks until the send queue has capacity."""
 
     def join_peers(self, peers: Sequence[str]) -> None:
-        """Send join requests to more peers, to recover from isolation or to reunite a partitioned swarm.
+        """Ask more peers to become neighbours in this gossip swarm, to recover from isolation or to reunite a
+        partitioned swarm.
 
         A peer to which nothing was sent for 3 s is dialled again, at its last known address.
         """
 
     def allow(self, *, hubs: Sequence[str], authors: Sequence[str] | None) -> None:
-        """Replace the hubs that may sign for others, and the NodeIds that may publish (None allows all)."""
+        """Set who may publish in this gossip swarm: ``hubs`` may sign events for other publishers, and ``authors``
+        (None allows all) may publish their own."""
 
     def batches(self, author: str, epoch: str, a: int, b: int, max_bytes: int = 262_144) -> list[bytes]:
-        """Return, in order, the cached signed batches, sent or received, that hold any of the events ``a..b``."""
+        """Return, in order, the signed gossip messages in the cache that hold any of a publisher's events with the
+        sequence numbers ``a`` to ``b``. The cache has both sent and received messages."""
 
     def neighbours(self) -> list[str]: ...
     def message_bytes(self) -> int:
-        """Return the size of the largest event that is certain to fit into one batch.
+        """Return the size of the largest event that is certain to fit into one gossip message (a signed batch of
+        events).
 
         A larger event also fits if it does so without its topic, publisher and epoch, which the batch stores once.
         """
 
     def max_event_bytes(self) -> int:
-        """Return the size of the largest event that the swarm carries: 8 MiB with chunks, else
-        :meth:`message_bytes`."""
+        """Return the size in bytes of the largest event that the gossip swarm carries: 8 MiB if it splits large events
+        into chunks, else :meth:`message_bytes`."""
 
     def arriving(self, within: float) -> list[tuple[str, str, int]]:
-        """Return (publisher, epoch, seq) of the incomplete events that got a chunk in the last ``within`` seconds."""
+        """Return (publisher, epoch, sequence number) of each large event that is still arriving by gossip in chunks,
+        and got a chunk in the last ``within`` seconds."""
 
     def counters(self) -> dict[str, int]:
-        """Return the swarm's totals since it was joined, and its gauges, by name.
+        """Return the gossip swarm's traffic and error counters since it was joined, and its gauges, by name.
 
         The totals are batches_in/out, events_in/out, references_out, heads_in/out, bytes_in/out, lagged, malformed,
         wrong_topic, bad_signature, not_allowed, bad_chain, stale, over_rate, neighbours_up, neighbours_down,
@@ -674,4 +708,5 @@ class Swarm:
         """
 
     def leave(self) -> None:
-        """Send the queued events, for 1 s at most, then notify the neighbours and leave. A second call does nothing."""
+        """Leave the gossip swarm, after sending the queued events (for 1 s at most) and notifying the neighbours. A
+        second call does nothing."""

@@ -42,10 +42,11 @@ log = logging.getLogger("broker.relay")
 RELAY_PREFIX: Final = "BROKER_RELAY_"
 """The prefix of the environment variables that set the keys of RelayConfig."""
 FILE_POLL_INTERVAL: Final = 1.0
-"""Seconds between checks of the allow file and the certificate files for changes."""
+"""Seconds between checks of the relay's file of allowed NodeIds and its certificate files for changes."""
 HTTPS_PORT: Final = 443
 MAX_FILE_BYTES: Final = 64 * 1024 * 1024
-"""The size limit of the allow file and of the certificate files. It fits a list of a million NodeIds."""
+"""The size limit of the relay's file of allowed NodeIds and of its certificate files, in bytes. It fits a list of a
+million NodeIds."""
 
 
 GAUGES: Final = {
@@ -137,7 +138,7 @@ class RelayServer:
 
     @property
     def relay(self) -> ext.Relay:
-        """The extension's running relay. Raises RuntimeError before the server has started."""
+        """The running relay server object of the Rust extension. Raises RuntimeError before the server has started."""
         if self._relay is None:
             raise RuntimeError("the relay has not started; use it as `async with RelayServer(config) as relay:`")
         return self._relay
@@ -187,7 +188,8 @@ class RelayServer:
 
 
 def _start_relay(config: RelayConfig, certificate: _CertificateFiles, allow_list: _AllowList) -> ext.Relay:
-    """Start the extension's relay. Raises ConfigError, naming the file, if the certificate or key is invalid."""
+    """Start the Rust extension's relay server. Raises ConfigError, naming the file, if the certificate or key is
+    invalid."""
     allow = allow_list.read()
     if not config.open and not allow and config.allow_file is None:
         log.warning("nobody is admitted yet: pass --allow NODE_ID, --allow-file FILE or --open")
@@ -222,10 +224,11 @@ class _AllowList(Watched):
         super().__init__(config.allow_file)
         self._file, self._allow = config.allow_file, config.allow
         self.count = 0
-        """The number of distinct NodeIds that the last ``read`` returned."""
+        """The number of distinct NodeIds that were allowed to use the relay when the list was last read."""
 
     def read(self) -> list[str]:
-        """Return all allowed NodeIds. Raises ConfigError, with the line number, for an invalid line of the file."""
+        """Return all NodeIds that may use the relay, from the config and the allow file. Raises ConfigError, with the
+        line number, for an invalid line of the file."""
         found = list(self._allow)
         if self._file is not None:
             lines = as_utf8(_read_file(self._file, "allow_file")).decode("utf-8", "replace").splitlines()

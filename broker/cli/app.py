@@ -33,9 +33,10 @@ ADVICE = {
     "VALIDATION_ERROR": "`broker ls TICKET operations --json` has the schema of its input",
     "EXECUTION_ERROR": "the log of the spoke that offers the operation may have details",
 }
-"""The advice that is printed after a remote error, by error code. The remote side cannot know about these commands."""
+"""The advice that the command line prints after an error from the hub or another spoke, by error code. The remote side
+cannot know about these commands."""
 COMMANDS_WITH_TIMEOUT = ("call", "pub")
-"""The commands that have ``--timeout``."""
+"""The names of the ``broker`` commands that have a ``--timeout`` option."""
 
 HELP = {"help_option_names": ["-h", "--help"]}
 

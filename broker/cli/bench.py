@@ -43,8 +43,8 @@ __all__ = ["bench", "percentiles"]
 
 WORKER_READY_SECONDS = 60.0
 QUIET_SECONDS = 10.0
-"""Seconds without a delivery after which the remaining events count as missing. It is also the subscribers'
-``max_block``, because the benchmark measures how fast all of them receive everything."""
+"""Seconds without a delivery after which the benchmark counts the remaining events as missing. It is also the
+subscribers' ``max_block``, because the benchmark measures how fast all of them receive everything."""
 OVERHEAD_BYTES = len(orjson.dumps({"n": 1_000_000, "t": time.monotonic_ns(), "x": ""}))
 
 
@@ -288,7 +288,8 @@ def _format_result(result: dict[str, Any]) -> Text:
 
 
 class _Worker:
-    """A child process that runs bench_worker.py. It writes one line when it is ready and one with its result."""
+    """A child process of ``broker bench`` that answers calls or runs subscribers (bench_worker.py). It writes one line
+    when it is ready and one with its result."""
 
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         self._process = process
@@ -318,7 +319,7 @@ class _Worker:
 
 @asynccontextmanager
 async def _workers(jobs: Sequence[dict[str, Any]]) -> AsyncIterator[list[_Worker]]:
-    """Start one worker process for each job, wait until all are ready, and stop them when the block ends."""
+    """Start one benchmark worker process for each job, wait until all are ready, and stop them when the block ends."""
     workers: list[_Worker] = []
     try:
         for job in jobs:

@@ -27,7 +27,8 @@ POLL_SECONDS = 0.005
 
 
 class NativeReader:
-    """A minimal subscriber with one endpoint and one connection. It implements ``broker.runtime.ffi.Handler``."""
+    """A minimal benchmark subscriber that counts events in Rust without decoding them, on an endpoint and connection of
+    its own. It implements ``broker.runtime.ffi.Handler``."""
 
     def __init__(self, endpoint: ext.Endpoint, topic: str, expected: int, quiet: float) -> None:
         self._endpoint, self._topic, self._expected, self._quiet = endpoint, topic, expected, quiet
@@ -57,7 +58,8 @@ class NativeReader:
         self._fail(ConnectionLost(f"the hub closed the connection: {reason}", close_code=code, reason=reason))
 
     def drained(self, conn: int) -> None:
-        """Ignore free space in the send queue, because this subscriber never waits to send."""
+        """Ignore the notification that the send queue has capacity again, because this subscriber never
+        waits to send."""
 
     def dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
         self._fail(Unreachable(f"the hub did not answer: {message}"))
@@ -66,17 +68,19 @@ class NativeReader:
         """Ignore a datagram; the benchmark sends none."""
 
     def batch_done(self, size: int) -> None:
-        """Ignore the end of a batch, because this subscriber buffers nothing."""
+        """Ignore the notification that a batch of network input has been handled, because this subscriber buffers
+        nothing."""
 
     def _fail(self, error: Exception) -> None:
         if not self.subscribed.done():
             self.subscribed.set_exception(error)
 
     async def count(self) -> dict[str, Any]:
-        """Poll the frame counter until all events have arrived or none has for a while, and return the result.
+        """Count the incoming events until all have arrived or none has for a while, and return the benchmark's result
+        for this subscriber.
 
-        The few other frames that the hub sends (``topic.head``) are counted too, so the count is capped at the expected
-        number.
+        This polls the connection's frame counter. The few other frames that the hub sends (``topic.head``) are counted
+        too, so the count is capped at the expected number.
         """
         assert self._conn is not None
         self._endpoint.count_only(self._conn)
@@ -97,7 +101,8 @@ class NativeReader:
 async def native_reader(
     ticket: str, options: SpokeOptions, topic: str, expected: int, quiet: float
 ) -> AsyncIterator[NativeReader]:
-    """Connect a NativeReader with an endpoint of its own, and yield it once it is subscribed to ``topic``."""
+    """Connect a benchmark subscriber that counts events in Rust, with an endpoint of its own, and yield it once it is
+    subscribed to ``topic``."""
     hub = Ticket.decode(ticket)
     address, relays = way(hub, options.relays)
     endpoint = ext.Endpoint.bind(

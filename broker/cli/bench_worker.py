@@ -25,15 +25,17 @@ if TYPE_CHECKING:
 __all__: list[str] = []
 
 SAMPLE_EVERY = 16
-"""The latency of one event in this many is recorded."""
+"""The sampling interval of ``broker bench``: a subscriber records the latency of one event in this many."""
 POLL_SECONDS = 0.005
 VERDICT_TIMEOUT = 1.0
-"""Seconds to wait after the last event until the subscription's verdict is no longer pending."""
+"""Seconds that a benchmark subscriber waits after the last event for its subscription to report whether any
+were lost."""
 MAX_CONCURRENT_CONNECTS = 50
 
 
 async def main() -> None:
-    """Read the job from stdin, and run it until it ends or stdin is closed."""
+    """Read this benchmark worker's job (answering calls or subscribing) as JSON from stdin, and run it until it ends or
+    stdin is closed."""
     chunks = read_chunks(0)
     job = orjson.loads((await anext(chunks)).partition(b"\n")[0])
     work = asyncio.create_task(_answer(job) if job["role"] == "answer" else _subscribe(job))
@@ -104,7 +106,8 @@ async def _subscribe(job: dict[str, Any]) -> None:
 
 
 class _CountingSubscriber:
-    """Counts the events of a subscription. It decodes them as an application would, unless the job is ``native``."""
+    """A benchmark subscriber that counts its events and samples their latency. It decodes them as an application would,
+    unless the job is ``native``."""
 
     def __init__(self, events: Subscription, job: dict[str, Any]) -> None:
         self._events, self._expected, self._quiet = events, job["events"], job["quiet"]

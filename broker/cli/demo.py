@@ -140,7 +140,8 @@ def _make_handler(operation: str) -> Any:
 
 
 async def _run_viewer(hub: Hub, viewer: Spoke, view: View) -> None:
-    """Read every event, call the operations in turn, and run the broadcast."""
+    """Run the demo's viewer: pass every event to ``view``, call the demo's operations in turn, and run the gossip
+    broadcast."""
     async with viewer.subscribe("host.>", since="start") as events, asyncio.TaskGroup() as group:
         group.create_task(_call_in_turn(viewer, view))
         group.create_task(broadcast(hub, view.on_broadcast))

@@ -1,4 +1,5 @@
-"""The demo's broadcast: a fleet in a gossip swarm gets a configuration, and receipts and counters show the result."""
+"""The broadcast of ``broker demo``: sends a configuration by gossip to a fleet of spokes, and reports how many received
+it and how many bytes the hub sent."""
 
 from __future__ import annotations
 
@@ -19,16 +20,17 @@ __all__ = ["Broadcast", "broadcast"]
 TOPIC: Final = "fleet.config"
 DEVICES: Final = 20
 INTERVAL: Final = 3.0
-"""Seconds between broadcasts."""
+"""Seconds between the demo's configuration broadcasts."""
 TIMEOUT: Final = 10.0
-"""Seconds for the swarm to form, and for the receipts of one broadcast."""
+"""Seconds that the demo waits for the gossip swarm to form, and for all subscribers to confirm one broadcast."""
 POLL: Final = 0.1
 ROUTES: Final = [f"10.0.{subnet}.0/24" for subnet in range(200)]
 """The payload of the demo's broadcast: about 3 kB of made-up configuration."""
 
 
 class Broadcast(NamedTuple):
-    """The result of one demo broadcast: its receipts, and the bytes of all broadcasts so far."""
+    """The result of one demo broadcast: how many subscribers confirmed it and how fast, and the bytes of all broadcasts
+    so far."""
 
     version: int
     subscribers: int
@@ -37,7 +39,7 @@ class Broadcast(NamedTuple):
     gossip_bytes: int
     """The bytes that subscribers received by gossip alone, which the hub would otherwise have sent."""
     hub_bytes: int
-    """All gossip messages that the hub sent, including forwarding and the swarm's upkeep."""
+    """The bytes of all gossip messages that the hub sent, including forwarding and the swarm's upkeep."""
 
     @property
     def saved_bytes(self) -> int:
@@ -53,7 +55,8 @@ class Broadcast(NamedTuple):
 
 
 async def broadcast(hub: Hub, show: Callable[[Broadcast], Awaitable[None]]) -> None:
-    """Start a fleet and broadcast to it until cancelled, calling ``show`` with each result."""
+    """Start the demo's fleet of subscriber spokes and broadcast a configuration to them until cancelled, calling
+    ``show`` with each result."""
     from broker import Spoke
 
     operator, fleet = Spoke("operator"), [Spoke(f"device-{number}") for number in range(1, DEVICES + 1)]
@@ -81,7 +84,8 @@ async def _listen(device: Spoke) -> None:
 
 
 async def _wait_for_swarm(hub: Hub) -> None:
-    """Wait until gossip serves every device. After the timeout the others get their copy by stream."""
+    """Wait until all of the demo's subscribers receive the topic by gossip, or until the timeout. The others then get
+    their copy directly from the hub."""
     deadline = time.monotonic() + TIMEOUT
     while _metric(hub, "broker_topic_subscribers", topic=TOPIC, carrier="gossip") < DEVICES:
         if time.monotonic() >= deadline:
@@ -104,6 +108,6 @@ async def _push(hub: Hub, operator: Spoke, version: int) -> Broadcast:
 
 
 def _metric(hub: Hub, name: str, **labels: str) -> int:
-    """Return the sum of the hub's samples that have this name and these labels."""
+    """Return the sum of the hub's metric samples that have this name and these labels."""
     samples = (sample for family in hub.router.metrics.registry.collect() for sample in family.samples)
     return int(sum(one.value for one in samples if one.name == name and labels.items() <= one.labels.items()))

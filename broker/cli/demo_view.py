@@ -50,13 +50,14 @@ class View:
         """Show the hub's addresses once it has started."""
 
     async def on_event(self, event: Event, verdicts: Sequence[Verdict]) -> None:
-        """Record a received event and the subscription's current verdicts."""
+        """Record, for the demo's display, a received event and the subscription's verdicts (its reports of whether
+        events were missed)."""
         self._events[event.type] = self._events.get(event.type, 0) + 1
         self._latest[event.type] = event.detail
         self._verdicts = verdicts
 
     async def on_call(self, operation: str, seconds: float, output: Any) -> None:
-        """Record a finished call. ``output`` is its result or its exception."""
+        """Record a finished call for the demo's display. ``output`` is its result or its exception."""
         row = self._operations.setdefault(operation, _CallStats())
         row.calls += 1
         row.failed += isinstance(output, Exception)
@@ -64,7 +65,7 @@ class View:
         row.last = str(output) if isinstance(output, Exception) else dumps(output)[:-1].decode()
 
     async def on_broadcast(self, result: Broadcast) -> None:
-        """Record the result of a broadcast."""
+        """Record the result of a gossip broadcast for the demo's display."""
         self._broadcast = result
 
     async def end(self) -> None:

@@ -33,7 +33,8 @@ if TYPE_CHECKING:
 __all__ = ["Command", "offer_commands"]
 
 MAX_OUTPUT_BYTES: Final = 1_000_000
-"""Maximum size of a command's output. It leaves space for the envelope within the default frame limit of 1 MiB."""
+"""Maximum size of the output of an external command that serves an operation, in bytes. It leaves space for the
+envelope within the default frame limit of 1 MiB."""
 STDERR_TAIL_BYTES: Final = 2_000
 """Bytes from the end of a failed command's stderr that go into the error, because programs print the cause last."""
 READ_BYTES: Final = 65_536
@@ -82,14 +83,14 @@ class Command:
         return Command(operation, argv)
 
     async def handle_call(self, input: Any, call: Call) -> Any:
-        """Run the command for one call, and return its whole stdout parsed as one JSON value."""
+        """Run the external command for one call, and return its whole stdout parsed as one JSON value."""
         async with self._process(input) as (process, stderr):
             stdout = await self._read_output(process)
             self._check_status(await process.wait(), await stderr)
         return self._parse_output(stdout)
 
     async def handle_stream(self, input: Any, call: Call) -> AsyncIterator[Any]:
-        """Run the command for a streaming call, and yield each line of its stdout parsed as JSON."""
+        """Run the external command for a streaming call, and yield each line of its stdout parsed as JSON."""
         async with self._process(input) as (process, stderr):
             assert process.stdout is not None
             async for line in _lines(self.operation, process.stdout):
@@ -98,7 +99,8 @@ class Command:
             self._check_status(await process.wait(), await stderr)
 
     async def run(self, input: Any, variables: Mapping[str, str]) -> None:
-        """Run the command as a job. Its stdout and stderr go to ours. Raises ExecutionFailed unless it exits with 0."""
+        """Run the external command once, with ``input`` as JSON on its stdin and ``variables`` in its environment. Its
+        stdout and stderr go to ours. Raises ExecutionFailed unless it exits with 0."""
         async with self._process(input, pass_through=True, env={**os.environ, **variables}) as (process, stderr):
             self._check_status(await process.wait(), await stderr)
 
@@ -106,7 +108,8 @@ class Command:
     async def _process(
         self, input: Any, *, pass_through: bool = False, env: Mapping[str, str] | None = None
     ) -> AsyncIterator[tuple[Process, asyncio.Task[bytes]]]:
-        """Start the command and feed it ``input``. Yield the process, and a task that returns the end of its stderr."""
+        """Start the external command and feed it ``input``. Yield the process, and a task that returns the end of its
+        stderr."""
         process = await self._start(None if pass_through else PIPE, env)
         feeding = asyncio.create_task(_feed(process, orjson.dumps(input)))
         stderr = asyncio.create_task(_tail(process, pass_through))

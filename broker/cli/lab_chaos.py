@@ -29,7 +29,8 @@ if TYPE_CHECKING:
 __all__ = ["DIRECTORY", "Directory", "chaos", "columns", "havoc"]
 
 IDLE_POLL_INTERVAL = 1.0
-"""Seconds between checks of whether this container's hub has become the one with the most spokes."""
+"""Seconds between the checks, by ``broker lab havoc``, of whether this container's hub has become the one with the most
+spokes."""
 DIRECTORY = Path(tempfile.gettempdir()) / "broker-lab"
 
 Directory = Annotated[
@@ -111,7 +112,8 @@ def columns(*keys: str) -> dict[str, Callable[[dict[str, Any]], Any]]:
 
 
 def _select_scenarios(names: list[str] | None) -> list[Scenario]:
-    """Return the named scenarios, or all if ``names`` is empty. Raise UsageError for an unknown name."""
+    """Return the named fault injection scenarios, or all if ``names`` is empty. Raise UsageError for an
+    unknown name."""
     from broker.lab.scenario import scenarios
 
     known = scenarios()
@@ -133,7 +135,8 @@ async def _list_scenarios(known: Iterable[Scenario], json: bool) -> int:
 async def _run_on_existing_lab(
     chosen: list[Scenario], only_matching: bool, seed: int, directory: Path, json: bool
 ) -> int:
-    """Run scenarios on the lab in ``directory``, and return the exit status: 1 if any failed.
+    """Run fault injection scenarios on the running testbed in ``directory``, and return the exit status: 1 if any
+    failed.
 
     With ``only_matching``, skip scenarios that need a lab with NAT if this one has none, and vice versa.
     """
@@ -149,7 +152,8 @@ async def _run_on_existing_lab(
 
 
 async def _run_on_temporary_labs(chosen: list[Scenario], seed: int, directory: Path, json: bool) -> int:
-    """Run scenarios on temporary labs, with and without NAT as needed, and return the exit status: 1 if any failed."""
+    """Run fault injection scenarios on temporary testbeds, with and without NAT as needed, and return the exit status:
+    1 if any failed."""
     from broker.lab.process_lab import build
 
     failed = 0
@@ -164,7 +168,7 @@ async def _run_on_temporary_labs(chosen: list[Scenario], seed: int, directory: P
 
 
 async def _run_scenarios(lab: ProcessLab, chosen: list[Scenario], seed: int, json: bool) -> int:
-    """Run the scenarios in order, print their results, and return the number that failed."""
+    """Run fault injection scenarios on a testbed in order, print their results, and return the number that failed."""
     from broker.lab.chaos import Chaos
     from broker.lab.faults import LabFaults
 
@@ -178,7 +182,7 @@ async def _run_scenarios(lab: ProcessLab, chosen: list[Scenario], seed: int, jso
 
 
 async def _report_result(result: ScenarioResult, writer: LineWriter, json: bool) -> bool:
-    """Print a scenario's result, and return whether it passed."""
+    """Print a fault injection scenario's result, and return whether it passed."""
     if json:
         await writer.json(result.row())
     else:
@@ -187,7 +191,8 @@ async def _report_result(result: ScenarioResult, writer: LineWriter, json: bool)
 
 
 async def _run_havoc(rounds: Rounds, count: int, rest: float, http: str, shared: Path | None, json: bool) -> int:
-    """Run ``count`` scenarios (0: without end) while serving metrics, and return the exit status: 1 if any failed."""
+    """Run ``count`` fault injection scenarios (0: without end) while serving metrics, and return the exit status: 1 if
+    any failed."""
     from broker.lab.rounds import register_scrape_target, take_turn
     from broker.monitoring.http import serve_http
 

@@ -88,7 +88,8 @@ def nat(
 
 
 async def _measure(lab: NatLab, pairs: list[tuple[Nat, Nat]], runs: int, stop: threading.Event, json: bool) -> int:
-    """Measure each pair of NAT types ``runs`` times, print the results, and return the exit status: 1 if any failed."""
+    """Test NAT traversal for each pair of NAT types ``runs`` times, print the results, and return the exit status: 1 if
+    any failed."""
     from broker.lab.nat import Pair
 
     writer, measured = LineWriter(), list[Pair]()

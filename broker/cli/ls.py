@@ -67,7 +67,7 @@ COLUMNS: dict[Kind, Columns] = {
 
 
 FULL_NODE_ID: Columns = {"NodeId": lambda row: row["node_id"]}
-"""The column with the unabbreviated NodeId, used when the output is not a terminal."""
+"""The column of a ``broker ls`` table that has the unabbreviated NodeId, used when the output is not a terminal."""
 
 
 @client_command
@@ -109,7 +109,8 @@ async def _list(common: ClientOptions, ticket: str, kinds: tuple[Kind, ...]) -> 
 
 
 async def _pages(spoke: Spoke, operation: str) -> AsyncIterator[list[Any]]:
-    """Yield the rows of a listing page by page. An older hub without paging returns all rows at once."""
+    """Yield page by page the rows of one of the hub's listing operations, such as its list of topics. An older hub
+    without paging returns all rows at once."""
     after = ""
     while True:
         page = await spoke.call(operation, {"after": after, "limit": PAGE_ROWS})

@@ -24,7 +24,8 @@ __all__ = ["run_member"]
 log = logging.getLogger("broker.cli")
 
 DRAIN_TIMEOUT = 30.0
-"""Seconds that running commands have to finish when the member stops. A second signal ends the wait."""
+"""Seconds that running ``--exec`` commands have to finish when a consumer group member (``broker sub --group``) is
+stopped. A second signal ends the wait."""
 
 
 async def run_member(
@@ -36,11 +37,11 @@ async def run_member(
     seconds: float | None,
     check: bool,
 ) -> int:
-    """Process a group's events until ``count`` succeeded, ``seconds`` passed or a signal arrived. Return the exit
-    status.
+    """Process a consumer group's events until ``count`` succeeded, ``seconds`` passed or a signal arrived. Return the
+    exit status.
 
-    Each event goes to ``command``, or to ``show`` if there is none. With ``check``, the group's verdict is printed and
-    decides the status.
+    Each event goes to ``command``, or to ``show`` if there is none. With ``check``, the group's verdict (whether events
+    were lost) is printed and decides the status.
     """
     if command is None and _stdout_is_pipe():
         log.warning(

@@ -27,7 +27,8 @@ from broker.protocol.wire import MAX_HUB_FRAME_BYTES
 __all__ = ["EARLIER_LINES_PUBLISHED", "Lines", "ProgressBar", "json_lines", "stdin_is_redirected"]
 
 MAX_LINE_CHARACTERS: Final = MAX_HUB_FRAME_BYTES
-"""Maximum length of a line. Whether its event fits the hub's frame limit is checked when it is published."""
+"""Maximum length of a line of newline-delimited JSON input. Whether its event fits the hub's frame limit is checked
+when it is published."""
 EARLIER_LINES_PUBLISHED: Final = "the lines before it are published"
 FILE_ADVICE: Final = "--file takes a file with one JSON value per line, or - for stdin"
 
@@ -62,7 +63,8 @@ class ProgressBar:
 
 
 Lines = AsyncIterator[list[tuple[str, Any]]]
-"""Batches of parsed lines. Each value comes with its location for error messages, as ``file:line``."""
+"""Batches of parsed lines of newline-delimited JSON. Each value comes with its location for error messages, as
+``file:line``."""
 
 
 def json_lines(file: str, progress: ProgressBar) -> Lines:
@@ -130,7 +132,7 @@ async def _text(fd: int, name: str, progress: ProgressBar) -> AsyncIterator[str]
 
 
 def _decoder(begin: bytes) -> io.IncrementalNewlineDecoder:
-    """Choose a decoder from the first bytes of a file.
+    """Choose a UTF-8 or UTF-16 decoder from the first bytes of a file.
 
     JSON starts with ASCII, so a zero in the first two bytes means UTF-16 even without a byte order mark. Invalid UTF-8
     is passed through, so that the error is reported with its line.

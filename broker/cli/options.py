@@ -152,7 +152,8 @@ class ClientOptions:
         log_level: LogLevelOption = None,
         log_format: LogFormatOption = None,
     ) -> ClientOptions:
-        """Start logging and collect the options. These parameters are the flags of every `client_command`."""
+        """Start logging, and build the options that all client commands share from their flags. These parameters are
+        the flags of every `client_command`."""
         start_logging(log_level or "warning", log_format or "text")
         return ClientOptions(
             json=json,
@@ -205,7 +206,8 @@ class CommandWithOldFlags(TyperCommand):
 
 
 def client_command(command: Callable[..., int]) -> Callable[..., int]:
-    """Give a command the flags of `Common.start`, which it receives together as its argument ``common``."""
+    """Decorate a command so that it has the flags that all client commands share (those of `ClientOptions.start`). It
+    receives them together as its argument ``common``."""
     shared = inspect.signature(ClientOptions.start, eval_str=True).parameters
     own = [one for one in inspect.signature(command, eval_str=True).parameters.values() if one.name != "common"]
 
@@ -232,7 +234,8 @@ def relay_urls(options: list[str] | None) -> tuple[str, ...]:
 
 
 def check_invite_has_key(ticket: str, key: Path | None) -> str:
-    """Return ``ticket`` unchanged, after checking that an invite is not about to be spent on a temporary identity.
+    """Return ``ticket`` unchanged, after checking that it is not a single-use invite that is about to be spent on a
+    temporary identity.
 
     Without ``key`` an invite raises UsageError on a terminal, and prints a warning otherwise.
     """

@@ -73,11 +73,11 @@ class LineWriter:
             self._poll.register(self._fd, select.POLLOUT)
 
     async def json(self, value: Any) -> None:
-        """Write a value as one line of JSON."""
+        """Write a value to stdout as one line of JSON."""
         await self.write(dumps(value))
 
     async def lines(self, values: Iterable[Any]) -> None:
-        """Write each value as one line of JSON."""
+        """Write each value to stdout as one line of JSON."""
         await self.write(b"".join(map(dumps, values)))
 
     async def text(self, value: Any, *, wrap: bool = True) -> None:
@@ -91,7 +91,7 @@ class LineWriter:
         await self._write(capture.get().encode())
 
     async def write(self, content: bytes) -> None:
-        """Write all the bytes, escaping control characters on a terminal. Raises BrokenPipeError if the
+        """Write all the bytes to stdout, escaping control characters on a terminal. Raises BrokenPipeError if the
         reader is gone."""
         if self.terminal:
             content = escape_unprintable(content.decode(errors="replace"), "\n", json=True).encode()

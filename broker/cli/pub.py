@@ -206,7 +206,7 @@ async def _pub(
 
 
 async def _confirm(common: ClientOptions, spoke: Spoke, publishing: _Publishing, wait: ReceiptWait) -> int:
-    """Wait for the receipts of all published events, print them, and return the exit status."""
+    """Wait until the subscribers confirm all published events, print their receipts, and return the exit status."""
     from broker import Published
 
     if not publishing.count:

@@ -1,4 +1,5 @@
-"""The receipts of ``broker pub --receipts``: waiting for them, and printing who is missing."""
+"""Implements ``broker pub --receipts``: waits until the subscribers confirm the published events, and prints those that
+have not."""
 
 from __future__ import annotations
 
@@ -23,14 +24,16 @@ PARTIAL: Final = {
 
 @dataclass(frozen=True, slots=True)
 class ReceiptWait:
-    """Waits for the receipts of published events, as the options ``--receipts`` and ``--max-offline`` request."""
+    """Waits for subscribers to confirm the published events (receipts), as the options ``--receipts`` and
+    ``--max-offline`` request."""
 
     topic: str
     timeout: float
     max_offline: float | None
 
     async def check(self, spoke: Spoke) -> None:
-        """Raise before anything is published if the hub is too old for receipts or denies them."""
+        """Check, before anything is published, that the hub supports and allows delivery receipts for the topic. Raise
+        an error if not."""
         from broker import Published
 
         check_topic(self.topic)
@@ -41,7 +44,8 @@ class ReceiptWait:
 
 
 async def print_receipts(writer: LineWriter, receipts: Receipts, *, plain: bool) -> None:
-    """Print the counts and the missing subscribers: as one JSON line if ``plain``, else as text and a table."""
+    """Print how many subscribers confirmed the published events, and which did not: as one JSON line if ``plain``, else
+    as text and a table."""
     missing = [asdict(one) for one in receipts.missing]
     if plain:
         counts = Counter(one.status for one in receipts.subscribers)

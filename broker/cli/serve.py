@@ -207,7 +207,8 @@ def _spokes_in(module: Any, kind: type) -> str:
 
 
 class _Server:
-    """Runs a spoke until a signal, with its HTTP port, and drains it."""
+    """Runs the spoke of ``broker serve`` and its HTTP port until a signal arrives, and then lets its calls in progress
+    finish."""
 
     def __init__(self, spoke: Spoke, writer: LineWriter, json: bool, drain_timeout: float) -> None:
         self._spoke, self._writer, self._json, self._drain_timeout = spoke, writer, json, drain_timeout

@@ -80,7 +80,8 @@ def store(
 
 
 def _is_stale(directory: Path, state: StoreState) -> bool:
-    """Return whether the directory's last hub recorded another incarnation id than this store has."""
+    """Return whether the store is out of date: the last hub that ran in the directory recorded a different incarnation
+    id (the id of a hub's unbroken history) from the store's."""
     from broker.hub.store import INCARNATION_RECORD
 
     try:
@@ -125,7 +126,8 @@ def _find_topic_damage(opened: SqliteStore, name: str, topic: TopicRow) -> Itera
 
 
 def _check_space(source: Path, state: StoreState, target: Path) -> None:
-    """Warn if a copy on the hub's own disk would make the hub delete events."""
+    """Warn if a backup of the store on the hub's own disk would leave so little free space that the hub
+    deletes events."""
     from broker.config import StoreConfig
     from broker.hub.store.policies import SETTINGS_RECORD
     from broker.hub.store.retention import MIN_RETAINED_BYTES
@@ -144,7 +146,8 @@ def _check_space(source: Path, state: StoreState, target: Path) -> None:
 
 
 def _mark_restored(path: Path) -> None:
-    """Remove the store's incarnation ids, so that a hub that starts from it knows that newer events may be missing."""
+    """Mark a copy of the store as a backup, so that a hub that starts from it knows that newer events may be missing.
+    This removes its incarnation ids, which identify a hub's unbroken history."""
     from broker.hub.groups.manager import STORE_RECORD
     from broker.hub.store import INCARNATION_RECORD, WriteBatch
     from broker.hub.store.sqlite import SqliteStore

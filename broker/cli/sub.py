@@ -1,4 +1,5 @@
-"""``broker sub``: prints the events of a subscription, and optionally a final verdict on each publisher's sequence."""
+"""``broker sub``: prints the events of a subscription, and optionally a final report of whether any of each publisher's
+events were missed."""
 
 from __future__ import annotations
 
@@ -34,13 +35,15 @@ __all__ = ["sub"]
 log = logging.getLogger("broker.cli")
 
 LOST = 1
-"""The exit status when events were or may have been lost: with ``--check``, or when losses keep ``--count`` from being
-reached."""
+"""The exit status of ``broker sub`` when events were or may have been lost: with ``--check``, or when losses keep
+``--count`` from being reached."""
 SETTLE_TIMEOUT = 5.0
-"""Seconds that ``--check`` waits at the end for the hub to report the newest events, and for those to arrive."""
+"""Seconds that ``broker sub --check`` waits at the end for the hub to report the newest events, and for those to
+arrive."""
 LOSS_CAUSES = "the hub no longer had them, or this subscriber was too slow for its --policy"
 LOSS_CHECK_INTERVAL = 0.25
-"""Seconds between checks for lost events while none arrive. A loss does not wake the consumer, so it must poll."""
+"""Seconds between the checks of ``broker sub --count`` for lost events, while no events arrive. A loss does not wake
+the consumer, so it must poll."""
 
 
 @client_command
@@ -204,7 +207,8 @@ class _EventPrinter:
         self._plain = common.plain(self._writer)
 
     async def run(self, check: bool) -> int:
-        """Print events until the end, then the verdicts if ``check`` is set. Return the exit status."""
+        """Print the subscription's events until it is time to stop and then, with ``check``, a report of whether any
+        were missed. Return the exit status."""
         complete = True
         with stop_signal() as stop:
             try:
@@ -272,7 +276,8 @@ class _EventPrinter:
         return not self._events.queued and self._printed + _count_lost(self._events.verdicts) >= self._count
 
     async def _show_verdicts(self) -> bool:
-        """Print the verdicts, and return whether all events arrived according to ``Subscription.verdict``."""
+        """Print for each topic and publisher whether events were missed, and return whether all events arrived
+        according to ``Subscription.verdict``."""
         events, verdicts = self._events, self._events.verdicts
         rows, status = [_verdict_row(one, self._printed_by_sequence) for one in verdicts], events.verdict
         if self._plain:
@@ -329,7 +334,8 @@ def _verdict_row(verdict: Verdict, printed: Mapping[tuple[str, str, str], int]) 
 
 
 def _datagram_rows(events: Subscription) -> list[dict[str, Any]]:
-    """Return one summary row for datagrams, which have no sequence, or no row if none arrived or were requested."""
+    """Return the row of the ``broker sub --check`` report that counts received and dropped datagrams, which have no
+    sequence numbers. Return no row if none arrived and the subscription is not only for datagrams."""
     if not events.datagrams and not events.only_datagrams:
         return []
     return [{"event": "datagrams", "datagrams": events.datagrams, "dropped": events.datagrams_dropped}]

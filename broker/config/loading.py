@@ -32,7 +32,7 @@ __all__ = ["ENTRY_MODELS", "ENVIRONMENT_PREFIX", "KeyDescription", "describe_key
 ENVIRONMENT_PREFIX: Final = "BROKER_"
 """The prefix of the environment variables that configure a hub."""
 ENTRY_MODELS: Final[dict[str, type[Table]]] = {"access.scopes": ScopeConfig, "topics.retention": RetentionConfig}
-"""The hub's keys that map user-chosen names to tables, with the model of one such table."""
+"""The hub's config keys that map user-chosen names to TOML tables, each with the pydantic model of one such table."""
 
 
 def load_config(
@@ -133,7 +133,7 @@ def _to_json_value(value: Any) -> Any:
 
 
 def _set_key(model: type[BaseModel], table: dict[str, Any], key: str, value: Any) -> None:
-    """Set a dotted key in nested dicts, replacing the value that it has under its current or its old name."""
+    """Set a dotted config key in nested dicts, replacing the value that it has under its current or its old name."""
     inner_model: type[BaseModel] | None = model
     *parents, last = key.split(".")
     for parent in parents:
@@ -148,38 +148,41 @@ def _set_key(model: type[BaseModel], table: dict[str, Any], key: str, value: Any
 
 
 def _names_of(model: type[BaseModel] | None, name: str) -> list[str]:
-    """Return all names of one key of a table, given any of them. The current name comes first."""
+    """Return the current and the old names of one key of a config table, given any of them. The current name comes
+    first."""
     current = old_names(model) if model else {}
     name = current.get(name, name)
     return [name, *(old for old, new in current.items() if new == name)]
 
 
 def _nested_model(model: type[BaseModel] | None, name: str) -> type[BaseModel] | None:
-    """Return the model of the table that a key holds, or None if the key is unknown or holds a value."""
+    """Return the pydantic model of the nested table that a config key holds, or None if the key is unknown or holds a
+    value."""
     field = model.model_fields.get(_names_of(model, name)[0]) if model else None
     annotation = field.annotation if field else None
     return annotation if isinstance(annotation, type) and issubclass(annotation, BaseModel) else None
 
 
 def _names_along(model: type[BaseModel] | None, parts: Sequence[str]) -> Iterator[list[str]]:
-    """Yield all names of each part of a dotted key."""
+    """Yield, for each part of a dotted config key, its current name followed by its old names."""
     for part in parts:
         yield _names_of(model, part)
         model = _nested_model(model, part)
 
 
 def _current_key(model: type[BaseModel], parts: Sequence[str]) -> str:
-    """Join the parts of a key with dots, replacing old names with current ones."""
+    """Join the parts of a config key with dots, replacing old names with current ones."""
     return ".".join(names[0] for names in _names_along(model, parts))
 
 
 def spellings(model: type[BaseModel], key: str) -> list[str]:
-    """Return every accepted spelling of a dotted key, from all current names (first) to all old names (last)."""
+    """Return every accepted spelling of a dotted config key whose parts may have been renamed, from all current names
+    (first) to all old names (last)."""
     return [".".join(parts) for parts in itertools.product(*_names_along(model, key.split(".")))]
 
 
 def _leaf_fields(model: type[BaseModel], prefix: str = "") -> Iterator[tuple[str, FieldInfo]]:
-    """Yield the dotted key and the field of every value in a model and its nested tables."""
+    """Yield the dotted key and the field of every value in a config model and its nested tables."""
     for name, field in model.model_fields.items():
         if (nested := _nested_model(model, name)) is not None:
             yield from _leaf_fields(nested, f"{prefix}{name}.")
@@ -191,13 +194,13 @@ class KeyDescription(NamedTuple):
     """The documentation of one config key, as ``broker check --keys`` lists it."""
 
     key: str
-    """The dotted key, such as ``topics.ring_events``."""
+    """The dotted name of the config key, such as ``topics.ring_events``."""
     variable: str
-    """The environment variable that sets the key."""
+    """The environment variable that sets the config key."""
     default: Any
-    """The default as a plain JSON value, or None if the key is unset by default."""
+    """The config key's default as a plain JSON value, or None if the key is unset by default."""
     description: str
-    """The description of the key, on one line."""
+    """The description of the config key, on one line."""
 
 
 def describe_keys(model: type[Table] = HubConfig, prefix: str = ENVIRONMENT_PREFIX) -> list[KeyDescription]:
@@ -243,7 +246,8 @@ def _from_environment(model: type[Table], prefix: str, env: Mapping[str, str]) -
 
 
 def _parse_variable(text: str, annotation: Any) -> Any:
-    """Parse a variable's text for a field's type: lists are comma-separated, and tables are JSON."""
+    """Parse an environment variable's text for a config field's type: lists are comma-separated, and tables
+    are JSON."""
     kinds = _plain_types(annotation)
     if tuple in kinds:
         return [part.strip() for part in text.split(",") if part.strip()]
@@ -327,7 +331,8 @@ def _explain(kind: str, message: str, value: Any, names: list[str], model: type[
 
 
 def _suggestion(key: str, last_part: str, model: type[Table]) -> str:
-    """Return a hint for an unknown dotted key: the current name of the most similar known key, if there is one."""
+    """Return a hint for an unknown dotted config key: the current name of the most similar known key, if
+    there is one."""
     known = {spelling: leaf for leaf, _ in _leaf_fields(model) for spelling in spellings(model, leaf)}
     for parent, entry_model in ENTRY_MODELS.items():
         if key.startswith(f"{parent}."):

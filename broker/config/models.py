@@ -174,17 +174,18 @@ class TopicsConfig(Table):
 
     @property
     def most_topics(self) -> int:
-        """Old name of ``max_topics``."""
+        """The maximum number of topics. This is the old name of ``max_topics``."""
         return self.max_topics
 
     @property
     def keep(self) -> dict[str, RetentionConfig | None]:
-        """Old name of ``retention``."""
+        """The retention policies by topic pattern. This is the old name of ``retention``."""
         return self.retention
 
     @property
     def patience(self) -> float:
-        """Old name of ``max_block``."""
+        """The default number of seconds for which a slow subscriber may delay publishers. This is the old name of
+        ``max_block``."""
         return self.max_block
 
 
@@ -274,17 +275,19 @@ class GroupsConfig(Table):
 
     @property
     def most(self) -> int:
-        """Old name of ``max_groups``."""
+        """The maximum number of consumer groups. This is the old name of ``max_groups``."""
         return self.max_groups
 
     @property
     def tries(self) -> int:
-        """Old name of ``max_attempts``."""
+        """The number of failed attempts after which an event becomes a dead letter. This is the old name of
+        ``max_attempts``."""
         return self.max_attempts
 
     @property
     def silence(self) -> float:
-        """Old name of ``session_timeout``."""
+        """The seconds without a report after which the hub removes a consumer group member. This is the old name of
+        ``session_timeout``."""
         return self.session_timeout
 
 
@@ -387,7 +390,7 @@ class HubConfig(Table):
 
     @property
     def names(self) -> GroupsConfig:
-        """Old name of ``groups``."""
+        """The settings of consumer groups. This is the old name of ``groups``."""
         return self.groups
 
     @field_validator("store")

@@ -23,7 +23,7 @@ class Table(BaseModel):
     )
 
     def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
-        """Return a copy of this table with some values replaced.
+        """Return a copy of this config table with some values replaced.
 
         Args:
             update: New values by key, under its current or its old name. The values are not validated.
@@ -35,12 +35,13 @@ class Table(BaseModel):
 
 
 def renamed(old: str, *, to: str) -> Any:
-    """Return the annotation for the field ``to`` that makes validation accept the name ``old`` as well."""
+    """Return the pydantic annotation for the renamed config field ``to`` that makes validation accept the name ``old``
+    as well."""
     return Field(validation_alias=AliasChoices(to, old), serialization_alias=old)
 
 
 def old_names(model: type[BaseModel]) -> dict[str, str]:
-    """Map the old name of each renamed key of one table to its current name."""
+    """Map the old name of each renamed key of one config table to its current name."""
     return {
         str(field.validation_alias.choices[1]): name
         for name, field in model.model_fields.items()

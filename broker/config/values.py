@@ -162,7 +162,7 @@ def _operation_pattern(text: str) -> str:
 
 
 def scope_name(text: str) -> str:
-    """Validate the name of a scope.
+    """Validate the name of a scope (a named set of permissions).
 
     Args:
         text: 1 to 64 letters, digits and the characters ``_ . : -``.
@@ -181,7 +181,8 @@ def scope_name(text: str) -> str:
 
 
 def _definable_scope(text: str) -> str:
-    """Validate the name of a scope that a config defines or assigns. The scope of a cluster's hubs is reserved."""
+    """Validate the name of a scope (a named set of permissions) that a config defines or assigns. The scope of a
+    cluster's hubs is reserved."""
     if scope_name(text) == CLUSTER_SCOPE:
         raise ValueError(f"{CLUSTER_SCOPE!r} is reserved for the hubs of a cluster; choose another name")
     return text
@@ -219,7 +220,8 @@ def _store_engine(text: str) -> str:
 
 
 TableOrBoolean = BeforeValidator(lambda value: {} if value is True else None if value is False else value)
-"""Lets a table be written as a boolean: ``true`` means the table's defaults, and ``false`` means None."""
+"""A pydantic validator that lets a config table be written as a boolean: ``true`` means the table's defaults, and
+``false`` means None."""
 StoreEngine = Annotated[str, AfterValidator(_store_engine)]
 Amount = Annotated[int, Field(ge=0, le=2**53)]
 NodeId = Annotated[str, AfterValidator(_node_id)]

@@ -28,11 +28,11 @@ log = logging.getLogger("broker.addresses")
 MOST_PEERS: Final = 1_000
 """Maximum number of address book entries. Beyond it, the least recently updated one is evicted."""
 MOST_ADDRS: Final = 8
-"""Maximum number of addresses stored for one peer, current and former ones together."""
+"""Maximum number of addresses that the address book stores for one peer, current and former ones together."""
 MAX_FILE_BYTES: Final = 4 * 1024 * 1024
 """Largest address book file that is read. A full address book is smaller."""
 SAVE_DELAY: Final = 1.0
-"""Seconds to wait before saving a change, so that spokes that connect together cause one write."""
+"""Seconds to wait before saving a change of the address book, so that spokes that connect together cause one write."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +80,8 @@ class AddressBook:
         return entry.place
 
     def keep(self, node_id: str, kept: bool) -> bool:
-        """Set whether the hub dials this peer after a restart too. Returns whether that changed anything."""
+        """Pin or unpin an address book entry, which sets whether the hub dials this peer after a restart too. Returns
+        whether that changed anything."""
         entry = self._entries.get(node_id)
         if entry is None or entry.kept is kept:
             return False
@@ -92,7 +93,7 @@ class AddressBook:
         return [entry.place for entry in self._entries.values() if entry.kept]
 
     def save(self) -> None:
-        """Write unsaved changes to the file now. A failure is logged."""
+        """Write the address book's unsaved changes to its file now. A failure is logged."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -107,7 +108,8 @@ class AddressBook:
         self._changed = False
 
     def _eviction_candidate(self) -> str:
-        """Return the NodeId of the oldest entry that is not pinned, or the oldest of all if every entry is pinned."""
+        """Return the NodeId of the address book entry to evict: the oldest that no administrator has pinned, or the
+        oldest of all if every entry is pinned."""
         return next((one for one, entry in self._entries.items() if not entry.kept), next(iter(self._entries)))
 
     def _schedule_save(self) -> None:

@@ -19,7 +19,8 @@ __all__ = ["LOOK_INTERVAL", "NotYet", "TicketFile", "is_awaited", "read_ticket"]
 log = logging.getLogger("broker.spoke")
 
 MAX_FILE_BYTES: Final = 65_536
-"""Largest ticket file, so that a wrong path to a large file is detected without reading all of it."""
+"""Maximum size of a ticket file in bytes, so that a wrong path to a large file is detected without reading
+all of it."""
 LOOK_INTERVAL: Final = 0.25
 """Seconds between checks for a ticket file that does not exist yet."""
 
@@ -51,7 +52,7 @@ def read_ticket(argument: str) -> str:
 
 
 def _check_not_a_path(argument: str) -> None:
-    """Raise TicketError for the name of an existing file that was given without its ``@``."""
+    """Raise TicketError if a ticket argument is the name of an existing file, given without its ``@``."""
     try:
         Ticket.read(argument)
     except TicketError:
@@ -62,7 +63,7 @@ def _check_not_a_path(argument: str) -> None:
 
 
 def is_awaited(argument: str) -> bool:
-    """Return whether the argument is a ``@FILE`` that is still missing or empty."""
+    """Return whether a ticket argument is a ``@FILE`` that is still missing or empty."""
     try:
         read_ticket(argument)
     except NotYet:

@@ -65,7 +65,7 @@ def add_admin_operations(
     disconnect: Callable[[str, str], int],
     ticket: Callable[[str | None], Ticket],
 ) -> None:
-    """Register the administrative operations with the hub.
+    """Register the operations that only administrators may call (invite, ban, kick, dial and others) with the hub.
 
     Args:
         disconnect: Closes a NodeId's connections with the given reason, and returns their number.
@@ -135,7 +135,8 @@ def add_admin_operations(
         schema: dict[str, Any] | None = None,
         read: Callable[[Any], Any] | None = None,
     ) -> None:
-        """Register one operation. A mutation has ``read``, which parses the input for its handler."""
+        """Register one operation of the hub that only administrators may call. If it changes anything, ``read`` is
+        given and parses the input for ``handler``."""
 
         def checked(input: Any, caller: str) -> Any:
             if not admission.policy.is_admin(caller):

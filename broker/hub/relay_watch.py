@@ -36,7 +36,8 @@ __all__ = ["RelayWatch"]
 log = logging.getLogger("broker.hub")
 
 POLL_INTERVAL: Final = 0.25
-"""Seconds between polls of the extension's relay state. Most polls cost only a lock and a comparison."""
+"""Seconds between polls of the state of the hub's relay connections in the Rust extension. Most polls cost only a lock
+and a comparison."""
 
 
 class RelayWatch(Collector):
@@ -51,7 +52,7 @@ class RelayWatch(Collector):
         self._last_probe_seconds = 0.0
 
     async def run(self) -> None:
-        """Poll the relay state until the endpoint closes."""
+        """Poll the state of the hub's relay connections, and react to failures, until the endpoint closes."""
         while True:
             await asyncio.sleep(POLL_INTERVAL)
             try:
@@ -105,7 +106,8 @@ class RelayWatch(Collector):
             yield CounterMetricFamily(f"broker_relay_{name}", text, value=count)
 
     def _poll(self) -> None:
-        """Pass the extension's relay state to the state machine, apply its effects, and check for new addresses."""
+        """Check the hub's relays once: pass their state to the reachability state machine, perform the actions that it
+        returns (such as probing or switching a relay), and check whether the hub's addresses changed."""
         now, home = time.monotonic(), self._endpoint.home_relay()
         effects: list[Effect] = []
         self._machine.on_relays_lost(now, map(relay_url, self._endpoint.lost_relays()))

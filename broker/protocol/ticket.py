@@ -38,7 +38,7 @@ MAX_RELAYS: Final = 8
 MAX_OTHERS: Final = 8
 """Maximum number of other hubs of the cluster that a ticket lists."""
 MAX_TEXT: Final = 256
-"""Maximum number of characters in one address, relay URL or secret of a ticket."""
+"""Maximum number of characters in one address, relay URL or invite secret of a ticket."""
 MESSAGE_BYTES: Final = 4_096
 """Size limit of a gossip message, in bytes, if the ticket states none. This is iroh-gossip's default."""
 REALM_BYTES: Final = 32_768

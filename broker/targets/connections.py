@@ -27,7 +27,7 @@ __all__ = ["Connection", "Connections"]
 ACCEPT_BACKLOG = 1_024
 """Maximum number of incoming connections of one endpoint that wait for ``accept``. Further ones are closed."""
 MAX_BUFFERED_BYTES = 33_554_432
-"""Maximum bytes that one endpoint buffers for connections whose target has no listener yet. The extension's flow
+"""Maximum bytes that one endpoint buffers for connections whose event target has no listener yet. The extension's flow
 control no longer covers these frames, so a connection that would exceed the limit is closed."""
 CLOSE_TIMEOUT = 3.0
 """Seconds to wait for a connection to close. The extension needs at most 1 s to send queued data, and always reports
@@ -62,7 +62,8 @@ class Connection:
         self._owner.release(sum(map(_size, self._buffered)))
 
     def remote_node_id(self) -> str:
-        """Return the peer's NodeId. This equals :attr:`node_id`, under the name that the base specification uses."""
+        """Return the peer's NodeId. This equals :attr:`node_id`, under the name that the minimal iroh connection
+        interface (see iroh_streams.py) uses."""
         return self._node_id
 
     @property
@@ -190,8 +191,8 @@ class Connection:
     # Internals.
 
     def _buffer(self, item: list[bytes] | bytes) -> None:
-        """Buffer frames or a datagram until the target has a listener. At the first frame that does not fit, close the
-        connection and keep only the frames before it."""
+        """Buffer received frames or a datagram until the event target has a listener. At the first frame that does not
+        fit, close the connection and keep only the frames before it."""
         if self._local_close is not None:
             return
         parts = [item] if isinstance(item, bytes) else item

@@ -40,12 +40,13 @@ __all__ = [
 log = logging.getLogger("broker.targets")
 
 ERROR: Final = "__error"
-"""The type of the local event by which a target reports a failure. Its ``detail`` is the exception."""
+"""The type of the local event by which an event target reports a failure. Its ``detail`` is the exception."""
 CLOSE: Final = "__close"
-"""The type of a target's last event. Its ``detail`` is a :class:`Close`. A listener added later is called
+"""The type of an event target's last event. Its ``detail`` is a :class:`Close`. A listener added later is called
 immediately."""
 DRAIN: Final = "__drain"
-"""The type of the local event by which a target that refused an event reports that it has capacity again."""
+"""The type of the local event by which an event target that refused an event because its send queue was full reports
+that it has capacity again."""
 LOCAL_TYPES: Final = frozenset((ERROR, CLOSE, DRAIN))
 
 TYPE_CACHE_SIZE = 4_096
@@ -132,11 +133,12 @@ class Close(NamedTuple):
     code: int | None
     """The close code, or None if the connection failed without one."""
     reason: str
-    """The explanation that accompanied the close. It may be empty."""
+    """The explanation that accompanied the closing of the event target's connection. It may be empty."""
     remote: bool
     """Whether the peer ended the connection."""
     error: BrokerError | None
-    """The failure that ended the target. It is None if the target was closed locally, or by the peer with code 0."""
+    """The failure that ended the event target. It is None if the target was closed locally, or by the peer
+    with code 0."""
 
 
 @lru_cache(TYPE_CACHE_SIZE)
@@ -147,14 +149,14 @@ def _check_topic(type: str) -> None:
 
 def check_event(event: Event) -> None:
     """Check that an event may be dispatched. Raise TopicError unless its type is a topic or a protocol message type,
-    and ValueError if it is a local type."""
+    and ValueError if it is a type that only the event target itself emits (``ERROR``, ``CLOSE`` or ``DRAIN``)."""
     if event.type in LOCAL_TYPES:
         raise ValueError(f"{event.type} cannot be dispatched: only the event target itself emits this type")
     _check_topic(event.type)
 
 
 def closed_error(close: Close | None) -> BrokerError:
-    """Return the exception to raise when an event is dispatched to a target that is closing or closed."""
+    """Return the exception to raise when an event is dispatched to an event target that is closing or closed."""
     if close is not None and isinstance(close.error, ConnectionLost):
         return ConnectionLost(str(close.error), close_code=close.code, reason=close.reason)
     return Closed(

@@ -32,8 +32,8 @@ log = logging.getLogger("broker.targets")
 OPEN_TIMEOUT = 10.0
 """Seconds within which the peer of a new connection must open the stream, or allow this side to open it."""
 FRAME_TIMEOUT = 30.0
-"""Seconds for which a partly received frame may stall. On an accepted connection, the first frame counts as started
-when the stream opens."""
+"""Seconds for which a partly received frame may stall before its connection is closed. On an accepted connection, the
+first frame counts as started when the stream opens."""
 MIN_FRAME_RATE = 1_000
 """The minimum average rate, in bytes per second, at which a frame must arrive after a grace period of one frame
 timeout. It limits how long a slow sender can occupy a buffer. The Rust extension applies the same rule."""
@@ -45,9 +45,10 @@ CLOSE_TIMEOUT = 1.0
 WRITE_QUEUE_BYTES = 1_048_576
 """Capacity of a connection's send queue. An empty queue accepts any single frame, so the largest frame always fits."""
 MAX_WRITE_BYTES = 32_768
-"""Maximum size of one write. It blocks the event loop for 3 ms in PyPI's iroh, which copies byte by byte."""
+"""Maximum bytes in one write to a QUIC stream. A write of this size blocks the event loop for 3 ms in PyPI's iroh,
+which copies byte by byte."""
 MAX_READ_BYTES = 262_144
-"""Maximum size of one read, if the library can return whatever data is available."""
+"""Maximum bytes in one read from a QUIC stream, if the iroh library can return whatever data is available."""
 MAX_REASON_BYTES = 256
 
 _CLOSED_BY_PEER = re.compile(r"closed by peer: (?:(?P<reason>.*) \(code (?P<code>\d+)\)|(?P<bare>\d+))", re.DOTALL)
@@ -103,7 +104,7 @@ class StreamTransport:
         self._node_id = _node_id(connection)
         self._out = bytearray()
         self._unread = 0
-        """The bytes of the current frame that remain to be read, if the library has only ``read_exact``."""
+        """The bytes of the current frame that remain to be read, if the iroh library has only ``read_exact``."""
         self._writing = 0
         self._refused = False
         self._ending: Close | None = None
@@ -201,8 +202,8 @@ class StreamTransport:
                 began = loop.time() if partial_bytes else None
 
     async def _read_some(self, deadline: float | None) -> bytes:
-        """Read the available bytes before ``deadline``. If the library has only ``read_exact``, read the next header or
-        chunk of a frame."""
+        """Read the available bytes from the QUIC stream before ``deadline``. If the iroh library has only
+        ``read_exact``, read the next header or chunk of a frame."""
         try:
             async with asyncio.timeout_at(deadline):
                 if hasattr(self._recv, "read"):
@@ -314,8 +315,8 @@ class StreamTransport:
         self._receiver.on_closed(close)
 
     def _datagram_limit(self) -> int | None:
-        """Return the size limit of a datagram in bytes: 0 if datagrams are unsupported, or None if the library does not
-        report a limit."""
+        """Return the size limit of a datagram in bytes: 0 if datagrams are unsupported, or None if the iroh library
+        does not report a limit."""
         if not hasattr(self._connection, "send_datagram"):
             return 0
         if not hasattr(self._connection, "max_datagram_size"):
@@ -341,8 +342,8 @@ def _node_id(connection: Any) -> str:
 
 
 def _close_connection(connection: Any, code: int, reason: str) -> None:
-    """Close another library's connection, ignoring errors. The base specification has no ``close``, and the connection
-    may already be closed."""
+    """Close another iroh library's connection, ignoring errors. The minimal interface that such a connection must have
+    lacks ``close``, and the connection may already be closed."""
     if hasattr(connection, "close"):
         with contextlib.suppress(Exception):
             connection.close(int(code), reason.encode()[:MAX_REASON_BYTES])

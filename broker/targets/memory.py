@@ -21,7 +21,7 @@ class MemoryEventTarget:
 
     @property
     def closed(self) -> Close | None:
-        """A description of how the target ended, or None while it is open."""
+        """A description of how the event target ended, or None while it is open."""
         return self._close
 
     def add_event_listener(self, type: str, listener: Listener) -> None:
@@ -39,7 +39,7 @@ class MemoryEventTarget:
         return True
 
     async def close(self, code: int = 0, reason: str = "") -> None:
-        """Close the target and emit ``CLOSE`` to its listeners. A second call does nothing."""
+        """Close the event target and emit ``CLOSE`` to its listeners. A second call does nothing."""
         if self._close is None:
             self._close = Close(code, reason, remote=False, error=None)
             self._listeners.emit(Event(CLOSE, self._close))

@@ -82,7 +82,8 @@ class _Queue(Generic[T]):
         self.finish(event.detail.error)
 
     def finish(self, error: BrokerError | None) -> None:
-        """Stop listening. The consumer reads the queued items and then gets ``error``, if there is one."""
+        """End the subscription's queue and remove its listener from the event target. The consumer reads the queued
+        items and then gets ``error``, if there is one."""
         if not self.finished:
             self.finished, self.error = True, error
             self.stop()
@@ -90,7 +91,8 @@ class _Queue(Generic[T]):
             self.wake()
 
     def wake(self) -> None:
-        """Wake the consumer, which may run in another thread than the listener."""
+        """Wake the task that waits to read from the subscription's queue, which may run in another thread than the
+        listener."""
         self._reader.post(self._wake)
 
     def _wake(self) -> None:
@@ -99,7 +101,7 @@ class _Queue(Generic[T]):
 
 
 def _noop() -> None:
-    """Do nothing. This is a queue's ``stop`` function while it has no listener to remove."""
+    """Do nothing. This is a subscription queue's ``stop`` function while it has no listener to remove."""
 
 
 class TargetSubscription(Stream[T]):

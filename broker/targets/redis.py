@@ -86,7 +86,7 @@ class RedisEventTarget:
 
     @property
     def closed(self) -> Close | None:
-        """A description of how the target ended, or None while it is open."""
+        """A description of how the event target ended, or None while it is open."""
         return self._close
 
     def add_event_listener(self, type: str, listener: Listener) -> None:
@@ -158,7 +158,7 @@ class RedisEventTarget:
         return True
 
     async def close(self, code: int = CloseCode.NORMAL, reason: str = "") -> None:
-        """Close the target, after Redis has accepted all dispatched events and this target's own listeners have
+        """Close the event target, after Redis has accepted all dispatched events and this target's own listeners have
         received those that match. A second call has no further effect.
 
         Args:
@@ -246,8 +246,9 @@ class RedisEventTarget:
 
 
 def event_of(data: bytes, channel: str | None) -> Event:
-    """Decode a message from the Pub/Sub ``channel``, or from a stream if that is None. Any Redis client can write
-    there, so raise FrameError if it is malformed, has a local type, or does not match its channel."""
+    """Decode an event from a message on the Redis Pub/Sub ``channel``, or in a Redis stream if that is None. Any Redis
+    client can write there, so raise FrameError if it is malformed, has a type that is never sent (such as ``ERROR``),
+    or does not match its channel."""
     event = Event(*decode(data))
     if channel not in (None, event.type) or event.type in LOCAL_TYPES:
         where = "in the stream" if channel is None else f"on the channel {channel[:80]!r}"

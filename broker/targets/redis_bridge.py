@@ -40,13 +40,15 @@ log = logging.getLogger("broker.bridge")
 T = TypeVar("T")
 
 INBOX_BYTES: Final = 16 * 1_048_576
-"""Maximum bytes of Pub/Sub messages that wait to be published to the hub. Further messages are dropped."""
+"""Maximum bytes of Redis Pub/Sub messages that wait in the bridge to be published to the hub. Further messages are
+dropped."""
 ENTRY_OVERHEAD_BYTES: Final = 200
 """The bytes of memory that each buffered Pub/Sub message is counted for, in addition to its payload."""
 WARNING_INTERVAL: Final = 10.0
 """Minimum number of seconds between two log warnings of the same kind."""
 POSITION_INTERVAL: Final = 1.0
-"""Seconds after which a changed outbound position is written to Redis even though no event has arrived."""
+"""Seconds after which the bridge saves its changed offset in the hub's topics to Redis even though no event has
+arrived."""
 
 # Batches are numbered. The script skips a batch that Redis already has. If Redis has lost the previous batch, it
 # returns nil, which ends the term.
@@ -63,7 +65,8 @@ _INBOUND_SCRIPT: Final = f"{FENCE}return redis.call('HSET', KEYS[2], 'in', ARGV[
 
 
 class _LeaseLost(Exception):
-    """Raised when another bridge may be active or Redis has lost writes, so that the positions must be read again."""
+    """Raised when another bridge may be active or Redis has lost writes, so that this bridge must reread from Redis the
+    offsets at which it resumes forwarding."""
 
 
 class Bridge:
@@ -97,14 +100,16 @@ class Bridge:
         self._inbound_lock = asyncio.Lock()
         self._batch = 0
         self._outbound_position, self._inbound_position = b"null", END
-        """The positions last stored in Redis. The bridge resumes from these copies if Redis comes back empty."""
+        """The offsets up to which events have been forwarded from the hub and from the Redis stream, as last stored in
+        Redis. The bridge resumes from these copies if Redis comes back empty."""
         self._next_warning: dict[str, float] = {}
         self.counts = Counter({"out": 0, "in": 0, "lost": 0, "gaps": 0, "bad": 0})
-        """The numbers of events forwarded (``out``, ``in``), ``lost`` and invalid (``bad``). ``gaps`` counts losses of
-        unknown size."""
+        """The bridge's counters of events forwarded (``out``, ``in``), ``lost`` and invalid (``bad``). ``gaps`` counts
+        losses of unknown size."""
 
     async def run(self) -> None:
-        """Compete for the lease and forward events while holding it, until cancelled or refused by the hub or Redis."""
+        """Compete for the Redis lease that selects the active bridge, and forward events between the hub and Redis
+        while holding it, until cancelled or refused by the hub or Redis."""
         try:
             while True:
                 if not await self._retry(self._lease.acquire):
@@ -131,8 +136,8 @@ class Bridge:
         await self._inbound_lock.acquire()
 
     async def _run_term(self) -> None:
-        """Load the stored positions and forward events in both directions for as long as this bridge holds
-        the lease."""
+        """Load the saved offsets from Redis, and forward events between the hub and Redis for as long as this bridge
+        holds the lease that makes it the active one."""
         async with AsyncExitStack() as stack, asyncio.TaskGroup() as group:
             group.create_task(self._hold_lease())
             read_positions = partial(self._server.execute, ("HMGET", self._key, "batch", "out", "in"))
@@ -172,8 +177,8 @@ class Bridge:
             await asyncio.sleep(next(delays))
 
     async def _run_script(self, text: str, *arguments: Argument, grows: bool) -> None:
-        """Run a Lua script that checks the lease, and raise _LeaseLost if it returns nil. Unless it ``grows`` the data,
-        it may run even when Redis is out of memory."""
+        """Run a Lua script on Redis that checks that this bridge still holds the lease, and raise _LeaseLost if it
+        returns nil. Unless it ``grows`` the data, it may run even when Redis is out of memory."""
         head = "#!lua\n" if grows else "#!lua flags=allow-oom\n"
         command = script(head + text, [self._lease.key, self._key, self._stream], self._lease.token, *arguments)
         if await self._retry(partial(self._server.execute, command)) is None:
@@ -182,8 +187,8 @@ class Bridge:
     # Outbound: from the hub to Redis.
 
     async def _forward_outbound(self, events: Subscription, position_saved: asyncio.Event) -> None:
-        """Forward a subscription's events to Redis in batches. Set ``position_saved`` once Redis has a position, after
-        which no new event can be skipped."""
+        """Forward a subscription's events to Redis in batches. Set ``position_saved`` once the subscription's offset is
+        saved in Redis, after which no new event can be skipped."""
         lost, reason, arguments = 0, "", list[Argument]()
         await events.settle(POSITION_INTERVAL)
         while True:
@@ -204,8 +209,8 @@ class Bridge:
                 self._record_loss(Missed(f"events from the hub to Redis may be missing: {reason}"))
 
     async def _collect_batch(self, events: Subscription) -> list[Argument]:
-        """Return the next outbound batch as a flat list of topics and payloads, waiting up to POSITION_INTERVAL seconds
-        for an event."""
+        """Return the next batch of the hub's events to forward to Redis, as a flat list of topics and payloads, waiting
+        up to POSITION_INTERVAL seconds for an event."""
         arguments, size = list[Argument](), 0
         with suppress(TimeoutError):
             async with asyncio.timeout(POSITION_INTERVAL):
@@ -238,8 +243,8 @@ class Bridge:
             await self._forward_page(wait=True)
 
     async def _forward_page(self, *, wait: bool) -> None:
-        """Publish the next page of the Redis stream to the hub, and store the position once the hub has acknowledged
-        it."""
+        """Publish the next page of the Redis stream to the hub, and save the offset in that stream once the hub has
+        acknowledged it."""
         page = await self._retry(partial(read, self._server, self._stream, self._inbound_position, wait=wait))
         if not self._lease.held:
             raise _LeaseLost

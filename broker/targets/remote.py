@@ -34,8 +34,8 @@ from broker.targets.event_target import (
 __all__ = ["FrameTransport", "Receiver", "RemoteEventTarget"]
 
 MAX_PATTERNS_PER_MESSAGE = 256
-"""Maximum number of patterns in one ``__subscribe``. 256 of the longest topics take 64 KiB, far below the
-frame limit."""
+"""Maximum number of topic patterns in one ``__subscribe`` message to the peer. 256 of the longest topics take 64 KiB,
+far below the frame limit."""
 
 
 class Receiver(Protocol):
@@ -95,7 +95,7 @@ class RemoteEventTarget:
 
     @property
     def closed(self) -> Close | None:
-        """A description of how the target ended, or None while it is open."""
+        """A description of how the event target ended, or None while it is open."""
         return self._close
 
     def add_event_listener(self, type: str, listener: Listener) -> None:
@@ -206,8 +206,8 @@ class RemoteEventTarget:
             self._sync_subscriptions()
 
     def _sync_subscriptions(self) -> None:
-        """Send ``__subscribe`` and ``__unsubscribe`` for the changed patterns. Changes that do not fit into the send
-        queue are sent when it has drained."""
+        """Send ``__subscribe`` and ``__unsubscribe`` to the peer for the topic patterns that have gained their first
+        listener or lost their last. Changes that do not fit into the send queue are sent when it has drained."""
         if self._closing or self._close is not None:
             return
         for patterns in _chunks(self._unsynced):

@@ -46,14 +46,16 @@ class Group(Protocol):
     def __len__(self) -> int: ...
     def __contains__(self, conn: int, /) -> bool: ...
     def send(self, frames: Sequence[bytes]) -> list[int]:
-        """Queue frames for every member, and return the members whose lane was full.
+        """Queue frames for every member connection of this fan-out set, and return the members whose send queue (lane)
+        was full.
 
         Those members get none of the frames and are removed from the set. The handler's ``drained`` is called for each
         when its lane has capacity again.
         """
 
     def datagram(self, payload: bytes) -> tuple[int, int]:
-        """Send a datagram to every member, and return the numbers of members to which it was and was not sent."""
+        """Send a datagram to every member connection of this fan-out set, and return the numbers of members to which it
+        was and was not sent."""
 
 
 class Transport(Protocol):
@@ -69,8 +71,8 @@ class Transport(Protocol):
         with ``token``."""
 
     def send(self, conn: int, frames: Any, lane: int = ...) -> bool:
-        """Queue a list of frames, or the result of :meth:`pack`, on one lane of a connection: either all frames or
-        none.
+        """Queue a list of frames, or the result of :meth:`pack`, on one send queue (lane) of a connection: either all
+        frames or none.
 
         Returns False if the connection is closed or the lane is full. In the latter case, the handler's ``drained`` is
         called when the lane has capacity again.
@@ -84,7 +86,7 @@ class Transport(Protocol):
         """Encode frames once, so that :meth:`send` can queue the result on many connections."""
 
     def group(self) -> Group:
-        """Create an empty set of connections for fan-out."""
+        """Create an empty set of connections that are all sent the same frames (a fan-out set)."""
 
     def close_connection(self, conn: int, code: int, reason: str) -> None:
         """Start closing a connection with a close code and reason. The handler's ``closed`` is called when it has

@@ -113,8 +113,8 @@ class BaseConnection:
         return True
 
     def flush(self) -> None:
-        """Write all queued frames, calls before events, unless writing is paused. Report ``drained`` if a send had been
-        refused."""
+        """Write all queued frames, calls before events, unless writing is paused. If a full queue had refused a send,
+        notify the transport's handler with ``drained``."""
         calls, topics = self._lanes[CALLS], self._lanes[TOPICS]
         if self.paused or not (calls or topics):
             return
@@ -135,7 +135,8 @@ class BaseConnection:
         self.owner.schedule_batch()
 
     def on_frame(self, frame: bytes) -> None:
-        """Queue a received frame for the handler. Consecutive frames of one connection are passed in one call."""
+        """Queue a received frame for the transport's handler (the receiver of its input). Consecutive frames of one
+        connection are passed in one call."""
         self.stats.bytes_received += len(frame)
         self.stats.frames_received += 1
         inbox = self.owner.inbox
@@ -145,7 +146,8 @@ class BaseConnection:
             self.owner.post("frames", self.number, [frame])
 
     def close(self, code: int, reason: str) -> None:
-        """Write the queued calls, discard the queued events, and start closing. Further calls do nothing."""
+        """Start closing the connection, after writing its queued calls and discarding its queued events. Further calls
+        do nothing."""
         if not self.closing:
             self.closing, self.paused, self._send_refused = True, False, False
             self._lanes[TOPICS].clear()
@@ -217,14 +219,17 @@ class BaseTransport(ABC):
         self.lane_bytes = {CALLS: bounds.calls_queue_bytes, TOPICS: bounds.topics_queue_bytes}
         self.connections: dict[int, BaseConnection] = {}
         self.inbox: list[tuple[Any, ...]] = []
-        """The next batch for the handler. Each item is the name of a handler method, followed by its arguments."""
+        """The received frames and connection events that wait to be passed to the transport's handler in one batch.
+        Each item is the name of a handler method, followed by its arguments."""
         self.unflushed: dict[BaseConnection, None] = {}
-        """The connections to flush after the next batch, as an ordered set."""
+        """The connections whose send queues are to be written after the next batch of input is handled, as an ordered
+        set."""
         self.batch_scheduled = False
-        """Whether :meth:`process_batch` is scheduled or running."""
+        """Whether :meth:`process_batch` (which handles the queued input and writes the send queues) is scheduled or
+        running."""
         self.wrote_to_many = False
-        """Whether the last batch wrote to more than two connections, in which case it pays to collect input from
-        several peers into the next one."""
+        """Whether handling the last batch of input wrote to more than two connections, in which case it pays to collect
+        input from several peers into the next one."""
         self.lane_full = 0
         """The number of sends that were refused because a send queue was full."""
         self._numbers = itertools.count(first_number)
@@ -316,14 +321,15 @@ class BaseTransport(ABC):
         return CloseCode.NOT_ADMITTED, "not admitted: this NodeId is not on the allow list"
 
     def register(self, connection: BaseConnection, node_id: str, token: int | None) -> None:
-        """Give a new connection its number and report it as ``opened``. ``token`` identifies the dial, and is None for
-        an incoming connection."""
+        """Assign an id to a new connection and report it to the transport's handler as ``opened``. ``token`` identifies
+        the dial, and is None for an incoming connection."""
         connection.number, connection.node_id, connection.incoming = next(self._numbers), node_id, token is None
         self.connections[connection.number] = connection
         self.post("opened", connection.number, node_id, connection.incoming, token or 0)
 
     def post(self, *item: Any) -> None:
-        """Queue a call of the handler for the next batch. ``item`` is the method's name, followed by its arguments."""
+        """Queue a callback to the transport's handler, to be made with the next batch of input. ``item`` is the
+        method's name, followed by its arguments."""
         self.inbox.append(item)
         self.schedule_batch()
 
@@ -333,7 +339,8 @@ class BaseTransport(ABC):
             self.clock.call_soon(self.process_batch)
 
     def process_batch(self) -> None:
-        """Pass the queued input to the handler, and then write the frames that are queued on each connection."""
+        """Pass the queued input to the transport's handler, and then write the frames that are queued on each
+        connection."""
         if self.inbox and self._handler is not None:
             items, self.inbox = self.inbox, []
             self._dispatch(self._handler, items)
@@ -345,8 +352,8 @@ class BaseTransport(ABC):
             self.schedule_batch()
 
     def _dispatch(self, handler: Handler, items: list[tuple[Any, ...]]) -> None:
-        """Call the handler for each item of a batch. An exception closes only the connection that the item
-        belongs to."""
+        """Call the transport's handler for each queued frame list or connection event in ``items``. An exception closes
+        only the connection that the item belongs to."""
         for item in items:
             try:
                 getattr(handler, item[0])(*item[1:])

@@ -13,7 +13,7 @@ __all__ = ["Both"]
 
 
 class _LazyPackedFrames:
-    """Frames that are encoded for each transport when that transport first sends them."""
+    """Outgoing frames that are encoded for iroh or for WebSocket only when that transport first sends them."""
 
     def __init__(self, frames: Sequence[bytes]) -> None:
         self._frames = tuple(frames)
@@ -26,7 +26,7 @@ class _LazyPackedFrames:
 
 
 class _CombinedFanOutSet:
-    """A fan-out set whose members may be iroh or WebSocket connections."""
+    """A fan-out set (connections that are all sent the same frames) that may mix iroh and WebSocket connections."""
 
     __slots__ = ("_iroh", "_web")
 
@@ -34,7 +34,7 @@ class _CombinedFanOutSet:
         self._iroh, self._web = iroh, web
 
     def _route(self, conn: int) -> Group:
-        """Return the iroh or the WebSocket set, whichever the connection number belongs to."""
+        """Return the fan-out set, of iroh or of WebSocket connections, to which the connection id ``conn`` belongs."""
         return self._iroh if conn < FIRST_NUMBER else self._web
 
     def add(self, conn: int) -> bool:
@@ -70,7 +70,7 @@ class Both:
         self.node_id, self.dial = iroh.node_id, iroh.dial
 
     def _route(self, conn: int) -> Transport:
-        """Return the transport that the connection number belongs to."""
+        """Return the transport, iroh or WebSocket, to which the connection id ``conn`` belongs."""
         return self._iroh if conn < FIRST_NUMBER else self._web
 
     def send(self, conn: int, frames: Any, lane: int = CALLS) -> bool:

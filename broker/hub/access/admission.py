@@ -43,10 +43,10 @@ DEFAULT_TTL: Final = 86_400.0
 """Default number of seconds after which an unused invite expires."""
 MAX_TTL: Final = 31_536_000.0
 MAX_INVITES: Final = 1_000
-"""Maximum number of unspent invites. A guest's secret is compared with each of them, which takes 0.2 ms at
-this limit."""
+"""Maximum number of unspent invites. The secret that a new peer presents is compared with each of them, which takes 0.2
+ms at this limit."""
 MAX_SCOPES: Final = 64
-"""Maximum number of scopes in one invite."""
+"""Maximum number of scopes (named sets of permissions) that can be granted by one invite."""
 MAX_CACHED_PERMISSIONS: Final = 1_000
 """Maximum number of distinct sets of scopes whose permissions are cached."""
 
@@ -66,7 +66,7 @@ class Invite:
 
 
 class InvitedNode(NamedTuple):
-    """The scopes that a NodeId received by redeeming an invite.
+    """The scopes (named sets of permissions) that a NodeId received by redeeming an invite.
 
     ``version`` grows with each invite that the NodeId redeems; it is 0 in entries from hubs that record no versions.
     When two hubs disagree, the greater tuple wins. That is the later entry if one hub knew the other's, and otherwise
@@ -83,7 +83,8 @@ class AdmissionState:
 
     admitted: Mapping[str, InvitedNode] = field(default_factory=dict)
     bans: Bans = field(default_factory=dict)
-    """The ban version of each NodeId that is or was banned; an odd version means banned (protocol/access/bans.py)."""
+    """A counter (version) for each NodeId that is or was banned. Each ban or unban raises it, so an odd value means
+    banned (protocol/access/bans.py)."""
     invites: tuple[Invite, ...] = ()
 
 
@@ -134,7 +135,7 @@ class Admission(Component):
 
     @property
     def has_usable_invites(self) -> bool:
-        """Whether an unexpired invite exists and the hub is not draining."""
+        """Whether an unexpired invite exists and the hub is not shutting down."""
         now = self._clock.time()
         return self._draining is None and any(invite.expires > now for invite in self._state.invites)
 
@@ -157,7 +158,8 @@ class Admission(Component):
         return grant
 
     def scope_warning(self, scopes: Iterable[str]) -> str | None:
-        """Return a warning if ``scopes`` look like a restriction but are none, because the config defines no scopes."""
+        """Return a warning if giving a NodeId the permission sets ``scopes`` would not restrict it, because the config
+        defines no scopes."""
         names = set(scopes)
         if self._scopes or not names or not names.isdisjoint((ADMIN, CLUSTER_SCOPE)):
             return None
@@ -167,7 +169,7 @@ class Admission(Component):
         )
 
     def log_warnings(self) -> None:
-        """Log what an operator may not expect of this hub's access rules. Called once, at the start."""
+        """Log warnings about access rules of this hub that may surprise its operator. Called once, at the start."""
         config, state = self._config, self._state
         if not (config.open or self.policy.allow or config.admission.admins or self.has_usable_invites):
             log.warning(
@@ -307,8 +309,8 @@ class Admission(Component):
         return True
 
     def _save_and_apply(self, state: AdmissionState) -> None:
-        """Save a new state and then apply it. In this order, a hub that is killed in between forgets nothing that it
-        did."""
+        """Save new admissions, bans and invites to disk, and then apply them. In this order, a hub that is killed in
+        between has not acted on a change that it then forgets."""
         self._save(state)
         before, had_invites, self._state = self._state, self.has_usable_invites, state
         if (state.admitted, state.bans) != (before.admitted, before.bans):
@@ -319,7 +321,8 @@ class Admission(Component):
             self._on_change(self._update_transport())
 
     def _apply_or_roll_back(self, state: AdmissionState) -> None:
-        """Apply a new state without saving it. Raise ValueError and keep the old one if a NodeId is not a valid key."""
+        """Apply new admissions, bans and invites without saving them. Raise ValueError and keep the old ones if a
+        NodeId is not a valid key."""
         before, self._state = self._state, state
         try:
             self._apply()
@@ -370,7 +373,8 @@ class Admission(Component):
         )
 
     def _scopes_by_node(self) -> dict[str, tuple[str, ...]]:
-        """Return the scopes of each NodeId: those from the config plus those from its invite."""
+        """Return the names of the scopes (permission sets) of each NodeId: those from the config plus those from its
+        invite."""
         nodes = dict(self._config.access.nodes)
         for node_id, one in self._state.admitted.items():
             invited = (scope for scope in one.scopes if scope != ADMIN)  # the policy adds that scope itself
@@ -378,7 +382,8 @@ class Admission(Component):
         return nodes
 
     def _schedule_expiry(self) -> bool:
-        """Set the alarm that stops letting guests in when the last invite expires. Return False if it already has."""
+        """Set a timer for the expiry of the last invite, after which unknown NodeIds may no longer connect to present
+        one. Return False if no unexpired invite exists."""
         self._expiry_alarm.cancel()
         left = max((invite.expires for invite in self._state.invites), default=0.0) - self._clock.time()
         if left > 0:
@@ -407,7 +412,8 @@ class Admission(Component):
     # Listings for hub.admissions.
 
     def summary(self) -> dict[str, Any]:
-        """Return the size of each list, the defined scopes, and whether the hub is open and stores its changes."""
+        """Return the numbers of admitted NodeIds, bans and invites, the defined scopes, and whether the hub admits
+        everybody and stores these changes on disk."""
         counts = {name: len(keys) for name, (keys, _) in self.lists().items()}
         return {"open": self.policy.open, "durable": self.durable, "counts": counts, "scopes": sorted(self._scopes)}
 
@@ -445,7 +451,8 @@ def _hash(secret: str) -> str:
 
 
 def read_admissions(path: Path) -> AdmissionState:
-    """Read the admissions file. A missing file is an empty state.
+    """Read the file in which the hub stores the admissions, bans and invites made at run time. A missing file is an
+    empty state.
 
     A damaged or unreadable file raises ConfigError, because a hub must not start without its bans.
     """
@@ -494,7 +501,8 @@ def _versions(admitted: Mapping[str, InvitedNode]) -> dict[str, int]:
 
 
 def _parse_bans(names: list[Any], stored_versions: Any) -> dict[str, int]:
-    """Return the ban versions of an admissions file. If a manual edit made the two disagree, the list of names wins."""
+    """Return each NodeId's ban counter (odd means banned) from the fields of ``admissions.json``. If a manual edit made
+    the counters disagree with ``names``, the list of banned NodeIds, that list wins."""
     banned = frozenset(map(_parse_node_id, names))
     versions = bans.received_versions({}, names, stored_versions)
     every = {_parse_node_id(one): versions.get(one, 0) for one in (*versions, *names)}

@@ -1,4 +1,4 @@
-"""Turns new connections into sessions, or refuses them.
+"""Admits or refuses each new connection to the hub, and creates the sessions of admitted ones.
 
 While unspent invites exist, the transport accepts unknown NodeIds; such a connection is a *guest*. A guest's first
 message must be ``hub.register`` with the secret of an invite, and nothing that it sends is processed before that. Any
@@ -33,7 +33,8 @@ MAX_GUESTS: Final = 64
 """Maximum number of connections that wait to present an invite. An honest one waits for one round trip; in a flood, 64
 of them hold 6 MiB."""
 GUEST_TIMEOUT: Final = 5.0
-"""Seconds in which a guest must complete its first frame. The frame's header has arrived when the guest is reported."""
+"""Seconds in which a peer that is not yet admitted must complete its first frame, which has to present an invite. The
+frame's header has already arrived when the transport reports the connection."""
 
 NOT_ADMITTED: Final = "not admitted: this NodeId is not on the hub's allow list, and brings no unspent invite"
 
@@ -80,8 +81,8 @@ class Gate(Component):
             self._agenda.schedule_flush(self)
 
     def redeem(self, conn: int, frame: bytes) -> Session | None:
-        """Check a guest's first frame for an invite, and return its new session. Return None if the connection is
-        closed."""
+        """Check the first frame of a peer that is not yet admitted for a valid invite, and return the peer's new
+        session. Return None if the connection is refused or already closed."""
         if conn not in self.guests:
             return None
         node_id, _ = self.guests.pop(conn)
@@ -110,7 +111,8 @@ class Gate(Component):
         return session
 
     def refresh_permissions(self, ended: list[int]) -> list[Session]:
-        """Update every session's permissions after the policy changed, and return the sessions whose scopes changed.
+        """Update every session's permissions after the access policy changed, and return the sessions whose scopes
+        changed.
 
         ``ended`` are the connections that the change closed; frames already received from them are no longer processed.
         """

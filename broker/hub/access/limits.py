@@ -32,11 +32,11 @@ __all__ = ["MAX_EVENTS_OVER_RATE", "QUEUE_CHECK_INTERVAL", "NodeLimits", "TokenB
 log = logging.getLogger("broker.hub")
 
 MAX_EVENTS_OVER_RATE: Final = 65_536
-"""The number of events by which a publisher may exceed its rate before it is disconnected. It equals a spoke's send
-buffers for 16 topics (protocol/topics/publication.py)."""
+"""The number of events by which a publisher may exceed its rate limit before it is disconnected. It equals a spoke's
+send buffers for 16 topics (protocol/topics/publication.py)."""
 QUEUE_CHECK_INTERVAL: Final = 1.0
-"""Seconds between checks of each NodeId's queued bytes. Every single queue is bounded, so their sum is bounded between
-checks too."""
+"""Seconds between checks of the limit on the bytes that wait to be sent to each NodeId. Every single queue is bounded,
+so their sum is bounded between checks too."""
 
 
 class TokenBucket:
@@ -157,7 +157,7 @@ class NodeLimits(Component):
     # The publish rate.
 
     def on_published(self, session: Session, count: int) -> None:
-        """Charge ``count`` events to the session's publish rate. Above the rate, delay acknowledgements or
+        """Charge ``count`` events to the session's publish rate limit. Above the limit, delay acknowledgements or
         disconnect."""
         node_id, now, rate = session.node_id, self._clock.monotonic(), self._config.publish_rate_per_node
         owed = self._bucket(node_id, now).take(count, now)

@@ -20,8 +20,8 @@ REASONS: Final[dict[int, str]] = {
     CloseCode.NOT_ADMITTED: "it is not admitted; to admit it, use `broker invite` or add it to admission.allow",
     CloseCode.BANNED: "it is banned",
 }
-"""The log text for each close code. Other refusals, such as those of a draining hub, say nothing about the peer and are
-not logged."""
+"""The log text that explains a refused connection, by close code. Other refusals, such as those of a draining hub, say
+nothing about the peer and are not logged."""
 
 
 class RefusalLog:
@@ -33,7 +33,8 @@ class RefusalLog:
         self._logged: set[str] = set()
 
     def add(self, node_id: str, code: int, reason: str | None = None) -> None:
-        """Log a refusal, unless the rate limit forbids it. ``reason`` replaces the usual text for the close code."""
+        """Log that the hub refused a NodeId's connection, unless the rate limit forbids it. ``reason`` replaces the
+        usual text for the close code."""
         if code not in REASONS:
             return
         if (now := self._clock.monotonic()) >= self._window_end:

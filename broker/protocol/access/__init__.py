@@ -1,1 +1,2 @@
-"""Access control without I/O: a hub's policy, replicated bans, WebSocket logins, and signed grants for direct calls."""
+"""Access control without I/O: a hub's policy, replicated bans, WebSocket logins, and hub-signed permissions (grants)
+for direct calls between spokes."""

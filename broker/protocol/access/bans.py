@@ -16,10 +16,12 @@ from typing import Any, Final
 __all__ = ["MAX_VERSION", "Bans", "banned", "merge", "parse_versions", "received_versions", "set_banned", "trimmed"]
 
 MAX_VERSION: Final = 2**53
-"""Exclusive upper limit of a ban version: every JSON parser reads smaller integers exactly."""
+"""Exclusive upper limit of the counter (version) of a NodeId's bans and unbans: every JSON parser reads smaller
+integers exactly."""
 
 Bans = Mapping[str, int]
-"""The ban version of each NodeId, ordered by when this hub learned of it."""
+"""A replicated ban list: for each NodeId, a counter (version) of its bans and unbans, where odd means banned. It is
+ordered by when this hub learned of each version."""
 
 
 def banned(bans: Bans) -> frozenset[str]:
@@ -28,7 +30,8 @@ def banned(bans: Bans) -> frozenset[str]:
 
 
 def set_banned(bans: Bans, node_id: str, ban: bool) -> dict[str, int]:
-    """Return a copy of ``bans`` in which a NodeId is banned or unbanned. Its version rises only if that is a change."""
+    """Return a copy of ``bans`` in which a NodeId is banned or unbanned. Its version (a counter of its bans and unbans)
+    rises only if that is a change."""
     version = bans.get(node_id, 0)
     if bool(version % 2) == ban:
         return dict(bans)
@@ -37,7 +40,7 @@ def set_banned(bans: Bans, node_id: str, ban: bool) -> dict[str, int]:
 
 
 def merge(mine: Bans, others: Bans, max_entries: int) -> dict[str, int]:
-    """Merge two ban lists by taking the higher version of each NodeId.
+    """Merge two ban lists by taking the higher version (a counter of bans and unbans) of each NodeId.
 
     Raises ValueError if more than ``max_entries`` NodeIds are then banned. Lifted bans are trimmed to the same number.
     """
@@ -59,7 +62,8 @@ def trimmed(bans: Bans, max_entries: int) -> dict[str, int]:
 
 
 def received_versions(bans: Bans, names: Iterable[str], known: Any) -> dict[str, int]:
-    """Return the ban versions in a message from another hub or in a file.
+    """Return each NodeId's version (a counter of its bans and unbans; odd means banned) from the ban list in a message
+    from another hub or in a file.
 
     ``known`` holds the versions that it came with. If that is None, each NodeId in ``names`` gets the lowest version
     that bans it, starting from its version in ``bans``. Raises ValueError if ``known`` is malformed.
@@ -70,8 +74,8 @@ def received_versions(bans: Bans, names: Iterable[str], known: Any) -> dict[str,
 
 
 def parse_versions(known: Any) -> dict[str, int]:
-    """Validate a mapping from NodeId to version, read from another hub or a file. Raises ValueError if it
-    is malformed."""
+    """Validate a ban list, which maps each NodeId to a counter of its bans and unbans, read from another hub or a file.
+    Raises ValueError if it is malformed."""
     if not isinstance(known, dict) or not all(type(one) is int and 0 < one < MAX_VERSION for one in known.values()):
         raise ValueError("the versions of bans and admissions must be whole numbers from 1")
     return dict(known)

@@ -23,20 +23,22 @@ from broker.protocol.registration import MAX_OPERATION_ID, MAX_OPERATIONS
 __all__ = ["DOMAIN", "MAX_LIFETIME_MS", "BadGrant", "Claims", "check", "make", "read"]
 
 DOMAIN: Final = b"iroh-broker grant v1\0"
-"""The prefix of the signed bytes of a grant. Nothing else that a hub signs starts with it."""
+"""The prefix of the signed bytes of a grant (a hub's permission for one spoke to call another directly). Nothing else
+that a hub signs starts with it."""
 MAX_LIFETIME_MS: Final = 3_600_000
-"""Maximum lifetime of a grant, in milliseconds. It bounds how long a ban can go unnoticed by a spoke that the hub
-cannot reach."""
+"""Maximum lifetime of a grant (a hub's permission for one spoke to call another directly), in milliseconds. It bounds
+how long a ban can go unnoticed by a spoke that the hub cannot reach."""
 MAX_SCOPES: Final = 1_000
 MAX_CLAIMS_LENGTH: Final = 524_288
-"""Maximum characters in a grant's claims: enough for all operations of one spoke at their longest, and half a frame."""
+"""Maximum characters in the signed JSON of a grant (a hub's permission for direct calls between spokes): enough for all
+operations of one spoke at their longest, and half a frame."""
 
 _NODE_ID: Final = re.compile(r"[0-9a-f]{64}")
 _SIGNATURE: Final = re.compile(r"[0-9a-f]{128}")
 
 
 class BadGrant(Exception):
-    """A grant is invalid.
+    """Raised for an invalid grant (a hub's signed permission for one spoke to call another directly).
 
     ``reason`` is a metric label: malformed, foreign, forged, other_caller, other_callee, expired or too_long.
     """
@@ -48,14 +50,14 @@ class BadGrant(Exception):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Claims:
-    """The signed content of a grant. ``caller`` and ``callee`` are NodeIds; ``issued`` and ``until`` are Unix
-    milliseconds."""
+    """The signed content of a grant, by which a hub permits one spoke to call another directly. ``caller`` and
+    ``callee`` are NodeIds; ``issued`` and ``until`` are Unix milliseconds."""
 
     caller: str
     callee: str
     operations: frozenset[str]
     scopes: tuple[str, ...] = ()
-    """The caller's scopes, as the hub would attach them to a routed call."""
+    """The names of the caller's scopes (permission sets), as the hub would attach them to a call that it routes."""
     issued: int
     until: int
 
@@ -65,7 +67,8 @@ class Claims:
 
 
 def make(hub: str, claims: Claims, sign: Callable[[bytes], bytes]) -> dict[str, Any]:
-    """Sign the claims as ``hub``, and return the grant in its wire format."""
+    """Create a grant (a permission for one spoke to call another directly) by signing ``claims`` as ``hub``, and return
+    it in its wire format."""
     fields = {
         "caller": claims.caller,
         "callee": claims.callee,
@@ -79,7 +82,8 @@ def make(hub: str, claims: Claims, sign: Callable[[bytes], bytes]) -> dict[str, 
 
 
 def read(value: Any, hubs: Collection[str], verify: Callable[[str, bytes, bytes], bool]) -> Claims:
-    """Verify that one of ``hubs`` signed a grant, and return its claims. Raises BadGrant otherwise.
+    """Verify that one of ``hubs`` signed a grant (a permission for one spoke to call another directly), and return its
+    claims. Raises BadGrant otherwise.
 
     The claims are parsed only after the signature is verified.
     """
@@ -104,7 +108,8 @@ def read(value: Any, hubs: Collection[str], verify: Callable[[str, bytes, bytes]
 
 
 def check(claims: Claims, *, caller: str, callee: str, now: float) -> None:
-    """Raise BadGrant unless the claims are for this caller and callee and are valid at ``now`` (the hub's Unix ms)."""
+    """Raise BadGrant unless a grant (a hub's permission for direct calls) with these claims is for this caller and
+    callee and is valid at ``now`` (the hub's Unix ms)."""
     if claims.caller != caller:
         raise BadGrant("other_caller", f"the grant was issued to {claims.caller[:10]}, not to {caller[:10]}")
     if claims.callee != callee:

@@ -31,7 +31,7 @@ def to_sign(nonce: str, host: str) -> bytes:
 
 
 def secret_of(token: object) -> bytes:
-    """Derive the secret key of the identity that a token stands for.
+    """Derive the secret key of the identity that a WebSocket client's login token stands for.
 
     Args:
         token: ``tok_`` followed by 64 hex digits, as ``broker key token`` prints it.

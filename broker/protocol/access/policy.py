@@ -40,7 +40,7 @@ MAX_CACHED_DECISIONS: Final = 4_096
 MAX_QUOTED_CHARACTERS: Final = 80
 """Maximum number of characters of a peer's own text that an error message quotes."""
 ADMIN: Final = "admin"
-"""The scope that the hub gives to administrators. A config may not define it."""
+"""The name of the scope (permission set) that the hub gives to administrators. A config may not define it."""
 
 Action = Literal["call", "offer", "publish", "subscribe"]
 
@@ -78,7 +78,8 @@ class Scope:
 
 
 class Permissions:
-    """The combined permissions of a set of scopes. Decisions are cached, so a check on the hot path is one lookup."""
+    """The combined permissions of a set of scopes: which operations and topics their holder may call, offer, publish or
+    subscribe to. Decisions are cached, so a check on the hot path is one lookup."""
 
     __slots__ = ("_cache", "_patterns", "everything", "scopes")
 
@@ -129,7 +130,7 @@ class Policy:
     admins: frozenset[str] = frozenset()
     scopes: Mapping[str, Scope] = field(default_factory=dict)
     nodes: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
-    """The names of each NodeId's scopes. Having scopes does not admit a NodeId."""
+    """The names of each NodeId's scopes (permission sets). Having scopes does not admit a NodeId."""
     default: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
@@ -153,12 +154,14 @@ class Policy:
         return node_id in self.admins and node_id not in self.deny
 
     def scopes_of(self, node_id: str) -> tuple[str, ...]:
-        """Return the names of a NodeId's scopes, which the hub attaches to its calls as ``identity.scopes``."""
+        """Return the names of a NodeId's scopes (permission sets), which the hub attaches to its calls as
+        ``identity.scopes``."""
         mine = tuple(self.nodes.get(node_id, ())) or self.default
         return (ADMIN, *mine) if self.is_admin(node_id) else mine
 
     def permissions(self, scopes: tuple[str, ...]) -> Permissions:
-        """Return the combined permissions of these scopes. An undefined scope name allows nothing."""
+        """Return the combined permissions of the scopes (permission sets) with these names. An undefined scope name
+        allows nothing."""
         everything = not self.scopes or ADMIN in scopes
         return Permissions(scopes, [self.scopes[name] for name in scopes if name in self.scopes], everything=everything)
 

@@ -45,7 +45,8 @@ class _ClientConnection(WebSocketConnection):
         self._host, self._token, self._expected_hub = host, token, expected_hub
         self._login: dict[str, str] | None = None
         self.dial_finished = asyncio.Event()
-        """Set when the connection has opened, has been abandoned, or has ended (``reason`` then explains why)."""
+        """An event that is set when the WebSocket connection to the hub has opened, has been abandoned, or has ended
+        (``reason`` then explains why)."""
         self.reason = "the server closed the connection without a response"
 
     def on_ws_connected(self, transport: WSTransport) -> None:
@@ -110,7 +111,8 @@ class WebSocketClient(WebSocketTransport):
     def dial(
         self, token: int, node_id: str, addrs: Sequence[str], relay_urls: Sequence[str] = (), timeout: float = 10.0
     ) -> None:
-        """Start connecting to the URL in ``addrs[0]``. Raise ValueError if it is missing or invalid."""
+        """Start connecting to the hub at the WebSocket URL in ``addrs[0]``. Raise ValueError if it is missing or
+        invalid."""
         url = HubUrl.read(addrs[0] if addrs else "")
         task = asyncio.create_task(self._dial(token, node_id, url, timeout), name="broker-websocket-dial")
         self._dials.add(task)

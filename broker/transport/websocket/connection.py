@@ -23,7 +23,7 @@ __all__ = ["FIRST_NUMBER", "SUBPROTOCOL", "WebSocketConnection", "WebSocketTrans
 
 SUBPROTOCOL: Final = "alkhub.1"
 FIRST_NUMBER: Final = 1 << 62
-"""The lowest number of a WebSocket connection. The numbers of iroh connections never reach it."""
+"""The lowest connection id (``conn``) given to a WebSocket connection. The ids of iroh connections never reach it."""
 MAX_UNSENT_BYTES: Final = 131_072
 """Limit on the unsent bytes that the kernel buffers for a socket. By default it buffers megabytes, which would all
 delay the next call response."""
@@ -45,7 +45,7 @@ RFC_CLOSE_CODES: Final = {
     1008: CloseCode.LIMIT,
     1009: CloseCode.FRAME_TOO_LARGE,
 }
-"""The protocol's close code for each standard WebSocket close code."""
+"""The hub protocol's close code for each standard WebSocket close code."""
 
 
 class WebSocketConnection(FramedSocket, BaseConnection):

@@ -94,13 +94,13 @@ class FramedSocket(WSListener):
         self._control_frames = 0
         self._alive = True
         self._read_space = self._unsent = 0
-        """The free bytes of the read buffer at the last ping. ``_unsent`` is the bytes in the write buffer at that
-        time."""
+        """The free bytes of the WebSocket's read buffer at the last ping, to detect that part of a frame has arrived
+        since. ``_unsent`` is the bytes in the write buffer at that time."""
         self._heartbeat = Alarm(clock, self._send_heartbeat)
         self.paused = False
 
     def on_message(self, data: bytes, text: bool) -> None:
-        """Handle a complete message. ``text`` is False for a binary one."""
+        """Handle a complete WebSocket message. ``text`` is False for a binary one."""
         raise NotImplementedError
 
     def on_round_trip(self, round_trip: float) -> None:
@@ -226,17 +226,20 @@ class FramedSocket(WSListener):
         self._alarm.set(now + PING_SECONDS)
 
     def _has_progressed(self) -> bool:
-        """Return whether part of a frame has arrived or left since the last ping. Pings and pongs wait behind it."""
+        """Return whether part of a WebSocket frame was received or sent since the last ping. That shows a live peer
+        even though pings and pongs are queued behind the frame."""
         unsent = self.ws.underlying_transport.get_write_buffer_size()
         return self._free_read_space() != self._read_space or unsent < self._unsent
 
     def _free_read_space(self) -> int:
-        """Return the free bytes of picows's read buffer. It reports only whole frames, but this changes sooner."""
+        """Return the free bytes of the read buffer of the WebSocket library, picows. The value changes when part of a
+        frame arrives, while picows reports only whole frames."""
         protocol = cast(asyncio.BufferedProtocol, self.ws.underlying_transport.get_protocol())
         return len(memoryview(protocol.get_buffer(-1)))
 
     def _send_heartbeat(self) -> None:
-        """Send an extra ping while a frame may be arriving. If a proxy has buffered that frame, our pings are its
-        sender's only sign of life, and one per interval could just miss the sender's interval."""
+        """Send an extra WebSocket ping as a keep-alive while a frame from the peer may still be arriving. If a proxy
+        has buffered that frame, our pings are its sender's only sign of life, and one per interval could just miss the
+        sender's interval."""
         if self._close_info is None:
             self.ws.send_ping()
