@@ -23,7 +23,8 @@ CALL_CODES: Final = (
     *("OK", "OPERATION_NOT_FOUND", "ACCESS_DENIED", "VALIDATION_ERROR"),
     *("TIMEOUT", "ABORTED", "EXECUTION_ERROR", "UNKNOWN_ERROR"),
 )
-"""Allowed values of the label ``code``. A spoke may answer with any code, so others are counted as UNKNOWN_ERROR."""
+"""Allowed values of the label ``code`` of the RPC call metrics. A spoke may answer with any code, so others are counted
+as UNKNOWN_ERROR."""
 
 
 class _OperationStats:
@@ -73,7 +74,8 @@ class CallStats:
         return self._operations.setdefault(operation, _OperationStats())
 
     def families(self, prefix: str) -> Iterator[Metric]:
-        """Yield the metrics ``PREFIX_calls_total`` and ``PREFIX_call_seconds``."""
+        """Yield the Prometheus metrics for call counts (``PREFIX_calls_total``) and latency
+        (``PREFIX_call_seconds``)."""
         seen = [one for one in (*self._operations.items(), (OTHER, self._other)) if one[1].codes]
         yield CounterTable(
             f"{prefix}_calls",

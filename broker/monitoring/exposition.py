@@ -24,10 +24,12 @@ from prometheus_client.samples import Sample
 __all__ = ["OTHER", "CounterTable", "Histogram", "HistogramTable", "TracedHistogram", "content_type", "encode"]
 
 OTHER: Final = "other"
-"""The label value under which everything beyond a limit on label values is counted."""
+"""The catch-all metric label value, under which topics or operations beyond the limit on distinct labels
+are counted."""
 TRACE_LABEL: Final = "trace_id"
 MAX_TRACE_ID: Final = 120
-"""The longest id, in characters, that gets an exemplar. OpenMetrics allows 128 for the label's name and value."""
+"""The longest trace id, in characters, that is exported as a histogram exemplar. OpenMetrics allows 128 for the label's
+name and value."""
 NO_ESCAPING: Final = "allow-utf-8"
 """The escaping scheme that makes prometheus_client leave names unchanged.
 
@@ -49,7 +51,7 @@ class Histogram:
         self.total += value
 
     def add_many(self, value: float, count: int) -> None:
-        """Record a sample that stands for ``count`` observations."""
+        """Record ``count`` observations of ``value`` in the histogram at once."""
         self.counts[bisect_left(self.bounds, value)] += count
         self.total += value * count
 
@@ -98,7 +100,8 @@ def _escape(value: str) -> str:
 
 
 class FastFamily(Metric):
-    """A metric family that formats its own text lines, for speed. ``samples`` still works for other readers."""
+    """A Prometheus metric family that formats its own text lines, for speed. ``samples`` still works for
+    other readers."""
 
     def lines(self, openmetrics: bool) -> Iterator[str]:
         name = self.name if openmetrics or self.type != "counter" else f"{self.name}_total"
@@ -121,7 +124,8 @@ class FastFamily(Metric):
 
 
 class CounterTable(FastFamily):
-    """A counter family with many series. Each of ``rows`` is (label values, count)."""
+    """A Prometheus counter family with many series, which formats its own text for speed. Each of ``rows`` is (label
+    values, count)."""
 
     def __init__(
         self, name: str, text: str, labels: tuple[str, ...], rows: Sequence[tuple[tuple[str, ...], int]]
@@ -140,7 +144,8 @@ class CounterTable(FastFamily):
 
 
 class HistogramTable(FastFamily):
-    """A histogram family with one label. In OpenMetrics, its buckets have exemplars."""
+    """A Prometheus histogram family with one label, which formats its own text for speed. In OpenMetrics, its buckets
+    have exemplars."""
 
     def __init__(self, name: str, text: str, label: str, rows: Iterable[tuple[str, TracedHistogram]]) -> None:
         super().__init__(name, text, "histogram")

@@ -69,7 +69,8 @@ COUNTERS: Final = {
     ),
     "gossip_dials_failed": ("gossip_dials_failed", "Failed attempts to connect to a gossip peer."),
 }
-"""The extension's counter name and the help text of each unlabelled counter metric, by the metric's name."""
+"""Maps each unlabelled network counter metric to the Rust extension's counter that supplies it, and to its
+help text."""
 BY_DIRECTION: Final = {
     "direct_bytes": ("direct_bytes", "Bytes transferred over direct network paths"),
     "relay_bytes": ("relay_bytes", "Bytes transferred through relay servers"),
@@ -83,7 +84,8 @@ DATAGRAMS_DROPPED: Final = {
     ("out", "too_large"): "datagrams_too_large",
     ("out", "unsupported"): "datagrams_unsupported",
 }
-"""The extension's counter of dropped datagrams for each (direction, reason). ``out`` counts once per receiver."""
+"""Maps the labels (direction, reason) of the dropped datagrams metric to the Rust extension's counter names. ``out``
+counts once per receiver."""
 QUIC: Final = {
     "quic_packets_sent": ("packets_out", "QUIC packets sent, including acknowledgements"),
     "quic_packets_lost": ("packets_lost", "QUIC packets that were declared lost"),

@@ -47,7 +47,7 @@ The server uses aiofastnet because asyncio's own TLS allocates 256 KiB per conne
 OPENMETRICS: Final = "application/openmetrics-text"
 GZIP_FROM_BYTES: Final = 4_096
 GZIP_IN_THREAD_FROM_BYTES: Final = 262_144
-"""The response size from which compression runs in a thread.
+"""The size of a ``/metrics`` response from which its gzip compression runs in a thread.
 
 Above it, blocking the event loop costs more than a thread does. A typical scrape has about 30 KiB.
 """

@@ -22,7 +22,8 @@ BAD_BATCH_REASONS: Final = (
 )
 """Names of the extension's counters of rejected gossip batches. Each is also a value of the label ``reason``."""
 SPOKE_BAD_BATCH_REASONS: Final = ("unreadable", "uninvited", "bad_batches")
-"""Further reasons to reject a gossip batch, which a spoke detects in Python."""
+"""The reasons for rejecting a batch of gossip events that a spoke detects in Python, rather than in the
+Rust extension."""
 SWARM_HELP: Final = {
     "neighbours": "Direct gossip neighbours of this process, summed over all swarms.",
     "batches": "Signed gossip batches of events, by direction (in, out). Head announcements are not counted.",

@@ -8,7 +8,8 @@ from typing import Final
 __all__ = ["MAX_EXPONENT", "backoff_delay"]
 
 MAX_EXPONENT: Final = 16
-"""The most times that the initial delay is doubled. 2**16 exceeds every maximum in use and keeps the numbers small."""
+"""The most times that exponential backoff doubles the initial retry delay. 2**16 exceeds every maximum in use and keeps
+the numbers small."""
 
 
 def backoff_delay(

@@ -71,8 +71,8 @@ class ChunkAssembler:
         self._detail: dict[str, Any] = {}
 
     def add(self, detail: Mapping[str, Any]) -> dict[str, Any] | None:
-        """Add a chunk, and return the complete message if it was the last one. Raises ValueError if that grows too
-        large."""
+        """Add a chunk of a split message, and return the complete message if it was the last one. Raises ValueError if
+        that grows too large."""
         for key, value in detail.items():
             known = self._detail.get(key)
             if isinstance(value, list | dict):

@@ -186,7 +186,8 @@ class Run(Sequence[M]):
 
     @property
     def details(self) -> list[Any]:
-        """The payloads of the events; do not modify the list. Each is None if only the number of events is known."""
+        """The payloads of these consecutive events; do not modify the list. Each is None if only the number of events
+        is known."""
         return [None] * len(self._seqs) if self._payloads is None else self._payloads[0]
 
     def __len__(self) -> int:
@@ -213,14 +214,14 @@ class Run(Sequence[M]):
 
 
 class Places(Run[M]):
-    """An older name of :class:`Run`, kept for compatibility."""
+    """An older name of :class:`Run`, kept for compatibility: a lazy sequence of one publisher's consecutive events."""
 
     __slots__ = ()
 
 
 def _decode_list(text: bytes, length: int, events: int) -> list[Any]:
-    """Parse a batch's JSON array, and check its length: with too few or too many values, events would be
-    misnumbered."""
+    """Parse the JSON array that holds a batch of events, and check its length: with too few or too many values, events
+    would be misnumbered."""
     try:
         values: list[Any] = orjson.loads(text)
     except orjson.JSONDecodeError as error:
@@ -314,7 +315,7 @@ class FrameReader:
         self._buffer = bytearray()
 
     def feed(self, data: bytes) -> list[bytes]:
-        """Add bytes from the stream.
+        """Add bytes from the stream, and return the frames that they complete.
 
         Returns:
             The payloads of the frames that are now complete.
@@ -329,7 +330,7 @@ class FrameReader:
         raise self.fault
 
     def finish(self) -> None:
-        """Signal the end of the stream.
+        """Signal the end of the byte stream, and check that it did not end inside a frame.
 
         Raises:
             FrameError: The stream ended inside a frame (close code 18), or had an earlier fault.

@@ -50,7 +50,7 @@ class Deadlines(Generic[T]):
             heapq.heapify(self._heap)
 
     def next_due(self) -> float | None:
-        """Return the earliest deadline of a live item, or None."""
+        """Return the earliest deadline of an item that is not cancelled, or None."""
         heap = self._heap
         while heap and not heap[0][2].live:
             heapq.heappop(heap)

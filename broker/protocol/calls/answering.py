@@ -57,7 +57,7 @@ ERROR_CODES: frozenset[str] = frozenset(
 
 
 class StartCall(NamedTuple):
-    """Effect: run the handler of an operation.
+    """An instruction from `IncomingCalls` to run an operation's handler for a call that has arrived.
 
     ``timeout`` is in seconds from now, or None for no limit. ``stream`` is False if the caller wants a single response
     even from a streaming operation, and None if the operation's kind decides, as it always does for calls through a
@@ -72,18 +72,20 @@ class StartCall(NamedTuple):
     window: int
     stream: bool | None
     resume: dict[str, Any] | None = None
-    """The id of the original call, if this one resumes a call from a lost direct connection (see docs/protocol.md)."""
+    """Identifies the original call, if the caller is resuming it through the hub after their direct connection was lost
+    (see docs/protocol.md)."""
 
 
 class CancelCall(NamedTuple):
-    """Effect: cancel the handler of a call, because its caller no longer waits for the result."""
+    """An instruction from `IncomingCalls` to cancel the handler of a call, because its caller no longer waits for the
+    result."""
 
     request_id: str
     reason: str
 
 
 class CreditAdded(NamedTuple):
-    """Effect: the stream of this call may send ``n`` more items."""
+    """A notice from `IncomingCalls` that flow control allows a streaming call to send ``n`` more items."""
 
     request_id: str
     n: int
@@ -93,12 +95,14 @@ Effect: TypeAlias = StartCall | CancelCall | CreditAdded | Send
 
 
 class IncomingCalls:
-    """The running calls that arrived on one connection, with the remaining credit of each."""
+    """Tracks the running RPC calls that arrived on one connection, and how many stream items each may still send (its
+    credit)."""
 
     def __init__(self, *, max_running: int = MAX_RUNNING):
         self.stray = 0
         self.peer_gives_credit = True
-        """Whether the peer supports ``call.credit``. If not, only the connection's send queue limits a stream."""
+        """Whether the peer supports flow control for streaming calls (``call.credit``). If not, only the connection's
+        send queue limits a stream."""
         self._max_running = max_running
         self._credit: dict[str, int] = {}
 
@@ -109,7 +113,8 @@ class IncomingCalls:
         return request_id in self._credit
 
     def credit(self, request_id: str) -> int:
-        """Return the number of items that a stream may send now, or 0 if the call has ended."""
+        """Return the number of items that flow control allows a streaming call to send now, or 0 if the
+        call has ended."""
         return self._credit.get(request_id, 0)
 
     def on_requested(self, detail: Any) -> StartCall | Send | None:
@@ -164,7 +169,7 @@ class IncomingCalls:
         return self._credit.pop(request_id, None) is not None
 
     def send_item(self, request_id: str, output: Any) -> list[Effect] | None:
-        """Spend one credit on a stream item and return the message to send.
+        """Return the message that sends one item of a streaming call, and spend one flow control credit on it.
 
         Return None if there is no credit, in which case the handler waits for CreditAdded, and an empty list if the
         call was cancelled.
@@ -178,7 +183,7 @@ class IncomingCalls:
         return [Send("call.responded", {"requestId": request_id, "output": output})]
 
     def finish(self, request_id: str) -> list[Effect]:
-        """End a stream normally. Return the message to send, or nothing if the call was cancelled."""
+        """End a streaming call normally. Return the message to send, or nothing if the call was cancelled."""
         return self._send_final(request_id, "call.completed", {"requestId": request_id})
 
     def fail(self, request_id: str, code: str, message: str, details: Any = None) -> list[Effect]:
@@ -186,8 +191,10 @@ class IncomingCalls:
         return self._send_final(request_id, "call.error", error_detail(request_id, code, message, details))
 
     def pause_streams(self) -> None:
-        """Set every stream's credit to zero after the connection has ended, until its caller resumes it and gives new
-        credit."""
+        """Pause all streaming calls after the connection has ended, by setting their flow control credit to zero.
+
+        Each continues when its caller resumes it and gives new credit.
+        """
         self._credit = dict.fromkeys(self._credit, 0)
 
     def on_connection_lost(self, reason: str = "the connection was lost") -> list[Effect]:
@@ -210,7 +217,7 @@ class IncomingCalls:
 
 
 class CallRefused(Exception):
-    """A ``call.requested`` is rejected with a ``call.error``; the connection stays open."""
+    """Raised to reject an RPC request. The caller gets a ``call.error``, and the connection stays open."""
 
     def __init__(self, code: str, message: str, details: dict[str, Any] | None = None):
         super().__init__(message)
@@ -250,8 +257,11 @@ def parse_timeout(detail: dict[str, Any], now_ms: float | None, max_timeout: flo
 
 
 def parse_credit(detail: dict[str, Any]) -> int | None:
-    """Return a stream's initial credit in items, or None if the caller does not use credit. Raise CallRefused if
-    invalid."""
+    """Return how many items a streaming call's request allows to be sent at first (its ``credit``), or None if the
+    caller does not use credit.
+
+    Raise CallRefused if invalid.
+    """
     credit = detail.get("credit")
     if credit is None or (type(credit) is int and credit >= 0):
         return credit
@@ -259,8 +269,11 @@ def parse_credit(detail: dict[str, Any]) -> int | None:
 
 
 def _parse_resume(detail: dict[str, Any]) -> dict[str, Any] | None:
-    """Return the ``again`` field, which identifies the direct call that is resumed: the callee's ``id``, the
-    ``connection`` id, the ``requestId`` there, and the number of responses received on it (``heard``)."""
+    """Validate and return a request's ``again`` field, which marks it as resuming a call from a lost direct connection.
+
+    It holds the callee's ``id``, the ``connection`` id, the ``requestId`` there, and the number of responses received
+    on it (``heard``).
+    """
     if (again := detail.get("again")) is None:
         return None
     match again:
@@ -272,6 +285,6 @@ def _parse_resume(detail: dict[str, Any]) -> dict[str, Any] | None:
 
 
 def error_detail(request_id: str, code: str, message: str, details: Any = None) -> dict[str, Any]:
-    """Build the detail of a ``call.error`` message."""
+    """Build the payload of a ``call.error`` message."""
     error = {"requestId": request_id, "code": code, "message": message}
     return error if details is None else {**error, "details": details}

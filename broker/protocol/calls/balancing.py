@@ -13,8 +13,11 @@ from broker.protocol.registration import Operation
 __all__ = ["LoadBalancer", "OperationRow", "Provider"]
 
 MAX_SCANNED = 32
-"""Maximum number of providers compared for one call. With more, the least busy of the next 32 in round-robin order is
-picked, so that the cost of a call does not grow with the number of providers."""
+"""Maximum number of an operation's providers whose load is compared when one call is routed.
+
+With more, the least busy of the next 32 in round-robin order is picked, so that the cost of a call does not grow with
+the number of providers.
+"""
 
 
 class OperationRow(NamedTuple):
@@ -40,8 +43,8 @@ P = TypeVar("P", bound=Provider)
 
 
 class LoadBalancer(Generic[P]):
-    """The index from operation ids to their current providers. Its size is bounded by connections times
-    MAX_OPERATIONS."""
+    """Tracks which peers provide each RPC operation, and picks the least busy one for each call. Its size is bounded by
+    connections times MAX_OPERATIONS."""
 
     def __init__(self) -> None:
         self._by_operation: dict[str, _Providers[P]] = {}

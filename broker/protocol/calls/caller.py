@@ -1,4 +1,5 @@
-"""The state machine of a spoke's outgoing calls: builds requests, and turns responses and timeouts into effects.
+"""The state machine of a spoke's outgoing calls: builds requests, and turns responses and timeouts into results and
+errors.
 
 Its inputs are the program's actions (``start``, ``on_consumed``, ``abort``), the peer's messages (``on_message``) and
 time (``tick``).
@@ -45,18 +46,23 @@ MAX_TIMEOUT = 3_600.0
 """Maximum timeout of a call in seconds. A longer one is reduced to this, by the hub too."""
 DEFAULT_WINDOW = 256
 MAX_WINDOW = 65_536
-"""Maximum credit of a stream, which bounds the items in flight to one slow reader. Callers, hubs and callees all reduce
-a larger window to this."""
+"""Maximum flow control window of a streaming call: the most items that may be in flight to one slow caller.
+
+Callers, hubs and callees all reduce a larger window to this.
+"""
 WINDOW_SLACK = 512
-"""Number of items beyond its window after which the caller ends a stream. Our hub does so at 256; this covers hubs that
-do not."""
+"""Number of items by which a provider may exceed a streaming call's flow control window before the caller ends the
+call.
+
+Our hub does so at 256; this covers hubs that do not.
+"""
 DEADLINE_GRACE = 2.0
 """Seconds past a call's deadline for which the caller waits for the hub's own TIMEOUT error."""
 NUMBER_TYPES = (float, int)
 
 
 class CallResolved(NamedTuple):
-    """Effect: a call with a single response has succeeded with ``output``."""
+    """A notice from `OutgoingCalls` that a call with a single response has succeeded with ``output``."""
 
     request_id: str
     output: Any
@@ -78,7 +84,8 @@ class ErrorInfo(NamedTuple):
 
 
 class StreamItem(NamedTuple):
-    """Effect: one item of a stream, or one response to a scatter-gather call, has arrived.
+    """A notice from `OutgoingCalls` that one item of a streaming call, or one response to a scatter-gather call, has
+    arrived.
 
     For a scatter-gather call, ``sender`` is the responding spoke and ``error`` is set if it failed.
     """
@@ -90,15 +97,15 @@ class StreamItem(NamedTuple):
 
 
 class StreamFinished(NamedTuple):
-    """Effect: a stream or scatter-gather call has ended. ``missing`` lists the spokes that did not respond to the
-    latter."""
+    """A notice from `OutgoingCalls` that a streaming or scatter-gather call has ended. ``missing`` lists the spokes
+    that did not respond to the latter."""
 
     request_id: str
     missing: list[Responder]
 
 
 class CallFailed(NamedTuple):
-    """Effect: a call, stream or scatter-gather call has ended with this error."""
+    """A notice from `OutgoingCalls` that a call of any kind has ended with this error."""
 
     request_id: str
     code: str
@@ -107,7 +114,7 @@ class CallFailed(NamedTuple):
 
 
 class Send(NamedTuple):
-    """Effect: send this message to the peer."""
+    """An instruction from an RPC state machine to send this ``call.*`` message to the peer."""
 
     type: str
     detail: dict[str, Any]
@@ -143,12 +150,14 @@ class _OutgoingCall:
         self.window, self.multi_response, self.is_roll_call = window, multi_response, is_roll_call
         self.live, self.exact_deadline = True, exact_deadline
         self.unconsumed = 0
-        """The number of received items that the program has not consumed yet."""
+        """The number of received items of a streaming call that the program has not consumed yet."""
         self.granted = self.max_credit = window
-        """The credit that the sender still holds. ``max_credit`` is its upper limit."""
+        """The number of items that the provider of a streaming call may still send (its credit). ``max_credit`` is its
+        upper limit."""
 
     def credit_limit(self) -> int:
-        """Return the credit that the sender may hold now, given the items that wait for the program."""
+        """Return how many items of a streaming call its provider may be allowed to send now, given those that the
+        program has not consumed yet."""
         return max(min(self.max_credit, self.window - self.unconsumed), 0)
 
 
@@ -254,8 +263,10 @@ class OutgoingCalls:
                 return []
 
     def on_consumed(self, request_id: str, n: int = 1) -> list[Effect]:
-        """Record that the program has consumed ``n`` stream items. Return a ``call.credit`` once half the window is
-        free."""
+        """Record that the program has consumed ``n`` items of a streaming call.
+
+        Return a ``call.credit`` message, which allows more, once half the window is free.
+        """
         call = self._calls.get(request_id)
         if call is None or not call.multi_response or call.is_roll_call:
             return []
@@ -276,8 +287,9 @@ class OutgoingCalls:
         return [Send("call.aborted", {"requestId": request_id, "reason": reason})]
 
     def reroute_stream(self, request_id: str, max_credit: int) -> int:
-        """Limit a stream that moves to another route to ``max_credit`` items in flight, and return its initial credit
-        there.
+        """Reset flow control for a streaming call that switches between a direct connection and the hub. Return the
+        number of items that the provider may send at first on the new route, where at most ``max_credit`` may be in
+        flight.
 
         Items that still wait for the program count against the window.
         """

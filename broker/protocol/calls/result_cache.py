@@ -40,9 +40,9 @@ __all__ = [
 ]
 
 MAX_FINISHED_CALLS: Final = MAX_CALLS
-"""Maximum number of finished calls that are cached for one connection."""
+"""Maximum number of finished calls whose responses a callee caches for one direct (spoke-to-spoke) connection."""
 MAX_BYTES: Final = 33_554_432
-"""Maximum size of the cached responses of all connections.
+"""Maximum total size of the call responses that a callee caches for all its direct (spoke-to-spoke) connections.
 
 Beyond it, a stream that holds more than its share evicts its own oldest item; otherwise the call that has gone longest
 without a response loses its oldest one. Both are the most likely to have been received, and no stream crowds out other
@@ -51,24 +51,30 @@ calls.
 FRAME_OVERHEAD_BYTES: Final = 128
 """Bytes of bookkeeping that are charged for each cached response, because a stream can have very many small items."""
 MAX_CONNECTIONS: Final = 256
-"""Maximum number of connections in the cache, which covers all open ones and those that closed recently."""
+"""Maximum number of direct (spoke-to-spoke) connections, open or recently closed, for which a callee caches call
+responses."""
 MAX_CONNECTIONS_PER_CALLER: Final = 16
-"""Maximum number of cached connections of one caller. It allows a reconnect every 2 s, and keeps one caller from
-filling the cache by reconnecting."""
+"""Maximum number of one caller's direct connections for which a callee caches call responses.
+
+It allows a reconnect every 2 s, and keeps one caller from filling the cache by reconnecting.
+"""
 RETENTION_SECONDS: Final = 30.0
-"""Seconds for which a closed connection's results are cached: several times what a caller needs to notice a
-dead path."""
+"""Seconds for which a callee keeps call responses cached after their direct connection has closed.
+
+That is several times what a caller needs to notice a dead path.
+"""
 
 
 class ResumeStatus(Enum):
-    """The outcome of resuming a call for which no cached responses can be delivered."""
+    """The reason why a callee has no cached responses for a call that is resumed after a lost direct connection."""
 
     NEW = "the request never arrived"
     UNKNOWN = "the call may have run, but not all of its responses are cached"
 
 
 class CallResults:
-    """The state of one direct call, with the responses that its caller may not have received."""
+    """The state of one incoming call on a direct (spoke-to-spoke) connection, with the responses that its caller may
+    not have received."""
 
     __slots__ = (
         *("bytes", "confirmed", "frames", "last_evicted", "items", "connection"),
@@ -79,21 +85,27 @@ class CallResults:
         self.connection, self.request_id, self.operation, self.stream = connection, request_id, operation, stream
         self.running = True
         self.frames: list[tuple[float, bytes]] = []
-        """The cached frames, each with its number on the connection. The final response has the number ``inf``, because
-        a caller that received it does not resume the call."""
+        """The call's cached responses, encoded, each with its number among all responses sent on the connection.
+
+        The final response has the number ``inf``, because a caller that received it does not resume the call.
+        """
         self.bytes = 0
         self.last_evicted: float = 0
-        """The number of the newest response of this call that was removed from the cache."""
+        """The number, counted over all responses on the connection, of this call's newest response that has left the
+        cache."""
         self.items = self.confirmed = 0
-        """The number of items that a stream has produced. ``confirmed`` counts those for which the caller has given
-        credit."""
+        """The number of items that a streaming call has produced. ``confirmed`` counts those for which the caller has
+        given credit."""
         self.resumed = self.lost = False
-        """Whether the caller has resumed the call. ``lost`` is set if a response was then evicted before it was
-        delivered."""
+        """Whether the caller has resumed the call through the hub after losing the direct connection.
+
+        ``lost`` is set if a response was then evicted before it was delivered.
+        """
 
 
 class ConnectionResults:
-    """The cached calls and the response counter of one direct connection of one caller."""
+    """The call responses that a callee has cached for one direct (spoke-to-spoke) connection, and the count of those
+    sent."""
 
     __slots__ = ("caller", "calls", "closed_at", "connection_id", "finished", "last_dropped", "sealed", "sent")
 
@@ -101,16 +113,19 @@ class ConnectionResults:
         self.caller, self.connection_id = caller, connection_id
         self.calls: dict[str, CallResults] = {}
         self.finished: deque[tuple[int, str]] = deque()
-        """The (number of the final response, request id) of the finished calls, oldest first."""
+        """The connection's finished calls that are still cached, oldest first, as (number of the final response,
+        request id)."""
         self.sent = 0
         self.last_dropped = 0
-        """The number of the final response of the newest call that was evicted from ``finished``."""
+        """The number, counted over all responses on the connection, of the newest final response whose call was evicted
+        from ``finished``."""
         self.sealed = False
         self.closed_at: float | None = None
 
 
 class ResultCache:
-    """One spoke's cache of the responses that it sent on direct connections."""
+    """A spoke's cache of the call responses that it sent on direct connections, so that callers can resume after losing
+    one."""
 
     def __init__(self) -> None:
         self._connections: dict[tuple[str, str], ConnectionResults] = {}
@@ -122,8 +137,8 @@ class ResultCache:
         return len(self._connections)
 
     def open(self, caller: str, connection: str) -> ConnectionResults | None:
-        """Start caching for a new connection. Return None if the caller has used this id before, or a connection limit
-        is reached."""
+        """Start caching call responses for a new direct connection. Return None if the caller has used this id before,
+        or a connection limit is reached."""
         key = (caller, connection)
         of_caller = sum(one == caller for one, _connection in self._connections)
         if (
@@ -136,15 +151,19 @@ class ResultCache:
         return results
 
     def begin_call(self, results: ConnectionResults, request_id: str, operation: str, *, stream: bool = False) -> bool:
-        """Register an incoming call. Return False if it must not run, because its id is known or the connection is
-        sealed."""
+        """Register an incoming call, so that its responses are cached.
+
+        Return False if it must not run, because its id is known or the connection is sealed (the caller has begun to
+        resume its calls through the hub).
+        """
         if results.sealed or request_id in results.calls:
             return False
         results.calls[request_id] = CallResults(results, request_id, operation, stream=stream)
         return True
 
     def drop(self, results: ConnectionResults, request_id: str) -> None:
-        """Remove a call that its caller has aborted or fully received, and so will not resume."""
+        """Remove a call's cached responses, because its caller has aborted or fully received it, and so will not resume
+        it."""
         if (call := results.calls.pop(request_id, None)) is not None:
             self._evict(call, len(call.frames))
 
@@ -165,8 +184,11 @@ class ResultCache:
         self._store(call, call.connection.sent, item)
 
     def on_credit(self, results: ConnectionResults, request_id: str, n: Any) -> None:
-        """Evict the ``n`` stream items that the caller confirms by giving credit. Credit beyond the items sent is
-        ignored."""
+        """Remove from the cache the ``n`` stream items that a caller's flow control message (``call.credit``) confirms
+        as received.
+
+        Credit beyond the items sent is ignored.
+        """
         call = results.calls.get(request_id)
         if call is not None and call.stream and type(n) is int and n > 0:
             call.confirmed = min(call.confirmed + n, call.items)
@@ -185,12 +207,13 @@ class ResultCache:
                 self.drop(results, evicted_id)
 
     def on_closed(self, results: ConnectionResults, now: float) -> None:
-        """Record that a connection has closed, which starts its retention period."""
+        """Record that a direct connection has closed, so that its cached responses expire after `RETENTION_SECONDS`."""
         if results.closed_at is None:
             results.closed_at = now
 
     def forget(self, results: ConnectionResults) -> None:
-        """Remove a connection, so that later resumes get UNKNOWN. Calls that were already resumed continue."""
+        """Remove a direct connection's cached responses, so that later attempts to resume its calls get UNKNOWN. Calls
+        that were already resumed continue."""
         results.sealed = True
         del self._connections[results.caller, results.connection_id]
         for call in list(results.calls.values()):
@@ -203,7 +226,9 @@ class ResultCache:
     def resume(
         self, caller: str, connection: str, request_id: str, received: int, operation: str
     ) -> ResumeStatus | CallResults:
-        """Look up a call that ``caller`` resumes after ``received`` responses, and seal its connection.
+        """Look up the cached responses of a call that ``caller`` resumes through the hub after losing a direct
+        connection. ``received`` counts the responses that it got there. From now on, requests on that connection are
+        ignored.
 
         If the request had arrived, return its results, to be read with :meth:`pop_response` and released with
         :meth:`drop`.
@@ -243,8 +268,8 @@ class ResultCache:
         return frame
 
     def tick(self, now: float) -> list[ConnectionResults]:
-        """Remove and return the connections whose retention has expired. Their calls that were not resumed can be
-        cancelled."""
+        """Remove and return the closed connections whose responses have been cached for `RETENTION_SECONDS`. Their
+        calls that were not resumed can be cancelled."""
         old = [
             one
             for one in self._connections.values()

@@ -61,12 +61,16 @@ __all__ = [
 ]
 
 MAX_REMEMBERED_ABORTS = 4_096
-"""Number of aborted legs that are remembered in order to reject their late child calls; more than one batch of messages
-can hold."""
+"""Number of aborted requests to providers that the hub remembers, in order to reject nested calls that their handlers
+make late.
+
+It is more than one batch of messages can hold.
+"""
 MAX_CODE_LENGTH = 64
-"""Maximum characters of an error code that is forwarded; a longer one becomes UNKNOWN_ERROR."""
+"""Maximum characters of a provider's error code that the hub forwards to the caller; a longer one becomes
+UNKNOWN_ERROR."""
 MAX_REASON_LENGTH = 1_024
-"""Maximum characters of an abort reason that is forwarded."""
+"""Maximum characters of the reason in a ``call.aborted`` that the hub forwards."""
 MAX_QUOTED_LENGTH = 80
 """Maximum characters of a peer's text that are quoted in one of the hub's error messages."""
 
@@ -79,24 +83,29 @@ _RETRYABLE: Final = {"retryable": True}
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CallLimits:
-    """The limits of a call table. Times are in seconds, and windows count responses."""
+    """The hub's limits on the RPC calls that it routes. Times are in seconds, and windows count responses."""
 
     in_flight_per_peer: int = 1_024
-    """Maximum calls of one caller, and maximum legs of one provider. The hub itself is limited only by
-    ``in_flight``."""
+    """Maximum calls in flight from one caller, and maximum requests in flight to one provider. The hub itself is
+    limited only by ``in_flight``."""
     in_flight: int = 100_000
-    """Maximum number of legs in the whole table; each takes about 1 kB."""
+    """Maximum number of requests that the hub has in flight to all providers together; each takes about 1 kB."""
     default_timeout: float = 30.0
     max_timeout: float = 3_600.0
     window: int = 256
     max_window: int = MAX_WINDOW
     slack: int = 256
-    """Number of responses beyond its window after which a stream is ended. It lets providers without credit support
-    send short streams."""
+    """Number of responses by which a provider may exceed a streaming call's flow control window before the hub ends the
+    call.
+
+    It lets providers without credit support send short streams.
+    """
 
     def check_capacity(self, caller: CallPeer, spokes: list[CallPeer], legs: int) -> None:
-        """Raise a retryable CallRefused if a call to ``spokes`` would exceed a limit, given that the table has ``legs``
-        legs."""
+        """Raise a retryable CallRefused if one more call to ``spokes`` would exceed a limit on calls in flight.
+
+        ``legs`` is the number of requests that the hub has in flight to all providers.
+        """
         limit = self.in_flight_per_peer
         if len(caller.calls) >= limit and caller.peer != HUB:
             raise CallRefused(
@@ -115,7 +124,8 @@ class CallLimits:
 
 @dataclass(slots=True)
 class SendToPeer:
-    """Effect: send a message to a peer. A message for ``HUB`` goes to the hub's own operations."""
+    """An instruction from the hub's call table to send a message to a peer. A message for ``HUB`` goes to the hub's own
+    operations."""
 
     peer: Peer
     type: str
@@ -124,8 +134,8 @@ class SendToPeer:
 
 @dataclass(slots=True)
 class CallEnded:
-    """Effect: a call has ended, with ``OK`` or an error code. Refused calls are reported too, without an
-    ``answerer``."""
+    """A notice from the hub's call table that a call has ended, with ``OK`` or an error code. Refused calls are
+    reported too, without an ``answerer``."""
 
     operation: str
     kind: Kind | None
@@ -139,7 +149,8 @@ class CallEnded:
 
 @dataclass(slots=True)
 class SendHubError:
-    """Effect: send a ``hub.error`` to a peer whose mistake does not end its connection."""
+    """An instruction from the hub's call table to send a ``hub.error`` to a peer whose mistake does not end its
+    connection."""
 
     peer: Peer
     code: str
@@ -151,7 +162,8 @@ Effect: TypeAlias = SendToPeer | CallEnded | SendHubError
 
 
 class CallPeer(Provider):
-    """A connected peer in the call table: its operations and legs as a provider, and its calls as a caller."""
+    """The hub's RPC state for one connected peer: the operations that it provides, the requests that it is working on,
+    and its own calls."""
 
     __slots__ = ("calls", "live", "outgoing_legs", "peer")
 
@@ -169,7 +181,7 @@ class CallPeer(Provider):
 
 
 class RoutedCall:
-    """A call that the hub has accepted, under the caller's request id, with its legs."""
+    """An RPC call that the hub has accepted, with the requests (``legs``) that it has forwarded to providers for it."""
 
     __slots__ = (
         *("auto_window", "caller", "windowed", "kind", "legs", "live"),
@@ -195,11 +207,14 @@ class RoutedCall:
         self.missing: list[CallPeer] | None = [] if is_roll_call else None
         """For a scatter-gather call, the providers that disconnected without responding. None for other calls."""
         self.streaming = not is_roll_call and (kind == "subscription" if stream is None else stream)
-        """Whether the call ends with ``call.completed`` instead of its first response."""
+        """Whether the call returns a stream of responses, which ends with ``call.completed``, instead of a
+        single one."""
         self.windowed = self.streaming and kind == "subscription"
-        """Whether the call streams from a subscription operation, so that its responses are limited by credit."""
+        """Whether the call's responses are subject to flow control, which applies when it streams from a subscription
+        operation."""
         self.auto_window = 0
-        """The window for which the hub itself gives credit, if the caller does not; otherwise 0."""
+        """The flow control window, in responses, that the hub maintains for a streaming call whose caller sends no
+        credit; otherwise 0."""
 
     def missing_responders(self) -> list[dict[str, Any]]:
         """Return the providers that have not responded to a scatter-gather call: the disconnected ones, then the late
@@ -208,7 +223,8 @@ class RoutedCall:
         return [spoke.to_json() for spoke in (*(self.missing or ()), *late)]
 
     def remove_leg(self, leg: Leg) -> None:
-        """Remove one leg from the call and from its provider; the other legs continue."""
+        """Remove the request to one provider from this call and from that provider; the requests to other providers
+        continue."""
         del self.legs[leg.id], leg.spoke.legs[leg.id]
         self.caller.outgoing_legs -= 1
 
@@ -222,7 +238,7 @@ class Leg:
         self.id, self.call, self.spoke = id, call, spoke
         self.credit = credit
         self.children: dict[RoutedCall, None] | None = None
-        """The calls that the provider made while handling this leg, oldest first."""
+        """The nested calls that the provider made while handling this request, oldest first."""
 
     def add_child(self, child: RoutedCall) -> None:
         child.parent = self
@@ -238,7 +254,7 @@ class Leg:
 
 
 class CallTable:
-    """The providers and the calls in flight of one hub.
+    """The hub's RPC router: a state machine that forwards calls to providers and tracks each one until it ends.
 
     ``leg_prefix`` starts every leg id. It must differ from those of earlier runs, so that a response from before a
     restart matches nothing. ``stray`` counts messages about unknown calls: late responses, races with an abort, and
@@ -255,7 +271,7 @@ class CallTable:
         self._aborted: dict[str, None] = {}
         self._legs_made = 0
         self.legs = 0
-        """The total number of legs of all calls in flight."""
+        """The number of unfinished requests that the hub has forwarded to providers, over all calls."""
         self._calls = 0
 
     def __len__(self) -> int:
@@ -263,13 +279,16 @@ class CallTable:
         return self._calls
 
     def in_flight(self, peer: Peer) -> int:
-        """Return the number of unfinished legs at this provider, which is the load that balancing compares."""
+        """Return the number of unfinished requests that the hub has forwarded to this provider, which is the load that
+        balancing compares."""
         spoke = self._peers.get(peer)
         return len(spoke.legs) if spoke else 0
 
     def outgoing_legs(self, peer: Peer) -> int:
-        """Return the number of unfinished legs of this peer's own calls. A scatter-gather call has one for each
-        provider."""
+        """Return the number of unfinished requests that the hub has forwarded to providers for this peer's calls.
+
+        A scatter-gather call has one for each provider.
+        """
         spoke = self._peers.get(peer)
         return spoke.outgoing_legs if spoke else 0
 
@@ -281,7 +300,8 @@ class CallTable:
     # Providers
 
     def register(self, peer: Peer, node_id: str, name: str | None, registration: Registration) -> None:
-        """Add a peer, or replace its operations. Calls in flight are not affected."""
+        """Add a peer as a caller and provider, or replace the operations that it provides. Calls in flight are not
+        affected."""
         spoke = self._peers.get(peer)
         if spoke is None:
             spoke = self._peers[peer] = CallPeer(peer, node_id, name)
@@ -344,7 +364,7 @@ class CallTable:
             ]
 
     def on_aborted(self, peer: Peer, detail: Any, now: float) -> list[Effect]:
-        """Handle ``call.aborted``: a caller cancels its call, or a provider gives up a leg and the caller receives
+        """Handle ``call.aborted``: a caller cancels its call, or a provider gives up a request and the caller receives
         ABORTED."""
         request_id = request_id_of(detail, "call.aborted")
         reason = detail.get("reason")
@@ -361,7 +381,8 @@ class CallTable:
         return effects
 
     def on_credit(self, peer: Peer, detail: Any, now: float) -> list[Effect]:
-        """Handle a caller's ``call.credit``: forward it to the provider, up to the maximum window."""
+        """Handle a caller's ``call.credit``, which allows more stream items: forward it to the provider, up to the
+        maximum window."""
         request_id = request_id_of(detail, "call.credit")
         spoke = self._peers.get(peer)
         call = spoke.calls.get(request_id) if spoke else None
@@ -434,7 +455,7 @@ class CallTable:
     # Disconnects, deadlines and undeliverable messages
 
     def on_disconnected(self, peer: Peer, now: float) -> list[Effect]:
-        """Remove a disconnected peer: abort the calls that it made, and fail the legs that it was working on."""
+        """Remove a disconnected peer: abort the calls that it made, and fail the requests that it was working on."""
         spoke = self._peers.pop(peer, None)
         effects: list[Effect] = []
         if spoke is None:
@@ -471,7 +492,8 @@ class CallTable:
         return self._deadlines.next_due()
 
     def on_undeliverable(self, send: SendToPeer, reason: str, now: float, *, retryable: bool = True) -> list[Effect]:
-        """Fail the call or leg whose message ``send`` did not fit the peer's queue or a frame.
+        """Fail the call, or the request to one provider, whose message ``send`` did not fit the peer's send queue or a
+        frame.
 
         The returned effects must be carried out before those that followed ``send``.
         """
@@ -561,8 +583,10 @@ class CallTable:
         )
 
     def _initial_window(self, call: RoutedCall, detail: dict[str, Any]) -> int:
-        """Return the provider's initial credit for a call, and set ``auto_window`` if the hub has to give further
-        credit."""
+        """Return how many responses the provider of a call may send at first (its initial credit).
+
+        Set the call's ``auto_window`` if the hub has to give further credit.
+        """
         credit = parse_credit(detail)
         if not call.streaming:
             return 1
@@ -571,7 +595,10 @@ class CallTable:
         return min(credit, self.limits.max_window)
 
     def _find_parent(self, caller: CallPeer, id: Any) -> Leg | None:
-        """Return the caller's leg with the id ``id``, if any. Raise CallRefused if that leg was recently aborted."""
+        """Return the forwarded request ``id`` that ``caller`` was handling when it made a nested call, if any.
+
+        Raise CallRefused if that request was recently aborted.
+        """
         if id is None:
             return None
         if not isinstance(id, str):
@@ -583,7 +610,8 @@ class CallTable:
     # Continuing and ending a call
 
     def _find_leg(self, peer: Peer, detail: Any, type: str) -> Leg | None:
-        """Return the leg of this peer that a response names, or count the message as stray and return None."""
+        """Return the forwarded request that a provider's response answers, or count the message as stray and return
+        None."""
         request_id = request_id_of(detail, type)
         spoke = self._peers.get(peer)
         leg = spoke.legs.get(request_id) if spoke is not None else None
@@ -592,8 +620,8 @@ class CallTable:
         return leg
 
     def _count_item(self, leg: Leg, now: float, effects: list[Effect]) -> None:
-        """Charge one forwarded stream item to the leg's credit, and end the stream if the provider is too
-        far over it."""
+        """Charge one forwarded stream item to its provider's flow control credit, and end the call if the provider is
+        too far over it."""
         call = leg.call
         leg.credit -= 1
         if call.auto_window and leg.credit <= call.auto_window // 2:
@@ -603,14 +631,15 @@ class CallTable:
             self._fail(call, "EXECUTION_ERROR", message, None, now, effects)
 
     def _fail(self, call: RoutedCall, code: str, message: str, details: Any, now: float, effects: list[Effect]) -> None:
-        """End a call on the hub's initiative: send the caller an error, and abort the call's legs."""
+        """End a call on the hub's initiative: send the caller an error, and abort the requests to its providers."""
         effects.append(
             SendToPeer(call.caller.peer, "call.error", error_detail(call.request_id, code, message, details))
         )
         self._abort(self._remove(call, code, now, effects), message, now, effects)
 
     def _fail_leg(self, leg: Leg, code: str, message: str, details: Any, now: float, effects: list[Effect]) -> None:
-        """Report a leg's error to the caller and remove the leg, without sending its provider an abort."""
+        """Report to the caller that the request to one provider has failed, and remove that request without sending an
+        abort."""
         call = leg.call
         error = error_detail(call.request_id, code, message, details)
         if call.missing is not None:
@@ -627,7 +656,7 @@ class CallTable:
         self._remove_roll_call_leg(leg, now, effects)
 
     def _remove_roll_call_leg(self, leg: Leg, now: float, effects: list[Effect]) -> None:
-        """Remove one leg of a scatter-gather call, and end the call if it was the last."""
+        """Remove the request to one provider from a scatter-gather call, and end the call if it was the last."""
         call = leg.call
         call.remove_leg(leg)
         self.legs -= 1
@@ -640,7 +669,7 @@ class CallTable:
         self._abort(self._remove(call, code, now, effects), "no answer by the deadline", now, effects)
 
     def _remove(self, call: RoutedCall, code: str, now: float, effects: list[Effect]) -> dict[str, Leg]:
-        """Remove a call from the table, append CallEnded, and return its legs.
+        """Remove a call from the table, append CallEnded, and return its requests to providers (its legs).
 
         The legs must be aborted unless their own response ended the call, in which case their child calls continue.
         """
@@ -663,7 +692,8 @@ class CallTable:
         return legs
 
     def _abort(self, legs: dict[str, Leg], reason: str, now: float, effects: list[Effect]) -> None:
-        """Send ``call.aborted`` for removed legs, and abort their child calls to any depth.
+        """Send ``call.aborted`` to the providers of these removed requests, and abort the nested calls that they made,
+        to any depth.
 
         It iterates instead of recursing, because a chain of calls can be as long as the table.
         """

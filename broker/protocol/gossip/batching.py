@@ -23,12 +23,17 @@ from typing import Final
 __all__ = ["ACK_SLACK", "MAX_DELAY", "MAX_TRACKED_MESSAGES", "BatchDelay"]
 
 ACK_SLACK: Final = 0.005
-"""Seconds of tolerance before an acknowledgement counts as late, for the hub's batching of them and for scheduling
-jitter."""
+"""Seconds of tolerance before a gossip publisher considers the hub's acknowledgement late, and starts to delay its
+messages.
+
+It allows for the hub's batching of acknowledgements and for scheduling jitter.
+"""
 MAX_DELAY: Final = 0.05
-"""The most seconds that a gossip message is delayed. It is less than iroh-gossip takes to suspect a loss."""
+"""The most seconds that a publisher delays a gossip message to collect more events. It is less than iroh-gossip takes
+to suspect a loss."""
 MAX_TRACKED_MESSAGES: Final = 64
-"""The most unacknowledged messages whose send time is remembered. Only the oldest is checked for lateness."""
+"""The most unacknowledged gossip messages whose send time a publisher remembers. Only the oldest is checked for
+lateness."""
 
 
 class BatchDelay:
@@ -43,7 +48,7 @@ class BatchDelay:
         self._min_ack_time = math.inf
 
     def on_sent(self, seq: int, now: float) -> None:
-        """Record that all events up to ``seq`` have been sent into the swarm."""
+        """Record that all events up to sequence number ``seq`` have been sent by gossip."""
         self._sent_at = now
         if len(self._in_flight) < MAX_TRACKED_MESSAGES:
             self._in_flight.append((seq, now))
@@ -63,8 +68,8 @@ class BatchDelay:
         self._min_ack_time = math.inf
 
     def delay(self, now: float) -> float:
-        """Return the seconds that the next message should wait unless an acknowledgement arrives first; 0 to send it
-        now."""
+        """Return the seconds that the publisher's next gossip message should wait unless an acknowledgement arrives
+        first; 0 to send it now."""
         if not self._in_flight or now - self._in_flight[0][1] <= 2 * self._min_ack_time + ACK_SLACK:
             return 0.0
         return min(MAX_DELAY, max(0.0, self._sent_at + MAX_DELAY - now))  # rounding can exceed MAX_DELAY

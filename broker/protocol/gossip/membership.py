@@ -1,4 +1,5 @@
-"""A spoke's state machine for one topic's swarm: when it joins, when it relies on gossip, and what it tells the hub.
+"""A spoke's state machine for one topic's gossip swarm: when it joins, when it relies on gossip, and what it tells the
+hub.
 
 Rules:
 1. A spoke counts as joined when it has a neighbour and has received `HEARTBEATS_TO_JOIN` hub heartbeats since the last
@@ -52,39 +53,49 @@ __all__ = [
 ]
 
 HEARTBEATS_TO_JOIN: Final = 2
-"""The heartbeats that a spoke must receive after its last new neighbour before it counts as joined.
+"""The number of hub heartbeats that a spoke must receive after its last new gossip neighbour before it counts as having
+joined the swarm.
 
 Plumtree sends over all new edges and prunes those that deliver a duplicate. A burst at that moment prunes too many, and
 events then arrive half a second late (docs/decisions/0006).
 """
 NEIGHBOUR_RESET_PERIOD: Final = 5.0
-"""Seconds after joining in which a new neighbour restarts the count of heartbeats. Without this limit a spoke might
-never finish joining a swarm that many others are joining."""
+"""Seconds after a spoke enters a gossip swarm during which each new neighbour restarts its count towards
+`HEARTBEATS_TO_JOIN`.
+
+Without this limit a spoke might never finish joining a swarm that many others are joining.
+"""
 SILENCE_TIMEOUT: Final = 5.0
-"""Seconds without any gossip message after which a spoke returns to the stream. A legacy hub sends a heartbeat every
-two."""
+"""Seconds without any gossip message after which a spoke falls back to receiving the topic from the hub. A legacy hub
+sends a heartbeat every two."""
 HEARTBEAT_TIMEOUT: Final = 7.0
-"""Seconds without a hub heartbeat (three of them) after which a spoke returns to the stream, even if other messages
-arrive."""
+"""Seconds without a hub heartbeat in a gossip swarm (three missed) after which a spoke falls back to receiving the
+topic from the hub, even if other gossip arrives."""
 ISOLATION_TIMEOUT: Final = 1.0
-"""Seconds without a neighbour after which a spoke returns to the stream. A lost neighbour is normally
-replaced sooner."""
+"""Seconds without a gossip neighbour after which a spoke falls back to receiving the topic from the hub. A lost
+neighbour is normally replaced sooner."""
 MIGRATION_TIMEOUT: Final = 3.0
-"""Seconds that a spoke has to join a swarm's new generation before it returns to the stream."""
+"""Seconds that a spoke has to join the gossip swarm that replaces its current one after a ban, before it falls back to
+receiving the topic from the hub."""
 BOOTSTRAP_REQUEST_INTERVAL: Final = 2.0
-"""Seconds between a spoke's requests for bootstrap peers. Jitter adds up to half, since all spokes lose a swarm
-together."""
+"""Seconds between a spoke's requests to the hub for peers through which to join a gossip swarm.
+
+Jitter adds up to half, since all spokes lose a swarm together.
+"""
 OVERRUN_REPORT_INTERVAL: Final = 0.2
-"""The minimum seconds between a spoke's reports of an overrun, so that one wave counts once (pacing.py)."""
+"""The minimum seconds between a spoke's reports to the hub that its gossip receive queue overflowed, so that one wave
+counts once (pacing.py)."""
 MAX_RETRY_CONTACTS: Final = 2
-"""The number of the hub's contacts that a spoke uses when it retries a join. Each join displaces five neighbours."""
+"""The number of the peers named by the hub that a spoke contacts when it retries joining a gossip swarm. Each join
+displaces five neighbours."""
 MAX_KNOWN_PEERS: Final = 32
-"""The most peers that a spoke remembers as bootstrap for the time when the hub is disconnected."""
+"""The most gossip peers that a spoke remembers, in order to rejoin a swarm while the hub is disconnected."""
 
 
 @dataclass(frozen=True, slots=True)
 class Invited:
-    """Input: the hub invites this spoke to a swarm, or sends new bootstrap peers for one it knows (``topic.swarm``).
+    """An input to `Membership`: the hub invites this spoke to a gossip swarm, or sends new bootstrap peers for one it
+    knows (``topic.swarm``).
 
     ``bootstrap`` and ``hubs`` are NodeIds.
     """
@@ -99,22 +110,23 @@ class Invited:
 
 @dataclass(frozen=True, slots=True)
 class Dismissed:
-    """Input: the hub tells this spoke to leave the swarm, or the program wants the topic by stream only."""
+    """An input to `Membership`: the spoke must leave the topic's gossip swarm, because the hub says so or the program
+    wants delivery from the hub only."""
 
 
 @dataclass(frozen=True, slots=True)
 class GossipRequested:
-    """Input: the program asks for gossip delivery of this topic."""
+    """An input to `Membership`: the program asks for gossip delivery of this topic."""
 
 
 @dataclass(frozen=True, slots=True)
 class SwarmRefused:
-    """Input: the hub refuses to open a swarm for this topic."""
+    """An input to `Membership`: the hub refuses to open a gossip swarm for this topic."""
 
 
 @dataclass(frozen=True, slots=True)
 class NeighbourChanged:
-    """Input: a neighbour in the swarm ``id`` has connected (``up``) or disconnected."""
+    """An input to `Membership`: a neighbour in the gossip swarm ``id`` has connected (``up``) or disconnected."""
 
     id: str
     node_id: str
@@ -123,38 +135,40 @@ class NeighbourChanged:
 
 @dataclass(frozen=True, slots=True)
 class MessageReceived:
-    """Input: a verified message has arrived from the swarm ``id``."""
+    """An input to `Membership`: a verified message has arrived from the gossip swarm ``id``."""
 
     id: str
 
 
 @dataclass(frozen=True, slots=True)
 class HeartbeatReceived:
-    """Input: a hub's heartbeat has arrived from the swarm ``id``."""
+    """An input to `Membership`: a hub's heartbeat has arrived from the gossip swarm ``id``."""
 
     id: str
 
 
 @dataclass(frozen=True, slots=True)
 class Overrun:
-    """Input: messages from the swarm ``id`` were dropped because this program read them too slowly."""
+    """An input to `Membership`: messages from the gossip swarm ``id`` were dropped because this program read them too
+    slowly."""
 
     id: str
 
 
 @dataclass(frozen=True, slots=True)
 class HubUp:
-    """Input: the spoke has connected to the hub and has sent its subscriptions."""
+    """An input to the gossip `Membership` state machine: the spoke has connected to the hub and has sent its
+    subscriptions."""
 
 
 @dataclass(frozen=True, slots=True)
 class HubDown:
-    """Input: the connection to the hub has closed."""
+    """An input to the gossip `Membership` state machine: the spoke's connection to the hub has closed."""
 
 
 @dataclass(frozen=True, slots=True)
 class MembershipTick:
-    """Input: the time returned by `Membership.next_due` has come."""
+    """A timer input to the gossip `Membership` state machine: the time returned by `Membership.next_due` has come."""
 
 
 Event = (
@@ -174,7 +188,7 @@ Event = (
 
 @dataclass(frozen=True, slots=True)
 class JoinSwarm:
-    """Effect: join the swarm ``id`` through the ``bootstrap`` peers."""
+    """An instruction from `Membership` to join the gossip swarm ``id`` through the ``bootstrap`` peers."""
 
     id: str
     bootstrap: tuple[str, ...]
@@ -182,7 +196,7 @@ class JoinSwarm:
 
 @dataclass(frozen=True, slots=True)
 class JoinPeers:
-    """Effect: contact more peers of a swarm that the spoke is in already."""
+    """An instruction from `Membership` to contact more peers of a gossip swarm that the spoke is in already."""
 
     id: str
     bootstrap: tuple[str, ...]
@@ -190,14 +204,15 @@ class JoinPeers:
 
 @dataclass(frozen=True, slots=True)
 class LeaveSwarm:
-    """Effect: leave the swarm ``id``."""
+    """An instruction from `Membership` to leave the gossip swarm ``id``."""
 
     id: str
 
 
 @dataclass(frozen=True, slots=True)
 class SendState:
-    """Effect: send this spoke's membership state to the hub (``topic.swarm``)."""
+    """An instruction from `Membership` to tell the hub whether this spoke has joined the gossip swarm
+    (``topic.swarm``)."""
 
     generation: int
     joined: bool
@@ -210,14 +225,18 @@ class SendState:
 
 @dataclass(frozen=True, slots=True)
 class Resubscribe:
-    """Effect: resubscribe from the current positions, so that the stream continues where gossip ended."""
+    """An instruction from `Membership` to subscribe at the hub again, so that the hub delivers the topic from where
+    gossip ended."""
 
 
 Effect = JoinSwarm | JoinPeers | LeaveSwarm | SendState | Resubscribe
 
 
 class _Generation:
-    """A spoke's state in one generation of a swarm: its neighbours, known peers and the times of the last messages."""
+    """A spoke's state in one gossip swarm: its neighbours, known peers and the times of the last messages.
+
+    A topic's swarm is replaced by a new *generation*, with a new id, when a member is banned.
+    """
 
     __slots__ = (
         "bootstrap",
@@ -239,28 +258,33 @@ class _Generation:
         self.bootstrap: tuple[str, ...] = ()
         self.hubs = invitation.hubs
         self.managed = self.needs_spoke = False
-        """Whether the hub watches its members' progress, and whether only spokes count as neighbours (rule 7)."""
+        """Whether the hub tracks the progress of the gossip swarm's members, so that silence is no sign of failure.
+
+        ``needs_spoke`` is whether only other spokes, and not hubs, count as neighbours (rule 7 of this module).
+        """
         self.neighbours: dict[str, None] = {}
         self.since = now
         self.isolated_since: float | None = now
         self.received_at: float | None = None
         self.heartbeat_at = now
         self.heartbeats = 0
-        """The number of heartbeats received since the last new neighbour."""
+        """The number of hub heartbeats that the spoke has received in the gossip swarm since it last gained a
+        neighbour."""
         self.on_invitation(invitation, now)
 
     @property
     def linked(self) -> bool:
-        """Whether at least one neighbour is another spoke rather than a hub."""
+        """Whether at least one of the spoke's gossip neighbours is another spoke rather than a hub."""
         return any(node_id not in self.hubs for node_id in self.neighbours)
 
     @property
     def is_isolated(self) -> bool:
-        """Whether the spoke has no neighbour, not counting hubs if it `needs_spoke`."""
+        """Whether the spoke has no neighbour in the gossip swarm, not counting hubs if it `needs_spoke`."""
         return not (self.linked if self.needs_spoke else self.neighbours)
 
     def is_receiving(self, *, hub_connected: bool) -> bool:
-        """Return whether the swarm reliably reaches this spoke. Heartbeats are required only if ``hub_connected``."""
+        """Return whether the gossip swarm reliably reaches this spoke. Heartbeats are required only if
+        ``hub_connected``."""
         receiving = self.heartbeats >= HEARTBEATS_TO_JOIN if hub_connected else self.received_at is not None
         return receiving and not self.is_isolated
 
@@ -293,7 +317,8 @@ class _Generation:
             self.isolated_since = now
 
     def expires_at(self) -> float | None:
-        """Return the time at which the spoke must fall back to the stream unless a message or neighbour arrives."""
+        """Return when the spoke must fall back from gossip to delivery by the hub, unless a message or neighbour
+        arrives first."""
         dues = [] if self.isolated_since is None else [self.isolated_since + ISOLATION_TIMEOUT]
         if not self.managed:
             received_at = self.since if self.received_at is None else self.received_at
@@ -302,7 +327,8 @@ class _Generation:
 
 
 class Membership:
-    """A spoke's state machine for one topic's swarm. Pass inputs to `handle` and carry out the effects that it returns.
+    """A spoke's state machine for joining and leaving one topic's gossip swarm. Pass inputs to `handle` and carry out
+    the effects that it returns.
 
     Args:
         jitter: Returns a random number from 0 to 1.
@@ -316,30 +342,33 @@ class Membership:
         self._request_at = 0.0
         self._overrun_at = float("-inf")
         self._hub_returned = False
-        """Whether the hub has reconnected and has sent no invitation since."""
+        """Whether the spoke has reconnected to the hub and has had no invitation to the gossip swarm since."""
         self.joined = False
-        """Whether the swarm reliably reaches this spoke, and a connected hub has been told so."""
+        """Whether the topic's gossip swarm reliably reaches this spoke, and a connected hub has been told so."""
         self.wanted = False
         """Whether the program has asked for gossip delivery of the topic."""
         self.mode: Mode | None = None
-        """The swarm's mode, as the hub last announced it."""
+        """Who feeds the gossip swarm, as the hub last announced: the publishers (``gossip``), the hub (``hub``) or
+        nobody (``standby``)."""
         self._reserve: Invited | None = None
 
     # -- queries
 
     @property
     def idle(self) -> bool:
-        """Whether the spoke neither is in nor wants a swarm, so that this state machine can be discarded."""
+        """Whether the spoke neither is in nor wants a gossip swarm, so that this state machine can be discarded."""
         return self._current is None and not self.wanted and self._reserve is None
 
     @property
     def in_reserve(self) -> bool:
-        """Whether the hub has told this spoke to stay on the stream."""
+        """Whether the hub delivers the topic to this spoke itself, and has told it to join the gossip swarm only during
+        a hub outage."""
         return self._reserve is not None
 
     @property
     def ids(self) -> tuple[str, ...]:
-        """The ids of the swarms to publish into: the joined generation, and the next one once it has a neighbour.
+        """The ids of the gossip swarms to publish into: the one that the spoke has joined, and its replacement once the
+        spoke has a neighbour there.
 
         While the hub is disconnected a neighbour is enough: there is no better route, and the hub's absence may explain
         the silence.
@@ -355,11 +384,12 @@ class Membership:
 
     @property
     def _needs_bootstrap(self) -> bool:
-        """Whether the spoke should periodically ask the hub for bootstrap peers."""
+        """Whether the spoke should periodically ask the hub for peers through which to join the gossip swarm."""
         return not self.joined and self._reserve is None and (self._current is not None or self.wanted)
 
     def next_due(self) -> float | None:
-        """Return the next time at which a `MembershipTick` has work to do, or None."""
+        """Return when the spoke's next gossip timeout or retry is due, so that `handle` needs a `MembershipTick`; or
+        None."""
         if self._hub_connected:
             dues = [self._next.since + MIGRATION_TIMEOUT] if self._next is not None else []
             if self.joined and self._current is not None:
@@ -374,7 +404,8 @@ class Membership:
     # -- inputs
 
     def handle(self, event: Event, now: float) -> list[Effect]:
-        """Apply one input, and return the effects to carry out, in order."""
+        """Apply one input to the spoke's gossip membership, and return the actions that the caller must carry out, in
+        order."""
         match event:
             case MessageReceived(id):
                 return self._on_message(id, now, is_heartbeat=False)
@@ -409,7 +440,8 @@ class Membership:
         return self._check_joined(now)
 
     def _on_overrun(self, id: str, now: float) -> list[Effect]:
-        """Report an overrun to the hub, unless the spoke has not joined and so gets the events by stream anyway."""
+        """Tell the hub that the spoke's gossip receive queue overflowed, unless it has not joined the swarm and so gets
+        the events from the hub anyway."""
         known = self._current is not None and self._current.id == id
         if not (self._hub_connected and self.joined and known) or now < self._overrun_at + OVERRUN_REPORT_INTERVAL:
             return []
@@ -427,13 +459,14 @@ class Membership:
 
     @property
     def _linked(self) -> bool:
-        """Whether the newest generation has another spoke as a neighbour. Always false for a legacy hub, which does not
-        ask."""
+        """Whether another spoke is a neighbour in the topic's newest gossip swarm. Always false for a legacy hub, which
+        does not ask."""
         swarm = self._next or self._current
         return swarm is not None and swarm.managed and swarm.linked
 
     def _check_joined(self, now: float) -> list[Effect]:
-        """Report to the hub if a generation has just begun to reach this spoke, and leave the previous one."""
+        """Tell the hub if a gossip swarm has just begun to reach this spoke reliably, and leave the swarm that it
+        replaces."""
         if self._next is not None and self._next.is_receiving(hub_connected=self._hub_connected):
             assert self._current is not None
             old, self._current, self._next = self._current, self._next, None
@@ -498,14 +531,15 @@ class Membership:
         return [*effects, JoinSwarm(invitation.id, invitation.bootstrap)]
 
     def _cancel_migration(self, swarm: _Generation) -> list[Effect]:
-        """Abandon a migration to another generation if the hub has invited the spoke to its current one again."""
+        """Abandon the move to a replacement gossip swarm if the hub has invited the spoke to its current one again."""
         if swarm is self._current and self._next is not None:
             other, self._next = self._next, None
             return [LeaveSwarm(other.id)]
         return []
 
     def _drop_swarms(self) -> list[Effect]:
-        """Leave every generation, and resubscribe so that the stream continues where gossip ended."""
+        """Leave the topic's gossip swarms, and resubscribe so that the hub delivers the topic from where
+        gossip ended."""
         resubscribe: list[Effect] = [Resubscribe()] if self.joined and self._hub_connected else []
         left = [LeaveSwarm(swarm.id) for swarm in (self._current, self._next) if swarm is not None]
         self.joined, self._current, self._next = False, None, None
@@ -565,7 +599,8 @@ class Membership:
         return []
 
     def _fall_back_to_stream(self, now: float) -> list[Effect]:
-        """Stop relying on a swarm that no longer reaches this spoke: ask for new peers and resubscribe."""
+        """Stop relying on a gossip swarm that no longer reaches this spoke: ask the hub for new peers and resubscribe
+        there."""
         assert self._current is not None
         was_joined, self.joined = self.joined, False
         self._current.received_at, self._current.heartbeats = None, 0

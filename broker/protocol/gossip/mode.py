@@ -27,24 +27,29 @@ __all__ = [
 DeliverySetting = Literal["auto", "stream", "gossip"]
 
 MIN_SUBSCRIBERS: Final = 8
-"""The fewest subscribers for which ``auto`` uses gossip. Below that it saves nothing, since a sender in a swarm serves
-five neighbours itself."""
+"""The fewest subscribers that a topic needs before the hub automatically moves it to gossip.
+
+Below that it saves nothing, since a sender in a swarm serves five neighbours itself.
+"""
 MIN_COST: Final = 0.01
-"""The fraction of the stream budget below which a topic never moves to gossip, whatever the other topics cost."""
+"""The fraction of the hub's delivery budget (`StreamBudget`) below which a topic is too cheap to move to gossip,
+whatever the other topics cost."""
 RETURN_DIVISOR: Final = 3.0
-"""A topic returns from gossip to streams when all streams together would cost less than the budget divided by this."""
+"""The hysteresis factor for leaving gossip: a topic returns to delivery by the hub when the hub's total load would then
+be below its `StreamBudget` divided by this."""
 RETURN_DELAY: Final = 10.0
-"""Seconds for which a gossip topic must stay cheap before it returns to streams."""
+"""Seconds for which a gossip topic's traffic must stay low before the hub delivers it by stream again."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StreamBudget:
-    """The load that the streams of all topics together may put on the hub before topics move to gossip."""
+    """The load that the hub may take on by sending each subscriber its own copy of events, before it moves topics to
+    gossip."""
 
     uplink_bytes: float
-    """The budget for outgoing bytes a second."""
+    """The bytes a second that the hub may send to subscribers before it moves topics to gossip."""
     deliveries: float
-    """The budget for deliveries a second; an event counts once for each subscriber."""
+    """The events a second that the hub may send, counted once for each subscriber, before it moves topics to gossip."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,19 +57,20 @@ class TopicLoad:
     """A topic's current traffic and number of subscribers."""
 
     subscribers: int
-    """The number of subscribers that can gossip, whether or not they do now."""
+    """The number of the topic's subscribers that support gossip, whether or not they use it now."""
     events: float
-    """Events published a second."""
+    """The number of events published on the topic each second."""
     bytes: float
-    """Bytes published a second."""
+    """The number of bytes published on the topic each second."""
 
     def cost(self, budget: StreamBudget) -> float:
-        """Return the fraction of the budget that delivering this topic by stream would use."""
+        """Return the fraction of the hub's delivery budget that sending this topic to each subscriber separately would
+        use."""
         return self.subscribers * max(self.bytes / budget.uplink_bytes, self.events / budget.deliveries)
 
 
 class ModeSelector:
-    """Decides whether one topic is delivered by stream or by gossip.
+    """Decides whether one topic is delivered by stream (from the hub to each subscriber) or by gossip.
 
     ``setting`` is the configured mode, ``gossip`` is the current decision, and ``switches`` counts its changes.
     """
@@ -93,7 +99,7 @@ class ModeSelector:
 
     @property
     def mode(self) -> Mode:
-        """The mode of the topic's swarm.
+        """Who feeds events into the topic's gossip swarm: nobody, the publishers or the hub.
 
         It is "standby" while streams deliver the topic. It is "gossip", with publishers as members, if the
         configuration, a program or another hub asked for gossip. It is "hub" if ``auto`` chose gossip: publishers then
@@ -105,7 +111,7 @@ class ModeSelector:
 
     @property
     def uplink_limited(self) -> bool:
-        """Whether the topic moved to gossip because of the hub's uplink (see `limit_uplink`)."""
+        """Whether the topic moved to gossip because the hub's outgoing bandwidth was saturated (see `limit_uplink`)."""
         return self._budget is not self._configured_budget
 
     def pin(self, peer: int) -> bool:
@@ -118,7 +124,8 @@ class ModeSelector:
         return True
 
     def unpin(self, peer: int) -> None:
-        """Withdraw the request for gossip of a connection that has closed or returned to the stream."""
+        """Withdraw a connection's request to keep the topic on gossip, because it has closed or returned to stream
+        delivery."""
         self._pins.discard(peer)
         self._sharing_hubs.discard(peer)
 
@@ -134,34 +141,37 @@ class ModeSelector:
         self._switch(True)
 
     def start_gossip(self) -> None:
-        """Switch to gossip unless the topic is configured for streams, for example when a restarted hub finds its
-        spokes still in the swarm."""
+        """Switch the topic to gossip unless the topic is configured for streams, for example when a restarted hub finds
+        its spokes still in the swarm."""
         if self.setting != "stream":
             self._switch(True)
 
     def limit_uplink(self, bandwidth: float) -> None:
-        """Switch to gossip until the topic's streams would fit an uplink of ``bandwidth`` bytes a second."""
+        """Switch the topic to gossip until sending it to each subscriber would fit a hub uplink of ``bandwidth`` bytes
+        a second."""
         self._budget = replace(
             self._configured_budget, uplink_bytes=min(bandwidth, self._configured_budget.uplink_bytes)
         )
         self.start_gossip()
 
     def note_busy(self) -> None:
-        """Restart the delay before a return to streams, because a burst is still on its way to the members."""
+        """Postpone the topic's return from gossip to stream delivery, because a burst is still on its way to the
+        subscribers."""
         self._cheap_since = None
 
     def return_to_stream(self) -> None:
-        """Switch back to streams because gossip has not helped."""
+        """Switch the topic back to stream delivery by the hub, because gossip has not helped."""
         self._switch(False)
 
     def disable_gossip(self) -> None:
-        """Switch to streams for good, whatever they cost and whoever asks for gossip."""
+        """Switch the topic to stream delivery by the hub for good, whatever that costs and whoever asks for gossip."""
         self.setting = "stream"
         self._pins.clear()
         self._switch(False)
 
     def evaluate(self, load: TopicLoad, now: float, *, others: float = 0.0) -> bool:
-        """Reconsider the delivery mode, and return whether it has changed. Call this once a second.
+        """Decide again between stream and gossip delivery for the topic, and return whether the choice has changed.
+        Call this once a second.
 
         Args:
             others: The fraction of the budget that the other topics' streams use.
@@ -192,7 +202,8 @@ class ModeSelector:
 
 
 def select_modes(topics: Iterable[tuple[str, ModeSelector, TopicLoad]], budget: StreamBudget, now: float) -> list[str]:
-    """Reconsider the delivery modes of all topics together, and return the topics whose mode has changed.
+    """Decide again between stream and gossip delivery for all topics together, and return the topics whose mode has
+    changed.
 
     The most expensive topics move to gossip first, and the cheapest return first. Call this once a second.
     """

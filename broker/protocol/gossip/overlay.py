@@ -1,4 +1,5 @@
-"""The hub's state machine for one topic's swarm: who is invited, who has joined, and whose stream is therefore stopped.
+"""The hub's state machine for one topic's gossip swarm: who is invited, who has joined, and so no longer needs its own
+copy of the events from the hub (its *stream*).
 
 Rules:
 1. A spoke is sent an `Invite` when it is admitted, when the generation, the allow lists or the mode change, and when it
@@ -56,46 +57,65 @@ __all__ = [
 ]
 
 BOOTSTRAP_PEERS: Final = 2
-"""The number of members that an invitation names besides the hub, and through which the hub itself joins.
+"""The number of existing members, besides the hub, through which an invited spoke joins a gossip swarm. The hub itself
+joins through as many.
 
 Each one forwards the join to others, which all drop a neighbour for the newcomer. With more, spokes that arrive
 together lose neighbours faster than they find them (docs/decisions/0006).
 """
 CANDIDATE_PEERS: Final = 5
-"""The number of spokes in an invitation that does not name the hub. The spoke tries two, and the others if
-those fail."""
+"""The number of spokes that an invitation to a gossip swarm offers as bootstrap peers if it does not offer the hub.
+
+The spoke tries two, and the others if those fail.
+"""
 BOOTSTRAP_POOL_SIZE: Final = 64
-"""The number of most recently joined members from which bootstrap peers are drawn."""
+"""The number of a gossip swarm's most recently joined members from which the hub draws bootstrap peers for
+newcomers."""
 STREAM_OVERLAP: Final = 0.5
-"""Seconds for which a new member gets events by both stream and gossip. Its neighbours need some round trips to add it
-to their broadcast trees."""
+"""Seconds for which the hub keeps sending a topic's events to a spoke that has just joined the topic's gossip swarm.
+
+Its neighbours need some round trips to add it to their broadcast trees.
+"""
 MIGRATION_TIMEOUT: Final = 10.0
-"""Seconds that members have to move to a new generation or back to the stream. A spoke dials new neighbours
-within 5."""
+"""Seconds that the hub gives a gossip swarm's members to move to a replacement swarm, or back to delivery by the hub.
+
+A spoke dials new neighbours within 5.
+"""
 CONVERGENCE_TIMEOUT: Final = 10.0
-"""Seconds within which an invited spoke is expected to have joined, if it can join at all."""
+"""Seconds within which a spoke invited to a gossip swarm is expected to have joined, if it can join at all."""
 MIN_INVITATION_INTERVAL: Final = 1.0
-"""The minimum seconds between answers to one spoke's requests for bootstrap peers. A correct spoke asks every two; this
-bounds the work that a faulty one can cause."""
+"""The minimum seconds between the hub's answers to one spoke's requests for gossip bootstrap peers.
+
+A correct spoke asks every two; this bounds the work that a faulty one can cause.
+"""
 SMALL_SWARM_SIZE: Final = 3
-"""The most members of a swarm in which all can be the hub's direct neighbours (gossip_ext/src/gossip/protocol.rs)."""
+"""The largest size of a gossip swarm at which all members can be the hub's direct neighbours
+(gossip_ext/src/gossip/protocol.rs)."""
 MAX_JOIN_ATTEMPTS: Final = 3
-"""The number of failed attempts to join after which a spoke is first left on the stream. After each backoff it gets
-one."""
+"""The number of failed attempts to join a gossip swarm after which a spoke must back off, and is served by the hub
+meanwhile.
+
+After each backoff it gets one more attempt.
+"""
 JOIN_ATTEMPT_TIME: Final = 3.0
-"""Seconds after an invitation in which a spoke is assumed to be looking for neighbours."""
+"""Seconds after its invitation to a gossip swarm in which a spoke is assumed to be still looking for neighbours."""
 READY_RATIO: Final = 10
-"""A swarm counts as formed when it has this many joined members for each one that is still joining."""
+"""The number of joined members, for each one that is still joining, at which a gossip swarm counts as formed."""
 REJOIN_BACKOFF: Final = (4.0, 16.0, 64.0, 256.0, 600.0)
-"""Seconds that a spoke waits on its stream before each attempt to rejoin a swarm. A slow member starts at the second
-value. A spoke that has been a member for as long as the last value starts again at the first."""
+"""Seconds before each new invitation to a gossip swarm, for a spoke that lagged in it or failed to join.
+
+A slow member starts at the second value. A spoke that has been a member for as long as the last value starts again at
+the first.
+"""
 MAX_INFORMED_NODES: Final = 20_000
-"""The most NodeIds remembered as knowing a generation's swarm id. Beyond that, every NodeId is assumed to know it."""
+"""The most NodeIds that the hub remembers as having been told a gossip swarm's secret id. Beyond that, every NodeId is
+assumed to know it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Admit:
-    """Input: a connection can gossip and may read the topic, so it should be invited to the swarm.
+    """An input to `Overlay`: a connection supports gossip and may read the topic, so it should be invited to the gossip
+    swarm.
 
     ``subscribes`` is false if it only publishes. ``kind`` is "released" for a legacy spoke (without the capability
     ``gossip/2``), "spoke" for a current one, or "hub".
@@ -109,14 +129,15 @@ class Admit:
 
 @dataclass(frozen=True, slots=True)
 class Linked:
-    """Input: a spoke reports that it has another spoke as a neighbour."""
+    """An input to `Overlay`: a spoke reports that it has another spoke as a gossip neighbour."""
 
     peer: int
 
 
 @dataclass(frozen=True, slots=True)
 class MemberLagged:
-    """Input: a member is ``slow``, or else receives nothing from the swarm (progress.py)."""
+    """An input to `Overlay`: a gossip swarm member has fallen behind, because it is ``slow`` or else receives nothing
+    (progress.py)."""
 
     peer: int
     slow: bool
@@ -124,14 +145,16 @@ class MemberLagged:
 
 @dataclass(frozen=True, slots=True)
 class ModeChanged:
-    """Input: the swarm's mode has changed to "standby", "hub" or "gossip"."""
+    """An input to `Overlay`: the source of the gossip swarm's events has changed to nobody ("standby"), the hub ("hub")
+    or the publishers ("gossip")."""
 
     mode: Mode
 
 
 @dataclass(frozen=True, slots=True)
 class Joined:
-    """Input: a connection reports that it receives this generation of the swarm."""
+    """An input to `Overlay`: a peer reports that it has joined the gossip swarm numbered ``generation`` and receives
+    its messages."""
 
     peer: int
     generation: int
@@ -139,56 +162,61 @@ class Joined:
 
 @dataclass(frozen=True, slots=True)
 class NotJoined:
-    """Input: a connection reports that it does not receive the swarm."""
+    """An input to `Overlay`: a peer reports that the gossip swarm's messages do not reach it."""
 
     peer: int
 
 
 @dataclass(frozen=True, slots=True)
 class BootstrapRequested:
-    """Input: a connection asks for new peers through which to join the swarm."""
+    """An input to `Overlay`: a connection asks for new peers through which to join the gossip swarm."""
 
     peer: int
 
 
 @dataclass(frozen=True, slots=True)
 class Revoke:
-    """Input: a connection has unsubscribed from the topic, and should leave the swarm."""
+    """An input to `Overlay`: a connection has unsubscribed from the topic, and should leave its gossip swarm."""
 
     peer: int
 
 
 @dataclass(frozen=True, slots=True)
 class MemberDisconnected:
-    """Input: a member's connection to the hub has closed. The spoke may still be in the swarm."""
+    """An input to `Overlay`: a gossip swarm member's connection to the hub has closed. The spoke may still be in the
+    swarm."""
 
     peer: int
 
 
 @dataclass(frozen=True, slots=True)
 class Banned:
-    """Input: these NodeIds must no longer receive the topic."""
+    """An input to `Overlay`: these NodeIds are banned, and must no longer receive the topic by gossip."""
 
     node_ids: frozenset[str]
     generation: int
-    """The next generation of the swarm. It is started only if a banned NodeId knew the current one."""
+    """The number of the gossip swarm that replaces the current one to shut out the banned NodeIds. It is started only
+    if a banned NodeId knew the current one."""
     agreed: bool = False
-    """Whether the cluster is at that generation already, so that it is started in any case."""
+    """Whether the cluster has already moved to the replacement gossip swarm, so that this hub must follow
+    in any case."""
 
 
 @dataclass(frozen=True, slots=True)
 class AllowListsChanged:
-    """Input: the list of allowed publishers, or of the hubs that may sign for others, has changed."""
+    """An input to `Overlay`: the list of publishers allowed in the gossip swarm, or of the hubs that may sign for
+    others, has changed."""
 
 
 @dataclass(frozen=True, slots=True)
 class EndSwarm:
-    """Input: the topic returns to streams, so all members should leave."""
+    """An input to `Overlay`: the topic returns to stream delivery by the hub, so all members should leave its gossip
+    swarm."""
 
 
 @dataclass(frozen=True, slots=True)
 class OverlayTick:
-    """Input: the time returned by `Overlay.next_due` has come."""
+    """A timer input to the hub's gossip swarm state machine: the time returned by `Overlay.next_due` has come."""
 
 
 Event = (
@@ -210,7 +238,8 @@ Event = (
 
 @dataclass(frozen=True, slots=True)
 class Invite:
-    """Effect: invite a connection to the current generation, through the ``bootstrap`` NodeIds (``topic.swarm``).
+    """An instruction from `Overlay` to invite a peer to the topic's gossip swarm, through the ``bootstrap`` NodeIds
+    (``topic.swarm``).
 
     With ``reserve`` the spoke joins only while it has no hub.
     """
@@ -222,49 +251,52 @@ class Invite:
 
 @dataclass(frozen=True, slots=True)
 class Dismiss:
-    """Effect: tell a connection to leave the swarm (``topic.swarm`` without an id)."""
+    """An instruction from `Overlay` to tell a peer to leave the gossip swarm (``topic.swarm`` without an id)."""
 
     peer: int
 
 
 @dataclass(frozen=True, slots=True)
 class StopStream:
-    """Effect: stop sending the topic to this connection by stream, since gossip now reaches it."""
+    """An instruction from `Overlay` to stop sending the topic to this connection by stream, since gossip now reaches
+    it."""
 
     peer: int
 
 
 @dataclass(frozen=True, slots=True)
 class ResumeStream:
-    """Effect: send the topic to this connection by stream again."""
+    """An instruction from `Overlay` that the hub send the topic's events to this peer itself again, instead of relying
+    on gossip."""
 
     peer: int
 
 
 @dataclass(frozen=True, slots=True)
 class JoinGeneration:
-    """Effect: the hub joins this generation of the swarm."""
+    """An instruction from `Overlay` that the hub join the topic's gossip swarm numbered ``generation``."""
 
     generation: int
 
 
 @dataclass(frozen=True, slots=True)
 class LeaveGeneration:
-    """Effect: the hub leaves this generation of the swarm."""
+    """An instruction from `Overlay` that the hub leave the topic's gossip swarm numbered ``generation``."""
 
     generation: int
 
 
 @dataclass(frozen=True, slots=True)
 class SwarmFinished:
-    """Effect: the swarm has ended and all members have left, so the state machine can be discarded."""
+    """A notice from `Overlay` that the gossip swarm has ended and all members have left, so the state machine can be
+    discarded."""
 
 
 Effect = Invite | Dismiss | StopStream | ResumeStream | JoinGeneration | LeaveGeneration | SwarmFinished
 
 
 class _OverlayMember:
-    """The hub's record of one connection that has been admitted to a swarm."""
+    """The hub's record of one connection that has been admitted to a gossip swarm."""
 
     __slots__ = (
         "attempts",
@@ -288,31 +320,40 @@ class _OverlayMember:
     def __init__(self, admit: Admit) -> None:
         self.node_id, self.subscribes, self.kind = admit.node_id, admit.subscribes, admit.kind
         self.linked = False
-        """Whether the member has reported another spoke as its neighbour."""
+        """Whether the gossip swarm member has reported another spoke as its neighbour."""
         self.hub_in_bootstrap = False
-        """Whether the member's last invitation named the hub as a bootstrap peer."""
+        """Whether the member's last invitation to the gossip swarm named the hub as a bootstrap peer."""
         self.attempts = self.strikes = 0
-        """The member's failed attempts to join since it last joined, and the times that it was put in reserve."""
+        """The member's failed attempts to join the gossip swarm since it last joined.
+
+        ``strikes`` counts the times that it was suspended from the swarm, and selects its backoff.
+        """
         self.retry_at: float | None = None
-        """The time at which a member that is in reserve for failing or lagging is invited again."""
+        """The time at which a spoke that was suspended from the gossip swarm, for lagging or failing to join, is
+        invited again."""
         self.joined_generation = 0
-        """The generation that the member reports having joined, or 0."""
+        """The number of the gossip swarm (its generation) that the member reports having joined, or 0."""
         self.joined_at = 0.0
-        """The time at which the member last reported having joined."""
+        """The time at which the member last reported having joined the gossip swarm."""
         self.invited_at = float("-inf")
         self.invite_at: float | None = None
-        """The time of a deferred invitation, for a member that asked again too soon after the last one."""
+        """The time of a deferred invitation to the gossip swarm, for a member that asked again too soon after the last
+        one."""
         self.converges_by: float | None = None
-        """The time by which the member should have joined. Repeated invitations do not extend it, so a spoke that can
-        never join does not keep the heartbeats fast."""
+        """The time by which the invited member should have joined the gossip swarm.
+
+        Repeated invitations do not extend it, so a spoke that can never join does not keep the heartbeats fast.
+        """
         self.stream_stopped = False
         self.stop_stream_at: float | None = None
         self.resume_stream_at: float | None = None
-        """The latest time at which a slow member's stream resumes."""
+        """The latest time at which the hub resumes sending the topic itself to a member that was too slow for the
+        gossip swarm."""
 
 
 class Overlay:
-    """The hub's state machine for one topic's swarm. Pass inputs to `handle` and carry out the effects that it returns.
+    """The hub's state machine for the membership of one topic's gossip swarm. Pass inputs to `handle` and carry out the
+    effects that it returns.
 
     Args:
         hub: This hub's NodeId.
@@ -334,13 +375,14 @@ class Overlay:
         self._hub, self._choose = hub, choose
         self.generation = generation
         self.entered: list[int] = []
-        """The generations that the hub is in; the current one is last."""
+        """The numbers (generations) of the topic's gossip swarms that the hub is in; the current one is last."""
         self.ending = False
         self._members: dict[int, _OverlayMember] = {}
         self._informed: set[str] = set()
         self._all_informed = inherited
         self._migration_deadline: float | None = None
-        """The time by which the current migration, or the end of the swarm, must be complete."""
+        """The time by which the members must have moved to the replacement gossip swarm, or have left one that is
+        ending."""
 
     def __len__(self) -> int:
         return len(self._members)
@@ -351,7 +393,7 @@ class Overlay:
     # -- queries
 
     def may_know_id(self, node_id: str) -> bool:
-        """Return whether a NodeId may have been told the current generation's swarm id."""
+        """Return whether a NodeId may have been told the secret id of the current gossip swarm."""
         return self._all_informed or node_id in self._informed
 
     def is_stream_stopped(self, peer: int) -> bool:
@@ -359,37 +401,40 @@ class Overlay:
         return (member := self._members.get(peer)) is not None and member.stream_stopped
 
     def members(self) -> list[int]:
-        """Return all admitted connections, whether or not they have joined."""
+        """Return all connections admitted to the gossip swarm, whether or not they have joined it."""
         return list(self._members)
 
     def joined(self) -> list[int]:
-        """Return the connections that have joined the current generation."""
+        """Return the connections that have joined the topic's current gossip swarm."""
         return [peer for peer, member in self._members.items() if member.joined_generation == self.generation]
 
     @property
     def has_receivers(self) -> bool:
-        """Whether any member receives a generation of this swarm. If none does, events sent into it only delay
-        heartbeats."""
+        """Whether any member receives messages from the topic's current or previous gossip swarm. If none does, events
+        sent into it only delay heartbeats."""
         return any(member.joined_generation or member.stream_stopped for member in self._members.values())
 
     def kind(self, peer: int) -> str | None:
-        """Return whether a member is a legacy spoke ("released"), a "spoke" or a "hub"; None if it is no member."""
+        """Return the kind of a gossip swarm member: "released" (a spoke without ``gossip/2``), "spoke" or "hub"; None
+        if it is no member."""
         return None if (member := self._members.get(peer)) is None else member.kind
 
     def contacts(self) -> list[int]:
-        """Return the members among which the hub should have a neighbour: those linked to other spokes, else all
-        joined."""
+        """Return the gossip swarm members from which the hub should pick its own neighbours.
+
+        These are the members that have another spoke as a neighbour or, if there are none, all that have joined.
+        """
         return [peer for peer, member in self._members.items() if member.linked] or self.joined()
 
     @property
     def has_legacy_members(self) -> bool:
-        """Whether a spoke without ``gossip/2`` has joined. Such a spoke leaves unless it receives regular
-        heartbeats."""
+        """Whether an older spoke, without the capability ``gossip/2``, has joined the gossip swarm. Such a spoke leaves
+        unless it receives regular heartbeats."""
         return any(member.kind == "released" and member.joined_generation for member in self._members.values())
 
     def is_forming(self, now: float) -> bool:
-        """Return whether enough subscribers are still joining to be worth waiting for: more than one per `READY_RATIO`
-        joined."""
+        """Return whether enough subscribers are still joining the gossip swarm to be worth waiting for: more than one
+        per `READY_RATIO` joined."""
         subscribers = [member for member in self._members.values() if member.subscribes]
         waiting = (
             member for member in subscribers if not member.joined_generation and (member.linked or not member.attempts)
@@ -398,7 +443,8 @@ class Overlay:
         return joining * READY_RATIO > sum(bool(member.joined_generation) for member in subscribers)
 
     def is_converging(self, now: float) -> bool:
-        """Return whether a recently invited member that heartbeats can reach is waiting for them."""
+        """Return whether a spoke that is joining the gossip swarm waits for the hub's heartbeats, and can be reached by
+        them."""
         waiting = (
             member
             for member in self._members.values()
@@ -408,11 +454,13 @@ class Overlay:
 
     @property
     def subscriber_count(self) -> int:
-        """The number of members that subscribe, and that the hub would otherwise serve by stream."""
+        """The number of gossip swarm members that subscribe to the topic, and that the hub would otherwise serve by
+        stream."""
         return sum(member.subscribes for member in self._members.values())
 
     def next_due(self) -> float | None:
-        """Return the next time at which an `OverlayTick` has work to do, or None."""
+        """Return when the gossip swarm's next timeout or deferred invitation is due, so that `handle` needs an
+        `OverlayTick`; or None."""
         times = (
             at
             for member in self._members.values()
@@ -426,12 +474,13 @@ class Overlay:
     # -- inputs
 
     def begin(self) -> list[Effect]:
-        """Start the swarm, and return the effect by which the hub joins its first generation."""
+        """Start the topic's gossip swarm, and return the instruction for the hub to join it."""
         self.entered.append(self.generation)
         return [JoinGeneration(self.generation)]
 
     def handle(self, event: Event, now: float) -> list[Effect]:
-        """Apply one input, and return the effects to carry out, in order."""
+        """Apply one input to the hub's view of the gossip swarm, and return the actions that the caller must carry out,
+        in order."""
         match event:
             case Admit():
                 return self.admit([event], now)
@@ -463,7 +512,7 @@ class Overlay:
                 return self._on_tick(now)
 
     def admit(self, admitted: Sequence[Admit], now: float) -> list[Effect]:
-        """Admit several connections together, so that each can be a bootstrap peer of any other."""
+        """Admit several connections to the gossip swarm together, so that each can be a bootstrap peer of any other."""
         if self.ending:
             return []
         small, new = len(self._members) <= SMALL_SWARM_SIZE, list[int]()
@@ -530,8 +579,11 @@ class Overlay:
         return [self._invite(peer, now)]
 
     def _suspend(self, peer: int, now: float, *, slow: bool) -> list[Effect]:
-        """Put a spoke in reserve, on the stream. A legacy spoke has no reserve state, so its requests are
-        just ignored."""
+        """Suspend a spoke from the gossip swarm for a backoff period, in which the hub serves it by stream.
+
+        A current spoke is told that it is in reserve. A legacy spoke has no such state, so its requests are just
+        ignored.
+        """
         member = self._members[peer]
         if member.joined_generation and now > member.joined_at + REJOIN_BACKOFF[-1]:
             member.strikes = 0
@@ -632,8 +684,8 @@ class Overlay:
         return [self._invitation(peer, pools, now) for peer in peers]
 
     def _bootstrap_pools(self, now: float) -> tuple[list[str], ...]:
-        """Return the pools of NodeIds to draw bootstrap peers from, best first: recently joined members, spokes that
-        have found each other, and spokes that are looking for neighbours."""
+        """Return the pools of NodeIds to draw gossip bootstrap peers from, best first: recently joined members, spokes
+        that have found each other, and spokes that are looking for neighbours."""
         spokes = [member for member in self._members.values() if member.kind != "hub" and not self._in_reserve(member)]
         joined = [
             member
@@ -680,7 +732,8 @@ class Overlay:
         return [ResumeStream(peer)]
 
     def _check_migration(self) -> list[Effect]:
-        """Finish a migration, or the end of the swarm, early if no member is still moving."""
+        """Finish the move to a replacement gossip swarm, or the swarm's shutdown, early if no member is still to move
+        or leave."""
         if self.ending:
             return self._finish_if_empty()
         moving = (member for member in self._members.values() if not self._in_reserve(member))

@@ -1,4 +1,5 @@
-"""Flow control for publishers in one topic's swarm: how far they may run ahead of the hub and of the members.
+"""Flow control for publishers in one topic's gossip swarm: how far they may run ahead of the hub and of the swarm's
+members.
 
 Rules:
 1. A publisher may be one window ahead of the hub. When members are overrun the window halves, at most once in
@@ -42,47 +43,71 @@ __all__ = [
 ]  # fmt: skip
 
 INITIAL_WINDOW: Final = 512
-"""A gossip publisher's initial window, in events. At 256 B each that is 35 messages of 4 KiB or 5 of 32 KiB, well
-within the 256 slots of a gossip topic."""
+"""A gossip publisher's initial send window: how many events it may send ahead of the hub's acknowledgement.
+
+At 256 B each that is 35 messages of 4 KiB or 5 of 32 KiB, well within the 256 slots of a gossip topic.
+"""
 MIN_WINDOW: Final = 64
-"""A gossip publisher's smallest window, in events. With a round trip of 10 ms it still allows some thousand
-a second."""
+"""A gossip publisher's smallest send window, in unacknowledged events. With a round trip of 10 ms it still allows some
+thousand a second."""
 MAX_WINDOW: Final = 4_096
 """A gossip publisher's largest window: the most unacknowledged events that it keeps
 (protocol/topics/publication.py)."""
 OVERRUN_COOLDOWN: Final = 0.2
-"""Seconds after an overrun in which the window neither grows nor shrinks again, so that one wave counts once."""
+"""Seconds for which gossip publishers' send window stays fixed after a member's receive queue overflowed, so that one
+wave of overflows counts once."""
 GROWTH_FACTOR: Final = 1.12
-"""The factor by which the window grows, and by which a publisher's lead grows or shrinks, in one step."""
+"""The factor of one step by which a gossip publisher's send window grows, or its allowed lead over the slowest member
+changes."""
 REPORT_EVENTS: Final = 512
-"""The number of events between a member's position reports. They cost the hub about 0.1 us for each event and member,
-where a stream costs 1 us."""
+"""The number of events that a gossip swarm member receives between its progress reports to the hub.
+
+They cost the hub about 0.1 us for each event and member, where a stream costs 1 us.
+"""
 MAX_QUEUE_DELAY: Final = 0.1
-"""The most seconds that events should spend in a swarm's queues. It is less than iroh-gossip waits before it requests a
-message (gossip_ext/src/wire/tree.rs), which would otherwise request what is merely queued."""
+"""The most seconds that events should spend in a gossip swarm's queues.
+
+It is less than iroh-gossip waits before it requests a message (gossip_ext/src/wire/tree.rs), which would otherwise
+request what is merely queued.
+"""
 LATE_REPORT_DIVISOR: Final = 4
-"""A publisher's lead shrinks when one in this many member reports is late. With one in two, members requested queued
-messages and received a quarter of all messages twice in some floods."""
+"""The hub reduces a gossip publisher's allowed lead over the swarm's members when one in this many of their progress
+reports is late.
+
+With one in two, members requested queued messages and received a quarter of all messages twice in some floods.
+"""
 MIN_LEAD: Final = 2 * REPORT_EVENTS
-"""The smallest number of events that a publisher may lead its slowest member by. It is two reports' worth, so that the
-publisher need not wait while one is in transit."""
+"""The lower bound on how many events a gossip publisher is allowed to be ahead of the slowest swarm member.
+
+It is two reports' worth, so that the publisher need not wait while one is in transit.
+"""
 MAX_ACK_TIMES: Final = 64
-"""The most acknowledgement times that are remembered for a sequence. A member behind all of them is measured against
-the oldest."""
+"""The most acknowledgement times that the hub remembers for one gossip publisher, to measure how late swarm members
+receive its events.
+
+A member behind all of them is measured against the oldest.
+"""
 BUDGET_REFILL_EVENTS: Final = 4_096
-"""The number of received events that fully refill a member's backpressure budget. A member that receives fewer within
-its budget is left behind."""
+"""The number of events that a gossip swarm member must receive to fully refill its backpressure budget (the time for
+which it may block a publisher).
+
+A member that receives fewer within its budget is left behind.
+"""
 CHECK_INTERVAL: Final = 0.25
-"""Seconds between checks of the members that are blocking a publisher."""
+"""Seconds between the hub's checks of the slow gossip swarm members that are blocking a publisher."""
 MAX_SEQUENCES: Final = 64
-"""The most sequences of one topic that are paced by members: those reported most recently. Members block no others."""
+"""The most publishers (counting each epoch) of one gossip topic that slow swarm members can hold back.
+
+They are those on which members have reported most recently.
+"""
 
 Key = tuple[str, str]
-"""A publisher's NodeId and epoch, which identify a sequence."""
+"""A publisher's NodeId and epoch, which identify its numbered sequence of events on a topic."""
 
 
 class _PacedMember:
-    """One member's position in a sequence, and how much of its backpressure budget it has ``spent``.
+    """How far one gossip swarm member has received a publisher's events, and how much of its backpressure budget it has
+    ``spent``.
 
     ``path_delay`` is the fewest seconds by which it has reported an event later than the hub received it.
     """
@@ -97,7 +122,8 @@ class _PacedMember:
 
 
 class _PacedSequence:
-    """The members' positions in one publisher's sequence, and how far the publisher may lead them.
+    """How far each gossip swarm member has received one publisher's events, and how far the publisher may run ahead of
+    them.
 
     Attributes:
         slowest_seq: The position of the slowest member, which ``slowest_count`` members share.
@@ -131,7 +157,7 @@ class _PacedSequence:
         self.reports = self.late_reports = 0
 
     def on_ack(self, acked: int, now: float) -> None:
-        """Record the time at which the hub had the sequence up to ``acked``."""
+        """Record the time at which the hub had the publisher's events up to the sequence number ``acked``."""
         self.newest = max(self.newest, acked)
         if not self.ack_times or acked > self.ack_times[-1][0]:
             self.ack_times.append((acked, now))
@@ -142,7 +168,8 @@ class _PacedSequence:
         self.slowest_count = positions.count(self.slowest_seq) if self.slowest_seq is not None else 0
 
     def on_report(self, peer: Peer, seq: int, max_block: float, now: float) -> bool:
-        """Record a member's position, and return whether the slowest position has advanced."""
+        """Record that a gossip swarm member has the publisher's events up to ``seq``, and return whether the slowest
+        position has advanced."""
         member = self.members.get(peer)
         if member is None:
             self.members[peer] = _PacedMember(seq, max_block)
@@ -176,8 +203,11 @@ class _PacedSequence:
         return True
 
     def _adjust_lead(self, member: _PacedMember, now: float) -> None:
-        """Measure the queueing delay of a member's report. After as many reports as there are members,
-        adjust the lead."""
+        """Adapt how far a gossip publisher may run ahead of the swarm's members to the queueing delay that their
+        reports show.
+
+        Each call measures one report. The lead changes after as many reports as there are members.
+        """
         index = bisect_left(self.ack_times, member.seq, key=_acked)
         if index == len(self.ack_times):  # the hub does not have this event yet
             return
@@ -194,7 +224,8 @@ class _PacedSequence:
         self.reports = self.late_reports = 0
 
     def leave_behind(self, now: float) -> list[Peer]:
-        """Stop waiting for the blocking members that have spent their backpressure budget, and return them."""
+        """Stop holding the publisher back for the slow gossip swarm members that have spent their backpressure budget,
+        and return them."""
         assert self.blocked_since is not None
         blocked_for = now - self.blocked_since
         behind = max(self.slowest_seq or 0, self.newest - REPORT_EVENTS)
@@ -212,7 +243,7 @@ class _PacedSequence:
 
 
 class Pacing:
-    """Computes the send window of each publisher in one topic's swarm, from the hub's and the members' progress.
+    """Computes the send window of each publisher in one topic's gossip swarm, from the hub's and the members' progress.
 
     ``left_behind`` counts how often a member has spent its backpressure budget.
     """
@@ -228,11 +259,13 @@ class Pacing:
 
     @property
     def size(self) -> int:
-        """The publishers' window in events, before it is limited by slow members."""
+        """The number of unacknowledged events that each gossip publisher may send, before slow swarm members limit it
+        further."""
         return int(self._size)
 
     def on_overrun(self, now: float) -> None:
-        """Halve the window because a member's queue overflowed and lost messages."""
+        """Halve the gossip publishers' send window because a swarm member's receive queue overflowed and
+        lost messages."""
         self._overrun_at = now
         if now - self._shrunk_at >= OVERRUN_COOLDOWN:
             self._shrunk_at = now
@@ -240,7 +273,7 @@ class Pacing:
             self._acknowledged = 0
 
     def on_ack(self, events: int, now: float) -> None:
-        """Grow the window now that the hub has received ``events`` more events."""
+        """Grow the gossip publishers' send window now that the hub has received ``events`` more events."""
         if now - self._overrun_at < OVERRUN_COOLDOWN:
             return
         self._acknowledged += events
@@ -249,8 +282,8 @@ class Pacing:
             self._size = min(float(MAX_WINDOW), self._size * GROWTH_FACTOR)
 
     def window(self, key: Key, acked: int, now: float) -> int:
-        """Return how many events after ``acked`` a publisher may send. Less than `size` means that members are blocking
-        it."""
+        """Return how many events after the sequence number ``acked`` a gossip publisher may send. Less than `size`
+        means that members are blocking it."""
         size, sequence = self.size, self._sequences.get(key)
         if sequence is None:
             return size
@@ -268,15 +301,15 @@ class Pacing:
         return capacity
 
     def max_lead(self, key: Key) -> int:
-        """Return the number of events by which a publisher may lead its slowest member."""
+        """Return the number of events by which a publisher may be ahead of the slowest member of the gossip swarm."""
         sequence = self._sequences.get(key)
         return min(MIN_LEAD if sequence is None else int(sequence.max_lead), REPORT_EVENTS + 3 * self.size)
 
     # -- members
 
     def on_report(self, key: Key, peer: Peer, seq: int, max_block: float, now: float) -> bool:
-        """Record a member's position in a sequence, and return whether a blocked publisher should be sent a new
-        `window`.
+        """Record that a gossip swarm member has a publisher's events up to ``seq``, and return whether that publisher
+        was blocked and should be sent a new `window`.
 
         The position can be beyond the hub's own if the hub was disconnected.
         """
@@ -287,7 +320,8 @@ class Pacing:
         return sequence.on_report(peer, seq, max_block, now) and key in self._blocked
 
     def member_positions(self, key: Key) -> dict[Peer, int]:
-        """Return the positions in a sequence of the members that its publisher waits for."""
+        """Return the sequence number that each gossip swarm member has reached in a publisher's events, for the members
+        that it waits for."""
         sequence = self._sequences.get(key)
         return (
             {}
@@ -296,7 +330,8 @@ class Pacing:
         )
 
     def forget(self, key: Key) -> None:
-        """Discard the members' positions in a sequence whose publisher has reconnected.
+        """Discard what the gossip swarm's members have reported about a publisher's events, because that publisher has
+        reconnected.
 
         The publisher continued in the swarm without the hub, which did not record the members' reports meanwhile. They
         will not repeat those, and would be waited for in vain.
@@ -304,7 +339,8 @@ class Pacing:
         self._sequences.pop(key, None)
 
     def remove_member(self, peer: Peer) -> None:
-        """Stop waiting for a member that has left. Publishers that it blocked continue at the next `check`."""
+        """Stop holding publishers back for a member that has left the gossip swarm. Publishers that it blocked continue
+        at the next `check`."""
         for sequence in self._sequences.values():
             if sequence.members.pop(peer, None) is not None:
                 sequence.find_slowest()
@@ -313,7 +349,8 @@ class Pacing:
         return self._due if self._blocked else None
 
     def check(self, now: float) -> list[Key]:
-        """Leave behind the members whose budget is spent, and return the blocked sequences. Call this at `next_due`.
+        """Stop waiting for gossip swarm members whose backpressure budget is spent, and return the keys of the blocked
+        publishers. Call this at `next_due`.
 
         The publisher of each returned sequence should be sent its `window` again.
         """

@@ -1,4 +1,4 @@
-"""Tracks, at the hub, how much of a swarm's traffic each member has received.
+"""Tracks, at the hub, how much of a gossip swarm's traffic each member has received.
 
 The hub groups the swarm's events into checkpoints, and each member reports the newest sequence number that it has
 received from the swarm for each publisher. This yields:
@@ -23,49 +23,72 @@ from typing import Final, NamedTuple
 __all__ = ["REPORT_BYTES", "REPORT_DELAY", "WINDOW_BYTES", "Lagging", "SwarmProgress", "report_due"]
 
 Key = tuple[str, str]
-"""A publisher's NodeId and epoch."""
+"""A publisher's NodeId and epoch, which identify its numbered sequence of events on a topic."""
 
 WINDOW_BYTES: Final = 2 * 1024 * 1024
-"""The most bytes that the hub sends into a swarm ahead of its slowest member. It equals what a member can queue for one
-neighbour (gossip_ext/src/gossip/link.rs)."""
+"""The most bytes that the hub sends into a gossip swarm ahead of its slowest member.
+
+It equals what a member can queue for one neighbour (gossip_ext/src/gossip/link.rs).
+"""
 REPORT_BYTES: Final = WINDOW_BYTES // 4
-"""The number of unreported bytes from a swarm at which a member reports its progress immediately."""
+"""The bytes that a gossip swarm member may receive since its last progress report before it reports to the hub
+immediately."""
 REPORT_DELAY: Final = 0.25
-"""Seconds after which a member reports its progress in a burst, and between the hub's checks of that progress."""
+"""Seconds after which a gossip swarm member reports its progress to the hub during a burst, and between the hub's
+checks of that progress."""
 QUIET_REPORT_DELAY: Final = 1.0
-"""Seconds after which a member reports its progress if it has received less than `BURST_BYTES`."""
+"""Seconds after which a gossip swarm member reports its progress to the hub if it has received less than
+`BURST_BYTES`."""
 BURST_BYTES: Final = 16_384
-"""The number of bytes from which a swarm's traffic counts as a burst for progress reports."""
+"""The bytes of unreported gossip traffic that count as a burst, in which a swarm member reports its progress sooner."""
 CHECKPOINT_BYTES: Final = 65_536
-"""The size at which a checkpoint is closed and the next one begins."""
+"""The size of the groups of gossip events (checkpoints) by which the hub tracks each swarm member's progress."""
 MAX_CHECKPOINTS: Final = 4_096
-"""The most unconfirmed checkpoints of one swarm. Beyond that, the newest checkpoint keeps growing."""
+"""The most groups of events (checkpoints) that the hub tracks for one gossip swarm until all members have confirmed
+them.
+
+Beyond that, the newest checkpoint keeps growing.
+"""
 MAX_SEQUENCES: Final = 1_024
-"""The most reported positions of one member that match no checkpoint yet. Evicting one makes the member look late."""
+"""The most publishers for which the hub holds a gossip swarm member's reported sequence number until it matches a
+tracked group of events (a checkpoint).
+
+Evicting one makes the member look late.
+"""
 MAX_LAG: Final = 3.0
-"""Seconds that a member may lag behind half of the swarm before it returns to the stream. Pauses of 2 s are common."""
+"""Seconds that a member may lag behind half of its gossip swarm before the hub serves it by stream instead. Pauses of 2
+s are common."""
 MAX_SILENCE: Final = 5.0
-"""Seconds without any confirmation of a checkpoint after which the members that lack it count as cut off."""
+"""Seconds in which no gossip swarm member confirms a group of events, after which those that lack it count
+as cut off."""
 MIN_RATE: Final = 25_000.0
-"""The lowest link speed that the swarm's timeouts allow for, in bytes a second."""
+"""The lowest network speed that the hub's timeouts for gossip swarm members allow for, in bytes a second."""
 LEADERS: Final = 2
-"""The number of members that confirm a checkpoint first and are taken to be the hub's neighbours."""
+"""The number of gossip swarm members, the first to confirm some events, that are assumed to be the hub's direct
+neighbours."""
 SLACK: Final = 1.5
-"""Seconds by which gossip may fall further behind streams than it was at the start of a burst."""
+"""Seconds by which gossip may fall further behind the estimated stream delivery during a burst before the hub judges it
+too slow."""
 BACKLOG_SLACK_SHARE: Final = 0.15
-"""The fraction of the time that streams would still need for a burst that is added to `SLACK`. The more data remains,
-the more a wrong return to streams costs."""
+"""The extra delay that the hub tolerates from gossip on top of `SLACK`, as a fraction of the time that streams would
+still need for the burst.
+
+The more data remains, the more a wrong return to streams costs.
+"""
 SLACK_FACTOR: Final = 1.5
-"""How many times longer than the `LEADERS` half of the members may take, where the hub's uplink is the limit."""
+"""The factor by which half of a gossip swarm may take longer to receive events than its fastest members (`LEADERS`),
+where the hub's uplink is the limit."""
 
 
 def report_due(since: float, unreported_bytes: int) -> float:
-    """Return the time at which a member should report the bytes that it has been receiving since the time ``since``."""
+    """Return the time at which a gossip swarm member should report to the hub the bytes that it has been receiving
+    since the time ``since``."""
     return since + (REPORT_DELAY if unreported_bytes >= BURST_BYTES else QUIET_REPORT_DELAY)
 
 
 class Lagging(NamedTuple):
-    """A swarm member that should return to the stream, because it is ``slow`` or else receives nothing."""
+    """A gossip swarm member that the hub should serve by stream instead, because it is ``slow`` or else receives
+    nothing."""
 
     peer: int
     slow: bool
@@ -73,7 +96,8 @@ class Lagging(NamedTuple):
 
 @dataclass(slots=True)
 class _Checkpoint:
-    """A group of events that entered the swarm at about the time ``at``, after ``offset`` bytes of earlier events.
+    """A group of gossip events whose receipt the hub tracks as one unit. They entered the swarm at about the time
+    ``at``, after ``offset`` bytes of earlier events.
 
     ``streams_at`` is when streams would have delivered them. ``leaders_at`` and ``half_at`` are when `LEADERS` members
     and half of the members had confirmed them, and ``spread_at`` is the time of the last confirmation.
@@ -91,7 +115,8 @@ class _Checkpoint:
     half_at: float | None = None
 
     def update_times(self, now: float) -> None:
-        """Set ``leaders_at`` and ``half_at`` if enough members have now confirmed this checkpoint."""
+        """Record ``now`` as the time when the first members (``leaders_at``) or half of the gossip swarm (``half_at``)
+        confirmed this group of events, if they just have."""
         if self.leaders_at is None and (self.confirmed >= LEADERS or not self.waiting):
             self.leaders_at = now
         if self.half_at is None and self.confirmed >= self.waiting:
@@ -100,7 +125,8 @@ class _Checkpoint:
 
 @dataclass(slots=True)
 class _MemberProgress:
-    """One swarm member's progress through the checkpoints.
+    """The hub's record of how far one gossip swarm member has confirmed the swarm's events, which are grouped into
+    checkpoints.
 
     ``next`` is the number of its first unconfirmed checkpoint, ``moved_at`` is when it last confirmed one, and
     ``repaired`` is the bytes that it has fetched as repairs since the swarm was last idle.
@@ -114,26 +140,33 @@ class _MemberProgress:
 
 
 class SwarmProgress:
-    """Tracks which events the members of one swarm have confirmed. ``uplink`` is the hub's bandwidth in
-    bytes a second."""
+    """Tracks which events the members of one gossip swarm have confirmed to the hub, to detect lagging members and a
+    slow swarm.
+
+    ``uplink`` is the hub's bandwidth in bytes a second.
+    """
 
     def __init__(self, uplink: float) -> None:
         self.uplink = uplink
         self._members: dict[int, _MemberProgress] = {}
         self._early: dict[int, dict[Key, int]] = {}
-        """Positions reported by members that are not followed yet. They are kept because members never
-        repeat a report."""
+        """The sequence numbers reported by gossip swarm members that the hub does not `follow` yet. They are kept
+        because members never repeat a report."""
         self._closed: deque[_Checkpoint] = deque()
         self._first = 0
-        """The number of the oldest checkpoint in ``_closed``."""
+        """The serial number of the oldest group of gossip events (checkpoint) in ``_closed``, which some member has yet
+        to confirm."""
         self._open: _Checkpoint | None = None
         self._bytes = 0
         self._busy_offset = 0
         self._busy_since = 0.0
-        """The time at which the current burst began; ``_busy_offset`` is the value of ``_bytes`` then."""
+        """The time at which the current burst of gossip events began; ``_busy_offset`` is the value of
+        ``_bytes`` then."""
         self._path_delay: float | None = None
-        """Seconds by which the start of the current burst was late. That reflects the slow start of each hop, not the
-        rate."""
+        """Seconds by which gossip delivered the start of the current burst later than streams would have.
+
+        That reflects the slow start of each hop, not the rate.
+        """
         self._streams_at = 0.0
         self._due = 0.0
 
@@ -141,35 +174,39 @@ class SwarmProgress:
 
     @property
     def idle(self) -> bool:
-        """Whether every member has confirmed every event that entered the swarm."""
+        """Whether every member has confirmed every event that entered the gossip swarm."""
         return self._open is None and not self._closed
 
     @property
     def capacity(self) -> int:
-        """The number of bytes that may enter the swarm now without exceeding the window."""
+        """The number of bytes that the hub may send into the gossip swarm now without getting too far ahead of its
+        slowest member."""
         oldest = self._closed[0] if self._closed else self._open
         return WINDOW_BYTES if oldest is None else WINDOW_BYTES - (self._bytes - oldest.offset)
 
     @property
     def unsent(self) -> int:
-        """The bytes that the leading members have not confirmed, and that may still be crossing the hub's uplink."""
+        """The bytes of gossip events that even the fastest swarm members have not confirmed, and that may still be
+        crossing the hub's uplink."""
         oldest = next((checkpoint for checkpoint in self._closed if checkpoint.leaders_at is None), self._open)
         return 0 if oldest is None else self._bytes - oldest.offset
 
     @property
     def mostly_repairs(self) -> bool:
-        """Whether most members have fetched most of the current burst from the hub as repairs."""
+        """Whether most gossip swarm members got most of the current burst by asking the hub to resend it, rather than
+        by gossip."""
         carried = self._bytes - self._busy_offset
         return 2 * sum(2 * member.repaired > carried for member in self._members.values()) > len(self._members)
 
     def next_due(self) -> float | None:
-        """Return the next time at which `check` has work to do, or None."""
+        """Return when `check` should next look for lagging gossip swarm members, or None if all events are
+        confirmed."""
         return None if self.idle else self._due
 
     # -- members
 
     def follow(self, peer: int, node_id: str, now: float) -> None:
-        """Expect a member to confirm all events that enter the swarm from now on."""
+        """Start tracking a gossip swarm member, which must confirm all events that enter the swarm from now on."""
         if peer not in self._members:
             self._close()
             self._members[peer] = _MemberProgress(
@@ -177,7 +214,7 @@ class SwarmProgress:
             )
 
     def unfollow(self, peer: int, now: float) -> None:
-        """Stop waiting for a member's confirmations."""
+        """Stop tracking a gossip swarm member, and no longer wait for it to confirm events."""
         self._early.pop(peer, None)
         if (member := self._members.pop(peer, None)) is None:
             return
@@ -189,8 +226,8 @@ class SwarmProgress:
         self._forget_confirmed()
 
     def on_report(self, peer: int, key: Key, seq: int, now: float) -> None:
-        """Record the newest number of a sequence that a member has received from the swarm, even if it is not followed
-        yet."""
+        """Record the newest sequence number that a member has received from one publisher by gossip, even if the hub
+        does not `follow` it yet."""
         member = self._members.get(peer)
         positions = self._early.setdefault(peer, {}) if member is None else member.positions
         positions.pop(key, None)
@@ -202,14 +239,14 @@ class SwarmProgress:
             self._forget_confirmed()
 
     def on_repair(self, peer: int, size: int) -> None:
-        """Record that the hub has sent a member ``size`` bytes as a repair."""
+        """Record that the hub has resent ``size`` bytes of missed events to a gossip swarm member."""
         if (member := self._members.get(peer)) is not None:
             member.repaired += size
 
     # -- events
 
     def add(self, key: Key, seq: int, size: int, now: float) -> None:
-        """Record that a sequence's events up to ``seq``, of ``size`` bytes in total, have entered the swarm."""
+        """Record that a publisher's events up to ``seq``, of ``size`` bytes in total, have entered the gossip swarm."""
         if not self._members:
             return
         if self.idle:
@@ -226,8 +263,8 @@ class SwarmProgress:
             self._close()
 
     def set_uplink(self, uplink: float) -> None:
-        """Correct the uplink's bandwidth, and with it the times at which streams would have delivered the current
-        burst."""
+        """Correct the estimate of the hub's outgoing bandwidth, and the stream delivery times against which gossip is
+        compared."""
         scale, self.uplink = self.uplink / uplink, uplink
         for checkpoint in (*self._closed, *filter(None, [self._open])):
             checkpoint.streams_at = self._busy_since + (checkpoint.streams_at - self._busy_since) * scale
@@ -236,7 +273,7 @@ class SwarmProgress:
     # -- time
 
     def check(self, now: float) -> list[Lagging]:
-        """Return the members that are lagging. The caller must `unfollow` them."""
+        """Return the gossip swarm members that have fallen too far behind. The caller must `unfollow` them."""
         if self.idle or now < self._due:
             return []
         self._due = now + REPORT_DELAY
@@ -261,8 +298,8 @@ class SwarmProgress:
     # -- internals
 
     def _expected(self, checkpoint: _Checkpoint) -> float:
-        """Return when streams would have delivered a checkpoint, or a later time if the hub's uplink is slower than
-        assumed."""
+        """Return the time by which gossip should have delivered a group of events: when streams would have, or later if
+        the hub's uplink is slower than assumed."""
         if checkpoint.leaders_at is None:
             uplink_at = checkpoint.at + (checkpoint.offset + checkpoint.size - self._busy_offset) / MIN_RATE
         else:
@@ -276,7 +313,8 @@ class SwarmProgress:
             self._open = None
 
     def _advance(self, member: _MemberProgress, now: float) -> None:
-        """Confirm the checkpoints that a member's positions cover. Its own events need no confirmation."""
+        """Mark the groups of events (checkpoints) that a gossip swarm member has fully reported as confirmed by it. Its
+        own events need no confirmation."""
         while (index := member.next - self._first) < len(self._closed):
             checkpoint = self._closed[index]
             for key, seq in checkpoint.newest.items():

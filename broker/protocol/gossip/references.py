@@ -17,18 +17,22 @@ from broker.protocol.topics.positions import parse_origin
 __all__ = ["EventReferences", "Frame", "Reference", "split_runs"]
 
 MAX_REFERENCES: Final = 4_096
-"""The most references that wait for their events; the oldest is evicted. It equals a publisher's largest window."""
+"""The most hashes of large gossip events that are remembered until the events themselves arrive; the oldest is evicted.
+
+It equals a publisher's largest window.
+"""
 
 Reference = tuple[int, bytes]
-"""The size and hash by which a signed batch refers to a large event."""
+"""The size and hash that stand in a signed gossip batch for an event that is too large to be included."""
 Frame = bytes | Reference
-"""An entry of a signed batch: an encoded event, or a reference to one."""
+"""An entry of a signed gossip batch: an encoded event, or the size and hash of one that is too large to be included."""
 EventId = tuple[str, str, str, int]
 """The topic, publisher, epoch and sequence number that identify an event."""
 
 
 class EventReferences:
-    """Remembers the references to large events in signed batches, and checks the events against them when they arrive.
+    """Remembers the sizes and hashes that signed gossip batches give for large events, and checks the events against
+    them when they arrive.
 
     Args:
         hash_of: The hash function that batches use.
@@ -40,21 +44,23 @@ class EventReferences:
         self.refused = 0
 
     def add(self, event_id: EventId, reference: Reference) -> None:
-        """Remember the reference to an event, unless there is one already."""
+        """Remember the size and hash that a large event must have when it arrives, unless they are known already."""
         if event_id not in self.known:
             if len(self.known) >= MAX_REFERENCES:
                 del self.known[next(iter(self.known))]
             self.known[event_id] = reference
 
     def add_batch(self, topic: str, publisher: str, epoch: str, first_seq: int, frames: Sequence[Frame]) -> None:
-        """Remember all references in a batch whose first entry has the sequence number ``first_seq``."""
+        """Remember the size and hash of each large event that a signed gossip batch omits. The batch's first entry has
+        the sequence number ``first_seq``."""
         if tuple in map(type, frames):
             for seq, frame in enumerate(frames, first_seq):
                 if isinstance(frame, tuple):
                     self.add((topic, publisher, epoch, seq), frame)
 
     def verify(self, event_id: EventId, frame: bytes) -> bool:
-        """Return whether an event matches its reference or has none. A matching reference is then forgotten."""
+        """Return whether an event has the size and hash that a signed gossip batch announced for it, or none were
+        announced. After a match they are forgotten."""
         reference = self.known.get(event_id)
         if reference is None:
             return True
@@ -65,13 +71,15 @@ class EventReferences:
         return True
 
     def verify_message(self, message: Message, frame: bytes) -> bool:
-        """Return whether an event that came by stream matches its reference or has none."""
+        """Return whether an event that came by stream has the size and hash that a signed gossip batch announced, or
+        none were announced."""
         origin = parse_origin(message.meta)
         return origin is None or self.verify((message.type, *origin), frame)
 
 
 def split_runs(first_seq: int, frames: Sequence[Frame]) -> Iterator[tuple[int, list[bytes]]]:
-    """Split a batch into runs of complete events, and yield each run with its first sequence number.
+    """Split a signed gossip batch at the large events that it only refers to by hash, and yield each run of included
+    events with its first sequence number.
 
     A reference is yielded as an empty run.
     """

@@ -1,4 +1,5 @@
-"""Estimates how much of one topic's streams the hub's uplink can carry, from the connections of a few subscribers.
+"""Estimates how fast the hub's outgoing link (uplink) can stream one topic to its subscribers, by sampling a few of
+their connections.
 
 Rules:
 1. The streams may be given what the median connection has sent, plus what it sends in `RATE_WINDOW`, plus
@@ -20,19 +21,23 @@ from typing import Final, NamedTuple
 __all__ = ["FAST_STREAM_RATE", "HEADROOM_BYTES", "LOSS_WINDOW", "ConnectionReading", "UplinkEstimator"]
 
 HEADROOM_BYTES: Final = 16_384
-"""Bytes that each subscriber's stream may be given beyond what it is known to carry: about QUIC's initial window."""
+"""Bytes that the hub may queue for each subscriber beyond what its connection is known to carry: about QUIC's initial
+window."""
 RATE_WINDOW: Final = 0.25
 """Seconds over which a connection's send rate is averaged. It is longer than a round trip."""
 LOSS_WINDOW: Final = 2.0
-"""Seconds within which a saturated uplink loses packets, even if it has a long queue. Earlier losses are ignored."""
+"""Seconds within which the hub's outgoing link is expected to lose packets if it is saturated, even if it has a long
+queue. Earlier losses are ignored."""
 FAST_STREAM_RATE: Final = 2_000_000.0
 """The stream rate, in bytes a second to each subscriber, from which gossip would be no faster."""
 IDLE_TIME: Final = 1.0
-"""Seconds without an update, and so almost without events, after which new events may be the start of a burst."""
+"""Seconds without an update of a topic's bandwidth estimate, and so almost without events, after which new events may
+be the start of a burst."""
 PACING_INTERVAL: Final = 0.025
-"""The largest amount that paced streams are given in one step, in seconds' worth of bytes."""
+"""The largest burst that the hub sends to subscribers while it rate-limits a topic, in seconds' worth of bytes at that
+rate."""
 MIN_TOPIC_SHARE: Final = 0.05
-"""The fraction of a saturated uplink's traffic that a topic must have to count as the cause."""
+"""The fraction of the traffic on the hub's saturated outgoing link that a topic must have to count as the cause."""
 
 
 class ConnectionReading(NamedTuple):
@@ -45,7 +50,7 @@ class ConnectionReading(NamedTuple):
 
 @dataclass(slots=True)
 class _SampledConnection:
-    """The state of one subscriber's connection that is sampled to estimate the uplink.
+    """The state of one subscriber's connection that is sampled to estimate the hub's outgoing bandwidth.
 
     ``first`` is the reading when the streams fell behind, ``unsent`` is a lower bound on the topic's unsent bytes, and
     ``carried`` is the bytes of all topics sent in the last `RATE_WINDOW`.
@@ -62,14 +67,16 @@ class _SampledConnection:
 
     @property
     def capacity(self) -> float:
-        """The bytes that the connection may be given now. After packet loss that is little, since swarm invitations
-        would queue behind them."""
+        """The bytes that the hub may queue on this subscriber's connection now.
+
+        After packet loss that is little, since swarm invitations would queue behind them.
+        """
         return self.carried / (8 if self.has_loss else 1) - self.unsent
 
 
 class UplinkEstimator:
-    """Estimates how fast one topic's streams can be fed, and detects a saturated uplink. Byte counts are per
-    subscriber."""
+    """Estimates how fast the hub can send one topic to its subscribers, and detects that its outgoing link is
+    saturated. Byte counts are per subscriber."""
 
     __slots__ = (
         "_behind_since",
@@ -88,13 +95,14 @@ class UplinkEstimator:
         self._queued_bytes = 0
         self._tokens, self._paced_at = 0.0, -math.inf
         self.busy_since = -math.inf
-        """The time of the first update after an idle period of `IDLE_TIME`."""
+        """The time at which the topic's current burst began: the first update after an idle period of `IDLE_TIME`."""
         self.ring_index = 0
-        """The topic index that the ring had reached at the last update. The caller maintains it."""
+        """The position in the topic's log that its ring buffer had reached at the last `update`. The caller maintains
+        it."""
 
     @property
     def capacity(self) -> int:
-        """The bytes that each stream may be given now."""
+        """The bytes of the topic that the hub may queue for each subscriber now."""
         capacities = sorted(connection.capacity for connection in self._sampled.values()) or [0.0]
         return HEADROOM_BYTES + round(capacities[len(capacities) // 2])
 
@@ -106,7 +114,8 @@ class UplinkEstimator:
         )
 
     def update(self, readings: Mapping[int, ConnectionReading], queued_bytes: int, now: float) -> bool:
-        """Add new readings of the sampled connections, and return whether the uplink is saturated.
+        """Add new readings of the sampled subscriber connections, and return whether the hub's outgoing link is
+        saturated.
 
         Args:
             queued_bytes: The bytes that each stream was given since the last update.
@@ -128,7 +137,8 @@ class UplinkEstimator:
         return self._is_saturated(now)
 
     def pace(self, rate: float, now: float) -> int:
-        """Return the bytes that each stream may be given now, paced at ``rate`` bytes a second. Call `update` first."""
+        """Return the bytes that the hub may queue for each subscriber now, under a rate limit of ``rate`` bytes a
+        second. Call `update` first."""
         self._tokens = min(self._tokens + (now - self._paced_at) * rate, PACING_INTERVAL * rate)
         self._paced_at = now
         return math.ceil(self._tokens)
