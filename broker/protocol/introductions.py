@@ -14,7 +14,8 @@ from broker.protocol.values import type_adapter
 __all__ = ["IntroduceMessage", "IntroducedMessage", "PeerAddresses", "RevocationMessage", "parse_addresses"]
 
 MAX_REF_LENGTH: Final = 64
-"""Maximum number of characters in the id that matches a ``hub.introduced`` to its ``hub.introduce``."""
+"""Maximum characters of the id that matches a spoke's reply (``hub.introduced``) to the hub's offer of a direct
+connection (``hub.introduce``)."""
 
 _Address = Annotated[str, Field(max_length=MAX_ADDRESS_LENGTH)]
 _FALSY_IS_EMPTY: Final = BeforeValidator(lambda value: value or ())
@@ -44,7 +45,8 @@ def parse_addresses(addrs: Any, relays: Any) -> PeerAddresses | None:
 
 @dataclass(frozen=True)
 class IntroduceMessage(Schema):
-    """A hub's introduction of the spoke ``id``: its addresses, and a signed grant for direct calls.
+    """The message with which a hub lets a spoke connect directly to the spoke ``id``: its addresses, and a signed
+    permission (``grant``) for calls.
 
     The callee receives it as a ``hub.introduce`` message, and the caller as the result of the ``hub.introduce`` call.
     """
@@ -53,20 +55,23 @@ class IntroduceMessage(Schema):
     id: Annotated[str, Field(min_length=64, max_length=64)]
     grant: dict[str, Any]
     now: StrictInt | StrictFloat | StrictBool
-    """The hub's clock, in Unix milliseconds."""
+    """The hub's clock when it introduced the two spokes, in Unix milliseconds."""
     name: Annotated[str | None, LENIENT] = None
     addrs: Annotated[tuple[_Address, ...], Field(max_length=MAX_ADDRS + 1, fail_fast=True), _FALSY_IS_EMPTY] = ()
-    """The addresses that the spoke reported, and at most one more from which the hub sees it connect."""
+    """The socket addresses at which the introduced spoke can be dialled: those it reported, and at most one more from
+    which the hub sees it connect."""
     relays: _Relays = ()
     ref: Annotated[str, Field(max_length=MAX_REF_LENGTH)] = ""
-    """The id that the callee must quote in its ``hub.introduced``."""
+    """The id of this introduction of two spokes, which the callee must quote in its reply to the hub
+    (``hub.introduced``)."""
     shortcut: Flag = False
-    """Whether the introduction is for an automatic direct connection, which no program asked for."""
+    """Whether the hub introduces the two spokes for an automatic direct connection, which no program asked for."""
 
 
 @dataclass(frozen=True)
 class RevocationMessage(Schema):
-    """A ``hub.introduce`` with a null grant: the hub tells a spoke to close its direct connection to ``id``."""
+    """The message with which the hub tells a spoke to close its direct connection to the spoke ``id``: a
+    ``hub.introduce`` with a null ``grant``."""
 
     TYPE = "hub.introduce"
     id: str
@@ -76,7 +81,8 @@ class RevocationMessage(Schema):
 
 @dataclass(frozen=True)
 class IntroducedMessage(Schema):
-    """A spoke's reply to the introduction ``ref``: its addresses, or the reason why it ``refused``.
+    """A spoke's reply to the hub's offer (``ref``) of a direct connection from another spoke: its addresses, or the
+    reason why it ``refused``.
 
     After reconnecting, a spoke instead sends ``with``: the NodeIds to which it still has direct connections.
     """

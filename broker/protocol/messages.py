@@ -36,7 +36,7 @@ MAX_PATTERNS_PER_MESSAGE: Final = 10_000
 MAX_TAG_LENGTH: Final = 64
 """Maximum characters of a tag, the id by which a subscriber matches the hub's replies to a subscription."""
 MAX_CONTACTS: Final = 64
-"""Maximum number of bootstrap contacts in a swarm invitation, and of addresses for each contact."""
+"""Maximum number of bootstrap peers in an invitation to a gossip swarm, and of addresses for each peer."""
 MAX_NODES: Final = 100_000
 """Maximum number of NodeIds in one list of a message."""
 
@@ -63,15 +63,15 @@ Addresses = Annotated[tuple[str, ...], Field(max_length=MAX_CONTACTS, fail_fast=
 
 
 class Schema:
-    """Base class of the dataclasses that describe and validate the detail of one message type, ``TYPE``."""
+    """Base class of the dataclasses that describe and validate the payload (detail) of one message type, ``TYPE``."""
 
     TYPE: ClassVar[str]
     CLOSE_CODE: ClassVar[CloseCode] = CloseCode.BAD_MESSAGE
-    """The code with which the connection is closed when a detail is invalid."""
+    """The code with which the connection is closed when the payload of a message of this type is invalid."""
 
     @classmethod
     def read(cls, detail: Any) -> Self:
-        """Validate a message's detail and return it as an instance. Raise FrameError, naming the field, if invalid."""
+        """Validate a message's payload and return it as an instance. Raise FrameError, naming the field, if invalid."""
         kind: Any = cls
         try:
             message: Self = type_adapter(kind).validator.validate_python(detail)
@@ -82,16 +82,17 @@ class Schema:
 
     @classmethod
     def read_leniently(cls, detail: Any) -> Self:
-        """Validate a detail as `read` does, but treat one that is not an object as an empty object."""
+        """Validate a message's payload as `read` does, but treat one that is not an object as an empty object."""
         return cls.read(detail if isinstance(detail, dict) else {})
 
     @classmethod
     def describe_error(cls, error: ValidationError) -> str:
-        """Return the path and the problem of the first invalid field, for the close reason."""
+        """Return the path and the problem of the first invalid field of a message, as the reason for closing the
+        connection."""
         return describe_validation_error(error)
 
     def to_json(self) -> dict[str, Any]:
-        """Return the message's detail as JSON values, omitting fields that are None."""
+        """Return the message's payload as JSON values, omitting fields that are None."""
         kind: Any = type(self)
         detail: dict[str, Any] = type_adapter(kind).dump_python(self, by_alias=True, exclude_none=True)
         return detail
@@ -102,8 +103,10 @@ class Schema:
 
 @dataclass(frozen=True)
 class HubError(Schema):
-    """An error report that does not end the connection. ``about`` is the topic or operation, and ``action`` what was
-    refused."""
+    """The ``hub.error`` message, in which the hub reports an error to a peer without closing the connection.
+
+    ``about`` is the topic or operation, and ``action`` what was refused.
+    """
 
     TYPE = "hub.error"
     code: Annotated[str, LENIENT] = ""
@@ -118,7 +121,7 @@ class PingMessage(Schema):
 
     TYPE = "hub.ping"
     n: Annotated[StrictInt | StrictFloat | None, LENIENT] = None
-    """A number that the reply repeats."""
+    """A number that the hub repeats in its ``hub.pong``, so that the sender can match the reply to this ping."""
 
 
 class PongMessage(PingMessage):
@@ -133,7 +136,8 @@ class ClusterHubsMessage(Schema):
 
     TYPE = "hub.realm"
     hubs: Annotated[list[Any], LENIENT] = field(default_factory=list)
-    """The NodeId and addresses of each hub. The spoke skips entries that `Ticket.at` cannot read."""
+    """The NodeId and addresses of each other hub of the cluster. The spoke skips entries that `Ticket.at`
+    cannot read."""
 
 
 # Subscriptions.
@@ -181,7 +185,7 @@ class ResumeMessage(_PatternsMessage):
 
 @dataclass(frozen=True)
 class BeginMessage(Schema):
-    """The hub's notice of where a subscription starts in each publisher's sequence.
+    """The hub's notice of the sequence number at which a subscription starts for each publisher.
 
     Each row of ``at`` is topic, publisher, epoch, first and newest sequence number. ``mark`` is the hub's incarnation
     id and watermark. ``gap`` is the reason code if the hub cannot tell what the subscriber missed.
@@ -193,7 +197,10 @@ class BeginMessage(Schema):
     tag: str = ""
     gap: str | None = None
     topics: Annotated[list[str], Field(fail_fast=True)] | None = None
-    """The topics or patterns that a ``gap`` without a ``tag`` concerns; None means all."""
+    """The topics or patterns for which the hub cannot tell what the subscriber missed; None means all.
+
+    It applies to a message with ``gap`` and without ``tag``.
+    """
     asked: Flag = False
     more: Flag = False
 
@@ -216,8 +223,8 @@ class HeadMessage(Schema):
 
 @dataclass(frozen=True)
 class ProgressMessage(Schema):
-    """A report to the hub of the newest sequence number of the sender, or of the publisher ``author`` as the sender has
-    seen it."""
+    """A spoke's report to the hub of the newest sequence number on a topic: of its own events, or of those that it has
+    seen from the publisher ``author``."""
 
     TYPE = "topic.head"
     topic: str
@@ -283,8 +290,10 @@ class PendingMessage(_RangeMessage):
 
 @dataclass(frozen=True)
 class SyncMessage(Schema):
-    """A barrier. The hub replies with the same message after all events and repairs that it has sent or owes to the
-    sender."""
+    """The ``topic.sync`` message, a barrier by which a spoke learns that it has everything the hub had for it.
+
+    The hub replies with the same message after all events and repairs that it has sent or owes to the sender.
+    """
 
     TYPE = "topic.sync"
 
@@ -292,7 +301,7 @@ class SyncMessage(Schema):
 # Gossip.
 
 Mode = Literal["gossip", "hub", "standby"]
-"""The source of a swarm's events: the publishers themselves (``gossip``), the hub (``hub``), or none yet
+"""The source of a gossip swarm's events: the publishers themselves (``gossip``), the hub (``hub``), or none yet
 (``standby``)."""
 
 
@@ -308,7 +317,7 @@ class PeerList(Schema):
 
 @dataclass(frozen=True)
 class Contact:
-    """The NodeId and addresses of a swarm member through which a spoke can join the swarm."""
+    """The NodeId and addresses of a gossip swarm member through which a spoke can join the swarm."""
 
     id: str
     addrs: Addresses = ()
@@ -337,7 +346,7 @@ class InvitationMessage(Schema):
 
 @dataclass(frozen=True)
 class SwarmStateMessage(Schema):
-    """A spoke's report to the hub of whether it has joined a topic's swarm, or wants one.
+    """A spoke's report to the hub of whether it has joined a topic's gossip swarm, or wants one.
 
     ``linked`` means that it has a neighbour other than a hub, and ``pin`` that its program asks for gossip on this
     topic.
@@ -356,7 +365,8 @@ class SwarmStateMessage(Schema):
 
 @dataclass(frozen=True)
 class SignedBatch(Schema):
-    """A signed batch of gossip events sent as a repair. ``data`` is base64; with ``more``, further chunks follow."""
+    """A signed batch of gossip events that is resent to a peer that missed it. ``data`` is base64; with ``more``,
+    further chunks follow."""
 
     TYPE = "topic.batch"
     topic: str

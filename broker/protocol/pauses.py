@@ -12,7 +12,11 @@ __all__ = ["PauseDetector"]
 
 CHECK_INTERVAL: Final = 1.0
 MIN_PAUSE: Final = 4.0
-"""Seconds between two checks that count as a pause. A shorter one ends no connection at the default idle timeout."""
+"""The shortest interval between two clock checks, in seconds, from which the hub concludes that its process was
+suspended.
+
+A shorter one ends no connection at the default idle timeout.
+"""
 
 
 class PauseDetector:
@@ -25,15 +29,19 @@ class PauseDetector:
         self._last: tuple[float, float] | None = None
 
     def check(self, now: float, wall: float) -> float:
-        """Return the seconds of a pause since the previous check, or 0.
+        """Return the seconds for which the process was suspended since the previous check, or 0.
 
-        The wall clock counts too, because monotonic time stands still while a machine is suspended."""
+        The wall clock counts too, because monotonic time stands still while a machine is suspended.
+        """
         last, self._last = self._last or (now, wall), (now, wall)
         gap = max(now - last[0], wall - last[1])
         return gap if gap >= MIN_PAUSE else 0.0
 
     def next_check(self, *, needed: bool) -> float | None:
-        """Return when the next check is due. Without peers to watch none is ``needed``, and idling is no pause."""
+        """Return when `check` should next look for a suspension of the process, or None.
+
+        No check is ``needed`` while there are no peers to watch, and such idle time does not count as a suspension.
+        """
         if not needed:
             self._last = None
         return None if self._last is None else self._last[0] + CHECK_INTERVAL

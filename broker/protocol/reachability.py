@@ -32,36 +32,45 @@ __all__ = [
 ]
 
 PROBE_INTERVAL: Final = 2.0
-"""Seconds between a successful probe and the next. With the timeouts below, the worst case, a relay that accepts
-packets and delivers none, is detected in 2 + 2 + 2 s, so that the hub has moved within 10 s."""
+"""Seconds between a hub's probes of whether it is reachable through its relay, while they succeed.
+
+With the timeouts below, the worst case, a relay that accepts packets and delivers none, is detected in 2 + 2 + 2 s, so
+that the hub has moved within 10 s.
+"""
 PROBE_TIMEOUT: Final = 2.0
-"""Seconds that a probe may take; it needs two round trips through the relay."""
+"""Seconds that a hub's test dial to itself through its relay (a probe) may take; it needs two round trips through the
+relay."""
 FIRST_PROBE_TIMEOUT: Final = 4.0
-"""Seconds for a probe that must first connect to the relay; it needs six round trips."""
+"""Seconds that a hub's test dial to itself (a probe) may take if it must first connect to the relay; it needs six round
+trips."""
 RECHECK_DELAY: Final = 0.5
-"""Seconds between a recovery action and the probe that checks its effect."""
+"""Seconds after a hub has reconnected to a relay, changed relays or rebuilt its endpoint before it tests its
+reachability again."""
 REFUSED_PROBE_INTERVAL: Final = 10.0
-"""Seconds between probes of a relay that does not admit the probing endpoint."""
+"""Seconds between a hub's reachability probes through a relay that refuses the probing endpoint."""
 INITIAL_EXCLUSION: Final = 30.0
 MAX_EXCLUSION: Final = 600.0
-"""Maximum seconds for which a failed relay is excluded. The time starts at INITIAL_EXCLUSION and doubles with each
-failure."""
+"""Maximum seconds for which a hub avoids a relay that has failed. The time starts at INITIAL_EXCLUSION and doubles with
+each failure."""
 HEALTHY_AFTER: Final = 120.0
-"""Seconds of successful probes after which a relay's earlier failures are forgotten."""
+"""Seconds of successful reachability probes after which a relay's earlier failures are forgotten."""
 STUCK_WINDOW: Final = 90.0
-"""Seconds after a relay went down during which the endpoint may be stuck on it. iroh's paths through the relay end
-after 30 s, and the actor that has stopped reading its queue 60 s later."""
+"""Seconds after a relay went down during which the hub's iroh endpoint may be stuck on data queued for it. iroh's paths
+through the relay end after 30 s, and the actor that has stopped reading its queue 60 s later."""
 INITIAL_REBUILD_INTERVAL: Final = 60.0
 MAX_REBUILD_INTERVAL: Final = 600.0
-"""Upper limit of the pause between endpoint rebuilds, in seconds. The pause doubles each time, and resets after
-HEALTHY_AFTER seconds of successful probes."""
+"""Upper limit of the pause between two replacements of a hub's iroh endpoint that no relay reaches, in seconds.
+
+The pause doubles each time, and resets after HEALTHY_AFTER seconds of successful probes.
+"""
 PROBE_RESULT_TIMEOUT: Final = 15.0
-"""Seconds after which a probe whose result was never reported counts as failed."""
+"""Seconds after which a relay reachability probe whose result was never reported counts as failed."""
 
 
 @dataclass(frozen=True, slots=True)
 class ProbeRelay:
-    """Effect: dial this hub through the relay at ``url``, waiting at most ``timeout`` seconds."""
+    """An instruction from `RelayMonitor` to test reachability: dial this hub through the relay at ``url``, waiting at
+    most ``timeout`` seconds."""
 
     url: str
     timeout: float
@@ -69,34 +78,37 @@ class ProbeRelay:
 
 @dataclass(frozen=True, slots=True)
 class RemoveRelay:
-    """Effect: remove a failed relay from the endpoint, so that the hub moves to another one."""
+    """An instruction from `RelayMonitor` to remove a failed relay from the endpoint, so that the hub moves to another
+    one."""
 
     url: str
 
 
 @dataclass(frozen=True, slots=True)
 class RestoreRelay:
-    """Effect: add an excluded relay back to the endpoint, so that it can become the home relay again."""
+    """An instruction from `RelayMonitor` to add a relay that had failed back to the endpoint, so that the hub can use
+    it again."""
 
     url: str
 
 
 @dataclass(frozen=True, slots=True)
 class ReconnectRelay:
-    """Effect: close and reopen the hub's connection to this relay."""
+    """An instruction from `RelayMonitor` to close and reopen the hub's connection to this relay."""
 
     url: str
 
 
 @dataclass(frozen=True, slots=True)
 class RebuildEndpoint:
-    """Effect: replace the endpoint that holds the hub's relay connections with a new one."""
+    """An instruction from `RelayMonitor` to replace the iroh endpoint that holds the hub's relay connections with a new
+    one."""
 
 
 Effect = ProbeRelay | RemoveRelay | RestoreRelay | ReconnectRelay | RebuildEndpoint
 Outcome = str
-"""The result of a probe: ``ok``, ``unreachable``, ``silent`` or ``refused`` (see ``Endpoint.probed`` in
-_gossip_ext.pyi)."""
+"""The result of a hub's test dial to itself through a relay: ``ok``, ``unreachable``, ``silent`` or ``refused`` (see
+``Endpoint.probed`` in _gossip_ext.pyi)."""
 
 
 @dataclass(slots=True)
@@ -105,22 +117,26 @@ class _RelayHealth:
     """Whether the hub is reachable through this relay; None if that is unknown."""
     message: str = ""
     needs_connection: bool = True
-    """Whether the next probe must first open its own connection to the relay."""
+    """Whether the next reachability probe must first open its own connection to the relay."""
     failed_probes: int = 0
-    """The number of consecutive failed probes. Successive failures lead to a second probe, a reconnect, an endpoint
-    rebuild, and the relay's exclusion."""
+    """The number of consecutive failed reachability probes through this relay.
+
+    Successive failures lead to a second probe, a reconnect, an endpoint rebuild, and the relay's exclusion.
+    """
     down_at: float | None = None
     """The time at which the relay was last found to be down."""
     healthy_since: float = 0.0
-    """The time at which the current run of successful probes began."""
+    """The time since which the hub has been reachable through this relay without interruption."""
     excluded_until: float | None = None
-    """The latest time until which the relay is excluded; None if it is eligible."""
+    """The latest time until which the hub avoids this relay after a failure; None if it may be used."""
     next_exclusion: float = INITIAL_EXCLUSION
 
 
 class RelayMonitor:
-    """The health of all relays of one hub. ``moves``, ``renewals`` and ``rebuilds`` count failovers, reconnects and
-    endpoint rebuilds."""
+    """Checks whether a hub is reachable through its relays, and decides when to reconnect or fail over.
+
+    ``moves``, ``renewals`` and ``rebuilds`` count failovers, reconnects and endpoint rebuilds.
+    """
 
     def __init__(self, urls: Sequence[str], now: float) -> None:
         self._relays = {url: _RelayHealth() for url in urls}
@@ -134,7 +150,8 @@ class RelayMonitor:
     # Inputs.
 
     def poll(self, now: float, home: str | None, home_error: str | None = None) -> list[Effect]:
-        """Start a probe if one is due, and restore relays whose exclusion has ended. Call this several times a second.
+        """Start a relay reachability probe if one is due, and restore relays whose exclusion has ended. Call this
+        several times a second.
 
         ``home`` is the relay that the endpoint is connected or connecting to, and ``home_error`` the endpoint's error
         if that relay refuses it.
@@ -156,7 +173,8 @@ class RelayMonitor:
         return effects
 
     def on_probe_result(self, now: float, outcome: Outcome, message: str) -> list[Effect]:
-        """Record the outcome of the running probe, and return the recovery actions that follow from it."""
+        """Record the outcome of the running relay reachability probe, and return the recovery actions that follow from
+        it."""
         if self._probing is None:
             return []
         url, _ = self._probing
@@ -172,7 +190,7 @@ class RelayMonitor:
         return self._on_probe_failed(url, relay, outcome, message, now)
 
     def on_relays_lost(self, now: float, urls: Iterable[str]) -> None:
-        """Record that the connections to these relays have ended and they accept no new ones, and make a
+        """Record that the connections to these relays have ended and they accept no new ones, and make a reachability
         probe due now."""
         for relay in [self._relays[url] for url in urls if url in self._relays]:
             relay.down_at = now
@@ -255,7 +273,7 @@ class RelayMonitor:
         return [RebuildEndpoint()]
 
     def _fail_over(self, url: str, message: str, now: float) -> list[Effect]:
-        """Mark a relay as unreachable and exclude it, unless it is the only one."""
+        """Mark a relay as unreachable and stop using it for a while, unless it is the only one."""
         relay = self._relays[url]
         relay.reachable, relay.message = False, message
         self._next_probe_at = now + RECHECK_DELAY

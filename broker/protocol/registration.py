@@ -39,11 +39,15 @@ __all__ = [
 ]
 
 HISTORY: Final = "hub.history"
-"""The message type in which the hubs of a cluster exchange unknown history, and the capability that announces it."""
+"""The message type in which a cluster's hubs tell each other where they may have missed events, and the capability that
+announces it."""
 
 MAX_OPERATIONS = 1_000
-"""Maximum number of operations of one peer; a hub may allow fewer (``limits.operations_per_peer``). A program with more
-must use several spokes."""
+"""Maximum number of operations that one peer may provide for RPC; a hub may allow fewer
+(``limits.operations_per_peer``).
+
+A program with more must use several spokes.
+"""
 MAX_OPERATION_ID = 255
 """Maximum bytes of an operation id. As with topic names, the id appears in metric labels and tables."""
 MAX_TOKENS = 16
@@ -60,7 +64,7 @@ drop surplus entries."""
 MAX_NODE_ID = 64
 MAX_CONNECTION_ID_LENGTH = 64
 MAX_HUBS = 64
-"""Maximum number of hubs in a cluster."""
+"""Maximum number of NodeIds accepted in the list of a cluster's hubs in a ``hub.register`` message."""
 DEFAULT_GOSSIP_MESSAGE_BYTES = 4_096
 MAX_GOSSIP_MESSAGE_BYTES = 65_536
 """The largest gossip message size that a peer may announce."""
@@ -93,8 +97,10 @@ class Operation:
                 object.__setattr__(self, key, self._to_json_text(key, value))
 
     def _to_json_text(self, key: str, value: Any) -> bytes:
-        """Serialize a schema, or raise NotJson. The extra lists reserve the nesting that a listing and its message add
-        around it (``values.MAX_NESTING``)."""
+        """Serialize one of the operation's JSON Schemas, or its list of errors, or raise NotJson.
+
+        The extra lists reserve the nesting that a listing and its message add around it (``values.MAX_NESTING``).
+        """
         try:
             return orjson.dumps([[[[[[[[[value]]]]]]]]])[9:-9]
         except orjson.JSONEncodeError as error:
@@ -113,7 +119,10 @@ class GossipAddress:
 
 @dataclass(frozen=True, slots=True)
 class Registration:
-    """The content of one ``hub.register``. A later one on the same connection replaces the earlier."""
+    """What a peer announces about itself in a ``hub.register`` message: its name, operations and capabilities.
+
+    A later one on the same connection replaces the earlier.
+    """
 
     operations: tuple[Operation, ...] = ()
     name: str | None = None
@@ -129,7 +138,8 @@ class Registration:
     """In a hub's registration, the addresses at which it can currently be dialled."""
     relays: tuple[str, ...] = ()
     max_block: float | None = None
-    """The hub's default backpressure budget, in seconds, for a subscriber that sends none."""
+    """The hub's default for the seconds that a slow subscriber may delay publishers, used if the subscriber sends no
+    value."""
 
     @property
     def supports_gossip(self) -> bool:
@@ -189,7 +199,7 @@ _PROBLEMS: Final = {
     "string_type": "must be a string",
     "int_type": "must be an integer",
 }
-"""Descriptions in JSON's terms for those of pydantic's error types whose own text names Python types."""
+"""Replacement error texts, in JSON's terms, for the pydantic validation errors whose own text names Python types."""
 
 
 @dataclass(frozen=True)
@@ -210,7 +220,7 @@ class _RegisterSchema(Schema):
 
 @dataclass(frozen=True)
 class _OperationFields:
-    """One entry of ``operations`` in a ``hub.register``."""
+    """The schema of one RPC operation that a peer lists under ``operations`` in its ``hub.register`` message."""
 
     id: Annotated[str, AfterValidator(_check_operation_id)]
     kind: Kind
@@ -222,7 +232,8 @@ class _OperationFields:
 
 @dataclass(frozen=True)
 class _GossipFields:
-    """The ``gossip`` object of a ``hub.register``."""
+    """The schema of the ``gossip`` object in a ``hub.register`` message: the peer's gossip addresses and message size
+    limit."""
 
     addrs: _Addrs | None = None
     relays: _Relays | None = None
@@ -251,7 +262,8 @@ class RegistrationCredentials(_RegisterSchema):
     """The fields of a ``hub.register`` that can admit an unknown peer. They are read first, and never invalid."""
 
     invite: Annotated[str | None, LENIENT] = None
-    """The secret of an invite to a hub, or of the ticket of a listening spoke."""
+    """The secret with which an unknown peer asks to be admitted: from an invite to a hub, or from the ticket of a
+    listening spoke."""
     grant: Any = None
     """On a direct connection, the hub's signed permission for the sender to call the receiver."""
 
@@ -263,12 +275,13 @@ class DirectRegistration(_RegisterSchema):
     connection: Annotated[str, Field(min_length=1, max_length=MAX_CONNECTION_ID_LENGTH)]
     """The sender's id for this connection, which it quotes when it resumes calls through the hub."""
     granted: Flag = False
-    """Whether the sender has accepted the receiver's grant."""
+    """Whether the sender has accepted the hub's signed permission for the receiver to call it directly."""
     grant: Any = None
 
 
 def parse(detail: Any, *, from_hub: bool = False) -> Registration:
-    """Validate the detail of a ``hub.register``. Only with ``from_hub`` may it offer ``hub.*`` operations.
+    """Validate the payload of a ``hub.register`` message, and return it as a `Registration`. Only with ``from_hub`` may
+    it offer ``hub.*`` operations.
 
     Raises:
         FrameError: The detail is invalid. The close code is 23, and the text names the field.
@@ -303,7 +316,7 @@ def parse(detail: Any, *, from_hub: bool = False) -> Registration:
 
 
 def to_detail(registration: Registration) -> dict[str, Any]:
-    """Build the ``hub.register`` detail for a registration, omitting unset fields. This is the inverse of
+    """Build the ``hub.register`` payload for a registration, omitting unset fields. This is the inverse of
     :func:`parse`."""
     detail: dict[str, Any] = {
         "operations": [operation_detail(operation) for operation in registration.operations],
@@ -343,7 +356,7 @@ def operation_detail(operation: Operation) -> dict[str, Any]:
 
 
 def registration_problem(detail: dict[str, Any]) -> str | None:
-    """Return the reason why a hub would refuse this ``hub.register`` detail, or None if it is valid."""
+    """Return the reason why a hub would refuse this ``hub.register`` payload, or None if it is valid."""
     try:
         encode("hub.register", detail)
         parse(detail)
@@ -353,7 +366,7 @@ def registration_problem(detail: dict[str, Any]) -> str | None:
 
 
 def check_registration(detail: dict[str, Any], max_bytes: int) -> None:
-    """Raise DeclarationError if a spoke's own ``hub.register`` detail is invalid or larger than ``max_bytes``."""
+    """Raise DeclarationError if a spoke's own ``hub.register`` payload is invalid or larger than ``max_bytes``."""
     if problem := registration_problem(detail):
         raise DeclarationError(f"this spoke cannot register with a hub: its {problem}")
     check_size(len(encode("hub.register", detail)), max_bytes)

@@ -15,13 +15,14 @@ from broker.protocol.registration import MAX_OPERATIONS
 __all__ = ["SHORTCUT", "CallReport", "ShortcutRequest", "ShortcutUpdate"]
 
 SHORTCUT: Final = "shortcut/1"
-"""The capability announced by a hub that grants shortcuts, and by a spoke that accepts them as a callee."""
+"""The capability for automatic direct connections between spokes (shortcuts), announced by a hub that allows them and
+by a callee that accepts them."""
 
 
 @dataclass(frozen=True)
 class ShortcutRequest(Schema):
-    """A caller's request to the hub for a shortcut to the provider of ``operation``, with the caller's own
-    addresses."""
+    """A caller's request to the hub for an automatic direct connection to the provider of ``operation``, with the
+    caller's own addresses."""
 
     TYPE = "hub.shortcut"
     ref: Tag
@@ -48,7 +49,7 @@ class ShortcutUpdate(Schema):
 
 @dataclass(frozen=True)
 class CallReport(Schema):
-    """A caller's report of its calls on shortcuts, for the hub's metrics.
+    """A caller's report of the calls that it made over automatic direct connections, for the hub's metrics.
 
     ``open`` counts the calls in flight. ``us`` has the durations in microseconds of calls of ``operation`` that ended
     with ``code``, and ``last`` the request id of the last of them.

@@ -17,10 +17,10 @@ from typing import Final, Literal
 __all__ = ["POLL_INTERVAL", "Effect", "Path", "StallDetector"]
 
 POLL_INTERVAL: Final = 0.25
-"""Seconds between two checks of a connection's paths."""
+"""Seconds between two checks of a QUIC connection's network paths for a stall."""
 MAX_COUNTED_INTERVAL: Final = 2 * POLL_INTERVAL
-"""Maximum seconds that are counted between two polls, so that a pause of this process is not mistaken for the peer's
-silence."""
+"""Maximum seconds that the connection stall detector counts between two polls, so that a pause of this process is not
+mistaken for the peer's silence."""
 
 Path = tuple[str, bool, int]
 """A network path of a connection: its name, whether it uses a relay, and the number of packets received on it."""
@@ -28,7 +28,7 @@ Effect = Literal["ask", "leave"]
 
 
 class StallDetector:
-    """The stall detection for one connection.
+    """Detects that a QUIC connection is open but delivers no stream data, because data is stuck on a dead relay path.
 
     A live path delivers a packet every third of ``timeout``. A path counts as silent after half of ``timeout``, and the
     probe gets the other half, so a stall is detected as quickly as a dead connection.
@@ -40,14 +40,15 @@ class StallDetector:
         self._clock = 0.0
         self._activity: dict[str, tuple[int, float]] = {}
         self._waited: float | None = None
-        """Seconds spent waiting for the probe's reply, or for capacity to send it, while another path was active; None
-        if not waiting."""
+        """Seconds spent waiting for the reply to a stall probe, or for capacity to send it, while another path was
+        active; None if not waiting."""
         self._probe_sent = True
         self._answered_at: float | None = None
-        """The time at which a probe was last answered during the current silence."""
+        """The time at which the hub last answered a stall probe while the relay path has been silent."""
 
     def poll(self, now: float, paths: Iterable[Path]) -> Effect | None:
-        """Check the paths, and return ``"ask"`` to send a probe, ``"leave"`` to disconnect, or None.
+        """Check the connection's network paths for a stall, and return ``"ask"`` to send a probe, ``"leave"`` to
+        disconnect, or None.
 
         Call this every POLL_INTERVAL seconds until it returns ``"leave"``.
         """
@@ -70,7 +71,7 @@ class StallDetector:
         return None
 
     def on_probe_sent(self, sent: bool) -> None:
-        """Record whether the requested probe fitted the send queue.
+        """Record whether the stall probe that `poll` asked for fitted the send queue.
 
         An unsent probe cannot be answered, so it is requested again, and the connection is given up only if the queue
         stays full for the whole timeout.
@@ -80,7 +81,8 @@ class StallDetector:
         self._probe_sent = sent
 
     def on_probe_answered(self) -> None:
-        """Record that the probe was answered, which shows that no stream data is stuck on the silent path."""
+        """Record that the hub has answered the stall probe, which shows that no stream data is stuck on the silent
+        relay path."""
         self._waited, self._answered_at = None, self._clock
 
     def _check_stall(self, passed: float) -> Effect | None:

@@ -40,7 +40,7 @@ orjson reads 1,024 levels but writes only 254, so 254 is the real limit for a me
 reserved for what the hub wraps around a peer's JSON, such as a schema in a listing.
 """
 MIN_INT, MAX_INT = -(2**63), 2**64 - 1
-"""The range of integers that survive a round trip. orjson reads larger ones as floating point."""
+"""The range of integers that survive a JSON round trip. orjson reads larger ones as floating point."""
 DIGIT_MASK: Final = bytes(48 if chr(byte).isdecimal() and byte < 128 else 32 for byte in range(256))
 """A table for `bytes.translate` that maps digits to ``0`` and other bytes to spaces, to find long numbers quickly."""
 SEND_AS_STRING: Final = "send it as a string"
@@ -53,7 +53,8 @@ REJECTED_TYPES: Final[dict[type, str]] = {
 FLOAT_FREE_TYPES: Final = frozenset({str, int, bool, type(None), date, datetime, time, UUID})
 """Types whose values cannot contain a NaN or an infinity."""
 AMPLE_BYTES: Final = 2**31
-"""The allocation size that proves that a process is not short of memory. orjson needs less for a string of 250 MB."""
+"""The size of a test allocation whose success shows that the process has enough memory to encode JSON without measuring
+each value first. orjson needs less for a string of 250 MB."""
 
 _find_null = re.compile(b"null").search
 """Searches JSON for ``null``. On typical messages this takes half the time of the ``in`` operator."""
@@ -169,7 +170,8 @@ def _may_contain_nan(value: Any) -> bool:
 
 
 def _can_allocate(size: int) -> bool:
-    """Try to allocate ``size`` bytes. Zeroed pages that are never touched cost no memory and next to no time."""
+    """Return whether the process can allocate ``size`` bytes, by trying it. Zeroed pages that are never touched cost no
+    memory and next to no time."""
     try:
         bytes(size)
     except (MemoryError, OverflowError):
@@ -186,7 +188,10 @@ that, because it takes longer than the encoding.
 
 
 def _buffer_bytes(value: Any) -> int:
-    """Estimate orjson's buffer: a power of two, with room for eight times the string that it writes next."""
+    """Estimate the bytes that orjson will allocate to encode a value.
+
+    Its buffer is a power of two, with capacity for eight times the string that it writes next.
+    """
     size = peak = 0
     path: list[Iterator[Any]] = [iter((value,))]
     while 0 < len(path) <= MAX_NESTING + 4:  # deeper, as in a cycle, orjson stops too

@@ -20,23 +20,24 @@ HUB_TOPIC_PREFIXES: Final = (DEAD_LETTER_PREFIX, PRESENCE_PREFIX)
 GOSSIP: Final = "gossip/1"
 """The capability of a peer that can join a topic's gossip swarm."""
 MANAGED_GOSSIP: Final = "gossip/2"
-"""The capability of a hub that decides who is in a swarm and watches the members' progress, and of a spoke that follows
-those decisions, reports its progress and takes large events in chunks."""
+"""The capability of a hub that decides who is in a gossip swarm and watches the members' progress, and of a spoke that
+follows those decisions, reports its progress and takes large events in chunks."""
 SYNC: Final = "topic.sync"
 """A message type and hub capability: the hub answers ``topic.sync`` after everything that it has sent before."""
 PENDING: Final = "topic.pending"
-"""A message type and subscriber capability: while the hub answers a repair with it, the subscriber keeps waiting."""
+"""The message type by which the hub says that requested events are still on their way from their publisher, and the
+capability of a subscriber that then keeps waiting."""
 CLUSTER_CAPABILITY: Final = "realm/1"
 """The capability by which a peer identifies itself as another hub of the same cluster."""
 BEGIN: Final = "topic.begin"
-"""The capability of a hub that reports where sequences start (``topic.begin``), and of a spoke that wants those
-reports."""
+"""The capability of a hub that tells a subscription its first sequence number from each publisher (``topic.begin``),
+and of a spoke that wants those reports."""
 GROUPS_CAPABILITY: Final = "lasting/1"
 """The capability of a hub that supports consumer groups, presence, ``ttl`` and ``since="last"``."""
 DIRECT: Final = "direct/1"
 """The capability of a spoke that accepts direct connections from other spokes, and of a hub that introduces them."""
 DIRECT_STREAMS: Final = "direct.streams/1"
-"""The capability of a spoke that can resume a stream through the hub after its direct connection has failed."""
+"""The capability of a spoke that can resume a streaming call through the hub after its direct connection has failed."""
 CLUSTER_SCOPE: Final = "realm"
 """The scope of an invite that admits another hub to the cluster."""
 

@@ -22,9 +22,10 @@ if TYPE_CHECKING:
 __all__ = ["RedisChannels"]
 
 PING_INTERVAL: Final = 5.0
-"""Seconds of silence after which the server is pinged. After as many more, the connection counts as dead."""
+"""Seconds of silence after which a Pub/Sub subscriber pings the Redis server. After as many more, the connection counts
+as dead."""
 YIELD_EVERY: Final = 64
-"""The number of received messages after which the reader yields to other tasks."""
+"""The number of received Redis Pub/Sub messages after which the reader yields to other asyncio tasks."""
 
 
 class RedisChannels:
@@ -41,18 +42,19 @@ class RedisChannels:
     ) -> None:
         self._server, self._on_event, self._on_missed = server, on_event, on_missed
         self.subscribed: dict[str, None] = {}
-        """The channels and globs that the server has confirmed, as of the last message read."""
+        """The channels and globs whose subscription the Redis server has confirmed, as of the last message read."""
         self._received = 0
-        """The number of messages received from the server."""
+        """The number of messages received from the Redis server on the Pub/Sub connection."""
         self._last_received_at = time.monotonic()
-        """The monotonic time of the last message from the server."""
+        """The monotonic time of the last message from the Redis server."""
         self._disconnected_since: float | None = None
         self._in_doubt = False
         self._subscriptions_changed, self._ping_answered = asyncio.Event(), asyncio.Event()
 
     @asynccontextmanager
     async def receiving(self) -> AsyncIterator[None]:
-        """Hold one receiving connection, at first without subscriptions, for the duration of the block."""
+        """Hold one Redis Pub/Sub connection for receiving, at first without subscriptions, for the duration of the
+        block."""
         try:
             async with self._server.connection() as self._subscriber:
                 async with asyncio.TaskGroup() as group:
@@ -66,8 +68,8 @@ class RedisChannels:
             self._disconnected_since = self._disconnected_since or self._last_received_at
 
     async def listen(self, patterns: Iterable[str]) -> None:
-        """Subscribe to exactly these topic patterns, and wait for the server's confirmation. A glob may match more than
-        its pattern."""
+        """Subscribe to exactly these topic patterns, and wait for the Redis server's confirmation. A glob may match
+        more than its pattern."""
         wanted = dict.fromkeys(pattern.replace(">", "*") for pattern in patterns)
         added = [name for name in wanted if name not in self.subscribed]
         removed = [name for name in self.subscribed if name not in wanted]
@@ -87,8 +89,11 @@ class RedisChannels:
             )
 
     async def send(self, events: list[tuple[str, bytes]]) -> None:
-        """Publish a batch of events. After a failure the caller passes the same batch again, which is then reported as
-        possibly lost and not resent, because some of it may have arrived."""
+        """Publish a batch of events on Redis Pub/Sub.
+
+        After a failure the caller passes the same batch again, which is then reported as possibly lost and not resent,
+        because some of it may have arrived.
+        """
         if self._in_doubt:
             self._on_missed(Missed(f"{len(events)} events were being sent to {self._server.name} and may be lost"))
         else:
@@ -97,13 +102,13 @@ class RedisChannels:
         self._in_doubt = False
 
     async def finish(self) -> None:
-        """Wait until all events published so far have been received."""
+        """Wait until this client has received all events that were published on its Redis channels so far."""
         self._ping_answered.clear()
         await self._server.send(self._subscriber, [("PING", "end")])
         await self._ping_answered.wait()
 
     async def _read(self) -> None:
-        """Process the server's messages in order, until the connection fails."""
+        """Process the messages on the Redis Pub/Sub connection in order, until the connection fails."""
         while True:
             message = await self._subscriber.read_response(True, math.inf, disconnect_on_error=False, push_request=True)
             self._received += 1
@@ -126,20 +131,25 @@ class RedisChannels:
                 await asyncio.sleep(0)
 
     async def _watch_liveness(self) -> None:
-        """Raise TimeoutError if the server stays silent after a ping. This is the only deadline on the receiving
-        connection, because any number of events may precede a reply."""
+        """Ping the Redis server whenever it is silent, and raise TimeoutError if it stays so.
+
+        This is the only deadline on the receiving connection, because any number of events may precede a reply.
+        """
         received, pinged = self._received, False
         while True:
             await asyncio.sleep(PING_INTERVAL)
             silent, received = received == self._received, self._received
             if silent and pinged:
-                raise TimeoutError(f"it has said nothing for {PING_INTERVAL:g} s, though it was asked")
+                raise TimeoutError(f"it has said nothing for {PING_INTERVAL:g} s after a PING")
             if pinged := silent:
                 await self._server.send(self._subscriber, [("PING",)])
 
     def _is_first_match(self, glob: str, channel: str) -> bool:
-        """Return whether to deliver this copy of an event. The server sends one for its channel and one for each
-        matching glob."""
+        """Return whether to deliver the copy of an event that Redis sent for ``glob``, so that each event is delivered
+        once.
+
+        Redis sends one for its channel and one for each matching glob.
+        """
         globs = (name for name in self.subscribed if "*" in name and fnmatchcase(channel, name))
         return channel not in self.subscribed and glob == next(globs, None)
 

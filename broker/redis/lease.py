@@ -18,13 +18,13 @@ from broker.redis.server import RedisFails, Server, script
 __all__ = ["FENCE", "Lease"]
 
 TERM_SECONDS: Final = 5.0
-"""Seconds for which a lease holds after it was last renewed."""
+"""Seconds for which a leader's lease in Redis holds after it was last renewed."""
 POLLS_PER_TERM: Final = 10
-"""How often in one term of a lease its holder renews it, and the other processes try to acquire it."""
+"""How often in `TERM_SECONDS` the holder of a Redis lease renews it, and the other processes try to acquire it."""
 
 FENCE: Final = "if redis.call('GET', KEYS[1]) ~= ARGV[1] then return false end\n"
-"""Lua code that ends a script with the reply None unless the lease (first key) holds the caller's token (first
-argument)."""
+"""A Lua prefix that stops a former leader's Redis script from writing: it replies None unless the lease (first key)
+holds the caller's token (first argument)."""
 
 _ACQUIRE: Final = """#!lua flags=allow-oom
 local token = redis.call('GET', KEYS[1])
@@ -42,9 +42,9 @@ class Lease:
     def __init__(self, server: Server, key: str, owner: str) -> None:
         self._server, self.key, self._owner = server, key, owner
         self.token = ""
-        """The fencing token of the last term that this process began."""
+        """The fencing token with which this process last acquired the lease."""
         self.holder = ""
-        """The token last seen under the lease's key. It starts with its owner's id."""
+        """The token of the lease's holder, as last read from Redis. It starts with its owner's id."""
         self._until = 0.0
 
     @property
@@ -53,8 +53,10 @@ class Lease:
         return time.monotonic() < self._until
 
     async def acquire(self) -> bool:
-        """Begin a new term and return True, unless another process holds the lease. Writes of earlier terms are then
-        refused."""
+        """Try to acquire the lease with a new fencing token, and return False if another process holds it.
+
+        After a success, writes with earlier tokens are refused.
+        """
         token, sent_at = f"{self._owner} {secrets.token_hex(8)}", time.monotonic()
         self.holder = (
             await self._server.execute(script(_ACQUIRE, [self.key], token, int(TERM_SECONDS * 1000)))

@@ -58,8 +58,8 @@ Command = Sequence[Argument]
 
 
 class RedisFails(ConnectError):
-    """Redis is unreachable, silent or full, or (not ``retryable``) refuses the command. The command may have run
-    anyway."""
+    """Raised when Redis is unreachable, silent or full, or (not ``retryable``) refuses a command. The command may have
+    run anyway."""
 
     code = "REDIS_FAILS"
 
@@ -69,8 +69,10 @@ class RedisFails(ConnectError):
 
 
 class Missed(BrokerError):
-    """Events were lost on their way through Redis. ``count`` is None if it is unknown how many, or whether any, were
-    lost."""
+    """The error that reports events lost on their way through Redis.
+
+    ``count`` is None if it is unknown how many, or whether any, were lost.
+    """
 
     code = "MISSED"
 
@@ -132,8 +134,8 @@ def script(text: str, keys: Sequence[str], *arguments: Argument) -> Command:
 
 
 def pauses() -> Iterator[float]:
-    """Return an endless iterator of the seconds to wait before each further attempt, with exponential backoff and
-    jitter."""
+    """Return an endless iterator of the seconds to wait before each further attempt to reach Redis, with exponential
+    backoff and jitter."""
     return (
         backoff_delay(random.uniform, attempt, FIRST_RETRY_DELAY, MAX_RETRY_DELAY, floor=0.5) for attempt in count()
     )
@@ -174,8 +176,8 @@ class Server:
         return (await self.execute_all([command]))[0]
 
     async def execute_all(self, commands: Sequence[Command], *, blocks: float = 0.0) -> list[Any]:
-        """Pipeline commands on one connection and return their replies. ``blocks`` adds seconds to the timeout, for
-        blocking commands."""
+        """Pipeline Redis commands on one connection and return their replies. ``blocks`` adds seconds to the timeout,
+        for blocking commands."""
         async with self.connection() as connection:
             return await self.exchange(connection, commands, blocks)
 
@@ -193,8 +195,8 @@ class Server:
 
     @asynccontextmanager
     async def connection(self) -> AsyncIterator[AbstractConnection]:
-        """Borrow a connection from the pool, and turn its errors into RedisFails. After an error it is closed, because
-        it may have unread replies."""
+        """Borrow a Redis connection from the pool, and turn its errors into RedisFails. After an error it is closed,
+        because it may have unread replies."""
         from redis.exceptions import AuthenticationError, NoPermissionError, RedisError
 
         connection = None

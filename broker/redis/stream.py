@@ -19,11 +19,13 @@ __all__ = ["END", "KEY", "START", "Page", "RedisStream", "StreamPosition", "read
 
 KEY: Final = "broker:events"
 BLOCK_SECONDS: Final = 2.0
-"""Seconds for which a reader waits for an entry before it checks whether the stream has been recreated."""
+"""Seconds for which a reader of a Redis Stream waits for an entry before it checks whether the stream has been
+recreated."""
 PAGE_EVENTS, PAGE_BYTES = 512, 1_048_576
-"""The limits of one read from the stream, which may exceed either by up to 16 entries."""
+"""The limits, in events and bytes, of one read from a Redis Stream, which may exceed either by up to 16 entries."""
 WRITER_KEY_TTL: Final = 86_400
-"""Seconds for which Redis remembers the number of a writer's last batch, to ignore a repeat of it."""
+"""Seconds for which Redis remembers the serial number of the last batch that a writer appended to the stream, to ignore
+a repeat of it."""
 
 _READ: Final = f"""#!lua flags=allow-oom
 local function map(list) local m = {{}} for i = 1, #list, 2 do m[list[i]] = list[i + 1] end return m end
@@ -72,15 +74,15 @@ class Page(NamedTuple):
     entries follow."""
 
     entries: list[tuple[bytes, bytes]]
-    """The id and encoded event of each entry."""
+    """The id and encoded event of each entry read from the Redis Stream."""
     position: StreamPosition
     missed: Missed | None
     more: bool
 
 
 async def read(server: Server, key: str, at: StreamPosition, *, wait: bool) -> Page:
-    """Read the page of entries after position ``at``. With ``wait``, first block for up to BLOCK_SECONDS until there is
-    one."""
+    """Read one page of a Redis Stream's entries after position ``at``. With ``wait``, first block for up to
+    BLOCK_SECONDS until there is one."""
     commands: list[Command] = (
         [("XREAD", "BLOCK", int(BLOCK_SECONDS * 1000), "COUNT", 1, "STREAMS", key, at.id)] if wait else []
     )
@@ -132,7 +134,7 @@ class RedisStream:
 
     @asynccontextmanager
     async def receiving(self) -> AsyncIterator[None]:
-        """Read the stream from the last position, for the duration of the block or until Redis fails."""
+        """Read the Redis Stream from the last position, for the duration of the block or until Redis fails."""
         await self._read(wait=False)
         async with asyncio.TaskGroup() as group:
             self._reader = group.create_task(self._follow())
@@ -140,17 +142,18 @@ class RedisStream:
             self._reader.cancel()
 
     async def listen(self, patterns: Iterable[str]) -> None:
-        """Do nothing: a stream delivers all topics, so the server needs no patterns."""
+        """Do nothing: a Redis Stream delivers all topics, so the server needs no patterns."""
 
     async def send(self, events: list[tuple[str, bytes]]) -> None:
-        """Append a batch of events. After a failure the caller passes the same batch again, and Redis deduplicates it
-        by its number."""
+        """Append a batch of events to the Redis Stream. After a failure the caller passes the same batch again, and
+        Redis deduplicates it by its number."""
         payloads = (payload for _, payload in events)
         await self._server.execute(script(_APPEND, [self._key, self._writer], self._batch, self._length, *payloads))
         self._batch += 1
 
     async def finish(self) -> None:
-        """Wait until all events sent so far have been received, however fast others write."""
+        """Wait until this client has read back all events appended to the Redis Stream so far, however fast others
+        write."""
         self._reader.cancel()
         await asyncio.wait([self._reader])
         left = await self._server.execute(("XLEN", self._key))

@@ -287,11 +287,10 @@ class OutgoingCalls:
         return [Send("call.aborted", {"requestId": request_id, "reason": reason})]
 
     def reroute_stream(self, request_id: str, max_credit: int) -> int:
-        """Reset flow control for a streaming call that switches between a direct connection and the hub. Return the
-        number of items that the provider may send at first on the new route, where at most ``max_credit`` may be in
-        flight.
+        """Reset flow control for a streaming call that resumes through the hub after its direct connection was lost.
 
-        Items that still wait for the program count against the window.
+        Return the number of items that the provider may send at first. At most ``max_credit`` may be in flight, and
+        items that still wait for the program count against the window.
         """
         call = self._calls[request_id]
         call.max_credit = min(max(max_credit, 1), call.window)

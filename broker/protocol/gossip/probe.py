@@ -23,8 +23,8 @@ SAMPLES: Final = 4
 Several are needed because the members must resubscribe and their connections start slowly.
 """
 MARGIN: Final = 1.5
-"""The factor by which the hub's streams must be faster than gossip for a topic to replace it. It allows for the swarm's
-slow start."""
+"""The factor by which the hub's streams must be faster than gossip for a topic to return to them. It allows for the
+swarm's slow start."""
 
 
 class StreamProbe:

@@ -35,17 +35,25 @@ from broker.protocol.groups.progress import Attempts, GroupProgress, TopicProgre
 __all__ = ["DeadLetter", "Dispatcher", "GroupRules", "MemberState"]
 
 MAX_OPEN_EVENTS: Final = 16_384
-"""The most events of a group that are held in memory: in flight, waiting for a retry, or queued behind those."""
+"""The most events of a consumer group that the hub holds in memory: in flight, waiting for a retry, or queued behind
+those."""
 MAX_OPEN_BYTES: Final = 32 * 1024 * 1024
-"""The most bytes of a group's events that are held in memory, plus one run. Later events wait in the store."""
+"""The most bytes of a consumer group's events that the hub holds in memory, plus one batch read from the store. Later
+events wait in the store."""
 BACKOFF_FACTOR: Final = 5
 MAX_RETRY_DELAY: Final = 3_600.0
 MEMBER_LOST: Final = "its member was lost"
-"""The failure reason that marks an event as suspected of crashing its member. It is stored, so its text must not
-change."""
+"""The failure reason recorded for an event whose consumer group member timed out, which marks the event as a possible
+cause of a crash.
+
+It is stored, so its text must not change.
+"""
 ISOLATE_AFTER: Final = 2
-"""Failed attempts after which an event suspected of crashes runs alone. That idles a member, which one crash does not
-justify."""
+"""The number of failed attempts after which an event suspected of crashing consumer group members is given to a member
+with no other work.
+
+That idles a member, which one crash does not justify.
+"""
 
 _NO_ATTEMPTS: Final = Attempts()
 
@@ -80,47 +88,57 @@ class MemberState:
     concurrency: int = 1
     prefetch: int = 0
     last_report: int = 0
-    """The ``ref`` of the member's latest complete report."""
+    """The serial number (``ref``) of the latest complete report that this consumer group member has sent to the hub."""
     ready: bool = False
-    """Whether the member is connected, has reported which events it holds, and accepts more."""
+    """Whether the consumer group member is connected, has reported which events it holds, and accepts more."""
     is_congested: bool = False
-    """Whether the member's connection is too full to take more events; set by the dispatcher's owner."""
+    """Whether the consumer group member's connection is too full to take more events; set by the code that uses the
+    `Dispatcher`."""
     last_served: int = 0
     in_flight: dict[EventId, _OpenEvent] = field(default_factory=dict)
     queue_count: int = 0
     extendable: dict[_KeyQueue, None] = field(default_factory=dict)
-    """The member's key queues that have further events which may be sent to it."""
+    """The per-key event queues assigned to this consumer group member that have further events which may be
+    sent to it."""
     claimed: set[EventId] = field(default_factory=set)
-    """The events that the member says it holds, collected from the chunks of its current report."""
+    """The events that the consumer group member says it is processing, collected from the chunks of its
+    current report."""
     suspects: dict[EventId, bool] = field(default_factory=dict)
-    """The in-flight events that are suspected of crashing a member, and whether each must run alone."""
+    """The events at this consumer group member that are suspected of having crashed a member before, and whether each
+    must run alone."""
     was_removed: bool = False
-    """Whether the member has returned after its removal and has not been told yet; maintained by the dispatcher's
-    owner."""
+    """Whether the hub had removed this consumer group member before it rejoined, and has not told it so yet.
+
+    The code that uses the `Dispatcher` maintains it.
+    """
 
     @property
     def can_prefetch(self) -> bool:
-        """Whether the member accepts another event that it cannot start yet."""
+        """Whether the consumer group member accepts another event that it cannot start yet."""
         return len(self.in_flight) - min(self.queue_count, self.concurrency) < self.prefetch
 
 
 @dataclass(slots=True, eq=False)
 class _KeyQueue:
-    """The unsettled events of one ordering key, which only one member holds at a time."""
+    """A consumer group's unfinished events with one ordering key, which are assigned to only one member at a time."""
 
     key: str | None
     waiting: deque[_OpenEvent] = field(default_factory=deque)
     member: MemberState | None = None
     in_flight: int = 0
     is_retrying: bool = False
-    """Whether the event in flight has failed before. No event is sent behind it, so that it is not blamed for a crash
-    that the next one causes."""
+    """Whether this ordering key's event that a member is processing has failed before.
+
+    No event is sent behind it, so that it is not blamed for a crash that the next one causes.
+    """
 
 
 @dataclass(slots=True, eq=False)
 class _OpenEvent:
-    """An unsettled event in memory. ``frame`` is empty while the event is known only from the report of a member that
-    holds it."""
+    """An event that a consumer group has not finished yet, as the hub's dispatcher holds it in memory.
+
+    ``frame`` is empty while the event is known only from the report of a member that holds it.
+    """
 
     id: EventId
     track: TopicProgress
@@ -155,38 +173,45 @@ class Dispatcher:
         self.members: dict[str, MemberState] = {}
         self.dead_letters: list[DeadLetter] = []
         self.wants_more = False
-        """Whether a member would accept more events than have been read from the store."""
+        """Whether a consumer group member would accept more events than have been read from the store."""
         self._expected: set[str] = set()
         self._paused_until: float | None = None
         self._reserved_until = 0.0
         self._no_expiry_until = -math.inf
         self._reserved: dict[TopicProgress, int] = {}
-        """Each topic's end index at the hub's restart, while members from before it are expected back."""
+        """The length that each topic's log had when the hub restarted, while it waits for the consumer group's earlier
+        members.
+
+        They may still be processing any event before that position.
+        """
         self._claimed_keys: set[str | None] = set()
-        """The keys held by members that have returned after the hub's restart, while others are still expected."""
+        """The ordering keys being processed by consumer group members that have returned after the hub's restart, while
+        others are still expected."""
         self._open: dict[EventId, _OpenEvent] = {}
         self._bytes = self._counter = 0
         self._key_queues: dict[str, _KeyQueue] = {}
         self._free: list[tuple[int, _OpenEvent]] = []
-        """A heap of the first events of unassigned key queues, oldest first. Entries may be stale and are checked when
-        taken."""
+        """A heap of the next event of each ordering key that no member is working on, oldest first. Entries may be
+        stale and are checked when taken."""
         self._delayed: list[tuple[float, _OpenEvent]] = []
-        """A heap of the first events of unassigned key queues that are not due yet, by due time. Entries
-        may be stale."""
+        """A heap, by due time, of the next event of each ordering key that must wait before it is dispatched, for
+        example for a retry. Entries may be stale."""
         self._suspects: list[tuple[int, _OpenEvent]] = []
-        """A heap of due events that are suspected of crashing a member. They wait for a suitable member without
-        blocking others."""
+        """A heap of due events that are suspected of crashing a consumer group member. They wait for a suitable member
+        without blocking others."""
         self._emptying = False
-        """Whether the current `dispatch` call is already withholding events from one member, to free it for an isolated
-        suspect."""
+        """Whether the current `dispatch` call already keeps one member idle, so that an event suspected of causing
+        crashes can run on it alone."""
 
     # Members.
 
     def expect(self, members: Iterable[str], now: float, until: float = 0.0) -> None:
-        """Wait for the members from before a restart, which may have begun any stored event.
+        """Hold back dispatching after a hub restart until the consumer group's earlier members return, since they may
+        have begun any stored event.
 
         Nothing is dispatched during the grace. From then to ``until`` only keys with an unacknowledged event from
-        before the restart wait, unless a member that is back holds them."""
+        before the restart wait, unless a member that is back holds them.
+        """
         self._reserved_until = max(until, now + self._rules.grace)
         for id in members:
             self.members[id] = MemberState(id, self._reserved_until)
@@ -204,14 +229,17 @@ class Dispatcher:
         self._expected.discard(member.id)
 
     def _dispatch_time(self, item: _OpenEvent) -> float:
-        """Return when the first event of a key queue may be dispatched."""
+        """Return the earliest time at which the next event of an ordering key may be sent to a consumer
+        group member."""
         key = item.queue.key
         reserved = key is not None and key not in self._claimed_keys and item.id[2] < self._reserved.get(item.track, 0)
         return max(item.attempts.due, self._reserved_until) if reserved else item.attempts.due
 
     def join(self, id: str, concurrency: int, now: float) -> MemberState:
-        """Add a member, or register it again after a reconnect. It gets no events until it has reported
-        what it holds."""
+        """Add a member to the consumer group, or register it again after a reconnect.
+
+        It gets no events until it has reported which events it is already processing.
+        """
         member = self.members.setdefault(id, MemberState(id, now))
         member.expires_at, member.concurrency = now + self._rules.session_timeout, concurrency
         member.ready = member.is_congested = False
@@ -219,7 +247,8 @@ class Dispatcher:
         return member
 
     def on_report(self, member: MemberState, report: MemberReport, now: float) -> None:
-        """Apply a member's report: its acknowledgements, failures, and the events that it still holds."""
+        """Apply a consumer group member's report: its acknowledgements, failures, and the events that it is still
+        processing."""
         member.expires_at = now + self._rules.session_timeout
         for id in report.done:
             if (track := self._reportable_track(id)) is not None:
@@ -244,12 +273,14 @@ class Dispatcher:
             self._remove_member(member)
 
     def on_disconnected(self, member: MemberState, now: float) -> None:
-        """Start the grace period of a member whose connection has ended. It keeps its events until then."""
+        """Start the grace period of a consumer group member whose connection has ended. It keeps its events
+        until then."""
         member.ready = False
         member.expires_at = min(member.expires_at, now + self._rules.grace)
 
     def defer_expiry(self, until: float) -> None:
-        """Declare no member lost before ``until``. Members keep what they hold, and other events are dispatched."""
+        """Prevent any consumer group member from timing out before ``until``. Members keep what they hold, and other
+        events are dispatched."""
         self._no_expiry_until = until
         if self._expected:
             self._reserved_until = max(self._reserved_until, until)
@@ -258,8 +289,8 @@ class Dispatcher:
         return max(member.expires_at, self._no_expiry_until)
 
     def expire(self, now: float) -> list[MemberState]:
-        """Remove and return the members that have timed out, and fail the events that they are presumed to have
-        started."""
+        """Remove and return the consumer group members that have timed out, and fail the events that they are presumed
+        to have started."""
         lost = [member for member in self.members.values() if self._expiry(member) <= now]
         for member in lost:
             firsts: dict[_KeyQueue, _OpenEvent] = {}
@@ -272,7 +303,8 @@ class Dispatcher:
         return lost
 
     def next_due(self) -> float | None:
-        """Return when `expire` or `dispatch` next has work to do, or None."""
+        """Return when a consumer group member next times out (`expire`) or a delayed event becomes due (`dispatch`), or
+        None."""
         dues = [*map(self._expiry, self.members.values()), *(due for due, _ in self._delayed[:1])]
         return min(dues if self._paused_until is None else [*dues, self._paused_until], default=None)
 
@@ -288,7 +320,8 @@ class Dispatcher:
             self.progress.unload()
 
     def _reportable_track(self, id: EventId) -> TopicProgress | None:
-        """Return the topic progress for an event in a member's report, or None if the report about it must be ignored.
+        """Return the consumer group's progress in the topic of an event that a member reports on, or None if the report
+        about it must be ignored.
 
         That is so if the event was never dispatched, or if recording it would exceed the bound on what members can make
         the hub remember.
@@ -302,8 +335,10 @@ class Dispatcher:
         return None
 
     def _on_outcome(self, member: MemberState, id: EventId) -> None:
-        """Release an event whose outcome a member has reported. If another member holds it by now, its key stays there
-        until that member has finished it too."""
+        """Unassign an event that a consumer group member has reported as acknowledged or failed.
+
+        If another member holds it by now, its key stays there until that member has finished it too.
+        """
         if (item := self._open.get(id)) is None:
             return
         item.redelivered = True
@@ -317,7 +352,8 @@ class Dispatcher:
     def _fail(
         self, track: TopicProgress, id: EventId, reason: str, after: float | None, now: float, *, counts: bool = True
     ) -> None:
-        """Record a failed attempt and schedule the retry, ``after`` seconds from now or by exponential backoff."""
+        """Record a failed attempt to process an event, and schedule the retry, ``after`` seconds from now or by
+        exponential backoff."""
         if id[2] not in track.settled:
             failures = track.attempts.get(id[2], _NO_ATTEMPTS).failures
             backoff = min(self._rules.delay * BACKOFF_FACTOR ** min(failures, 20), MAX_RETRY_DELAY)
@@ -325,8 +361,8 @@ class Dispatcher:
             self.progress.fail(track, id[2], Attempts(failures + counts, now + delay, delay, reason))
 
     def _claim(self, member: MemberState, id: EventId, key: str | None) -> None:
-        """Assign to a member an event that it has already started, perhaps before a hub restart or before
-        its removal."""
+        """Assign to a consumer group member an event that it reports having started already, perhaps before a hub
+        restart or before its removal."""
         if id not in member.in_flight:
             if (
                 (track := self._reportable_track(id)) is None
@@ -348,8 +384,8 @@ class Dispatcher:
     # Events.
 
     def dispatch(self, now: float, wall: float) -> dict[MemberState, list[Delivery]]:
-        """Assign all events that are due, to the least loaded member first, and return the deliveries for
-        each member."""
+        """Assign all of the consumer group's events that are due, to the least loaded member first, and return the
+        deliveries for each member."""
         while self._delayed and self._delayed[0][0] <= now:
             item = heapq.heappop(self._delayed)[1]
             heapq.heappush(self._free, (item.order, item))
@@ -379,7 +415,8 @@ class Dispatcher:
         return deliveries
 
     def drop_lost(self) -> None:
-        """Discard waiting events that the store has removed, so that they block no key."""
+        """Discard the consumer group's queued events that the store has removed, so that they do not block later events
+        with the same key."""
         for queue in dict.fromkeys(item.queue for item in self._open.values() if item.id[2] < item.track.first):
             waiting, queue.waiting = queue.waiting, deque()
             for item in waiting:
@@ -388,11 +425,12 @@ class Dispatcher:
                 self._schedule(queue)
 
     def oldest_unsettled(self) -> dict[str, float]:
-        """Return, for each topic, the time at which its oldest unsettled event was stored."""
+        """Return, for each topic, the time at which the oldest event that the consumer group has not finished was
+        stored."""
         return self.progress.behind | {id[0]: item.stored_at for id, item in reversed(self._open.items()) if item.frame}
 
     def _next_queue(self, member: MemberState, now: float, wall: float) -> _KeyQueue | None:
-        """Return the key queue with the oldest event that this member may receive, or None."""
+        """Return the per-key queue with the oldest event that this consumer group member may receive, or None."""
         if any(member.suspects.values()):
             return None
         can_prefetch = member.can_prefetch
@@ -414,8 +452,10 @@ class Dispatcher:
         return None
 
     def _first_due(self, heap: list[tuple[int, _OpenEvent]], now: float) -> _KeyQueue | None:
-        """Return the first due key queue of ``_free`` or ``_suspects``, after moving entries that belong in another
-        heap."""
+        """Return the per-key queue of the oldest event in ``heap`` that may be dispatched now, or None.
+
+        ``heap`` is ``_free`` or ``_suspects``. Entries that belong in another heap are moved there first.
+        """
         while heap:
             item = heap[0][1]
             if item.queue.member is None and item.queue.waiting and item.queue.waiting[0] is item:
@@ -432,7 +472,8 @@ class Dispatcher:
         return suspect.attempts.failures >= min(ISOLATE_AFTER, self._rules.max_attempts - 1)
 
     def _open_next_run(self, wall: float) -> bool:
-        """Add the next batch of stored events to the key queues. Return False if none is at hand or memory is full."""
+        """Add the next batch of events read from the store to the consumer group's per-key queues. Return False if none
+        is at hand or memory is full."""
         if len(self._open) >= MAX_OPEN_EVENTS or self._bytes >= MAX_OPEN_BYTES:
             return False
         if (found := self.progress.next_run()) is None:
@@ -503,8 +544,10 @@ class Dispatcher:
             self._schedule(queue)
 
     def _settle_if_finished(self, item: _OpenEvent) -> bool:
-        """Return whether an unassigned event is settled, after settling it as a dead letter or as lost if
-        that is due."""
+        """Return whether the consumer group is finished with an unassigned event.
+
+        An event that is out of attempts first becomes a dead letter, and one that the store lacks is counted as lost.
+        """
         track, index = item.track, item.id[2]
         if index in track.settled:
             return True
@@ -523,7 +566,8 @@ class Dispatcher:
         item.frame = b""  # a heap may still refer to the event for a while
 
     def _schedule(self, queue: _KeyQueue) -> None:
-        """Make a key queue available for dispatch after its first event has changed or its member has released it."""
+        """Make one ordering key's event queue available for dispatch after its first event has changed or its member
+        has released it."""
         if queue.member is not None:
             self._update_extendable(queue, queue.member)
         elif queue.waiting:

@@ -1,4 +1,5 @@
-"""Whether a change of the retention rules hides events from a consumer group, which sees only durable topics."""
+"""Decides whether a change of the retention rules hides events from a consumer group, which sees only
+durable topics."""
 
 from __future__ import annotations
 
@@ -18,12 +19,17 @@ DurabilityRules = Mapping[str, bool]
 
 
 def rules_for(rules: DurabilityRules, patterns: Sequence[str]) -> dict[str, bool]:
-    """Return the rules that a group has to remember: none if all its topics are durable."""
+    """Return the rules on which topics are durable that a consumer group must store to detect a later change: none if
+    all its topics are durable."""
     return {} if all(all_durable(rules, pattern) for pattern in patterns) else dict(rules)
 
 
 def hides_events(old: DurabilityRules, new: DurabilityRules, pattern: str) -> bool:
-    """Return whether a topic of a pattern stops being durable, or none is durable before or after the change."""
+    """Return whether changing the retention rules from ``old`` to ``new`` hides events from a consumer group on
+    ``pattern``.
+
+    That is so if one of its topics stops being durable, or if none is durable before or after the change.
+    """
     if pattern.startswith(HUB_TOPIC_PREFIXES):
         return False
     if not (any_durable(old, pattern) and any_durable(new, pattern)):

@@ -29,44 +29,55 @@ class ConsumerGroup:
         self.dispatcher = Dispatcher(self.progress, rules, in_order=in_order)
         self.dead_count = 0
         self.accepted_loss = 0.0
-        """The latest loss of the store that an operator accepted for this group alone, or rewound it after. A new
-        group has none: it may be one that was lost."""
+        """The time of the latest data loss in the hub's store that an operator has accepted for this consumer group
+        alone.
+
+        Rewinding the group after a loss counts too. A new group has none, since it may replace one that was lost.
+        """
         self.durability_rules: dict[str, bool] | None = None
-        """The retention rules that the group last ran with (`durability.rules_for`); None if an earlier release stored
-        it."""
+        """The retention rules that the consumer group last ran with (`durability.rules_for`); None if an earlier
+        release stored it."""
         self.bypassed = False
-        """Whether the group's topics were not durable for some time, and no operator has accepted that."""
+        """Whether the consumer group may have missed events because its topics were not durable for some time, and no
+        operator has accepted that."""
         self._written: dict[str, Any] = {}
 
     def track(self, topic: str) -> TopicProgress:
-        """Return the group's progress in a topic, creating it if necessary."""
+        """Return the consumer group's progress in a topic, creating it if necessary."""
         if topic not in self.progress.tracks:
             self.progress.add(TopicProgress(topic, self._generation, IndexRanges()))
         return self.progress.tracks[topic]
 
     def on_events_removed(self, topic: str, first: int, reason: str) -> None:
-        """Count as lost the unsettled events before index ``first``, which the store has removed from a topic."""
+        """Count as lost the events that the store has removed from a topic, up to the log position ``first``, before
+        the consumer group finished them."""
         track, lost = self.track(topic), self.progress.lost
         self.progress.remove(track, first, reason)
         if self.progress.lost > lost:
             self.dispatcher.drop_lost()
 
     def on_topic_deleted(self, topic: str) -> None:
-        """Forget a deleted topic and count its unsettled events as lost. If the topic returns, its indexes restart at
-        0."""
+        """Forget a deleted topic and count as lost its events that the consumer group had not finished.
+
+        If the topic returns, the positions in its log restart at 0.
+        """
         self._generation += 1
         self.progress.drop(self.track(topic))
         self.dispatcher.drop_lost()
 
     def mark_restored(self, generation: int) -> None:
-        """Treat the group as restored from a backup: mark all its events as redelivered, and change the generation,
-        because members may hold other events under indexes that will now be used again."""
+        """Treat the consumer group as restored from a backup: mark its events as redelivered, and invalidate earlier
+        event ids.
+
+        The ids get a new ``generation``, because members may hold other events under log positions that will now be
+        used again.
+        """
         self._generation = generation
         for track in self.progress.tracks.values():
             track.generation, track.dispatched = generation, track.end
 
     def record_keys(self) -> Iterator[str]:
-        """Yield the keys of all records that the group may have in the store."""
+        """Yield the keys of all records that the consumer group may have in the store."""
         progress = self.progress
         attempts = [(topic, index) for topic, track in progress.tracks.items() for index in track.attempts]
         yield self.name
@@ -74,8 +85,8 @@ class ConsumerGroup:
         yield from (f"{self.name} {topic} {index}" for topic, index in (*attempts, *progress.changed_attempts))
 
     def take_changes(self, now: float, wall: float) -> Iterator[tuple[str, Any]]:
-        """Yield the key and value of each record that has changed since the last call. None as a value deletes the
-        record."""
+        """Yield the key and value of each of the consumer group's store records that has changed since the last call.
+        None as a value deletes the record."""
         progress = self.progress
         head = {
             "patterns": self.patterns,

@@ -39,24 +39,29 @@ from broker.protocol.wire import CloseCode
 __all__ = ["GroupMember", "Job"]
 
 PREFETCH_WINDOW: Final = 0.05
-"""Seconds of work that a member prefetches."""
+"""Seconds of work that a consumer group member prefetches, at its recent processing rate."""
 MAX_PREFETCH_AGE: Final = 1.0
-"""Seconds after which a member returns prefetched events that it has not started."""
+"""Seconds after which a consumer group member gives back to the hub the prefetched events that it has not started."""
 MAX_ACK_DELAY: Final = 0.005
-"""Seconds for which an acknowledgement may wait for others. Only jobs that end at shorter intervals are batched."""
+"""Seconds for which a consumer group member may delay an acknowledgement to batch it with others. Only jobs that end at
+shorter intervals are batched."""
 LATE_BATCH: Final = 0.1
-"""A batch of acknowledgements that is this many seconds overdue shows that a handler blocks the event loop and its
-timers."""
+"""Seconds by which a consumer group member's batch of acknowledgements may be overdue before it pauses batching.
+
+Such a delay shows that a handler blocks the event loop and its timers.
+"""
 BATCHING_PAUSE: Final = 60.0
-"""Seconds for which acknowledgements are sent one by one after a batch was overdue."""
+"""Seconds for which a consumer group member sends acknowledgements one by one after a batch was overdue."""
 MAX_UNSTORED: Final = 16_384
-"""The most outcomes that the hub has not confirmed as stored; at this number the member starts no further event."""
+"""The number of acknowledgements and failures, not yet confirmed as stored by the hub, at which a consumer group member
+stops starting events."""
 MAX_UNANSWERED: Final = 1_024
-"""The most unconfirmed reports whose send time a member remembers."""
+"""The most reports to the hub, still unconfirmed, whose send time a consumer group member remembers."""
 
 
 class Job(NamedTuple):
-    """One attempt of a group member to process an event. ``order`` numbers the member's jobs as they arrive."""
+    """One attempt of a consumer group member to process an event. ``order`` numbers the member's jobs as
+    they arrive."""
 
     order: int
     id: EventId
@@ -75,24 +80,28 @@ class GroupMember:
     def __init__(self, join: GroupJoin) -> None:
         self._join = join
         self.status: GroupStatus | None = None
-        """The group's latest status from the hub; None until a hub has accepted this member."""
+        """The consumer group's latest status from the hub; None until a hub has accepted this member."""
         self.connected = False
         self.unknown_history = False
-        """Whether the hub cannot tell if the group has missed events, for example because its store was lost."""
+        """Whether the hub cannot tell if the consumer group has missed events, for example because its
+        store was lost."""
         self.running: dict[int, Job] = {}
         self.finishing: dict[int, Job] = {}
-        """Jobs that have an outcome, but whose handler has not returned."""
+        """The jobs whose event is already acknowledged or failed, but whose handler has not returned and still occupies
+        a concurrency slot."""
         self._paused = False
-        """Whether the hub was told to send nothing until a slot is free, because it counts the slots in ``finishing``
-        as free."""
+        """Whether this consumer group member has told the hub to send no events until a concurrency slot is free.
+
+        That is needed because the hub counts the slots in ``finishing`` as free.
+        """
         self._batch_due, self._batch_from = math.inf, -math.inf
-        """When the batched acknowledgements are due, and from when on batching is allowed."""
+        """When the member must send its batched acknowledgements to the hub, and from when it may batch them."""
         self._ref = self._released_at_ref = self._order = 0
         self._free: list[Job] = []
         self._key_queues: dict[str, deque[Job]] = {}
-        """The jobs that wait behind a running or startable job, by key."""
+        """The jobs that wait behind a running or startable job, by the ordering key that they share with it."""
         self._arrived_at: dict[int, float] = {}
-        """The arrival time of each job that has not started, by `Job.order`."""
+        """The arrival time of each prefetched job that has not started, by `Job.order`."""
         self._parts: list[str] = []
         self._part_size = 0
         self._unreported: list[EventId | Failure] = []
@@ -102,13 +111,17 @@ class GroupMember:
         self._report_due = self._lease_until = -math.inf
         self.draining = self._leaving = False
         self._status_is_stale = False
-        """Whether events have arrived since the hub's last status, which makes that status out of date."""
+        """Whether events have arrived since the hub last sent the consumer group's status, which makes that status out
+        of date."""
 
     # Messages to and from the hub.
 
     def join(self) -> GroupJoin:
-        """Return the join message, after connecting or when the hub asks for one. Unconfirmed outcomes are reported
-        again."""
+        """Return the message with which this member joins its consumer group, after connecting or when the hub asks for
+        one.
+
+        Unconfirmed acknowledgements and failures are reported again.
+        """
         self.connected, self._lease_until = True, -math.inf
         self._unreported[:0] = [outcome for _, outcome in self._unstored]
         self._unstored.clear()
@@ -122,7 +135,7 @@ class GroupMember:
         self._release_prefetched()
 
     def on_work(self, work: Work, max_event_bytes: int, now: float) -> None:
-        """Queue the events that the hub has dispatched to this member.
+        """Queue the events that the hub has dispatched to this consumer group member.
 
         Raises FrameError if the hub exceeds the limits on count or size, or sends something that is not an event.
         """
@@ -150,8 +163,8 @@ class GroupMember:
                 self._key_queues[key] = deque()
 
     def on_status(self, status: GroupStatus) -> None:
-        """Apply the group's status from the hub, which confirms earlier reports and extends the time in which jobs may
-        start."""
+        """Apply the consumer group's status from the hub, which confirms earlier reports and extends the time in which
+        jobs may start."""
         previous = self.status or status
         if (status.accepted or 0) > (previous.accepted or 0):  # an operator has accepted the loss
             self.unknown_history = status.unsure
@@ -167,7 +180,8 @@ class GroupMember:
                 self._report_due = min(self._report_due, sent + status.silence / 3)
 
     def take_report(self, now: float) -> MemberReport | None:
-        """Return the report to send to the hub now, or None if none is due."""
+        """Return the consumer group member's report (acknowledgements, failures and heartbeat) to send to the hub now,
+        or None if none is due."""
         if (due := self.next_due()) is None or due > now:
             return None
         if self._prefetch_deadline() <= now:
@@ -203,7 +217,8 @@ class GroupMember:
     # Processing events.
 
     def start_next(self, now: float) -> Job | None:
-        """Mark the oldest startable job as running and return it, or return None if none may start now."""
+        """Mark the consumer group member's oldest startable job as running and return it, or return None if none may
+        start now."""
         if not self._free or self._is_full():
             return None
         if now >= self._lease_until or len(self._unstored) >= MAX_UNSTORED:
@@ -214,7 +229,8 @@ class GroupMember:
         return job
 
     def ack(self, job: Job, now: float) -> None:
-        """Acknowledge a running job. Only the first outcome of a job counts."""
+        """Record that a job's event was processed successfully, to be reported to the hub. Only the first outcome of a
+        job counts."""
         if not self._end_job(job, job.id):
             return
         quick = bool(self._ack_times) and now - self._ack_times[-1] < MAX_ACK_DELAY
@@ -226,7 +242,8 @@ class GroupMember:
             self.request_report()
 
     def fail(self, job: Job, reason: str, after: float | None = None) -> None:
-        """Fail a running job, to be retried ``after`` seconds later or by the hub's backoff."""
+        """Record that a job's event has failed, so that the hub retries it ``after`` seconds later or by its own
+        backoff."""
         reason = reason[:MAX_REASON_LENGTH].encode(errors="replace").decode()
         if self._end_job(job, Failure(job.id, job.failed_attempts, reason, after and min(after, MAX_DELAY))):
             self.request_report()
@@ -234,7 +251,8 @@ class GroupMember:
                 self._release_prefetched()
 
     def retain_slot(self, job: Job) -> None:
-        """Keep a job's slot occupied after its outcome, until `release_slot`. Call it just before the outcome."""
+        """Keep a job's concurrency slot occupied after it is acknowledged or failed, until `release_slot`. Call this
+        just before `ack` or `fail`."""
         if job.order in self.running:
             self.finishing[job.order] = job
 
@@ -243,35 +261,41 @@ class GroupMember:
             self._resume()
 
     def drain(self) -> None:
-        """Stop accepting events, and return the prefetched ones. Running jobs continue."""
+        """Stop accepting the consumer group's events, and give the prefetched ones back to the hub. Running jobs
+        continue."""
         if not self.draining:
             self.draining = True
             self._release_prefetched()
 
     def leave(self) -> None:
-        """Leave the group. Running jobs are redelivered to another member without counting a failed attempt."""
+        """Leave the consumer group. Running jobs are redelivered to another member without counting a
+        failed attempt."""
         if not self._leaving:
             self.draining = self._leaving = True
             self._release_prefetched()
 
     @property
     def has_left(self) -> bool:
-        """Whether the hub has confirmed that this member has left the group."""
+        """Whether the hub has confirmed that this member has left the consumer group."""
         return self._leaving and self.status is not None and self.status.ref >= self._released_at_ref
 
     @property
     def unconfirmed(self) -> int:
-        """The number of jobs that have started and whose outcome the hub has not confirmed."""
+        """The number of jobs that have started and whose acknowledgement or failure the hub has not confirmed as
+        stored."""
         return len(self.running) + len(self._unreported) + len(self._unstored)
 
     def request_report(self) -> int:
-        """Make a report due now and return its ``ref``. When the hub confirms that number, all outcomes so far are
-        stored."""
+        """Make the member's next report to the hub due now, and return that report's serial number (``ref``).
+
+        When the hub confirms that number, all outcomes so far are stored.
+        """
         self._report_due = -math.inf
         return self._ref + 1
 
     def verdict(self, now: float) -> str:
-        """Return the whole group's verdict by the hub's last status: "complete", "pending", "unknown" or "lost(n)"."""
+        """Return whether the consumer group has missed events, according to the hub's last status: "complete",
+        "pending", "unknown" or "lost(n)"."""
         if self.status is not None and self.status.lost:
             return f"lost({self.status.lost})"
         if self.status is None or self.status.waiting or now >= self._lease_until or self.running or self._arrived_at:
@@ -301,8 +325,8 @@ class GroupMember:
             self._release_prefetched()
 
     def _prefetch_deadline(self) -> float:
-        """Return when prefetched events must be released. Those that could start now are kept: the hub would only send
-        as many again."""
+        """Return when the member must give its prefetched events back to the hub. Those that could start now are kept:
+        the hub would only send as many again."""
         finishing = 0 if self._join.in_order else len(self.finishing)  # no other member may take over
         ahead = len(self._arrived_at) + len(self.running) + finishing > self._join.at_once
         return next(iter(self._arrived_at.values())) + MAX_PREFETCH_AGE if ahead else math.inf

@@ -43,21 +43,27 @@ __all__ = [
 
 MAX_CONCURRENCY: Final = 1_000
 MAX_PREFETCH: Final = 1_000
-"""The most events that may wait at a group member beyond those that it can start."""
+"""The most events that may wait at a consumer group member beyond those that it can start."""
 MAX_PATTERNS: Final = 64
 """The most topic patterns of one consumer group."""
 MAX_DELAY: Final = 7 * 86_400.0
-"""The longest delay of a retry or a will, in seconds. It equals the default retention of a topic."""
+"""The longest delay of a consumer group's retry or of a spoke's last-will event, in seconds. It equals the default
+retention of a topic."""
 MAX_REASON_LENGTH: Final = 300
-"""The most characters in the reason for a failed attempt."""
+"""The most characters in the reason that a consumer group member gives for failing to process an event."""
 MAX_WILL_BYTES: Final = 1_536
-"""The largest encoded will. The hub holds one for each NodeId, and escaped as a string it fits the smallest frame."""
+"""The maximum encoded size of a spoke's last-will event, which the hub publishes if the spoke disappears.
+
+The hub holds one for each NodeId, and escaped as a string it fits the smallest frame.
+"""
 REJOIN: Final = "REJOIN"
-"""The status code by which the hub asks a group member to join again."""
+"""The status code by which the hub asks a consumer group member to join again."""
 MAX_WORK_BYTES: Final = 262_144
-"""The largest ``topic.work`` message: a quarter of a connection's send queue."""
+"""The maximum size of a ``topic.work`` message, which carries events to a consumer group member: a quarter of a
+connection's send queue."""
 WORK_OVERHEAD_BYTES: Final = 512
-"""An upper bound on the bytes of a ``topic.work`` message besides the text of its one event."""
+"""An upper bound on the bytes that a ``topic.work`` message to a consumer group member needs besides the text of one
+event."""
 
 _GROUP_NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,64}")
 
@@ -66,15 +72,15 @@ ShortId = Annotated[str, Field(max_length=64)]
 Key = Annotated[str, Field(max_length=MAX_KEY_CHARS)]
 
 EventId = tuple[str, Count, Count]
-"""Identifies an event within a consumer group by topic, generation and topic index.
+"""Identifies an event within a consumer group by topic, generation and position in the topic's log.
 
 The generation changes whenever indexes restart, so that a late report is never applied to another event.
 """
 
 
 class Delivery(NamedTuple):
-    """An event that the hub dispatches to a group member. ``redelivered`` means that some member may have started it
-    before."""
+    """An event that the hub dispatches to a consumer group member. ``redelivered`` means that some member may have
+    started it before."""
 
     id: EventId
     failed_attempts: Count
@@ -83,7 +89,8 @@ class Delivery(NamedTuple):
 
 
 class Failure(NamedTuple):
-    """A failed attempt that a member reports, to be retried ``after`` seconds later or by the hub's backoff.
+    """A failed attempt to process an event, as a consumer group member reports it, to be retried ``after`` seconds
+    later or by the hub's backoff.
 
     ``failed_attempts`` is copied from the delivery, so that a failure that is reported twice counts once.
     """
@@ -114,7 +121,8 @@ class GroupJoin(Schema):
 
 @dataclass(frozen=True)
 class MemberReport(Schema):
-    """A group member's report to the hub, which is also its heartbeat.
+    """A consumer group member's report to the hub of the events that it has acknowledged or failed, which is also its
+    heartbeat.
 
     Attributes:
         ref: The report's number.
@@ -147,7 +155,7 @@ class MemberReport(Schema):
 
 @dataclass(frozen=True)
 class Work(Schema):
-    """Events that the hub dispatches to a group member.
+    """The ``topic.work`` message, which carries events from the hub to a consumer group member.
 
     ``heard`` is the ``ref`` of the member's latest report at that time. ``part`` is a chunk of the next event's text.
     """
@@ -232,7 +240,7 @@ def key_of(meta: dict[str, Any] | None) -> str | None:
 
 
 def work_frames(member: str, last_report: int, events: Iterable[Delivery], max_bytes: int) -> Iterator[bytes]:
-    """Yield the ``topic.work`` frames that deliver events to a member.
+    """Yield the ``topic.work`` frames that deliver events to a consumer group member.
 
     Events travel as strings, in chunks if necessary, because one may be as large and as deeply nested as a whole
     message.
@@ -261,7 +269,8 @@ def work_frames(member: str, last_report: int, events: Iterable[Delivery], max_b
 def dead_letter(
     name: str, frame: bytes, attempts: int, reason: str, own: dict[str, Any], max_bytes: int
 ) -> bytes | None:
-    """Return a failed event encoded for the topic ``hub.dead.NAME``, with the hub's author, epoch and seq from ``own``.
+    """Encode an event that a consumer group has given up on as a dead letter for the topic ``hub.dead.NAME``. ``own``
+    holds the hub's author, epoch and seq for it.
 
     The payload is left out if the result would exceed ``max_bytes``. Returns None for another group's dead letter,
     which two groups would otherwise pass back and forth.

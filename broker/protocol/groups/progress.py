@@ -24,13 +24,14 @@ from broker.protocol.topics.retention import ttl_of
 __all__ = ["Attempts", "EventRun", "GroupProgress", "IndexRanges", "Loss", "StoreRead", "TopicProgress"]
 
 READ_AHEAD_BYTES: Final = 8 * 1024 * 1024
-"""The most bytes that a group has read from the store and not yet queued, shared among its topics; plus one run."""
+"""The most bytes that the hub reads ahead from the store for one consumer group, over all its topics, plus one batch of
+events."""
 MAX_LOSSES: Final = 8
-"""How many of a group's latest losses are listed with topic and reason. All losses are counted."""
+"""How many of a consumer group's latest losses of events are listed with topic and reason. All losses are counted."""
 
 
 class EventRun(NamedTuple):
-    """Consecutive stored events of a topic, from index ``start`` on.
+    """Consecutive stored events of a topic, from the log position ``start`` on.
 
     ``at`` is when they were stored and ``expires`` when they expire (0 for never), in seconds since 1970.
     """
@@ -42,7 +43,10 @@ class EventRun(NamedTuple):
 
 
 class Attempts(NamedTuple):
-    """An event's failed attempts. The next attempt is at ``due``, which is ``delay`` seconds after the last one."""
+    """The retry state of an event in a consumer group: how often processing it has failed, and why it last did.
+
+    The next attempt is at ``due``, which is ``delay`` seconds after the last one.
+    """
 
     failures: int = 0
     due: float = 0.0
@@ -76,7 +80,7 @@ class IndexRanges:
             self.edges[low:high] = [edge for edge, at in ((begin, low), (end, high)) if at % 2 == 0]
 
     def first_missing(self, index: int) -> int:
-        """Return the first number from ``index`` on that is not in the set."""
+        """Return the first integer from ``index`` on that is not in the set."""
         at = bisect_right(self.edges, index)
         return self.edges[at] if at % 2 else index
 
@@ -97,23 +101,28 @@ class TopicProgress:
     generation: int
     settled: IndexRanges
     end: int = 0
-    """The index after the last event that the group has to process."""
+    """The position in the topic's log after the last event that the consumer group has to process."""
     dispatched: int = 0
-    """The index from which on no member has received an event."""
+    """The position in the topic's log from which on no consumer group member has received an event."""
     first: int = 0
     removal_reason: str = ""
-    """The reason why the store has no events before index ``first``."""
+    """The reason why the store removed the topic's events before the log position ``first``, which is reported with any
+    loss."""
     attempts: dict[int, Attempts] = field(default_factory=dict)
     in_flight: set[int] = field(default_factory=set)
-    """The indexes of the events that members hold."""
+    """The log positions of the topic's events that are currently assigned to consumer group members."""
     read: int = 0
-    """The index before which all events have been passed to the dispatcher or skipped."""
+    """The position in the topic's log before which all events have been passed to the consumer group's dispatcher or
+    skipped."""
     runs: deque[EventRun] = field(default_factory=deque)
     size: int = 0
 
 
 class StoreRead(NamedTuple):
-    """A request to read a topic from index ``start`` to before ``end``. Events that the store lacks there are lost."""
+    """A consumer group's request to read a topic from the store, from the log position ``start`` to before ``end``.
+
+    Events that the store lacks there are lost.
+    """
 
     track: TopicProgress
     start: int
@@ -121,7 +130,8 @@ class StoreRead(NamedTuple):
 
 
 class GroupProgress:
-    """Tracks which events of a consumer group's topics are settled, and buffers those that are read from the store.
+    """Tracks which events of a consumer group's topics are settled (acknowledged, dead-lettered or lost), and buffers
+    those that are read from the store.
 
     ``changed_topics`` and ``changed_attempts`` list what has to be stored; the caller clears them when it does that.
     """
@@ -129,17 +139,19 @@ class GroupProgress:
     def __init__(self) -> None:
         self.tracks: dict[str, TopicProgress] = {}
         self.waiting = 0
-        """The number of unsettled events."""
+        """The number of the consumer group's events that are not yet acknowledged, dead-lettered or lost."""
         self.failed = 0
-        """The number of unsettled events that have a failed attempt."""
+        """The number of the consumer group's unfinished events that have failed at least once."""
         self.lost = 0
         self.losses: deque[Loss] = deque(maxlen=MAX_LOSSES)
         self.changed_topics: dict[str, None] = {}
         self.changed_attempts: dict[tuple[str, int], None] = {}
         self.behind: dict[str, float] = {}
-        """The topics with unread events, and when the next of those events was stored."""
+        """The topics with events that the consumer group has not read yet, each with the time at which the next of
+        those was stored."""
         self._unknown: dict[str, None] = {}
-        """The topics with unread events whose storage time is not known without a read."""
+        """The topics in which the consumer group has unread events whose storage time is not known until the store is
+        read."""
         self._order: list[tuple[float, str]] = []
         self._size = 0
 
@@ -152,8 +164,10 @@ class GroupProgress:
         self._reschedule(track)
 
     def grow(self, track: TopicProgress, end: int, runs: Sequence[EventRun] = (), *, has_members: bool = False) -> None:
-        """Extend a topic to the index ``end``. Passing the new events as ``runs`` saves a read if no older ones are
-        unread."""
+        """Record that a topic now has events for the consumer group up to the log position ``end``.
+
+        Passing the new events as ``runs`` saves a read if no older ones are unread.
+        """
         before, track.end = track.end, max(end, track.end)
         self.waiting += track.settled.count_missing(before, end)
         if sum(self._settle_clears(track, run) for run in runs):
@@ -165,20 +179,25 @@ class GroupProgress:
             self._reschedule(track)
 
     def skip(self, track: TopicProgress, until: int) -> None:
-        """Extend a topic to the index ``until``, and mark the added events as settled without delivering them."""
+        """Make the consumer group skip a topic's new events up to the log position ``until``: they count as finished
+        without being delivered."""
         track.settled.add(track.end, until)
         self.grow(track, until)
         self.changed_topics[track.topic] = None
 
     def remove(self, track: TopicProgress, first: int, reason: str) -> None:
-        """Record that the store has removed a topic's events before index ``first``."""
+        """Record that the store has removed a topic's events before the log position ``first``, and count those that
+        the consumer group had not finished as lost."""
         track.first, track.removal_reason = first, reason
         self.lose(track, 0, first, reason)
         if track.read < first:
             self._restart(track, first)
 
     def drop(self, track: TopicProgress) -> None:
-        """Forget a deleted topic. Events in flight count as lost too, because reports about them will be ignored."""
+        """Forget a deleted topic, and count the events that the consumer group had not finished as lost.
+
+        That includes events in flight, because reports about them will be ignored.
+        """
         track.in_flight.clear()
         self.remove(track, track.end, "size")
         del self.tracks[track.topic]
@@ -199,7 +218,8 @@ class GroupProgress:
         self.changed_attempts[track.topic, index] = None
 
     def lose(self, track: TopicProgress, begin: int, end: int, reason: str) -> None:
-        """Count as lost the events from ``begin`` to before ``end`` that are neither settled nor held by a member."""
+        """Count as lost to the consumer group the events from the log position ``begin`` to before ``end``, unless they
+        are finished or a member is processing them."""
         span, count = range(begin, min(end, track.end)), 0
         for until in [*sorted(_intersect(span, track.in_flight)), span.stop]:
             count += track.settled.count_missing(begin, until)
@@ -218,9 +238,11 @@ class GroupProgress:
         self.losses.append(Loss(track.topic, reason, count))
 
     def _settle_clears(self, track: TopicProgress, run: EventRun) -> int:
-        """Settle the events that only clear a last value (``ttl=0`` and an empty detail), and return their number.
+        """Mark as finished the events that only clear a topic's last value (``ttl=0`` and an empty payload), and return
+        their number.
 
-        They are never delivered and carry nothing, so their expiry is no loss."""
+        They are never delivered and carry nothing, so their expiry is no loss.
+        """
         if not 0 < run.expires <= run.at:
             return 0
         waiting = self.waiting
@@ -238,14 +260,16 @@ class GroupProgress:
     # Reading.
 
     def next_read(self, *, wants_more: bool) -> StoreRead | None:
-        """Return the next read from the store, or None. Run one at a time. ``wants_more`` says that a member has
-        capacity."""
+        """Return the range of events that the consumer group needs from the store next, or None.
+
+        Run one such read at a time. ``wants_more`` says that a member has capacity.
+        """
         track = self.tracks[next(iter(self._unknown))] if self._unknown else self._oldest() if wants_more else None
         return None if track is None or track.runs else StoreRead(track, track.read, track.end)
 
     def on_read(self, request: StoreRead, runs: Sequence[EventRun], until: int, *, has_members: bool) -> None:
-        """Take the result of a read from the store, which covers the indexes up to before ``until``. Missing events are
-        lost."""
+        """Buffer the events read from the store for the consumer group, which cover the log positions before ``until``.
+        Missing events are lost."""
         track, index, _ = request
         if self.tracks.get(track.topic) is not track or index != track.read or track.runs:
             return
@@ -260,7 +284,8 @@ class GroupProgress:
             self._restart(track, until)
 
     def next_run(self) -> tuple[TopicProgress, EventRun] | None:
-        """Return the next run of events to dispatch with its topic's progress, or None if it has not been read yet."""
+        """Return the consumer group's next batch of consecutive events to dispatch, with its progress in their topic,
+        or None if it has not been read yet."""
         if self._unknown or (track := self._oldest()) is None or not track.runs:
             return None
         run = track.runs.popleft()
@@ -271,7 +296,8 @@ class GroupProgress:
         return track, run._replace(frames=run.frames[: track.read - run.start])
 
     def unload(self) -> None:
-        """Drop all buffered events, so that the unsettled ones are read from the store again."""
+        """Drop all events buffered for the consumer group, so that the unfinished ones are read from the
+        store again."""
         for track in self.tracks.values():
             self._restart(track, 0)
 

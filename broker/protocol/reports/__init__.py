@@ -1,4 +1,5 @@
-"""Subscriber reports and the receipts derived from them, without I/O.
+"""Subscribers' reports of which events they have received, and the delivery receipts that the hub derives from them;
+without I/O.
 
 message.py is the wire format, tally.py builds reports in a spoke, and positions.py, departures.py, allowance.py and
 clocks.py hold what the hub learns from them.

@@ -1,4 +1,5 @@
-"""Limits what one subscriber's reports add to the metrics: no counter grows by more than the topic has carried."""
+"""Limits what one subscriber's delivery reports add to the hub's metrics: no counter grows by more than the topic has
+carried."""
 
 from __future__ import annotations
 
@@ -10,15 +11,17 @@ from broker.protocol.reports.message import Counts
 __all__ = ["MAX_ACCOUNTS", "Allowances"]
 
 MAX_ACCOUNTS: Final = 32_768
-"""The most pairs of subscriber and topic label whose totals are tracked. The least recently used one is evicted, and
-starts from zero if it returns."""
+"""The most pairs of subscriber and topic label for which the hub tracks reported delivery counts, in order to cap them.
+
+The least recently used one is evicted, and starts from zero if it returns.
+"""
 
 _ZERO: Final = (0,) * len(Counts._fields)
 
 
 class Allowances:
-    """Caps the counts that each subscriber reports at what the topic has carried, so that false reports cannot inflate
-    metrics."""
+    """Caps the delivery counts that each subscriber reports at what the topic has carried, so that false reports cannot
+    inflate metrics."""
 
     def __init__(self, capacity: int = MAX_ACCOUNTS) -> None:
         self._capacity = capacity
@@ -28,12 +31,14 @@ class Allowances:
         return len(self._accounts)
 
     def has_excess(self, node_id: str, label: str) -> bool:
-        """Return whether the subscriber has claimed more than it has been credited with."""
+        """Return whether a subscriber has reported more deliveries on a topic than the hub has so far counted in its
+        metrics."""
         claimed, credited = self._accounts.get((node_id, label), (_ZERO, _ZERO))
         return claimed != credited
 
     def credit(self, node_id: str, label: str, counts: Counts, *, events: int, size: int) -> Counts:
-        """Return the part of ``counts`` that fits the topic's totals of ``events`` and ``size`` bytes.
+        """Return how much of a subscriber's reported ``counts`` may go into the metrics, given that the topic has
+        carried ``events`` events and ``size`` bytes.
 
         The rest is carried over to the next call, because gossip can reach a subscriber before it reaches the hub.
         """

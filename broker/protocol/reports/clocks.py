@@ -8,10 +8,13 @@ from typing import Final
 __all__ = ["MAX_CLOCKS", "ClockOffsets"]
 
 MAX_CLOCKS: Final = 32_768
-"""The most NodeIds whose clock offset is remembered. An estimate outlives its connection, since subscribers may report
-after a publisher has left."""
+"""The most NodeIds for which the hub remembers the offset of their clock from its own.
+
+An estimate outlives its connection, since subscribers may report after a publisher has left.
+"""
 MAX_SAMPLE_AGE: Final = 60.0
-"""Seconds after which a clock offset is replaced even by a worse estimate, because clocks drift and get adjusted."""
+"""Seconds after which the hub replaces its estimate of a spoke's clock offset even by a worse one, because clocks drift
+and get adjusted."""
 
 
 class ClockOffsets:
@@ -22,7 +25,8 @@ class ClockOffsets:
         self._offsets: OrderedDict[str, tuple[float, float]] = OrderedDict()
 
     def observe(self, node_id: str, sent: float, arrived: float, round_trip: float) -> None:
-        """Add a message that was ``sent`` by the spoke's clock and ``arrived`` by the hub's.
+        """Update the estimate of a spoke's clock offset from a message that was ``sent`` by its clock and ``arrived``
+        by the hub's.
 
         Time spent in queues only lowers the estimate, so the highest recent one is kept.
         """
@@ -33,5 +37,5 @@ class ClockOffsets:
             self._offsets.popitem(last=False)
 
     def get(self, node_id: str) -> float:
-        """Return a spoke's offset; 0 for one that has never reported."""
+        """Return the seconds by which a spoke's clock is ahead of the hub's; 0 for one that has never reported."""
         return self._offsets.get(node_id, (0.0, 0.0))[0]

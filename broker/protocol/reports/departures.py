@@ -1,4 +1,4 @@
-"""Subscriptions that have ended, so that receipts can list subscribers that are offline."""
+"""The hub's record of ended subscriptions, so that delivery receipts can list subscribers that are offline."""
 
 from __future__ import annotations
 
@@ -12,11 +12,16 @@ from broker.protocol.topics.trie import TopicTrie
 __all__ = ["MAX_DEPARTURES", "MAX_PATTERNS", "UNSUBSCRIBE_GRACE", "Departure", "Departures"]
 
 MAX_DEPARTURES: Final = 50_000
-"""The most ended subscriptions (pairs of NodeId and pattern) that the hub remembers for receipts."""
+"""The most ended subscriptions (pairs of NodeId and pattern) that the hub remembers to list offline subscribers in
+delivery receipts."""
 MAX_PATTERNS: Final = 1_000
 """The most ended subscription patterns that the hub remembers for one NodeId."""
 UNSUBSCRIBE_GRACE: Final = 10.0
-"""Seconds for which an unsubscribe is remembered. A program that shuts down unsubscribes just before it disconnects."""
+"""Seconds for which the hub remembers an unsubscribe, to count the spoke as an offline subscriber if it then
+disconnects.
+
+A program that shuts down unsubscribes just before it disconnects.
+"""
 
 
 class Departure(NamedTuple):
@@ -28,7 +33,10 @@ class Departure(NamedTuple):
 
 
 class Departures:
-    """Remembers ended subscriptions by NodeId and pattern, for receipts. An entry stays when its subscriber returns."""
+    """Remembers ended subscriptions by NodeId and pattern, so that delivery receipts can list offline subscribers.
+
+    An entry stays when its subscriber returns.
+    """
 
     def __init__(self, capacity: int = MAX_DEPARTURES) -> None:
         self._capacity, self._size = capacity, 0
@@ -47,19 +55,23 @@ class Departures:
         return self._add(node_id, patterns, Departure(name, now, now + UNSUBSCRIBE_GRACE))
 
     def on_disconnect(self, node_id: str, name: str, patterns: Iterable[str], now: float) -> int:
-        """Record a closed connection's patterns, including those it has just unsubscribed from; return the number
-        evicted."""
+        """Remember the subscription patterns of a spoke that has disconnected, including those it has just unsubscribed
+        from.
+
+        Return the number of older entries evicted.
+        """
         known = self._by_node.get(node_id, {})
         recent = [pattern for pattern, departure in known.items() if departure.at > now - UNSUBSCRIBE_GRACE]
         return self.restore(node_id, name, (*recent, *patterns), now)
 
     def restore(self, node_id: str, name: str, patterns: Iterable[str], at: float) -> int:
-        """Record the patterns of a subscriber that has been offline since the time ``at``; return the
-        number evicted."""
+        """Record the subscription patterns of a subscriber that has been offline since the time ``at``; return the
+        number of older entries evicted."""
         return self._add(node_id, patterns, Departure(name, at, at + MAX_AGE))
 
     def offline(self, now: float) -> Iterator[tuple[str, Departure, list[str]]]:
-        """Yield each disconnect that is remembered, with its NodeId and patterns."""
+        """Yield the NodeId, the record of the disconnect and the subscription patterns of each subscriber remembered as
+        having disconnected."""
         for node_id, known in self._by_node.items():
             patterns: dict[Departure, list[str]] = {}
             for pattern, departure in known.items():
@@ -68,7 +80,7 @@ class Departures:
             yield from ((node_id, departure, group) for departure, group in patterns.items())
 
     def of_topic(self, topic: str, now: float) -> dict[str, Departure]:
-        """Return the latest departure of each NodeId that subscribed to a topic."""
+        """Return, by NodeId, the most recently ended subscription of each former subscriber of a topic."""
         found: dict[str, Departure] = {}
         for pattern in self._patterns.patterns_matching(topic):
             for node_id in self._by_pattern[pattern]:

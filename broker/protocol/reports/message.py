@@ -23,16 +23,20 @@ __all__ = [
 ]
 
 REPORTS: Final = "reports/1"
-"""The capability of a spoke that sends reports, and of a hub that accepts them and answers ``hub.receipts``."""
+"""The capability of a spoke that reports which events it has received, and of a hub that accepts them and answers
+``hub.receipts``."""
 RECEIPTS: Final = "hub.receipts"
 """The hub operation that lists which subscribers have an event."""
 
 MAX_ROWS: Final = 512
-"""The most sequences (rows) in one subscriber report."""
+"""The most rows, each about one publisher on one topic, in a subscriber's delivery report to the hub."""
 MAX_LOST_RANGES: Final = 16
-"""The most lost ranges in one row of a report. Older ones are merged, so some received events then count as lost."""
+"""The most ranges of lost events that a subscriber's delivery report lists for one publisher and topic.
+
+Older ones are merged, so some received events then count as lost.
+"""
 MAX_SAMPLES: Final = 8
-"""The most latency samples in one row of a report."""
+"""The most latency samples that a subscriber's delivery report holds for one publisher and topic."""
 
 Milliseconds = Annotated[StrictInt, Field(ge=-MAX_SEQ, le=MAX_SEQ)]
 
@@ -51,7 +55,10 @@ class Counts(NamedTuple):
 
 
 class SequenceReport(NamedTuple):
-    """One publisher's sequence on one topic. The subscriber has ``first`` to ``last``, except the ``lost`` ranges."""
+    """One row of a subscriber's delivery report: which events it has from one publisher on one topic.
+
+    The subscriber has ``first`` to ``last``, except the ``lost`` ranges.
+    """
 
     topic: Annotated[str, Field(max_length=MAX_TOPIC_BYTES)]
     author: Name
@@ -61,7 +68,8 @@ class SequenceReport(NamedTuple):
     lost: Annotated[tuple[tuple[Seq, Seq], ...], Field(max_length=MAX_LOST_RANGES, fail_fast=True)]
     counts: Counts
     latency: Annotated[tuple[Milliseconds, ...], Field(max_length=MAX_SAMPLES, fail_fast=True)]
-    """Evenly spaced samples of the subscriber's clock at arrival minus the event's ``ts``."""
+    """Evenly spaced samples of delivery latency in ms: the subscriber's clock at arrival minus the event's timestamp
+    (``ts``)."""
 
 
 @dataclass(frozen=True)

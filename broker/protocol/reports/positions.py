@@ -14,9 +14,11 @@ from broker.protocol.topics.tracker import Range, add_range
 __all__ = ["MAX_AGE", "MAX_POSITIONS", "Outcome", "PositionTable", "ReportedPosition", "SequenceKey"]
 
 MAX_POSITIONS: Final = 100_000
-"""The most positions (pairs of subscriber and sequence) that the hub remembers for receipts."""
+"""The most records of what one subscriber has received from one publisher on one topic that the hub keeps for delivery
+receipts."""
 MAX_AGE: Final = 86_400.0
-"""Seconds for which the hub remembers a subscriber after its last report, and after it disconnects."""
+"""Seconds for which the hub remembers a subscriber for delivery receipts after its last report, and after it
+disconnects."""
 
 SequenceKey = tuple[str, str, str]
 """The topic, publisher and epoch that identify a sequence of events."""
@@ -24,16 +26,18 @@ Outcome = Literal["received", "missed", "late"]
 
 
 class ReportedPosition(NamedTuple):
-    """The events of one publisher's sequence that one subscriber has reported as received."""
+    """The events of one publisher on one topic that one subscriber has reported as received."""
 
     subscribed_from: int
     """The first sequence number that was published after the subscriber first subscribed."""
     settled: int
-    """The sequence number up to which the outcome is final: events that are not in ``received`` will not arrive."""
+    """The sequence number up to which the subscriber's report is final: events that are not in ``received`` will not
+    arrive."""
     received: tuple[Range, ...]
 
     def merged(self, row: SequenceReport) -> ReportedPosition:
-        """Return this position with a report added. What was once received stays received."""
+        """Return this record of a subscriber's received events, updated with a row of its newest report. What was once
+        received stays received."""
         received, start = list(self.received), row.first
         for a, b in (*sorted(row.lost), (row.last + 1, row.last + 1)):
             if start <= (end := min(a - 1, row.last)):
@@ -43,7 +47,8 @@ class ReportedPosition(NamedTuple):
         return ReportedPosition(min(self.subscribed_from, row.first), max(self.settled, row.last), newest)
 
     def outcome(self, first: int, last: int) -> Outcome | None:
-        """Return what became of the events ``first`` to ``last``, or None if they may still arrive."""
+        """Return whether the subscriber ``received`` or ``missed`` the events ``first`` to ``last``, or subscribed too
+        ``late`` for some; None if they may still arrive."""
         start = max(first, self.subscribed_from)
         lacks = next((b + 1 for a, b in self.received if a <= start <= b), start)
         if lacks > last:
@@ -60,7 +65,8 @@ class _Subscriber:
 
 
 class PositionTable:
-    """Stores the subscribers' reported positions by NodeId and sequence, and evicts the least recently reported."""
+    """Stores which events each subscriber has reported as received from each publisher, and evicts the least recently
+    reported."""
 
     def __init__(self, capacity: int = MAX_POSITIONS) -> None:
         self._capacity, self._size = capacity, 0
@@ -74,7 +80,8 @@ class PositionTable:
         return None if subscriber is None else subscriber.positions.get(key)
 
     def record(self, node_id: str, row: SequenceReport, now: float, *, returning: bool) -> bool:
-        """Add a report's row, and return whether another position was evicted for it.
+        """Store what one row of a subscriber's delivery report says it has received, and return whether an older record
+        was evicted for it.
 
         Args:
             returning: The NodeId has subscribed to the topic before. Events before ``row.first`` may then have been
@@ -105,6 +112,6 @@ class PositionTable:
             del self._subscribers[node_id]
 
     def expire(self, now: float) -> None:
-        """Forget subscribers that have not reported for `MAX_AGE`."""
+        """Forget subscribers that have sent no delivery report for `MAX_AGE`."""
         while self._subscribers and next(iter(self._subscribers.values())).reported_at <= now - MAX_AGE:
             self._size -= len(self._subscribers.popitem(last=False)[1].positions)

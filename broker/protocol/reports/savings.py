@@ -16,11 +16,12 @@ class Totals(NamedTuple):
     delivered: int
     """The bytes that subscribers report having received by gossip alone."""
     sent: int
-    """The bytes that the hub has sent into the swarm."""
+    """The bytes that the hub has sent into the topic's gossip swarm."""
 
 
 def diagnose(before: Totals, after: Totals, *, by_gossip: int, unreported: int) -> Problem | None:
-    """Return what was wrong between two readings; None if gossip saved bytes or nothing was published.
+    """Return why gossip saved the hub no bandwidth between two readings of a topic's totals; None if gossip saved bytes
+    or nothing was published.
 
     Args:
         by_gossip: Subscribers that gossip serves now.

@@ -1,4 +1,5 @@
-"""The size of a run of events as frames of a stream, computed without a step per event."""
+"""Computes how many bytes a batch of events would take as separate frames, for delivery reports, without visiting each
+event."""
 
 from __future__ import annotations
 
@@ -14,13 +15,15 @@ _ENVELOPE: Final = len(encode("", 0, {"author": "0" * 64, "epoch": "0" * 16, "se
 
 
 def parts_bytes(topic: str, first_seq: int, parts: Parts) -> int:
-    """Return the size of a compact batch's events as stream frames, assuming sequence numbers as long as the first."""
+    """Return the bytes that the events of a compact batch (`Parts`) would take as separate frames, assuming sequence
+    numbers as long as the first."""
     count, text = parts
     return len(text) - 1 + count * (_ENVELOPE + len(topic) + len(str(first_seq)))
 
 
 def stream_bytes(topic: str, first_seq: int, batch: Sequence[object] | Parts | int) -> int:
-    """Return the bytes of a batch's events as frames; 0 if only their number is known."""
+    """Return the bytes that a batch of events would take as separate frames on a stream; 0 if only their number is
+    known."""
     match batch:
         case (int(count), bytes(text)):
             return parts_bytes(topic, first_seq, (count, text))

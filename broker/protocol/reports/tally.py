@@ -1,4 +1,5 @@
-"""A subscriber's bookkeeping for reports: what changed in a sequence, and when the next report is due.
+"""A subscriber's bookkeeping for its delivery reports to the hub: what it has received since the last one, and when the
+next is due.
 
 Positions come from the subscriptions' verdicts when a report is built, so the per-event path only adds to counters.
 """
@@ -15,27 +16,31 @@ from broker.protocol.topics.verdict import Verdict
 __all__ = ["MAX_REPORT_BURST", "QUIET_DELAY", "Arrivals", "ReportSchedule", "SequenceView", "Tally"]
 
 QUIET_DELAY: Final = 0.05
-"""Seconds without an event after which a subscriber sends its report."""
+"""Seconds without an event after which a subscriber sends the hub its report of received events."""
 MAX_REPORT_BURST: Final = 4
-"""The most reports that a subscriber sends in quick succession. After that it sends one per interval."""
+"""The most delivery reports that a subscriber sends to the hub in quick succession. After that it sends one per
+interval."""
 
 
 class Arrivals:
-    """Counts the events and bytes that have arrived in one sequence since the previous report, duplicates included."""
+    """Counts the events and bytes that a subscriber has received from one publisher on one topic since its last report
+    to the hub, duplicates included."""
 
     __slots__ = ("_stride", "bytes", "dropped", "events", "gossip_bytes", "gossip_events", "latency", "next_sample")
 
     def __init__(self) -> None:
         self.events = self.bytes = self.gossip_events = self.gossip_bytes = 0
         self.dropped: dict[str, int] = {}
-        """Events discarded from a full queue, by subscription."""
+        """The number of events that each subscription has discarded from its full queue since the last report to the
+        hub."""
         self.latency: list[int] = []
         self.next_sample = 1
-        """The value of ``events`` at which the next latency sample is due."""
+        """The count of received events (``events``) at which the next latency sample is due."""
         self._stride = 1
 
     def sample(self, latency_ms: int | None) -> None:
-        """Record the latency of the run that just arrived, or skip it (None).
+        """Record the delivery latency of the events that just arrived as a sample for the next report; None skips the
+        sample.
 
         When the list is full every second sample is removed and the stride doubles, so samples stay evenly spaced.
         """
@@ -51,27 +56,37 @@ class Arrivals:
 
 
 class SequenceView(NamedTuple):
-    """One subscription's state in one publisher's sequence, from which a row of a report is built."""
+    """A snapshot of what one subscription has received from one publisher on one topic, from which a row of a delivery
+    report is built."""
 
     verdict: Verdict
     droppable_from: int | None = None
-    """The first queued event that the subscription's policy may still discard. It is not claimed yet."""
+    """The sequence number of the first queued event that the subscription may still discard if its queue overflows.
+
+    Events from there on are not reported as received yet.
+    """
     optional_to: int = 0
-    """The end of history that was requested only as far as the hub has it. Its absence is not counted as loss."""
+    """The last sequence number of the replayed history that the subscription asked for only as far as the hub still has
+    it.
+
+    Events missing up to there are not counted as lost.
+    """
 
     @property
     def lost(self) -> int:
-        """The number of events lost or dropped."""
+        """The number of the publisher's events that the subscription has lost, or dropped from its full queue."""
         ranges = (b - max(a - 1, self.optional_to) for a, b in self.verdict.lost if b > self.optional_to)
         return sum(ranges) - self.verdict.merged
 
     @property
     def settled(self) -> bool:
-        """Whether the position can only change through further events."""
+        """Whether no event is missing or may still be dropped, so that only new events can change what the subscription
+        reports."""
         return not self.verdict.missing and self.droppable_from is None
 
     def position(self) -> tuple[int, int, tuple[Range, ...]]:
-        """Return the first and last sequence number that can be claimed, and the lost ranges between them."""
+        """Return the first and last sequence number that the subscription can report as received, and the lost ranges
+        between them."""
         verdict = self.verdict
         last = verdict.missing[0][0] - 1 if verdict.missing else verdict.known
         if self.droppable_from is not None:
@@ -86,7 +101,10 @@ class SequenceView(NamedTuple):
 
 
 class _Totals(NamedTuple):
-    """A verdict's counters. A dropped event has moved from ``received`` to ``lost``."""
+    """One subscription's cumulative counts of received, repaired and lost events from one publisher.
+
+    A dropped event has moved from ``received`` to ``lost``.
+    """
 
     received: int = 0
     repaired: int = 0
@@ -94,23 +112,27 @@ class _Totals(NamedTuple):
 
 
 class Tally:
-    """Builds the report rows of one sequence, from the changes in each subscription since the last report."""
+    """Builds the rows of a spoke's delivery report for one publisher and topic, from the changes in each subscription
+    since the last report."""
 
     __slots__ = ("_duplicates", "_positions", "_totals")
 
     def __init__(self) -> None:
         self._totals: dict[str, tuple[int | None, _Totals]] = {}
-        """Each subscription's last reported totals, with the start of the sequence once that can no longer move."""
+        """Each subscription's event counts at the last delivery report, with its first sequence number once that can no
+        longer change."""
         self._positions: list[tuple[int, int, tuple[Range, ...]]] = []
         self._duplicates = 0
-        """Stream arrivals that were not new. The hub counted them as deliveries, so they are deducted from gossip."""
+        """The number of duplicate events that arrived by stream. The hub counted them as deliveries, so they are
+        deducted from the events credited to gossip."""
 
     def resend(self) -> None:
-        """Make the next call of `rows` repeat the positions."""
+        """Make the next delivery report repeat which events have been received, even if nothing has changed."""
         self._positions = []
 
     def rows(self, readings: Mapping[str, SequenceView], arrivals: Arrivals) -> list[SequenceReport]:
-        """Return a row for each distinct position of the subscriptions, or nothing if nothing has changed."""
+        """Return the delivery report's rows for one publisher and topic: one for each distinct range that a
+        subscription has received, or none if nothing has changed."""
         counts = self._counts(readings, arrivals)
         positions = list(dict.fromkeys(reading.position() for reading in readings.values()))
         if not positions or (positions == self._positions and not any(counts)):
@@ -122,8 +144,8 @@ class Tally:
         return [first, *(SequenceReport(*key, *position, Counts(), ()) for position in positions[1:])]
 
     def _counts(self, readings: Mapping[str, SequenceView], arrivals: Arrivals) -> Counts:
-        """Return the counts since the last report for the spoke as a whole: the largest change among its
-        subscriptions."""
+        """Return the event and byte counts since the last delivery report for the spoke as a whole: the largest change
+        among its subscriptions."""
         before, self._totals = self._totals, {}
         new = repaired = lost = 0
         for name, reading in readings.items():
@@ -153,7 +175,8 @@ class Tally:
 
 
 class ReportSchedule:
-    """Decides when to report: after a quiet moment, and on average at most once per ``interval`` seconds."""
+    """Decides when a subscriber sends its delivery report to the hub: after a quiet moment, and on average at most once
+    per ``interval`` seconds."""
 
     __slots__ = ("_allowed_at", "_interval", "_waiting_since", "last_arrival")
 
@@ -163,13 +186,13 @@ class ReportSchedule:
         self._waiting_since: float | None = None
 
     def due(self, now: float) -> float:
-        """Return when the pending changes should be reported."""
+        """Return when the subscriber should send its next delivery report, given that it has changes to report."""
         if self._waiting_since is None:
             self._waiting_since = now
         return max(self._allowed_at, min(self.last_arrival + QUIET_DELAY, self._waiting_since + self._interval))
 
     def done(self, now: float, *, sent: bool) -> None:
-        """Record that the pending changes were examined, and whether that produced a report."""
+        """Record that the subscriber has dealt with a due delivery report, and whether it had anything to send."""
         self._waiting_since = None
         if sent:
             self._allowed_at = max(self._allowed_at, now - (MAX_REPORT_BURST - 1) * self._interval) + self._interval

@@ -16,9 +16,11 @@ from broker.protocol.topics.patterns import Peer
 __all__ = ["SHARED_BUDGET_FACTOR", "BackpressureClock"]
 
 SHARED_BUDGET_FACTOR: Final = 4
-"""The number of backpressure budgets that all subscribers of a topic may use together, per ring capacity of events."""
+"""The multiple of ``max_block`` for which all slow subscribers of a topic together may delay its publishers, for each
+ring buffer's worth of events."""
 _EPSILON: Final = 1e-6
-"""The tolerance, in seconds, for rounding errors when a sum of durations is compared with a budget."""
+"""The tolerance, in seconds, for rounding errors when the time that a subscriber has delayed publishers is compared
+with its limit."""
 
 
 class BackpressureClock:
@@ -35,7 +37,8 @@ class BackpressureClock:
     def charge_all(
         self, blockers: Mapping[Peer, Cursor], cursors: Mapping[Peer, Cursor], next_index: int, now: float
     ) -> list[Peer]:
-        """Charge the time since the last call to the subscribers that block the ring, and return those out of budget.
+        """Charge the time since the last call to the backpressure budgets of the subscribers that delay publishers, and
+        return those with none left.
 
         ``blockers`` may be empty. ``cursors`` holds all lagging subscribers, and ``next_index`` is the end of the ring.
         """
@@ -63,7 +66,8 @@ class BackpressureClock:
         ]
 
     def charge_one(self, cursor: Cursor, capacity_start: int, now: float) -> bool:
-        """Charge one subscriber whose cursor moves, and the shared budget, in constant time.
+        """Charge the time that one slow subscriber has delayed publishers to its own and the shared backpressure
+        budget, in constant time.
 
         The subscriber is charged only if it needs events before the topic index ``capacity_start``. Returns True if
         `charge_all` must be called, because a budget may be used up or the subscriber has just started to block.
@@ -79,8 +83,8 @@ class BackpressureClock:
         return self._spent + _EPSILON >= self._budget or cursor.blocked_for + _EPSILON >= cursor.options.max_block
 
     def next_due(self, blockers: Iterable[Cursor]) -> float:
-        """Return the time at which the first of ``blockers`` runs out of budget, or 0 if one has not been
-        charged yet."""
+        """Return the time at which the first of these slow subscribers has used up the time for which it may delay
+        publishers, or 0 if one has not been charged yet."""
         blockers = list(blockers)
         dues = [
             cursor.blocking_since + cursor.options.max_block - cursor.blocked_for

@@ -26,7 +26,7 @@ __all__ = [
 
 
 class AppendOutcome(Enum):
-    """The result of appending an event to a ring: it was either new or a duplicate."""
+    """The result of appending an event to a topic's ring buffer: it was either new or a duplicate."""
 
     ACCEPTED = "accepted"
     DUPLICATE = "duplicate"
@@ -50,7 +50,8 @@ class LostSpan(NamedTuple):
 
 
 class RepairResult(NamedTuple):
-    """The ring's answer to a repair request: the events that it has, and the inclusive ranges that are gone.
+    """A ring buffer's answer to a request to resend events: those that it has, and the inclusive ranges of sequence
+    numbers that are gone.
 
     Requested numbers that appear in neither may still arrive from their publisher.
     """
@@ -60,7 +61,7 @@ class RepairResult(NamedTuple):
 
 
 class ReadResult(NamedTuple):
-    """One batch for a lagging subscriber, as returned by `Ring.read`.
+    """One batch of events from a topic's ring buffer for a lagging subscriber, as returned by `Ring.read`.
 
     Attributes:
         frames: The encoded events.
@@ -78,7 +79,8 @@ class ReadResult(NamedTuple):
 
 
 class Demoted(NamedTuple):
-    """An effect of the ring: a ``block`` subscriber has used up its backpressure budget.
+    """A notice from a topic's ring buffer that a slow subscriber with policy ``block`` has delayed publishers for as
+    long as it may.
 
     The subscriber does not delay publishers again until it has caught up.
     """
@@ -87,7 +89,8 @@ class Demoted(NamedTuple):
 
 
 class Disconnect(NamedTuple):
-    """An effect of the ring: a subscriber with policy ``disconnect`` was overtaken with ``pending`` events unread."""
+    """An instruction from a topic's ring buffer to drop a subscriber with policy ``disconnect`` that fell too far
+    behind, with ``pending`` events unread."""
 
     peer: Peer
     pending: int
@@ -130,7 +133,8 @@ class RingSequence:
 
     @property
     def newest_index(self) -> int:
-        """The topic index of the sequence's newest event, whether or not that is still in the ring."""
+        """The position in the topic's log of this publisher's newest event, whether or not that is still in the ring
+        buffer."""
         return self.indexes[-1] if self.indexes else self.last_evicted_index
 
 
@@ -178,12 +182,12 @@ class Cursor:
 
     @property
     def in_ring(self) -> bool:
-        """Whether the subscriber's next event is still in the ring."""
+        """Whether the lagging subscriber's next event is still in the topic's ring buffer."""
         return self.overtaken_at is None and not self.reads_store
 
     @property
     def blocks(self) -> bool:
-        """Whether the ring must keep this subscriber's unread events, even if that delays publishers."""
+        """Whether the topic's ring buffer must keep this subscriber's unread events, even if that delays publishers."""
         return self.options.policy == "block" and (not self.demoted or self.caught_up) and self.in_ring
 
     @property
@@ -192,7 +196,7 @@ class Cursor:
         return max(0.0, self.options.max_block - self.blocked_for) if self.blocks else 0.0
 
     def refill_budget(self, now: float) -> None:
-        """Restore the subscriber's full backpressure budget."""
+        """Give the subscriber back the full time (``max_block``) for which it may delay publishers."""
         self.blocked_for = 0.0
         self.passed_events = self.passed_bytes = 0
         self.caught_up = False

@@ -17,11 +17,13 @@ from broker.protocol.topics.cursor import RingSequence
 __all__ = ["COMPACTION_THRESHOLD", "Entries"]
 
 COMPACTION_THRESHOLD: Final = 1_024
-"""The number of evicted slots at which they are cut off the lists, provided that they make up half of the lists."""
+"""The number of evicted events at which a ring buffer frees their list slots, provided that those make up half of its
+lists."""
 
 
 class Entries:
-    """The encoded events in a ring buffer, each with its sequence and sequence number.
+    """The storage of a topic's ring buffer: the encoded events, each with its publisher's record and its sequence
+    number.
 
     Callers may only pass topic indexes that have been appended and not yet evicted.
     """
@@ -34,10 +36,11 @@ class Entries:
         self._seqs = array("Q")
         self._frames: list[bytes] = []
         self._byte_offsets = array("Q", [0])
-        """The cumulative size of all frames before each entry, followed by the total."""
+        """The cumulative size in bytes of all events before each event in the ring buffer, followed by the total."""
 
     def __len__(self) -> int:
-        """Return the number of slots in memory, including evicted ones that have not been cut off yet."""
+        """Return the number of the ring buffer's event slots in memory, including evicted ones that have not been cut
+        off yet."""
         return len(self._frames)
 
     def append(self, sequence: RingSequence, seq: int, frame: bytes) -> None:
@@ -47,7 +50,7 @@ class Entries:
         self._byte_offsets.append(self._byte_offsets[-1] + len(frame))
 
     def extend(self, sequence: RingSequence, first_seq: int, frames: list[bytes]) -> int:
-        """Append consecutive events of one sequence, and return their total size in bytes."""
+        """Append consecutive events of one publisher to the ring buffer, and return their total size in bytes."""
         before = self._byte_offsets[-1]
         self._sequences += [sequence] * len(frames)
         self._seqs.extend(range(first_seq, first_seq + len(frames)))
@@ -56,7 +59,7 @@ class Entries:
         return self._byte_offsets[-1] - before
 
     def origin_at(self, index: int) -> tuple[RingSequence, int]:
-        """Return the sequence and the sequence number of the event at a topic index."""
+        """Return the publisher's record and the sequence number of the event at a position in the topic's log."""
         sequence = self._sequences[index - self._base]
         assert sequence is not None, "an entry is read only while it is in the ring"
         return sequence, self._seqs[index - self._base]
@@ -65,13 +68,14 @@ class Entries:
         return self._frames[index - self._base]
 
     def frames(self, begin: int, end: int) -> list[bytes]:
-        """Return the encoded events from topic index ``begin`` up to, but not including, ``end``."""
+        """Return the encoded events from the log position ``begin`` up to, but not including, ``end``."""
         return self._frames[begin - self._base : end - self._base]
 
     def runs(
         self, begin: int, until: int, max_events: int, max_bytes: int
     ) -> Iterator[tuple[int, RingSequence, int, list[bytes]]]:
-        """Split the entries from ``begin`` to before ``until`` into runs of consecutive events of one sequence.
+        """Split the events from the log position ``begin`` to before ``until`` into runs that have one publisher and
+        consecutive sequence numbers.
 
         Yields the topic index, the sequence, the first sequence number and the frames of each run.
         """
@@ -88,7 +92,8 @@ class Entries:
     def read_skipping(
         self, index: int, end: int, skip: Mapping[RingSequence, int], max_events: int, max_bytes: int
     ) -> tuple[list[bytes], list[int], int]:
-        """Read a batch from ``index`` to before ``end``, leaving out each sequence up to its number in ``skip``.
+        """Read a batch of events from the log position ``index`` to before ``end``, leaving out each publisher's events
+        up to its sequence number in ``skip``.
 
         Returns the frames, their topic indexes, and the index at which the next batch starts.
         """
@@ -107,19 +112,21 @@ class Entries:
         return frames, indexes, index
 
     def bytes(self, begin: int, end: int) -> int:
-        """Return the total size of the frames from topic index ``begin`` up to, but not including, ``end``."""
+        """Return the total size of the encoded events from the log position ``begin`` up to, but not including,
+        ``end``."""
         return self._byte_offsets[end - self._base] - self._byte_offsets[begin - self._base]
 
     def batch_end(self, begin: int, max_events: int, max_bytes: int) -> int:
-        """Return the exclusive end index of a batch that starts at ``begin``. A batch has at least one entry if any is
-        left."""
+        """Return the log position after the largest batch of events that starts at ``begin`` and fits the limits. A
+        batch has at least one entry if any is left."""
         at, count = begin - self._base, len(self._frames)
         offsets = self._byte_offsets
         end = bisect_right(offsets, offsets[at] + max_bytes, at, min(at + max_events, count) + 1) - 1
         return min(max(end, at + 1), count) + self._base
 
     def evict(self, index: int) -> tuple[RingSequence, int]:
-        """Remove the oldest entry, which is at ``index``, and return its sequence and its size in bytes."""
+        """Remove the ring buffer's oldest event, which is at ``index``, and return its publisher's record and its size
+        in bytes."""
         sequence, _ = self.origin_at(index)
         at = index - self._base
         size = len(self._frames[at])

@@ -1,4 +1,5 @@
-"""The handshake between a subscription and the hub, which decides whether a verdict may be ``complete``.
+"""The handshake in which the hub tells a subscription where it starts, so that the subscription can later tell that it
+missed nothing (the verdict ``complete``).
 
 A subscriber can see a gap in a sequence by itself. Only the hub can tell it where each sequence starts, and which
 sequences it has not heard of at all. So every subscribe or resume request carries a tag, and the hub replies to that
@@ -42,7 +43,8 @@ UNKNOWN_HISTORY_REASONS: Final = {
     "inherited": "the hub got its history from another hub, which cannot tell whether earlier events are missing",
     "old": "this hub does not report where sequences start",
 }
-"""Explanations of the verdict ``unknown``, keyed by the reason code in the ``gap`` field of ``topic.begin``."""
+"""Explanations of why a subscription cannot tell whether it missed events (the verdict ``unknown``), keyed by the
+reason code in the ``gap`` field of ``topic.begin``."""
 
 T = TypeVar("T")
 
@@ -55,21 +57,29 @@ class Phase(Enum):
     """
 
     UNCONFIRMED = "unconfirmed"
-    """No request has been answered yet, so no event is accepted."""
+    """The hub has not answered any subscribe request yet, so the subscription accepts no event."""
     PARTLY_CONFIRMED = "partly confirmed"
-    """The patterns were sent in several requests, and only some of those have been answered."""
+    """The subscription's patterns were sent in several subscribe requests, and the hub has answered only
+    some of them."""
     ASSUMED = "assumed"
-    """The subscription started at a hub that does not report starts, so sequences start where they are first seen."""
+    """The hub is too old to report where a subscription starts, so each publisher's events are counted from the first
+    one seen."""
     CONFIRMED = "confirmed"
-    """The hub has confirmed the start for all patterns."""
+    """The hub has confirmed where the subscription starts, for all its patterns."""
 
 
 CONFIRMED: Final = Phase.CONFIRMED
-"""`Phase.CONFIRMED` as a global. It is checked for every batch of events, and enum attribute lookups are slow."""
+"""A module-level alias of `Phase.CONFIRMED`, the state in which the hub has confirmed where a subscription starts.
+
+It is checked for every batch of events, and enum attribute lookups are slow.
+"""
 
 
 class HubWatermark(NamedTuple):
-    """A watermark, with the NodeId and the incarnation id of the hub that issued it."""
+    """A value of the hub-wide counter from which a subscriber resumes (a watermark), with the hub that issued it.
+
+    ``hub`` is that hub's NodeId, and ``incarnation`` the id of its unbroken history.
+    """
 
     hub: str
     incarnation: str
@@ -77,16 +87,19 @@ class HubWatermark(NamedTuple):
 
 
 class ReplyOutcome(NamedTuple):
-    """The effects of a complete reply from the hub."""
+    """What a subscription must act on after the hub has completely answered one of its subscribe requests."""
 
     changed: list[Key]
-    """The sequences to which a head from the swarm was applied that had been waiting for this reply."""
+    """The (topic, publisher, epoch) keys whose newest sequence number, announced by gossip before the hub's reply, has
+    now been applied."""
     checkpoint: HubWatermark | None
-    """A watermark that may go into saved positions once the program has read all events queued so far."""
+    """The hub's resume point (watermark) that may go into saved offsets once the program has read all events queued so
+    far."""
 
 
 class Handshake(Generic[T]):
-    """The state machine that tracks what the hub has confirmed to one subscription.
+    """The state machine that tracks one subscription's subscribe requests, and what the hub has confirmed about where
+    it starts.
 
     Args:
         patterns: The subscription's patterns.
@@ -100,24 +113,33 @@ class Handshake(Generic[T]):
     ) -> None:
         self._patterns, self._sequences, self._gossip_topics = patterns, sequences, gossip_topics
         self.since = without_extra_epochs(since) if isinstance(since, Mapping) else since
-        """The requested start, in the form that is sent to the hub."""
+        """Where the subscription was asked to start (its ``since`` argument), in the form that is sent to the hub."""
         self.phase = Phase.UNCONFIRMED
         self.open_requests: set[str] = set()
-        """The tags of the requests that the hub has not answered on the current connection."""
+        """The ids (tags) of the subscribe and resume requests that the hub has not answered on the current
+        connection."""
         self.unconfirmed_patterns: dict[str, str] = {}
-        """The patterns whose start the hub has not confirmed, each with the tag of the first request for it."""
+        """The patterns for which the hub has not confirmed where the subscription starts, each with the id of the first
+        subscribe request for it."""
         self.watermarks: dict[str, tuple[str, int]] = (
             dict(since.get(WATERMARKS_KEY, {})) if isinstance(since, Mapping) else {}
         )
-        """The incarnation id and number of the latest watermark from each hub, keyed by the hub's NodeId."""
+        """The latest resume point (watermark) that each hub has given the subscription, as NodeId to (incarnation id,
+        counter)."""
         self.unknown_reason = ""
-        """The explanation of why the verdict can never be ``complete`` again, or an empty string."""
+        """The explanation of why the subscription cannot tell whether it missed events, or an empty string.
+
+        Once it is set, the verdict is never ``complete`` again.
+        """
         self.replayed_up_to: dict[Key, int] = {}
-        """The newest number that each sequence had when the subscription started, if ``since`` replays any of it."""
+        """The sequence number at which replayed history ends, for each topic, publisher and epoch of which ``since``
+        replays any events."""
         self._lowest_reply: HubWatermark | None = None
-        """The lowest watermark among the replies received since all requests were last answered."""
+        """The lowest resume point (watermark) in the hub's replies so far, while other subscribe requests are still
+        unanswered."""
         self._early_heads: dict[Key, int] = {}
-        """The newest numbers that a swarm reported for topics that are not accepted yet."""
+        """The publishers' newest sequence numbers that gossip announced before the hub confirmed where the subscription
+        starts in their topic."""
 
     # Queries.
 
@@ -139,11 +161,15 @@ class Handshake(Generic[T]):
         return not connected or bool(self.open_requests) or not self.has_start or paused
 
     def verdicts(self) -> list[Verdict]:
-        """Return the verdict of each tracked sequence. Events that the hub did not number are always ``unsure``."""
+        """Return the subscription's delivery report for each topic, publisher and epoch that it tracks.
+
+        Events that the hub did not number are always ``unsure``.
+        """
         return [verdict if verdict.author else replace(verdict, unsure=True) for verdict in self._sequences.verdicts()]
 
     def status(self, *, connected: bool, paused: bool) -> str:
-        """Return the verdict of the whole subscription, such as ``complete`` or ``pending``."""
+        """Return whether the subscription as a whole has missed events, as a verdict such as ``complete`` or
+        ``pending``."""
         return combined_status(
             self.verdicts(),
             self._sequences.parked_summary,
@@ -152,7 +178,8 @@ class Handshake(Generic[T]):
         )
 
     def subscribe_position(self, *, exact: bool = False) -> tuple[Any, bool]:
-        """Return the ``since`` and ``again`` fields of a subscribe request to a hub that reports starts.
+        """Return the ``since`` and ``again`` fields of a subscribe request, which tell the hub where to start or resume
+        the subscription. This is only for hubs that report where subscriptions start.
 
         ``again`` tells the hub that it need not list sequences that have not changed since the watermark. Such a
         request also carries the positions in topics that arrive by gossip, because the hub does not see what was
@@ -175,24 +202,27 @@ class Handshake(Generic[T]):
             self.unconfirmed_patterns = dict.fromkeys(patterns, tag) | self.unconfirmed_patterns
 
     def close_request(self, tag: str) -> None:
-        """Record that the last part of the reply to ``tag`` has arrived. Call `on_reply` next."""
+        """Record that the last part of the hub's reply to the subscribe or resume request ``tag`` has arrived. Call
+        `on_reply` next."""
         self.open_requests.discard(tag)
         self.unconfirmed_patterns = {
             pattern: first_tag for pattern, first_tag in self.unconfirmed_patterns.items() if first_tag != tag
         }
 
     def cancel_requests(self) -> set[str]:
-        """Stop waiting for replies because the subscription ends, and return the tags of the open requests."""
+        """Stop waiting for the hub's replies to subscribe requests because the subscription ends, and return the tags
+        of the open requests."""
         tags, self.open_requests = self.open_requests, set()
         return tags
 
     def on_connected(self) -> None:
-        """Forget the requests of the previous connection, which the hub will never answer."""
+        """Forget the subscribe requests of the previous connection, which the hub will never answer."""
         self.open_requests.clear()
         self.unconfirmed_patterns.clear()
 
     def on_resubscribe(self, now: float, *, reconnected: bool) -> None:
-        """Prepare for the hub to send what was missed, on a new connection (``reconnected``) or on the same one."""
+        """Prepare the subscription for the hub to resend the events that it missed, on a new connection
+        (``reconnected``) or on the same one."""
         if reconnected:
             self._lowest_reply = None
         self._sequences.on_resubscribe(now, reconnected=reconnected)
@@ -200,7 +230,8 @@ class Handshake(Generic[T]):
     # Messages from the hub and the swarm.
 
     def on_legacy_hub(self) -> None:
-        """Record that the hub does not report where sequences start, so the verdict can no longer be ``complete``."""
+        """Record that the hub is too old to report where a subscription starts, so the subscription can never be sure
+        that it missed nothing."""
         if not self.has_start:
             self.phase = Phase.ASSUMED
         self.on_unknown_history("old")
@@ -214,7 +245,8 @@ class Handshake(Generic[T]):
             self.unknown_reason = UNKNOWN_HISTORY_REASONS.get(code, UNKNOWN_HISTORY_REASONS["forgot"])
 
     def on_start(self, topic: str, start: SequenceStart, now: float, *, is_reply: bool, asked: bool) -> list[T] | None:
-        """Apply the hub's statement of where one sequence starts and how far it has got.
+        """Apply the hub's statement of the first and newest sequence number that the subscription should get from one
+        publisher.
 
         Args:
             is_reply: The statement answers a request of this subscription. Otherwise it was sent to all.
@@ -244,7 +276,8 @@ class Handshake(Generic[T]):
     def on_reply(
         self, watermark: HubWatermark, listed: Container[Key], now: float, *, unknown_history: bool
     ) -> ReplyOutcome:
-        """Advance the phase after the hub has completely answered one request.
+        """Update how far the subscription's start is confirmed, after the hub has completely answered one subscribe
+        request.
 
         ``listed`` holds the sequences that the reply named. With ``unknown_history`` all others become ``unknown``.
         """
@@ -264,7 +297,7 @@ class Handshake(Generic[T]):
         return ReplyOutcome(changed, self._adopt(lowest))
 
     def on_watermark(self, watermark: HubWatermark, now: float) -> HubWatermark | None:
-        """Handle the hub's notice that it has sent everything up to ``watermark``.
+        """Handle the hub's notice that it has sent the subscription every event up to the resume point ``watermark``.
 
         Returns the watermark if it may go into saved positions once the program has read all events queued so far.
         """
@@ -274,7 +307,7 @@ class Handshake(Generic[T]):
         return self._adopt(watermark)
 
     def on_swarm_head(self, key: Key, seq: int, now: float) -> bool:
-        """Record that the swarm knows a sequence up to ``seq``.
+        """Record a gossip announcement that a publisher's events exist up to the sequence number ``seq``.
 
         Returns True if that was applied, and False if it has to wait for the hub's reply.
         """
@@ -286,7 +319,8 @@ class Handshake(Generic[T]):
         return False
 
     def _adopt(self, watermark: HubWatermark) -> HubWatermark | None:
-        """Adopt a watermark unless it is outdated, and return it if it is safe to save in positions."""
+        """Store a watermark as the subscription's resume point unless it is outdated, and return it if a program may
+        safely save it with its offsets."""
         incarnation, number = self.watermarks.get(watermark.hub, ("", 0))
         if watermark.incarnation == incarnation and watermark.number < number:
             return None

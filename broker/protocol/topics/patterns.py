@@ -54,9 +54,11 @@ MAX_PATTERNS_PER_PEER: Final = 10_000
 MAX_REFERENCES: Final = 100_000
 """The maximum number of distinct patterns that one spoke may use at a time: ten times what a hub accepts."""
 MAX_BLOCK_SECONDS: Final = 60.0
-"""The highest ``max_block`` that a subscriber may ask for. That time is taken from every publisher of the topic."""
+"""The most seconds for which a slow subscriber may ask to delay publishers (its ``max_block``). That time is taken from
+every publisher of the topic."""
 MAX_CACHED_MATCHES: Final = 4_096
-"""The number of topics whose subscribers are cached. Any change to a subscription clears the cache."""
+"""The number of topics for which the hub caches the matching subscribers. Any change to a subscription clears the
+cache."""
 
 _TOKEN: Final = re.compile(r"[A-Za-z0-9_-]+")
 _TOPIC: Final = re.compile(r"[A-Za-z0-9_-]+(?:\.[A-Za-z0-9_-]+)*")
@@ -347,5 +349,5 @@ class PatternRefCounts:
         return count == 1
 
     def patterns(self) -> list[str]:
-        """Return the patterns that are in use."""
+        """Return the patterns that at least one of the spoke's subscriptions uses."""
         return list(self._counts)

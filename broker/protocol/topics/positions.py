@@ -40,12 +40,16 @@ RingSince = Literal["start"] | int | Mapping[str, tuple[str, int]] | None
 
 
 WATERMARKS_KEY: Final = ""
-"""The key under which positions hold watermarks, as {hub's NodeId: [incarnation id, number]}. It is not a
-valid topic."""
+"""The key under which a subscriber's saved offsets hold each hub's resume point (watermark), as {hub's NodeId:
+[incarnation id, number]}.
+
+It is not a valid topic.
+"""
 
 
 class SequenceStart(NamedTuple):
-    """The hub's statement of where a subscriber starts in one sequence (``first``), and of its ``newest`` number.
+    """The hub's statement of the ``first`` sequence number that a subscriber should get from one publisher, and of that
+    publisher's ``newest``.
 
     ``newest`` is below ``first`` while there is no event to deliver.
     """
@@ -94,7 +98,8 @@ def _is_id(value: object) -> bool:
 
 
 def parse_since(value: Any) -> Since:
-    """Validate and return the ``since`` field of a ``__subscribe`` message. Raises FrameError if it is malformed."""
+    """Validate and return the ``since`` field (where to start) of a ``__subscribe`` message. Raises FrameError if it is
+    malformed."""
     if value is None:
         return None
     if value == "start":
@@ -119,13 +124,17 @@ def _parse_topic_positions(publishers: Any) -> dict[str, tuple[str, int]]:
 
 
 def extra_epoch_key(publisher: str, epoch: str) -> str:
-    """Return the key for an additional epoch of a publisher in saved positions. The main epoch uses the
-    plain NodeId."""
+    """Return the key under which a subscriber's saved offsets hold a further epoch (run of sequence numbers) of the
+    same publisher.
+
+    The main epoch uses the plain NodeId.
+    """
     return f"{publisher}/{epoch}"
 
 
 def iter_positions(positions: Positions) -> Iterator[tuple[str, Origin]]:
-    """Yield the topic and the last event read for each sequence in ``positions``, skipping the watermarks."""
+    """Yield the topic and the last event read from each publisher and epoch in a subscriber's saved offsets, skipping
+    the hubs' watermarks."""
     for topic, publishers in positions.items():
         if topic != WATERMARKS_KEY:
             for name, (epoch, seq) in publishers.items():
@@ -133,7 +142,7 @@ def iter_positions(positions: Positions) -> Iterator[tuple[str, Origin]]:
 
 
 def without_extra_epochs(positions: Positions) -> Positions:
-    """Return ``positions`` with only one epoch per publisher, which is the form that a hub accepts.
+    """Return a subscriber's saved offsets with only one epoch per publisher, which is the form that a hub accepts.
 
     The hub reports how far the other epochs go, and the subscriber then requests what it lacks of them.
     """
@@ -144,7 +153,8 @@ def without_extra_epochs(positions: Positions) -> Positions:
 
 
 def received_up_to(since: RingSince, sequences: Sequence[RingSequence]) -> dict[RingSequence, int]:
-    """Return, for each sequence, the number up to which a subscriber that resumes from ``since`` has every event.
+    """Return, for each publisher and epoch, the sequence number up to which a subscriber that resumes from ``since``
+    has every event.
 
     ``sequences`` must be in the order of their first event. A publisher that the positions do not name started after
     they were saved. Of several epochs of one publisher, those seen before the named one count as fully received. The

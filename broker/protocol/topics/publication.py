@@ -47,7 +47,8 @@ MAX_RETAINED_TOPIC_BYTES: Final = 16 * 1024 * 1024
 MAX_EVENT_BYTES: Final = 1_048_576
 """The default size limit of an encoded event. It equals the default frame limit, `codec.MAX_FRAME_BYTES`."""
 DISCARDED: Final = b""
-"""The placeholder for an event that was discarded because it exceeds the hub's size limit."""
+"""The placeholder in a publisher's send buffer for an event that was discarded because it exceeds the hub's
+size limit."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -98,12 +99,13 @@ class Publication:
         self.topic, self.publisher, self.epoch = topic, publisher, epoch
         self.next_seq = 1
         self.gossiped_offline: int | None = None
-        """While the hub is disconnected, the highest number that was handed to the topic's swarm; otherwise None."""
+        """While the hub is disconnected, the highest sequence number that was handed to the topic's gossip swarm;
+        otherwise None."""
         self._limits = limits or PublicationLimits()
         self._max_event_bytes = self._limits.max_event_bytes
         self._frames: deque[bytes] = deque()
         self._sizes: deque[int] = deque()
-        """The sizes of the unacknowledged frames.
+        """The size in bytes of each published event that the hub has not acknowledged, oldest first.
 
         Without them each acknowledgement would walk past all retained frames, which took a quarter of the publisher's
         time in a flood.
@@ -123,7 +125,7 @@ class Publication:
 
     @property
     def retained(self) -> int:
-        """The number of acknowledged events that are still in the buffer."""
+        """The number of events that the hub has acknowledged and that the publisher still keeps for resending."""
         return max(0, self._acked + 1 - self._first)
 
     @property
@@ -136,13 +138,13 @@ class Publication:
 
     @property
     def first(self) -> int:
-        """The oldest sequence number that is still in the buffer."""
+        """The oldest sequence number that is still in the publisher's send buffer."""
         return self._first
 
     @property
     def full(self) -> bool:
-        """Whether the caller must wait before the next `publish`: for an acknowledgement, or for the swarm to take
-        more."""
+        """Whether the send buffer is full, so that `publish` must wait for the hub's acknowledgement or for the gossip
+        swarm to take more."""
         limits, settled = self._limits, max(self._acked, self._first - 1, self.gossiped_offline or 0)
         can_evict = self.gossiped_offline is not None and self._first <= settled
         return self.next_seq - 1 - settled >= limits.unacked_events or (
@@ -158,7 +160,8 @@ class Publication:
         traceparent: str | None = None,
         extra_meta: dict[str, Any] | None = None,
     ) -> bytes:
-        """Number an event, add it to the buffer, and return the encoded message without its length header.
+        """Give an event its sequence number, add it to the send buffer, and return the encoded message without its
+        length header.
 
         Raises:
             ValueError: The payload cannot be encoded as JSON. No number is used.
@@ -190,7 +193,8 @@ class Publication:
         return frame
 
     def _evict_gossiped(self) -> None:
-        """Evict the oldest events that the swarm has had, down to the limits for retained events.
+        """Evict from the send buffer the oldest events that were already sent by gossip while the hub is disconnected,
+        down to the limits for retained events.
 
         The remaining ones are sent to the hub when it is back.
         """
@@ -238,7 +242,8 @@ class Publication:
         return discarded
 
     def _skip_discarded(self) -> None:
-        """Count discarded events that are next in line as acknowledged, since the hub will never receive them."""
+        """Count the oldest unacknowledged events as acknowledged if they were discarded as too large, since the hub
+        will never receive them."""
         while self._first <= self._acked + 1 < self.next_seq and (
             self._frames[self._acked + 1 - self._first] is DISCARDED
         ):
@@ -263,7 +268,8 @@ class Publication:
         return settled
 
     def trim(self, max_bytes: int) -> None:
-        """Drop the oldest acknowledged events until at most ``max_bytes`` of them are retained."""
+        """Drop the oldest acknowledged events from the publisher's buffer until at most ``max_bytes`` of them are
+        retained."""
         limits = self._limits
         while self._first <= self._acked and (
             self._acked + 1 - self._first > limits.retained_events or self._retained_bytes > max_bytes
@@ -285,7 +291,8 @@ class Publication:
         return ResumeResult(frames, first, gone)
 
     def runs(self, first: int, last: int, max_bytes: int | None = None) -> list[tuple[int, list[bytes]]]:
-        """Return the buffered events ``first`` to ``last`` as runs of consecutive numbers, each with its first number.
+        """Return the buffered events ``first`` to ``last`` as runs of consecutive sequence numbers, each with its first
+        number.
 
         ``max_bytes`` limits the result to the oldest events that fit, but to no less than one.
         """
@@ -307,7 +314,8 @@ class Publication:
         return runs
 
     def _slice(self, first: int, last: int) -> list[bytes]:
-        """Return the frames ``first`` to ``last``, walking the deque from its nearer end.
+        """Return the buffered events with the sequence numbers ``first`` to ``last``, walking the deque from its nearer
+        end.
 
         Events that are being sent are at the far end, behind thousands of retained ones.
         """
@@ -320,8 +328,8 @@ class Publication:
         return newest[: last + 1 - first]
 
     def head(self) -> dict[str, Any]:
-        """Return the detail of a ``topic.head`` message: the newest number, and the oldest that can still be sent
-        again.
+        """Return the payload of a ``topic.head`` message, which tells the hub the publisher's newest sequence number
+        and the oldest that it can resend.
 
         If the newest events were discarded, the field ``last`` holds the newest one that was not.
         """

@@ -24,7 +24,10 @@ MAX_RETAINED_DURABLE_BYTES: Final = 16 * 1024 * 1024
 The newest ones are needed after a move to another hub or a Redis failover.
 """
 LOW_WATER: Final = 7 / 8
-"""The fraction of the budget that remains in use after trimming. Trimming visits every topic, so it must be rare."""
+"""The fraction of its byte budget to which a publisher trims its retained (acknowledged) events when they exceed it.
+
+Trimming visits every topic, so it must be rare.
+"""
 
 
 class RetentionBudget:
@@ -37,7 +40,8 @@ class RetentionBudget:
         self._bytes = 0
 
     def update(self, publication: Publication) -> None:
-        """Count what a publication retains now, and trim if that exceeds the budget."""
+        """Recount the bytes of acknowledged events in one topic's send buffer, and trim the buffers if their total
+        exceeds the budget."""
         size = publication.retained_bytes
         self._bytes += size - self._sizes.get(publication, 0)
         self._sizes[publication] = size
@@ -48,7 +52,10 @@ class RetentionBudget:
         self._bytes -= self._sizes.pop(publication, 0)
 
     def _trim(self) -> None:
-        """Give each publication an equal share, smallest first. What one does not use goes to the rest."""
+        """Drop the oldest acknowledged events from the topics' send buffers until they fit `LOW_WATER` of the budget.
+
+        Each topic gets an equal share, smallest first. What one does not use goes to the rest.
+        """
         publications = sorted(self._sizes, key=self._sizes.__getitem__)
         left, self._sizes = int(self._max_bytes * LOW_WATER), {}
         for done, publication in enumerate(publications):

@@ -52,8 +52,8 @@ def any_durable(rules: Mapping[str, bool], pattern: str) -> bool:
 
 
 def _rule_may_apply(rules: Mapping[str, bool], pattern: str, durable: bool) -> bool:
-    """Return whether a rule with the value ``durable`` overlaps ``pattern``, and higher-ranked rules do not
-    cover it."""
+    """Return whether a retention rule with the value ``durable`` may apply to a topic of ``pattern``: it overlaps the
+    pattern, and higher-ranked rules do not cover that."""
     return any(
         not contains([other for other in rules if _rank(other) > _rank(rule)], pattern)
         for rule, rule_is_durable in rules.items()
@@ -62,7 +62,8 @@ def _rule_may_apply(rules: Mapping[str, bool], pattern: str, durable: bool) -> b
 
 
 def _rank(pattern: str) -> tuple[int, int, int, str]:
-    """Return the sort key of a rule's pattern: a longer one wins, then one with fewer wildcards."""
+    """Return the precedence of a retention rule's pattern, as a sort key: a longer one wins, then one with fewer
+    wildcards."""
     return len(pattern), -pattern.count(">"), -pattern.count("*"), pattern
 
 

@@ -68,21 +68,25 @@ __all__ = [
 ]
 
 CAPACITY_EVENTS: Final = 65_536
-"""The default number of events in a topic's ring: a few seconds of the busiest topic.
+"""The default number of events in a topic's ring buffer at the hub: a few seconds of the busiest topic.
 
 That is the time a spoke needs to reconnect after a network outage, or to notice a gap, wait and request a repair.
 """
 CAPACITY_BYTES: Final = 64 * 1024 * 1024
 MAX_WATERMARKS: Final = 4_096
-"""The number of watermarks that a ring remembers: an hour of a busy topic.
+"""The number of subscriber resume points (watermarks) that a topic's ring buffer remembers: an hour of a busy topic.
 
 A subscriber that was disconnected for longer is assumed to have missed everything in the ring.
 """
 MAX_GROWTH_FACTOR: Final = 2
-"""The multiple of its capacity to which a ring grows for a blocking subscriber. It exceeds two full send buffers."""
+"""The multiple of its capacity to which a topic's ring buffer may grow to keep events for a slow subscriber with policy
+``block``.
+
+It exceeds two full send buffers.
+"""
 MAX_LAGGING: Final = 20_000
-"""The maximum number of cursors per topic. Each belongs to a connection, and a process has at most 20,000
-open files."""
+"""The maximum number of lagging subscribers of one topic. Each has a connection, and a process has at most 20,000 open
+files."""
 
 _NEVER: Final = 2**63
 
@@ -111,8 +115,8 @@ class Ring:
         self.bytes = 0
         self.blocked = self.durable = False
         self.stored = _NEVER
-        """The topic index before which entries may be evicted. In a durable topic, this is how far the
-        store has got."""
+        """The position in the topic's log before which events may be evicted from the ring buffer. In a durable topic,
+        this is how far the store has got."""
         self.sequences = SequenceTable(sequence_limits)
         self._dirty: list[RingSequence] = []
         self._cursors: dict[Peer, Cursor] = {}
@@ -123,7 +127,8 @@ class Ring:
         self._bounds_stale = False
         self._backpressure = BackpressureClock(capacity_events)
         self._watermarks: deque[tuple[int, int]] = deque(maxlen=MAX_WATERMARKS)
-        """Pairs of a hub watermark and the topic index of the first event that arrived after it."""
+        """Pairs of a subscriber resume point (watermark) and the log position of the first event that arrived after the
+        hub issued it."""
 
     def __len__(self) -> int:
         return self.next_index - self.first_index
@@ -131,7 +136,7 @@ class Ring:
     # Publishers.
 
     def append(self, publisher: str, epoch: str, seq: int, frame: bytes) -> AppendOutcome:
-        """Add one event of a publisher, unless it is a duplicate."""
+        """Add one event of a publisher to the topic's ring buffer, unless it is a duplicate."""
         sequence = self.sequences.current.get((publisher, epoch)) or self.sequences.admit(publisher, epoch, seq)
         if seq <= sequence.newest:
             # The publisher sent it again, so it has missed the acknowledgement. Send that again.
@@ -152,7 +157,8 @@ class Ring:
         return AppendOutcome.ACCEPTED
 
     def extend(self, publisher: str, epoch: str, first_seq: int, frames: list[bytes]) -> int:
-        """Add consecutive events of one publisher at about the cost of one `append`, and return how many were new."""
+        """Add consecutive events of one publisher to the ring buffer at about the cost of one `append`, and return how
+        many were new."""
         for at, frame in enumerate(frames, 1):
             if self.append(publisher, epoch, first_seq + at - 1, frame) is AppendOutcome.ACCEPTED:
                 break
@@ -173,7 +179,8 @@ class Ring:
         return 0 if sequence is None else sequence.newest
 
     def heads(self) -> list[SequenceHead]:
-        """Return the newest number of each current sequence, in the order in which the sequences were first seen."""
+        """Return the newest sequence number of each of the topic's current publishers, in the order in which they were
+        first seen."""
         return [
             SequenceHead(sequence.publisher, sequence.epoch, sequence.newest)
             for sequence in self.sequences.current.values()
@@ -193,8 +200,8 @@ class Ring:
         return sequence.stored if self.durable else sequence.newest
 
     def newly_ackable(self) -> list[SequenceHead]:
-        """Return the acknowledgements that are due to publishers. There are none while a slow subscriber blocks the
-        ring."""
+        """Return the acknowledgements that are due to publishers. There are none while a slow subscriber applies
+        backpressure."""
         if self.blocked:
             self._evict_to_capacity()
         if self.blocked or not self._dirty:
@@ -209,7 +216,7 @@ class Ring:
         return found
 
     def final_acks(self) -> list[SequenceHead]:
-        """Return the acknowledgements to send when the topic is removed from memory.
+        """Return the acknowledgements to send to publishers when the topic is removed from memory.
 
         They include the withheld ones, which nothing would release later, and those owed for sequences that were
         evicted since the last acknowledgements.
@@ -220,8 +227,8 @@ class Ring:
     def read_range(
         self, publisher: str, epoch: str, first: int, last: int, max_events: int = CAPACITY_EVENTS
     ) -> RepairResult:
-        """Answer a repair request: return the events ``first`` to ``last`` that are in the ring, and the ranges that
-        are gone.
+        """Answer a request to resend a publisher's events ``first`` to ``last``: return those in the ring buffer, and
+        the ranges that are gone.
 
         Nothing is returned for an unknown epoch or for numbers above the newest, since the publisher may still send
         those. Whatever exceeds ``max_events`` is left for the next request.
@@ -252,7 +259,8 @@ class Ring:
     def restore(
         self, index: int, newest_evicted_index: int, sequences: Iterable[tuple[str, str, int, int, int, int, int]]
     ) -> None:
-        """Initialize an empty ring from the store, so that it continues at the topic index ``index``.
+        """Initialize an empty ring buffer from the store, so that it continues at the position ``index`` of the topic's
+        log.
 
         Each item of ``sequences`` holds a publisher, an epoch, the first, newest and last removed sequence number, and
         the topic index and watermark of the newest event. The ring's watermarks are rebuilt from these alone.
@@ -275,42 +283,50 @@ class Ring:
             sequence.stored = sequence.removed = self.oldest_seq(sequence) - 1
 
     def runs(self, index: int, max_events: int, max_bytes: int) -> Iterator[tuple[int, RingSequence, int, list[bytes]]]:
-        """Yield the entries from a topic index on as runs of consecutive events: index, sequence, first number and
-        frames."""
+        """Yield the buffered events from the log position ``index`` on, in runs of one publisher's consecutive events.
+
+        Each run is its log position, the publisher's record, the first sequence number and the encoded events.
+        """
         return self._entries.runs(index, self.next_index, max_events, max_bytes)
 
     def bytes_from(self, index: int) -> int:
-        """Return the total size of the entries from a topic index on."""
+        """Return the total size of the buffered events from the position ``index`` of the topic's log on."""
         return self._entries.bytes(max(index, self.first_index), self.next_index)
 
     def is_half_full_from(self, index: int) -> bool:
-        """Return whether the entries from a topic index on take up at least half of the ring's capacity."""
+        """Return whether the events from the log position ``index`` on take up at least half of the ring buffer's
+        capacity."""
         events = self.next_index - index
         return 2 * events >= self._capacity_events or 2 * self.bytes_from(index) >= self._capacity_bytes
 
     def on_stored(self, index: int) -> None:
-        """Record that the store has committed all entries before a topic index, so they may be acknowledged and
-        evicted."""
+        """Record that the store has committed all events before the log position ``index``, so they may be acknowledged
+        and evicted."""
         for _, sequence, first, frames in self._entries.runs(self.stored, index, _NEVER, _NEVER):
             sequence.stored = first + len(frames) - 1
         self.stored = index
         self._evict_to_capacity()
 
     def leave_to_store(self, index: int) -> None:
-        """Evict the stored entries before a topic index, so that only the store decides whether they are still
-        available."""
+        """Evict the stored events before the log position ``index`` from memory, so that only the store decides whether
+        they are still available."""
         for cursor in self._cursors.values():
             if cursor.in_ring and cursor.index < index:
                 cursor.reads_store, cursor.blocking_since, self._bounds_stale = True, None, True
         self.shed(index - self.first_index)
 
     def store_cursor(self, peer: Peer) -> Cursor | None:
-        """Return a subscriber's cursor if the subscriber must be served from the store, otherwise None."""
+        """Return a lagging subscriber's read position if it is so far behind that it must be served from the store,
+        otherwise None."""
         cursor = self._cursors.get(peer)
         return cursor if cursor is not None and cursor.reads_store else None
 
     def move_cursor(self, peer: Peer, index: int, *, back: bool = False) -> None:
-        """Move a subscriber's cursor to a topic index, in or before the ring. With ``back``, never move it forward."""
+        """Move a lagging subscriber's read position to ``index`` in the topic's log, which may lie before the ring
+        buffer's oldest event.
+
+        With ``back``, never move it forward.
+        """
         cursor = self._cursors[peer]
         cursor.index = min(index, cursor.index) if back else index
         cursor.reads_store = cursor.index < self.first_index
@@ -320,32 +336,40 @@ class Ring:
     # Watermarks.
 
     def add_watermark(self, number: int) -> None:
-        """Record that the hub issues the watermark ``number`` now, so that it covers every event appended so far."""
+        """Record that the resume point (watermark) ``number``, which the hub issues to subscribers now, covers every
+        event appended so far."""
         if not self._watermarks or self._watermarks[-1][1] != self.next_index:
             self._watermarks.append((number, self.next_index))
 
     def index_after_watermark(self, number: int) -> int:
-        """Return the topic index of the first event that arrived after the watermark ``number``."""
+        """Return the log position of the first event that arrived after the hub issued the resume point (watermark)
+        ``number``."""
         at = bisect_right(self._watermarks, number, key=itemgetter(0))
         return self._watermarks[at - 1][1] if at else 0
 
     def watermark_before(self, index: int, newest: int) -> int:
-        """Return the last watermark issued before the event at a topic index. ``newest`` is the hub's current
-        watermark."""
+        """Return the last resume point (watermark) that the hub issued before the event at the log position ``index``
+        arrived.
+
+        ``newest`` is the hub's current watermark.
+        """
         if not self._watermarks or self._watermarks[-1][1] <= index:
             return newest
         return self._watermarks[bisect_right(self._watermarks, index, key=itemgetter(1))][0] - 1
 
     @property
     def last_watermark(self) -> int:
-        """The first watermark that was issued after the newest event that any watermark covers, or 0 if
-        there is none."""
+        """The newest subscriber resume point (watermark) that this ring buffer has recorded, or 0 if there is none.
+
+        A watermark is recorded only if it covers more of the topic's events than the one before.
+        """
         return self._watermarks[-1][0] if self._watermarks else 0
 
     # Lagging subscribers.
 
     def is_lagging(self, peer: Peer) -> bool:
-        """Return whether a subscriber has a cursor in this ring, in which case the fan-out must skip it."""
+        """Return whether a subscriber is catching up from this ring buffer, in which case live delivery
+        must skip it."""
         return peer in self._cursors
 
     def lag_of(self, peer: Peer) -> int:
@@ -362,7 +386,8 @@ class Ring:
         return cursor.budget_left if (cursor := self._cursors.get(peer)) is not None else max_block
 
     def start_lagging(self, peer: Peer, index: int, options: SubscribeOptions, now: float) -> None:
-        """Give a subscriber a cursor at ``index``, because its connection refused the events from there on.
+        """Start serving a subscriber from the ring buffer at the log position ``index``, because its connection refused
+        the events from there on.
 
         If that entry has already been evicted from a topic that is not durable, all evicted events are reported as
         lost.
@@ -386,7 +411,8 @@ class Ring:
                 self._evict_and_charge(now)
 
     def seek(self, peer: Peer, since: RingSince, options: SubscribeOptions, now: float) -> list[SequenceHead]:
-        """Position a subscriber according to the ``since`` of its subscribe request, and return the sequence heads.
+        """Set a subscriber's read position from the ``since`` of its subscribe request, and return each publisher's
+        newest sequence number.
 
         With a ``since`` the subscriber gets a cursor at the first event that it lacks. Without one, its cursor is
         removed.
@@ -416,8 +442,8 @@ class Ring:
         return self.heads()
 
     def rewind(self, peer: Peer, index: int, options: SubscribeOptions, now: float) -> None:
-        """Move a subscriber's cursor back to ``index``, because another subscription of the same spoke needs those
-        events.
+        """Move a subscriber's read position back to ``index`` in the topic's log, because another subscription of the
+        same spoke needs those events.
 
         A cursor that is already further back stays. The spoke has to request a repair for events that have left the
         ring.
@@ -431,15 +457,18 @@ class Ring:
             self._evict_and_charge(now)
 
     def received_up_to(self, since: RingSince) -> dict[RingSequence, int]:
-        """Return, for each sequence, the number up to which a subscriber that resumes from ``since`` has its events."""
+        """Return, for each publisher and epoch, the sequence number up to which a subscriber that resumes from
+        ``since`` has its events."""
         return self.sequences.received_up_to(since, durable=self.durable)
 
     def evicted_after(self, received: Mapping[RingSequence, int]) -> list[LostSpan]:
-        """Return the ranges that follow the given number of each sequence and have already left the ring."""
+        """Return the ranges of events that a subscriber lacks and the ring buffer has evicted, given its last sequence
+        number from each publisher."""
         return [lost for sequence, seq in received.items() for lost in self._evicted_range(sequence, seq)]
 
     def index_after(self, received: Mapping[RingSequence, int]) -> int:
-        """Return the topic index at which to start a subscriber that has each sequence up to the given number."""
+        """Return the log position of the first buffered event that a subscriber lacks, given its last sequence number
+        from each publisher."""
         found = self.next_index
         for sequence, seq in received.items():
             at = self._find_seq(sequence, seq + 1)
@@ -448,7 +477,8 @@ class Ring:
         return found
 
     def first_seq_from(self, sequence: RingSequence, index: int) -> int:
-        """Return the first number of a sequence that arrived at or after a topic index.
+        """Return the sequence number of a publisher's first event at or after the position ``index`` of the topic's
+        log.
 
         If that event may have left the ring, return the sequence's very first number. That errs on the side of
         reporting events as missing.
@@ -464,13 +494,13 @@ class Ring:
         self._put_cursor(peer, cursor)
 
     def remove_cursor(self, peer: Peer) -> None:
-        """Remove the cursor of a subscriber that has caught up or left. The entries it held are released at the next
-        `tick`."""
+        """Forget the read position of a subscriber that has caught up or left. The events that were kept for it are
+        released at the next `tick`."""
         if self._cursors.pop(peer, None) is not None:
             self._bounds_stale = True
 
     def read(self, peer: Peer, max_events: int, max_bytes: int, now: float) -> ReadResult:
-        """Return the next batch for a lagging subscriber.
+        """Return the next batch of buffered events for a lagging subscriber.
 
         The batch has at least one event, however large, unless the subscriber has caught up, is paused or reads the
         store.
@@ -496,7 +526,7 @@ class Ring:
         return ReadResult(frames, lost, cursor.caught_up, indexes, too_slow)
 
     def _advance(self, cursor: Cursor, max_events: int, max_bytes: int) -> tuple[list[bytes], Sequence[int]]:
-        """Move a cursor past one batch, and return its frames and their topic indexes.
+        """Move a lagging subscriber's read position past one batch of events, and return them with their log positions.
 
         Many subscribers read the same events, so this takes no step per event unless the cursor has events to skip.
         """
@@ -516,21 +546,26 @@ class Ring:
     # Time and backpressure.
 
     def tick(self, now: float) -> list[Demoted | Disconnect]:
-        """Evict entries and charge blocking subscribers, and return the effects. Call after appends and at
-        `next_deadline`."""
+        """Evict events beyond the capacity, charge slow subscribers for delaying publishers, and return notices about
+        those demoted or to be disconnected.
+
+        Call after appends and at `next_deadline`.
+        """
         self._refill_budgets(now)
         self._evict_and_charge(now)
         effects, self._effects = self._effects, []
         return effects
 
     def next_deadline(self) -> float | None:
-        """Return the time at which `tick` must next be called, or None. A time in the past means immediately."""
+        """Return the time at which `tick` must next be called to enforce the limits on slow subscribers, or None. A
+        time in the past means immediately."""
         if self._effects:
             return 0.0
         return self._backpressure.next_due(self._blockers().values()) if self.blocked else None
 
     def _refill_budgets(self, now: float) -> None:
-        """Refill the backpressure budget of each subscriber whose recent reads have earned it."""
+        """Restore the time for which a subscriber may delay publishers, for each that has caught up or read a quarter
+        of the ring buffer's capacity."""
         for cursor in self._uncredited:
             if cursor.caught_up:
                 cursor.demoted = False
@@ -544,15 +579,18 @@ class Ring:
         return cursor.passed_events * 4 >= self._capacity_events or cursor.passed_bytes * 4 >= self._capacity_bytes
 
     def _evict_and_charge(self, now: float) -> None:
-        """Evict what may be evicted and charge the subscribers that block the rest, until no further budget
-        runs out."""
+        """Evict events beyond the capacity, and charge the slow subscribers that prevent it, until no further one runs
+        out of backpressure budget."""
         self._evict_to_capacity()
         while self._charge_blockers(now):
             self._evict_to_capacity()
 
     def _charge_blockers(self, now: float) -> bool:
-        """Charge the blocking subscribers up to ``now``, and demote those out of budget. Return whether any was
-        demoted."""
+        """Charge slow subscribers for the time that they have delayed publishers, and return whether any ran out of
+        budget.
+
+        Those are demoted: they no longer delay publishers.
+        """
         blockers = self._blockers() if self.blocked else {}
         spent = self._backpressure.charge_all(blockers, self._cursors, self.next_index, now)
         for peer in spent:
@@ -562,35 +600,39 @@ class Ring:
         return bool(spent)
 
     def _blockers(self) -> dict[Peer, Cursor]:
-        """Return the subscribers that keep the ring over capacity. This visits every cursor, so do not call it per
-        read."""
+        """Return the slow subscribers whose unread events keep the ring buffer over its capacity. This visits every
+        cursor, so do not call it per read."""
         capacity_start = self._capacity_start()
         return {
             peer: cursor for peer, cursor in self._cursors.items() if cursor.index < capacity_start and cursor.blocks
         }
 
     def _capacity_start(self) -> int:
-        """Return the topic index before which the entries of a blocked ring exceed its capacity."""
+        """Return the log position before which events exceed the ring buffer's capacity, and are kept only for slow
+        subscribers."""
         return max(self.first_index + 1, self.next_index - self._capacity_events)
 
     # Entries and eviction.
 
     def _find_seq(self, sequence: RingSequence, seq: int) -> int:
-        """Return the position in ``sequence.indexes`` of the first event whose number is at least ``seq``."""
+        """Return the position in ``sequence.indexes`` of a publisher's first buffered event whose sequence number is at
+        least ``seq``."""
         return bisect_left(sequence.indexes, seq, key=lambda index: self._entries.origin_at(index)[1])
 
     def oldest_seq(self, sequence: RingSequence) -> int:
-        """Return the oldest number of a sequence that is still in the ring, or the next number if none is."""
+        """Return a publisher's oldest sequence number that is still in the ring buffer, or its next number
+        if none is."""
         return self._entries.origin_at(sequence.indexes[0])[1] if sequence.indexes else sequence.newest + 1
 
     def _evicted_range(self, sequence: RingSequence, received: int) -> list[LostSpan]:
-        """Return the range of a sequence after the number ``received`` that has left the ring, as a list of one or
-        none."""
+        """Return the range of a publisher's sequence numbers after ``received`` that has left the ring buffer, as a
+        list of one or none."""
         until = self.oldest_seq(sequence) - 1
         return [LostSpan(sequence.publisher, sequence.epoch, received + 1, until)] if until > received else []
 
     def _missed(self, received_up_to: dict[RingSequence, int]) -> list[LostSpan]:
-        """Return the ranges that an overtaken subscriber has missed, given how far it had each sequence."""
+        """Return the ranges of events that were evicted before a slow subscriber read them, given its last sequence
+        number from each publisher."""
         sequences = {**received_up_to, **dict.fromkeys(self.sequences.all())}
         return [
             lost
@@ -599,7 +641,8 @@ class Ring:
         ]
 
     def shed(self, count: int) -> int:
-        """Evict up to ``count`` of the oldest entries, whoever needs them, because the hub is over its memory limit.
+        """Evict up to ``count`` of the ring buffer's oldest events, whoever needs them, because the hub is over its
+        memory limit.
 
         Returns the number evicted. Entries of a durable topic that are not stored yet stay.
         """
@@ -621,7 +664,10 @@ class Ring:
         self._bounds_stale = True
 
     def _evict_to_capacity(self) -> None:
-        """Evict entries down to the capacity. Entries that a blocking subscriber needs stay, up to the hard bound."""
+        """Evict the oldest events until the ring buffer is within its capacity.
+
+        Events that a slow subscriber with policy ``block`` needs stay, up to `MAX_GROWTH_FACTOR` times the capacity.
+        """
         events, size = self._capacity_events, self._capacity_bytes
         while (count := self.next_index - self.first_index) > 1 and (count > events or self.bytes > size):
             if (
@@ -657,7 +703,7 @@ class Ring:
             self.sequences.on_emptied(sequence)
 
     def _overtake(self) -> None:
-        """Mark the subscribers that have not read the oldest entry as overtaken, before that entry is evicted.
+        """Record which subscribers have not read the ring buffer's oldest event, just before that event is evicted.
 
         Each learns at its next `read` what it has missed.
         """

@@ -71,17 +71,19 @@ __all__ = [
 ]
 
 MAX_TRACKERS: Final = 16_384
-"""The number of sequences that a subscription tracks in full: a thousand publishers on sixteen topics, at about 1 KB
-each."""
+"""The number of event sequences (one per topic, publisher and epoch) that a subscription tracks in full: a thousand
+publishers on sixteen topics, at about 1 KB each."""
 MAX_REPAIR_REQUESTS: Final = 256
-"""The most repair requests that one call of `due_repairs` returns: one batch of small frames. The rest stay due."""
+"""The most requests for missing events that one call of `due_repairs` returns: one batch of small frames. The rest stay
+due."""
 MAX_PARKED: Final = 65_536
-"""The number of sequences that are parked (reduced to a position) for lack of trackers.
+"""The number of event sequences (one per topic, publisher and epoch) beyond `MAX_TRACKERS` of which a subscription
+remembers only the position (*parks* them).
 
 Beyond it they are forgotten, and the verdict becomes ``unknown``.
 """
 MAX_POSITIONS_BYTES: Final = 512 * 1024
-"""The size limit for the positions in a subscribe request: half a frame.
+"""The size limit for the offsets that a resuming subscriber sends in a subscribe request: half a frame.
 
 The hub sends the sequences that were left out again, and the subscriber drops their events as duplicates.
 """
@@ -91,7 +93,8 @@ Key = tuple[str, str, str]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SequenceLimits:
-    """The memory limits of one `Sequences`: tracked sequences, parked sequences, and events held behind gaps."""
+    """The limits on one subscription's memory for ordering events: publisher sequences tracked in full or by position
+    only (``parked``), and events held behind gaps."""
 
     trackers: int = MAX_TRACKERS
     parked: int = MAX_PARKED
@@ -99,7 +102,7 @@ class SequenceLimits:
 
 
 class _Parked(NamedTuple):
-    """The position of a sequence whose tracker was discarded to bound memory.
+    """What a subscription remembers of one publisher's event sequence after discarding its full state to bound memory.
 
     Attributes:
         next: The first number that has not been delivered or reported as lost.
@@ -117,7 +120,8 @@ class _Parked(NamedTuple):
 
 
 class Sequences(Generic[T]):
-    """Orders the events of all sequences of one subscription, and tracks which are missing or lost.
+    """Puts one subscription's events in order for each publisher, drops duplicates, and tracks which are missing or
+    lost.
 
     ``T`` is the type of the items that the caller passes in and gets back in order. The inputs are events (`on_event`,
     `on_run`), messages from the hub (`on_start`, `on_head`, `on_lost`) and time (`due_repairs` and `expire`, at
@@ -147,13 +151,16 @@ class Sequences(Generic[T]):
         self._with_gaps: dict[Key, Tracker] = {}
         self._changed: dict[Key, Tracker] = {}
         self._base: int | None = None
-        """The number after which a sequence starts by default. None means that it starts at the first event seen."""
+        """The sequence number after which the subscription expects a new publisher's events by default. None means
+        that it starts at the first event seen."""
         self._resumed = self._from_positions = isinstance(since, Mapping)
         self._parked: dict[Key, _Parked] = {}
         self._parked_totals = Summary(0, 0, 0, 0, 0, 0, 0, 0)
         self._parked_with_gaps: dict[Key, None] = {}
-        """The parked sequences that have a gap, oldest first. `due_repairs` tracks them again when there is
-        capacity."""
+        """The publisher sequences that have missing events but were reduced to a position to save memory, oldest first.
+
+        `due_repairs` tracks them again when there is capacity.
+        """
         self._hub_reports_starts = False
         if since == "start":
             self._base = 0
@@ -172,8 +179,8 @@ class Sequences(Generic[T]):
     def on_event(
         self, topic: str, publisher: str, epoch: str, seq: int, item: T, now: float, *, new: bool = False
     ) -> list[T]:
-        """Take one event, and return the items that can be delivered now. A duplicate or an event behind a gap yields
-        none.
+        """Accept one received event, and return the events that can now be delivered in order. A duplicate or an event
+        behind a gap yields none.
 
         With ``new``, a sequence that is not tracked yet starts at 1 rather than at this event.
         """
@@ -204,8 +211,8 @@ class Sequences(Generic[T]):
         *,
         new: bool = False,
     ) -> Sequence[T]:
-        """Take consecutive events of one sequence at about the cost of one `on_event`, and return those that can be
-        delivered."""
+        """Accept consecutive events of one publisher at about the cost of one `on_event`, and return those that can now
+        be delivered in order."""
         key = (topic, publisher, epoch)
         tracker = self._trackers.get(key)
         if not (count := len(items)):
@@ -228,8 +235,11 @@ class Sequences(Generic[T]):
         return ready
 
     def begin(self, topic: str, publisher: str, epoch: str, first_seq: int, now: float) -> None:
-        """Start tracking a sequence at ``first_seq``, because earlier events are handled elsewhere. Ignored if it is
-        tracked."""
+        """Start tracking a publisher's events at the sequence number ``first_seq``, because earlier events are handled
+        elsewhere.
+
+        Ignored if they are tracked already.
+        """
         check_seq(first_seq, 1)
         key = (topic, publisher, epoch)
         if key not in self._trackers:
@@ -238,7 +248,8 @@ class Sequences(Generic[T]):
     # Messages from the hub and the swarm.
 
     def expect_starts(self) -> None:
-        """Record that from now on the hub reports the start of every sequence that does not start at 1."""
+        """Record that from now on the hub announces each publisher's first sequence number for this subscription,
+        unless that is 1."""
         self._base, self._hub_reports_starts = 0, True
 
     def on_start(
@@ -255,7 +266,8 @@ class Sequences(Generic[T]):
         missed: bool = False,
         asked: bool = False,
     ) -> list[T]:
-        """Apply the hub's statement that a sequence starts at ``first`` and has reached ``newest``.
+        """Apply the hub's statement that a publisher's events start at the sequence number ``first`` for this
+        subscription, and have reached ``newest``.
 
         Args:
             in_transit: The hub sends these events without being asked, and reports when it is done
@@ -290,12 +302,12 @@ class Sequences(Generic[T]):
 
     @property
     def is_gapless(self) -> bool:
-        """Whether no sequence has a missing event that may still arrive."""
+        """Whether the subscription is waiting for no missing event from any publisher."""
         return not self._with_gaps and not self._parked_with_gaps
 
     def on_hub_caught_up(self, now: float) -> None:
-        """Record that the hub has sent everything it had, so that gaps still marked as in transit become due for
-        repair."""
+        """Record that the hub has sent everything it had, so that missing events that were assumed to be on their way
+        are now requested."""
         for tracker in self._with_gaps.values():
             tracker.on_hub_caught_up(now)
         for key in self._parked_with_gaps:
@@ -303,16 +315,18 @@ class Sequences(Generic[T]):
                 self._parked[key] = self._parked[key]._replace(due=now + ANNOUNCED_REPAIR_DELAY)
 
     def doubt_all(self, confirmed: Container[Key]) -> None:
-        """Mark every sequence that is not in ``confirmed`` as unknown, because the hub cannot tell how far
-        it has got."""
+        """Set the verdict ``unknown`` for every publisher sequence not in ``confirmed``, because the hub cannot tell
+        whether it has further events."""
         for key, tracker in self._trackers.items():
             if key not in confirmed:
                 tracker.doubted = True
                 self._changed[key] = tracker
 
     def on_swarm_head(self, topic: str, publisher: str, epoch: str, seq: int, now: float) -> None:
-        """Record that the swarm knows a sequence up to ``seq``. Those events were already sent, so missing ones are a
-        gap."""
+        """Record a gossip announcement that a publisher's events exist up to the sequence number ``seq``.
+
+        Those events were already sent, so missing ones are a gap.
+        """
         check_seq(seq, 0)
         key = (topic, publisher, epoch)
         tracker = self._trackers.get(key)
@@ -323,8 +337,10 @@ class Sequences(Generic[T]):
         self._mark_changed(key, tracker)
 
     def on_head(self, topic: str, publisher: str, epoch: str, seq: int, now: float, *, baseline: bool = False) -> None:
-        """Record the newest number of a sequence from a ``topic.head``. A ``baseline`` head answers the first
-        subscribe."""
+        """Record the hub's announcement (``topic.head``) of a publisher's newest sequence number.
+
+        A ``baseline`` announcement answers the first subscribe request.
+        """
         check_seq(seq, 0)
         key = (topic, publisher, epoch)
         tracker = self._trackers.get(key)
@@ -340,7 +356,8 @@ class Sequences(Generic[T]):
         self._mark_changed(key, tracker)
 
     def on_lost(self, topic: str, publisher: str, epoch: str, first: int, last: int, now: float) -> list[T]:
-        """Record that the events ``first`` to ``last`` are lost, and return the items that were waiting behind them."""
+        """Record that a publisher's events ``first`` to ``last`` are lost, and return the later events that were
+        waiting behind them."""
         check_seq(first, 1)
         check_seq(last, first)
         key = (topic, publisher, epoch)
@@ -352,7 +369,7 @@ class Sequences(Generic[T]):
         return ready
 
     def on_dropped(self, topic: str, publisher: str, epoch: str, seq: int) -> None:
-        """Report an event as lost that was already returned, but was discarded before the program read it."""
+        """Count an event as lost because it was discarded from the subscription's queue before the program read it."""
         key = (topic, publisher, epoch)
         if (tracker := self._trackers.get(key)) is not None:
             tracker.drop(seq)
@@ -372,7 +389,8 @@ class Sequences(Generic[T]):
     # Reconnects, positions and repairs.
 
     def on_resubscribe(self, now: float, *, reconnected: bool = True) -> None:
-        """Prepare for the hub to send what was missed. Call this before handling the replies to a repeated subscribe.
+        """Prepare for the hub to resend the events that the subscription missed. Call this before handling the replies
+        to a repeated subscribe.
 
         Only a new connection (``reconnected``) resets the count of repair requests. On the same connection the hub did
         receive them, so events that nobody has are still reported as lost, however often the subscribe is repeated.
@@ -388,7 +406,8 @@ class Sequences(Generic[T]):
     def positions(
         self, max_bytes: float = MAX_POSITIONS_BYTES, topics: Container[str] | None = None
     ) -> dict[str, dict[str, tuple[str, int]]]:
-        """Return the ``since`` for a subscribe request: how far each publisher's events are delivered or lost.
+        """Return the offsets (``since``) for a subscribe request: how far each publisher's events are delivered or
+        lost.
 
         Each publisher is represented by its oldest epoch with a gap, or else by its newest. ``topics`` restricts the
         result.
@@ -411,8 +430,8 @@ class Sequences(Generic[T]):
     def consumed_positions(
         self, unread: Mapping[Key, int], watermark_time: float
     ) -> dict[str, dict[str, tuple[str, int]]]:
-        """Return the positions for a program to save. ``unread`` holds the first number of each sequence that is still
-        queued.
+        """Return the offsets that a program can save to resume after the events that it has read. ``unread`` holds the
+        first sequence number of each publisher that is still queued.
 
         Each publisher is represented by its oldest unfinished epoch. Its other epochs get extra keys, unless they are
         finished and have been idle since ``watermark_time``, in which case the saved watermark covers them.
@@ -437,7 +456,7 @@ class Sequences(Generic[T]):
         return found
 
     def due_repairs(self, now: float, *, unlimited: bool = False) -> list[Repair]:
-        """Return the repair requests to send now.
+        """Return the requests for missing events (repairs) that the subscriber should send now.
 
         A gap is first requested after its topic's repair delay (immediately on a stream), and an announced event after
         one second. Further requests follow at growing intervals. With ``unlimited`` they never stop. That is for
@@ -456,23 +475,25 @@ class Sequences(Generic[T]):
         return repairs
 
     def postpone(self, topic: str, publisher: str, epoch: str, seq: int, due: float) -> None:
-        """Delay the repair request for an event until ``due``, because its chunks are still arriving."""
+        """Delay the request to resend a missing event until ``due``, because its chunks are still arriving."""
         if (tracker := self._with_gaps.get((topic, publisher, epoch))) is not None:
             tracker.postpone(seq, due)
 
     def keep_asking(self, topic: str, publisher: str, epoch: str) -> None:
-        """Keep the gaps of a sequence from expiring now, because the peer that is asked for them is known to answer."""
+        """Keep a publisher's missing events from being declared lost yet, because the peer that is asked for them is
+        known to answer."""
         if (tracker := self._with_gaps.get((topic, publisher, epoch))) is not None:
             tracker.keep_asking()
 
     def expect(self, topic: str, publisher: str, epoch: str, first: int, last: int) -> None:
-        """Restart the time after which the gaps from ``first`` to ``last`` are reported as lost."""
+        """Restart the timeout after which a publisher's missing events ``first`` to ``last`` are reported as lost,
+        because they are still expected."""
         if (tracker := self._with_gaps.get((topic, publisher, epoch))) is not None:
             tracker.expect(first, last)
 
     def expire(self, now: float) -> list[T]:
-        """Report the gaps whose repair requests all went unanswered as lost, and return the items that waited behind
-        them."""
+        """Declare lost the missing events whose resend requests all went unanswered, and return the later events that
+        waited behind them."""
         ready: list[T] = []
         for key, tracker in list(self._with_gaps.items()):
             ready += tracker.expire(now)
@@ -480,7 +501,7 @@ class Sequences(Generic[T]):
         return ready
 
     def next_due(self) -> float | None:
-        """Return the time at which `due_repairs` or `expire` next has something to do, or None."""
+        """Return when missing events must next be requested (`due_repairs`) or declared lost (`expire`), or None."""
         if not (self._with_gaps or self._parked_with_gaps):  # a fast path: this is called after every batch
             return None
         dues = [tracker.next_due() for tracker in self._with_gaps.values()]
@@ -491,12 +512,14 @@ class Sequences(Generic[T]):
     # Queries and verdicts.
 
     def heads_with_gaps(self) -> Iterator[tuple[str, str, int]]:
-        """Yield the publisher, the epoch and the highest known number of each sequence that has a gap."""
+        """Yield the NodeId, the epoch and the highest known sequence number of each publisher from which events are
+        missing."""
         for (_, publisher, epoch), tracker in self._with_gaps.items():
             yield publisher, epoch, max(tracker.top, tracker.beyond)
 
     def held_run(self, topic: str, publisher: str, epoch: str, first: int, last: int) -> list[T]:
-        """Return the items held behind a gap from ``first`` on, up to ``last`` or the first one that is missing."""
+        """Return a publisher's consecutive events from ``first`` up to at most ``last`` that have arrived but wait for
+        an earlier, missing one."""
         tracker, found = self._trackers.get((topic, publisher, epoch)), list[T]()
         while tracker is not None and first <= last and first in tracker.held:
             found.append(tracker.held[first])
@@ -506,8 +529,12 @@ class Sequences(Generic[T]):
     def held_and_lost(
         self, topic: str, publisher: str, epoch: str, first: int, last: int, max_items: int
     ) -> tuple[list[T], list[Range], int]:
-        """Return up to ``max_items`` held items of a range, its lost ranges, and the first number that was not
-        examined."""
+        """Return which of a publisher's events ``first`` to ``last`` wait for an earlier, missing one, and which are
+        lost.
+
+        The result is up to ``max_items`` waiting events, the lost ranges, and the first sequence number that was not
+        examined.
+        """
         if (tracker := self._trackers.get((topic, publisher, epoch))) is None:
             return [], [], last + 1
         held = sorted(seq for seq in tracker.held if first <= seq <= last)[:max_items]
@@ -525,7 +552,7 @@ class Sequences(Generic[T]):
         return [_verdict(key, tracker) for key, tracker in self._trackers.items()]
 
     def take_changed(self) -> list[Verdict]:
-        """Return the verdicts whose status has changed since the last call."""
+        """Return the per-publisher delivery reports (verdicts) whose status has changed since the last call."""
         found: list[Verdict] = []
         for key, tracker in self._changed.items():
             verdict = _verdict(key, tracker)
@@ -537,14 +564,16 @@ class Sequences(Generic[T]):
 
     @property
     def parked_summary(self) -> Summary:
-        """The totals of the parked sequences, which `verdicts` does not list.
+        """The event counts of the publisher sequences that were reduced to a position to save memory (parked), which
+        `verdicts` does not list.
 
         A parked sequence with a gap counts as forgotten until it is tracked again.
         """
         return self._parked_totals._replace(forgotten=self._parked_totals.forgotten + len(self._parked_with_gaps))
 
     def summary(self) -> Summary:
-        """Return the event counts over all sequences, tracked and parked."""
+        """Return the subscription's event counts summed over all topics and publishers, including those no longer
+        tracked in full."""
         totals = self.parked_summary
         for tracker in self._trackers.values():
             totals = _add_to_summary(totals, tracker)
@@ -553,13 +582,16 @@ class Sequences(Generic[T]):
     # Trackers.
 
     def _track_first_seen(self, key: Key, seq: int, now: float, *, new: bool = False) -> Tracker:
-        """Create the tracker for a sequence of which ``seq`` is the first number seen."""
+        """Start tracking a publisher's event sequence, of which ``seq`` is the first sequence number seen."""
         start = (1 if new else seq) if self._base is None else self._base + 1
         return self._track(key, start, now, heard=seq)
 
     def _track(self, key: Key, start: int, now: float, *, heard: int = 1) -> Tracker:
-        """Create the tracker for a sequence at ``start``, or at its parked position. ``heard`` is the first number seen
-        of it."""
+        """Start tracking a publisher's event sequence at the number ``start``, or at its remembered position if it was
+        tracked before.
+
+        ``heard`` is the first number seen of it.
+        """
         if len(self._trackers) >= self._limits.trackers:
             self._park_oldest()
         sure = True
@@ -580,7 +612,11 @@ class Sequences(Generic[T]):
         return tracker
 
     def _next_to_restore(self) -> Key | None:
-        """Return the oldest parked sequence with a gap, unless tracking it again would park another one with a gap."""
+        """Return the oldest publisher sequence that has missing events but was reduced to a position (parked), to track
+        it in full again.
+
+        Return None if there is none, or if that would displace another sequence with missing events.
+        """
         trackers = self._limits.trackers
         return (
             next(iter(self._parked_with_gaps), None)
@@ -589,15 +625,18 @@ class Sequences(Generic[T]):
         )
 
     def _restore(self, key: Key, now: float) -> None:
-        """Track a parked sequence that has a gap again, and make its repair due."""
+        """Resume full tracking of a publisher sequence that was reduced to a position, and make the request for its
+        missing events due."""
         tracker = self._track(key, 1, now)
         for gap in tracker.gaps:
             gap.due = now
         self._mark_changed(key, tracker)
 
     def _park_oldest(self) -> None:
-        """Park a sixteenth of the tracked sequences, so that sorting is rare: first those without gaps, longest idle
-        first."""
+        """Free memory by reducing a sixteenth of the tracked publisher sequences to their position (parking them).
+
+        Those without gaps go first, longest idle first. Parking many at once keeps sorting rare.
+        """
         order = sorted(self._trackers, key=lambda key: (key in self._with_gaps, self._trackers[key].touched))
         for key in order[: max(1, len(order) // 16)]:
             tracker = self._trackers.pop(key)
@@ -648,7 +687,7 @@ def _verdict(key: Key, tracker: Tracker) -> Verdict:
 
 
 def _add_to_summary(totals: Summary, tracker: Tracker, *, parked: bool = False) -> Summary:
-    """Return ``totals`` plus the counts of one tracker.
+    """Return ``totals`` plus the event counts of one publisher's sequence.
 
     For a ``parked`` tracker only settled events count, because the others will arrive or be reported as lost later.
     """

@@ -1,4 +1,5 @@
-"""The hub's record of the sequences in one topic, used to reject duplicates and to tell subscribers what they missed.
+"""The hub's record of each publisher's sequence numbers in one topic, used to reject duplicates and to tell subscribers
+what they missed.
 
 A sequence is the events of one publisher in one epoch. The `MAX_CURRENT_SEQUENCES` most recently added ones are
 *current*, and every subscriber is told about them. Any other sequence is remembered while it has events in the ring.
@@ -17,21 +18,28 @@ from broker.protocol.topics.positions import RingSince, received_up_to
 __all__ = ["MAX_CURRENT_SEQUENCES", "MAX_IDLE_SEQUENCES", "SequenceTable", "SequenceTableLimits"]
 
 MAX_CURRENT_SEQUENCES: Final = 1_024
-"""The number of current sequences per topic, about 1 KB each. Those without an event in the ring are demoted first."""
+"""The most publishers (counting each epoch) of one topic that the hub treats as current and announces to every
+subscriber, at about 1 KB each.
+
+Those without an event in the ring are demoted first.
+"""
 MAX_IDLE_SEQUENCES: Final = 4_096
-"""The number of sequences per topic that are remembered, for returning subscribers, without events in the ring.
+"""The most former publishers (counting each epoch) of one topic, without events in its ring buffer, that the hub
+remembers for returning subscribers.
 
 Older ones are evicted, and a subscriber that may have missed their events is told that the history is unknown.
 """
 
 EVICTION_BATCH: Final = 64
-"""The number of idle sequences that are evicted together, so that subscribers get one notification for all of them."""
+"""The number of a topic's idle publishers that the hub forgets at once, so that subscribers get one notification for
+all of them."""
 
 Key = tuple[str, str]
 
 
 class SequenceTableLimits(NamedTuple):
-    """The size limits of a `SequenceTable`, in sequences. Tests use smaller ones than the defaults."""
+    """The limits on how many publishers (counting each epoch) the hub remembers for one topic. Tests use smaller ones
+    than the defaults."""
 
     current: int
     idle: int
@@ -39,7 +47,8 @@ class SequenceTableLimits(NamedTuple):
 
 
 class SequenceTable:
-    """The sequences (one publisher in one epoch) that the hub remembers for one topic.
+    """The hub's table of one topic's publishers, with a record of the sequence numbers of each publisher and epoch (a
+    *sequence*).
 
     Attributes:
         current: The current sequences by (publisher, epoch), in the order in which they became current.
@@ -64,9 +73,11 @@ class SequenceTable:
         self.limits = limits or SequenceTableLimits(MAX_CURRENT_SEQUENCES, MAX_IDLE_SEQUENCES, EVICTION_BATCH)
         self.current: dict[Key, RingSequence] = {}
         self._buffered: dict[Key, RingSequence] = {}
-        """The sequences that are no longer current but still have events in the ring."""
+        """The records of publishers that newer ones have displaced from ``current``, but that still have events in the
+        ring buffer."""
         self._idle: dict[Key, RingSequence] = {}
-        """The sequences that are no longer current and have no events in the ring, oldest first."""
+        """The records of publishers that newer ones have displaced from ``current`` and that have no events in the ring
+        buffer, oldest first."""
         self.late_starts: list[RingSequence] = []
         self.evicted: list[RingSequence] = []
         self.newest_evicted_index, self.evicted_count = -1, 0
@@ -76,7 +87,8 @@ class SequenceTable:
         return self.current.get(key) or self._buffered.get(key) or self._idle.get(key)
 
     def admit(self, publisher: str, epoch: str, seq: int) -> RingSequence:
-        """Make a sequence current because its event ``seq`` has arrived, creating its record if there is none."""
+        """Add a publisher and epoch to the topic's current ones because its event ``seq`` has arrived, and return its
+        record, which is created if necessary."""
         if len(self.current) >= self.limits.current:
             key = next(
                 (key for key, sequence in self.current.items() if not sequence.indexes), next(iter(self.current))
@@ -92,14 +104,14 @@ class SequenceTable:
         return sequence
 
     def on_emptied(self, sequence: RingSequence) -> None:
-        """Mark a sequence that is not current as idle, now that its last event has left the ring."""
+        """Mark a publisher's record as idle, unless it is current, now that its last event has left the ring buffer."""
         key = sequence.publisher, sequence.epoch
         if self._buffered.pop(key, None) is not None:
             self._demote(key, sequence)
 
     def _demote(self, key: Key, sequence: RingSequence) -> None:
-        """File a sequence that is not current as buffered or idle, and evict the oldest idle ones if there are too
-        many."""
+        """File the record of a publisher that is no longer current by whether it still has buffered events, and evict
+        the oldest idle records if there are too many."""
         if sequence.indexes:
             self._buffered[key] = sequence
             return
@@ -113,11 +125,13 @@ class SequenceTable:
         self.evicted_count += self.limits.eviction_batch
 
     def all(self) -> list[RingSequence]:
-        """Return all remembered sequences: the idle ones, then the buffered ones, then the current ones."""
+        """Return the records of all publishers and epochs that the hub remembers for the topic: idle ones, then those
+        with buffered events, then current ones."""
         return [*self._idle.values(), *self._buffered.values(), *self.current.values()]
 
     def received_up_to(self, since: RingSince, *, durable: bool = False) -> dict[RingSequence, int]:
-        """Return, for each sequence, the number up to which a subscriber that resumes from ``since`` has its events.
+        """Return, for each publisher and epoch, the sequence number up to which a subscriber that resumes from
+        ``since`` has its events.
 
         An idle sequence that the positions do not name is left out: it may have been idle before the subscriber first
         subscribed, in which case the subscriber was never told of it. In a ``durable`` topic its events are still

@@ -1,4 +1,5 @@
-"""A subscriber's view of one sequence: the next number to deliver, and which events are held, missing or lost.
+"""A subscriber's view of one publisher's events on one topic: the next sequence number to deliver, and which events are
+held back, missing or lost.
 
 `sequence.Sequences` keeps one `Tracker` for each (topic, publisher, epoch), and handles in-order events itself.
 
@@ -34,34 +35,47 @@ __all__ = [
 MAX_SEQ: Final = 2**53 - 1
 """The highest sequence number: the largest integer that JavaScript's JSON represents exactly."""
 MAX_HELD_EVENTS: Final = 16_384
-"""The number of events of one sequence that may wait behind a gap. Further ones are discarded and requested again.
+"""The number of one publisher's events that a subscription holds back while an earlier one is missing. Further ones are
+discarded and requested again.
 
 This is one second of a flood, which is enough time to detect and repair a gap.
 """
 MAX_HELD_TOTAL: Final = 65_536
-"""The number of events that may wait behind gaps in all sequences of one subscription together."""
+"""The number of events, over all topics and publishers, that one subscription holds back while earlier ones are
+missing."""
 MAX_RANGES: Final = 1_024
-"""The maximum number of gaps, and of lost ranges, in one sequence. Each list takes about 100 KB at worst."""
+"""The maximum number of ranges of missing events, and of lost events, that a subscription tracks for one publisher.
+
+Each list takes about 100 KB at worst.
+"""
 REPAIR_WAITS: Final = (1.0, 2.0, 4.0, 8.0, 14.0, 2.0)
-"""The seconds to wait after each repair request for a gap. After the last wait the gap is lost, if none of it arrived.
+"""The seconds that a subscriber waits after each of its successive requests for a range of missing events (a gap).
+After the last wait the gap is lost, if none of it arrived.
 
 The last request is sent shortly before the end, because the hub may meanwhile have got the events from a publisher that
 reconnected.
 """
 REPAIR_IDLE: Final = 0.1
-"""The seconds without a further event after which the answer to a repair request is considered finished."""
+"""The seconds without a further event after which a subscriber considers the answer to its request for missing events
+finished, and requests the rest."""
 ANNOUNCED_REPAIR_DELAY: Final = 1.0
-"""The seconds before announced events are first requested. After a reconnect they are usually in transit already."""
+"""The seconds that a subscriber waits before it requests events that the hub has announced but not delivered.
+
+After a reconnect they are usually in transit already.
+"""
 
 IN_TRANSIT: Final = math.inf
-"""The due time of a gap that the hub fills without being asked. `Tracker.on_hub_caught_up` replaces it with a real
-time."""
+"""A sentinel due time for requesting missing events, which means never, because the hub is sending them without being
+asked.
+
+`Tracker.on_hub_caught_up` replaces it with a real time.
+"""
 
 Range = tuple[int, int]
 
 
 class ReorderBudget:
-    """The number of events and bytes that may still wait behind gaps, shared by the trackers of one subscription.
+    """The number of further events and bytes that one subscription may hold back while earlier events are missing.
 
     ``size_of`` returns the size of an item in bytes.
     """
@@ -89,7 +103,7 @@ class Gap:
 
 
 class Tracker:
-    """Orders the events of one sequence at a subscriber, and tracks its gaps and lost ranges.
+    """Orders the events of one publisher on one topic at a subscriber, and tracks its gaps and lost ranges.
 
     The caller must check that all sequence numbers are integers from 1 to `MAX_SEQ`. Events up to ``catchup`` are
     history that was announced in advance, so they only count as repaired if they had to be requested.
@@ -132,23 +146,27 @@ class Tracker:
         self.received = self.duplicates = self.repaired = self.late = self.overflowed = self.merged = 0
         self.budget = budget
         self.repair_delay = 0.0
-        """The seconds before a gap is first requested. It is 0 where the path preserves order, as a stream does."""
+        """The seconds that the subscriber waits before it first requests missing events. It is 0 where the path
+        preserves order, as a stream does."""
         self.touched = now
         self.unsure = False
         self.doubted = False
-        """Whether the hub has reported unknown history, and has not listed this sequence since."""
+        """Whether the hub has said that it cannot tell what the subscriber missed, and has not confirmed this
+        publisher's sequence numbers since."""
         self.start_assumed = False
-        """Whether the sequence is only assumed to start at 1, because the hub has not confirmed its start."""
+        """Whether the publisher's events are only assumed to start at sequence number 1, because the hub has not
+        confirmed their start."""
         self.first_arrived = MAX_SEQ
-        """The lowest number that has arrived out of order, whether it is held or was discarded for lack of capacity."""
+        """The lowest sequence number that has arrived out of order, whether it is held or was discarded for lack of
+        capacity."""
         self.may_have_been_read = False
-        """Whether an earlier run of the program may have read the start of this sequence, up to an unknown point."""
+        """Whether an earlier run of the program may have read this publisher's first events, up to an unknown point."""
         self.reported_status = ""
 
     # Inputs.
 
     def on_event(self, seq: int, item: Any, now: float) -> list[Any]:
-        """Take one event, and return the items that can be delivered now, in order."""
+        """Accept one received event, and return the publisher's events that can now be delivered in order."""
         self.touched = now
         if seq < self.next or seq in self.held:
             self._count_repeat(seq)
@@ -176,14 +194,16 @@ class Tracker:
         return [item, *self._release()]
 
     def _count_repeat(self, seq: int) -> None:
-        """Count an event that is not needed: as late if it was reported as lost, otherwise as a duplicate."""
+        """Count a received event that will not be delivered: as late if it was reported as lost, otherwise as a
+        duplicate."""
         if seq >= self.start and covers(self.lost, seq):
             self.late += 1
         else:
             self.duplicates += 1
 
     def _on_newer_event(self, seq: int, item: Any, now: float) -> list[Any]:
-        """Take an event above ``top``, and return it if it is the next in order."""
+        """Accept an event whose sequence number is above all those accounted for (``top``), and return it if it is the
+        next in order."""
         if seq == self.next:
             self.next, self.top = seq + 1, seq
             self.received += 1
@@ -202,8 +222,10 @@ class Tracker:
         return []
 
     def announce(self, seq: int, now: float, due: float, *, early: bool = False) -> None:
-        """Record that the numbers up to ``seq`` exist. Those not yet accounted for become a gap whose repair is
-        ``due``."""
+        """Record that the publisher's events up to the sequence number ``seq`` exist.
+
+        Those not yet accounted for become a gap that is requested at the time ``due``.
+        """
         if seq <= self.top:
             return
         last_gap = self.gaps[-1] if self.gaps else None
@@ -217,8 +239,8 @@ class Tracker:
         self.beyond = max(self.beyond, seq)
 
     def on_overflow(self, seq: int, now: float) -> None:
-        """Record an event that arrived but had to be discarded. It is evidently available, so its gap must not expire
-        yet."""
+        """Record as missing an event that arrived but did not fit the subscriber's queue. It is evidently available, so
+        its gap must not expire yet."""
         self.first_arrived = min(self.first_arrived, seq)
         self.announce(seq, now, now + ANNOUNCED_REPAIR_DELAY)
         if (index := self._find_gap(seq)) is not None:
@@ -226,7 +248,7 @@ class Tracker:
             gap.requests, gap.due = min(gap.requests, 1), now + ANNOUNCED_REPAIR_DELAY
 
     def lose(self, lost_first: int, lost_last: int, now: float) -> list[Any]:
-        """Mark the missing events in an inclusive range as lost, and return the items that can be delivered now.
+        """Mark the missing events in an inclusive range as lost, and return the later events that can be delivered now.
 
         Events of the range that were already received stay received.
         """
@@ -255,7 +277,7 @@ class Tracker:
         return self._release()
 
     def drop(self, seq: int) -> None:
-        """Count an event as lost that was already delivered to the caller, but did not reach the program."""
+        """Count an event as lost because it was discarded from the subscription's queue before the program read it."""
         if not self.start <= seq < self.next:
             return
         if covers(self.lost, seq):
@@ -268,7 +290,8 @@ class Tracker:
         self.received -= 1
 
     def confirm_start(self, first: int, now: float) -> list[Any]:
-        """Replace an assumed start with ``first``, and return the items that were waiting for earlier events.
+        """Replace the publisher's assumed first sequence number with ``first``, and return the events that were waiting
+        for earlier ones.
 
         The numbers before ``first`` stop being a gap, except from the first one that has actually arrived.
         """
@@ -289,12 +312,13 @@ class Tracker:
     # Gaps.
 
     def _find_gap(self, seq: int) -> int | None:
-        """Return the list index of the gap that contains ``seq``, or None."""
+        """Return the list index of the range of missing events that contains the sequence number ``seq``, or None."""
         index = bisect_right(self.gaps, seq, key=_gap_start) - 1
         return index if index >= 0 and seq <= self.gaps[index].last else None
 
     def _cut(self, index: int, first: int, last: int, now: float, *, progress: bool = True) -> None:
-        """Remove ``first`` to ``last`` from the gap at ``index``, splitting the gap if necessary.
+        """Remove the sequence numbers ``first`` to ``last`` from the range of missing events at ``index``, splitting it
+        if necessary.
 
         ``progress`` means that the events arrived, rather than being lost.
         """
@@ -316,7 +340,8 @@ class Tracker:
             gap.last = first - 1
 
     def _promote(self, now: float) -> None:
-        """Turn the numbers up to ``beyond`` into a gap, if the list of gaps has capacity again."""
+        """Record the missing sequence numbers that did not fit the full list of gaps (up to ``beyond``) as a gap, if
+        the list has capacity again."""
         if self.beyond > self.top and len(self.gaps) < MAX_RANGES:
             self.announce(self.beyond, now, now)
 
@@ -324,8 +349,8 @@ class Tracker:
         return min((gap.due for gap in self.gaps if gap.due != IN_TRANSIT), default=None)
 
     def due_repairs(self, now: float, max_requests: int, *, unlimited: bool = False) -> list[Range]:
-        """Return the gaps to request now, and schedule their next request. ``unlimited`` ignores the limit
-        on requests."""
+        """Return the ranges of missing events to request now, and schedule their next request. ``unlimited`` ignores
+        the limit on requests."""
         asked: list[Range] = []
         for gap in self.gaps:
             if len(asked) >= max_requests:
@@ -337,8 +362,8 @@ class Tracker:
         return asked
 
     def expire(self, now: float) -> list[Any]:
-        """Mark the gaps whose last repair request has timed out as lost, and return the items that can be delivered
-        now."""
+        """Declare lost the missing events whose last resend request has timed out, and return the later events that can
+        be delivered now."""
         expired = [(gap.first, gap.last) for gap in self.gaps if gap.due <= now and gap.requests >= len(REPAIR_WAITS)]
         released: list[Any] = []
         if self.start_assumed and expired and expired[0][0] == self.start:
@@ -350,39 +375,45 @@ class Tracker:
         return released
 
     def on_hub_caught_up(self, now: float) -> None:
-        """Make the gaps that were in transit due for repair, because the hub has sent everything it had."""
+        """Schedule requests for the missing events that were assumed to be on their way, because the hub has sent
+        everything it had."""
         for gap in self.gaps:
             if gap.due == IN_TRANSIT:
                 gap.due = now + ANNOUNCED_REPAIR_DELAY
 
     def postpone(self, seq: int, due: float) -> None:
-        """Delay the repair request for the gap that contains ``seq`` until ``due``, because its chunks are still
-        arriving."""
+        """Delay the request to resend the missing event ``seq``, and the rest of its gap, until ``due``, because its
+        chunks are still arriving."""
         if (index := self._find_gap(seq)) is not None:
             self.gaps[index].due = max(self.gaps[index].due, due)
 
     def keep_asking(self) -> None:
-        """Lower the request count of all gaps so that none expires, because the peer is known to answer,
-        however late."""
+        """Keep the publisher's missing events from being declared lost yet, by lowering the count of requests made for
+        them.
+
+        This is for a peer that is known to answer, however late.
+        """
         for gap in self.gaps:
             gap.requests = min(gap.requests, len(REPAIR_WAITS) - 2)
 
     def expect(self, first: int, last: int) -> None:
-        """Count the last repair request for the gaps that overlap ``first`` to ``last`` as their first."""
+        """Restart the timeout after which the missing events ``first`` to ``last`` are declared lost, by counting the
+        last request for them as the first."""
         for gap in self.gaps:
             if gap.first <= last and first <= gap.last:
                 gap.requests = min(gap.requests, 1)
 
     def delay_repairs(self, due: float, *, reconnected: bool) -> None:
-        """Delay all repair requests until ``due``, since the events are probably in transit. A reconnect resets their
-        count."""
+        """Delay all requests for missing events until ``due``, since they are probably in transit. A reconnect resets
+        the count of requests."""
         for gap in self.gaps:
             gap.requests, gap.due, gap.early = (
                 (0, due, False) if reconnected else (gap.requests, max(gap.due, due), False)
             )
 
     def missing(self) -> tuple[Range, ...]:
-        """Return the inclusive ranges of the numbers that are known to exist and have neither arrived nor been lost."""
+        """Return the inclusive ranges of the sequence numbers that are known to exist and have neither arrived nor been
+        lost."""
         found = [(gap.first, gap.last) for gap in self.gaps]
         if self.beyond > self.top:
             found.append((self.top + 1, self.beyond))
@@ -404,7 +435,8 @@ class Tracker:
         self.budget.bytes_left -= size
 
     def _release(self) -> list[Any]:
-        """Advance ``next`` past held and lost events, and return the held ones in order."""
+        """Return, in order, the held-back events that no longer wait for a missing one, and advance ``next`` past them
+        and past lost ones."""
         ready: list[Any] = []
         held = self.held
         while self.next <= self.top:
@@ -421,7 +453,7 @@ class Tracker:
         return ready
 
     def _merge_lost_ranges(self) -> None:
-        """Bound the number of settled lost ranges by merging the two closest ones, including the delivered events
+        """Bound the list of lost sequence number ranges by merging the two closest ones, including the delivered events
         between.
 
         Ranges ahead of ``next`` stay exact, since they decide what is delivered. Held events separate them, so their

@@ -23,8 +23,10 @@ class TopicTrie:
         self._roots: tuple[dict[str, Any], dict[str, Any]] = {}, {}
 
     def _root(self, name: str) -> dict[str, Any]:
-        """Return the root node for a name. The hub's own topics have a separate trie, so that other patterns never
-        match them."""
+        """Return the root node of the trie that holds a topic name or pattern.
+
+        The hub's own topics have a separate trie, so that other patterns never match them.
+        """
         return self._roots[name.startswith(HUB_TOPIC_PREFIXES)]
 
     def add(self, name: str) -> None:
@@ -34,7 +36,7 @@ class TopicTrie:
         node[_END] = name
 
     def remove(self, name: str) -> None:
-        """Remove a name from the trie. Raises KeyError if it is not there."""
+        """Remove a topic name or pattern from the trie. Raises KeyError if it is not there."""
         tokens, path = name.split("."), [self._root(name)]
         for token in tokens:
             path.append(path[-1][token])
@@ -64,7 +66,7 @@ class TopicTrie:
 
 
 def _names(node: dict[str, Any]) -> list[str]:
-    """Return all names stored at or below a trie node."""
+    """Return all topic names or patterns stored at or below a trie node."""
     found, stack = list[str](), [node]
     while stack:
         for key, child in stack.pop().items():

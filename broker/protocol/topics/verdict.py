@@ -1,4 +1,5 @@
-"""The values in which a subscription reports on delivery: verdicts, their totals, and repair requests."""
+"""The data types in which a subscription reports whether it missed events (verdicts and their totals), and requests
+missing ones."""
 
 from __future__ import annotations
 
@@ -10,11 +11,11 @@ from broker.protocol.topics.tracker import Range
 __all__ = ["Repair", "Summary", "Verdict", "combined_status"]
 
 _MAX_LISTED_RANGES: Final = 8
-"""The most lost ranges that `Verdict.status` spells out. All of them are in `Verdict.lost`."""
+"""The most ranges of lost events that `Verdict.status` spells out. All of them are in `Verdict.lost`."""
 
 
 class Repair(NamedTuple):
-    """A request for the missing events ``first`` to ``last`` (inclusive) of one sequence."""
+    """A request for the missing events ``first`` to ``last`` (inclusive) of one publisher on one topic."""
 
     topic: str
     publisher: str
@@ -23,7 +24,8 @@ class Repair(NamedTuple):
     last: int
 
     def to_json(self) -> dict[str, Any]:
-        """Return the detail of a ``topic.repair`` request, or of the hub's ``topic.lost`` reply."""
+        """Return this range of events as the payload of a ``topic.repair`` request, or of the hub's ``topic.lost``
+        reply."""
         return {"topic": self.topic, "author": self.publisher, "epoch": self.epoch, "from": self.first, "to": self.last}
 
 
@@ -63,7 +65,8 @@ class Verdict:
 
     @property
     def status(self) -> str:
-        """The verdict as a string: ``pending``, ``lost([a,b],...)``, ``unknown``, ``repaired(n)`` or ``complete``.
+        """Whether the publisher's events have all arrived, as a string: ``pending``, ``lost([a,b],...)``, ``unknown``,
+        ``repaired(n)`` or ``complete``.
 
         The first of these that applies is returned. ``pending`` means that events are missing but may still arrive, and
         ``unknown`` that nobody can tell whether events were missed.
@@ -79,7 +82,7 @@ class Verdict:
 
     @property
     def word(self) -> str:
-        """An alias of `status`."""
+        """An older name of `status`: the delivery result as a string, such as ``complete``."""
         return self.status
 
     def to_json(self) -> dict[str, Any]:
@@ -88,7 +91,7 @@ class Verdict:
 
 
 class Summary(NamedTuple):
-    """Event counts, summed over all sequences of a subscription.
+    """A subscription's event counts, summed over all its topics and publishers.
 
     ``forgotten`` counts the sequences whose state was discarded to bound memory. The other fields match `Verdict`.
     """
@@ -104,7 +107,8 @@ class Summary(NamedTuple):
 
     @property
     def status(self) -> str:
-        """The totals as a string: ``pending``, ``lost(n)``, ``unknown``, ``repaired(n)`` or ``complete``."""
+        """Whether the subscription's events have all arrived, as a string: ``pending``, ``lost(n)``, ``unknown``,
+        ``repaired(n)`` or ``complete``."""
         if self.missing:
             return "pending"
         if self.lost:
@@ -115,12 +119,13 @@ class Summary(NamedTuple):
 
     @property
     def word(self) -> str:
-        """An alias of `status`."""
+        """An older name of `status`: the subscription's delivery result as a string, such as ``complete``."""
         return self.status
 
 
 def combined_status(verdicts: list[Verdict], parked: Summary, *, pending: bool = False, unsure: bool = False) -> str:
-    """Return the worst status of several sequences: lost, then pending, unknown, repaired and complete.
+    """Return the worst delivery status among a subscription's publishers: lost, then pending, unknown, repaired and
+    complete.
 
     Args:
         verdicts: The verdicts of the tracked sequences.
