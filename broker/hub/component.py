@@ -19,7 +19,8 @@ RETRY_DELAY: Final = 1.0
 """Seconds after which a component's ``tick`` is called again if its ``tick`` or ``flush`` raised because of a bug."""
 
 ControlHandler = Callable[[Session, Any], None]
-"""A function that handles the detail of one control message. It may raise FrameError, which closes the connection."""
+"""A function that handles the payload of one type of control message from a connection. It may raise FrameError, which
+closes the connection."""
 
 
 class Component:
@@ -51,8 +52,8 @@ class Component:
         later flush returned a later one."""
 
     def flush(self, now: float) -> float | None:
-        """Send what the component has accumulated in this batch. Return the monotonic time at which :meth:`tick` is
-        due, or None."""
+        """Send the output that the component has accumulated while handling the current batch of incoming messages.
+        Return the monotonic time at which :meth:`tick` is due, or None."""
         return None
 
     def stop(self) -> None:
@@ -68,20 +69,22 @@ class Scheduler:
     def __init__(self, clock: Clock, send_output: Callable[[], None]) -> None:
         self._clock, self._send_output = clock, send_output
         self.dirty: dict[Component, None] = {}
-        """Components that need a flush. The last one added is flushed first, so a component that was called by another
-        finishes before its caller. Code that calls :meth:`flush` anyway may add entries directly."""
+        """The hub components whose ``flush`` must be called because they have pending work. The last one added is
+        flushed first, so a component that was called by another finishes before its caller. Code that calls
+        :meth:`flush` anyway may add entries directly."""
         self._alarms: dict[Component, Alarm] = {}
         self._flushing = self._stopped = False
 
     def schedule_flush(self, component: Component) -> None:
-        """Flush a component at the end of this batch or, outside a batch, in the next turn of the event loop."""
+        """Arrange for a component's ``flush`` to be called after the current batch of incoming messages or, outside a
+        batch, in the next turn of the event loop."""
         if not (self.dirty or self._flushing or self._stopped):
             self._clock.call_soon(self.flush)
         self.dirty.pop(component, None)
         self.dirty[component] = None
 
     def flush(self) -> None:
-        """Flush all dirty components, set their timers, and send their output."""
+        """Call ``flush`` on every component that has pending work, set their timers, and send their output."""
         if self._stopped:
             return
         dirty, now = self.dirty, self._clock.monotonic()

@@ -66,8 +66,7 @@ __all__ = ["Hub"]
 log = logging.getLogger("broker.hub")
 
 RECONNECT_WINDOW = 10.0
-"""Seconds within which the spokes of a killed hub notice that (``limits.idle_timeout``) and reconnect to
-its successor."""
+"""Seconds that a restarted hub allows for its spokes to notice the outage (``limits.idle_timeout``) and reconnect."""
 CONSOLE_INVITE_TTL = 3_600.0
 """Seconds for which the invite in a console link can be redeemed."""
 ADDRESS_FILE = "peers.json"
@@ -81,7 +80,8 @@ DRAIN_POLL_INTERVAL = 0.02
 """Seconds between checks for outstanding work while draining. The extension owns the queues and does not signal when
 they are empty."""
 HISTORY_TIMEOUT = 10.0
-"""Seconds for which a hub that has just joined a cluster waits to learn its history, before it reports its start."""
+"""Seconds for which a hub that has just joined a cluster delays its startup, to learn which past events the other hubs
+have."""
 STORE_FILES = ("topics.db", CONFIRMED_COMMIT_FILE)
 """Files whose presence in the data directory shows that the hub has run with a persistent store."""
 REFUSAL_POLL_INTERVAL = 1.0
@@ -124,7 +124,8 @@ class Hub:
         self._saved_state = HubState()
         """The contents of ``state.json``: first as the previous run left it, then as this run has written it."""
         self._bypassed: tuple[HubState, int] | None = None
-        """While a persistent store is not in use: the state that the last run left, and this run's first watermark."""
+        """The previous run's saved state and this run's first watermark, if the hub runs on the memory engine although
+        its data directory has a persistent store; otherwise None."""
         self._relay_watch: RelayWatch | None = None
         self._done = asyncio.Event()
 
@@ -346,7 +347,8 @@ class Hub:
         router.admission.log_warnings()
 
     def _report_unused_store(self) -> None:
-        """Make consumer groups report `unknown` if the memory engine runs in place of a persistent store."""
+        """Log an error, and set consumer groups' delivery verdict to `unknown`, if the hub runs on the memory engine
+        although earlier runs used a persistent store."""
         topics, data = self.router.topics, self.config.data
         if topics.store.persistent or data is None:
             return
@@ -360,7 +362,8 @@ class Hub:
             self._bypassed = self._saved_state, topics.watermarks.advance()
 
     async def _wait_for_cluster_history(self) -> None:
-        """Wait until a hub that has joined knows which events the others have, or that they do not reach it."""
+        """Wait until this hub, having just joined a cluster, has learned which past events the other hubs have, or that
+        their events cannot reach it."""
         inherited, missing = self.router.topics.watermarks.inherited, self.router.topics.missing
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(HISTORY_TIMEOUT):
@@ -438,7 +441,8 @@ class Hub:
         return [] if data is None else [ext.node_id(load_or_create(admin_key_path(data)))]
 
     def _bind(self, secret: bytes, bind: str, advertise: list[str]) -> ext.Endpoint:
-        """Create the endpoint. If the port saved by an earlier run is in use, explain that in the BindError."""
+        """Create the hub's QUIC endpoint and bind its port. If the port saved by an earlier run is in use, explain that
+        in the BindError."""
         try:
             return self._create_endpoint(secret, bind, advertise)
         except BindError as error:
@@ -473,8 +477,8 @@ class Hub:
         )
 
     async def _send_final_watermark(self) -> None:
-        """Send publishers their last acknowledgements and subscribers the last watermark, so that the next run knows
-        what they have received."""
+        """At shutdown, send publishers their last acknowledgements and subscribers their final resume position
+        (watermark). The next run then knows what they have received."""
         await wait_until_stored(self.router.topics.store)
         if self.config.data is None:
             return
@@ -486,7 +490,8 @@ class Hub:
                     await asyncio.sleep(DRAIN_POLL_INTERVAL)
 
     def _save_watermark(self) -> None:
-        """Write the final watermark to ``state.json``. Call it only after the hub has stopped receiving events."""
+        """Write the hub's final watermark, the position from which subscribers resume after a restart, to
+        ``state.json``. Call it only after the hub has stopped receiving events."""
         if self.config.data is not None:
             mark = self.router.topics.watermarks.checkpoint()
             state = replace(self._saved_state, mark=mark)
@@ -523,7 +528,7 @@ class Hub:
         self._update_ticket()
 
     def _update_ticket(self) -> None:
-        """Write the ticket again, unless the hub is still starting."""
+        """Rebuild the hub's connection ticket and rewrite the ticket file, unless the hub is still starting."""
         if self.ticket:
             self._write_ticket()
 

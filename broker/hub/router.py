@@ -21,7 +21,8 @@ __all__ = ["Router"]
 
 
 class Router:
-    """The transport's handler (`broker.runtime.ffi.Handler`), which passes each message to the component for its type.
+    """Dispatches each incoming message and connection event to the hub component that handles it. It implements the
+    transport's `broker.runtime.ffi.Handler`.
 
     Hooks are called in the order of ``components``. A message whose type no component handles is an event, and goes to
     ``events``.
@@ -97,7 +98,7 @@ class Router:
             getattr(component, hook.__name__)(*args)
 
     def flush_all(self) -> None:
-        """Flush every component now, whether or not it is dirty."""
+        """Make every hub component send its pending output now, whether or not it has asked for a flush."""
         self.scheduler.dirty.update(dict.fromkeys(self.components))
         self.scheduler.flush()
 

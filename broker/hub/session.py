@@ -28,18 +28,21 @@ class Session:
     registered: bool = False
     hello_received: bool = False
     identity: dict[str, Any] = field(default_factory=dict)
-    """The caller identity that the hub attaches to each call from this connection, for handlers to see."""
+    """The caller's identity, which the hub attaches to each RPC call from this connection for the serving
+    spoke to see."""
     assigned_sequences: dict[str, tuple[str, int]] = field(default_factory=dict)
     """By topic, the (epoch, last seq) that the hub assigns to events that come without a sequence number. Holds the
     most recent ``MAX_ASSIGNED_SEQUENCES`` topics."""
     batch_events: int = 0
-    """Number of events from this connection in the current batch, not yet charged to its rate limit."""
+    """Number of events that this connection has published in the current batch of input, and that are not yet charged
+    to its rate limit."""
     is_hub: bool = False
     """Whether the peer is another hub of this cluster, which is trusted to relay other publishers' events."""
     cluster_chunks: ChunkAssembler | None = None
-    """The chunks received so far of an incomplete ``hub.realm`` message from another hub."""
+    """The chunks received so far of another hub's incomplete cluster state message (``hub.realm``)."""
     batch_chunks: str = ""
-    """The chunks received so far of an incomplete ``topic.batch`` message."""
+    """The chunks received so far of an incomplete ``topic.batch`` message, in which a spoke resends signed gossip
+    events to the hub."""
     introduced: frozenset[str] = frozenset()
     """NodeIds to which the spoke reports direct connections that another hub, or an earlier run of this one, set up."""
     closing: bool = False
@@ -47,7 +50,7 @@ class Session:
     shares_key: bool = False
     """Whether a warning has been logged that another program uses the same NodeId."""
     times_queue_full: int = 0
-    """Number of times that a fan-out found this connection's send queue full."""
+    """Number of times that this connection's send queue was full when the hub had events for it."""
     dropped: int = 0
     """Number of events that the hub has reported as lost to this subscriber."""
     reported_lost: int = 0
@@ -56,7 +59,8 @@ class Session:
     """Number of events that the subscriber reports as discarded from its own queue."""
 
     def update_identity(self) -> None:
-        """Rebuild ``identity`` from the current scopes. Calls in flight keep the previous object."""
+        """Rebuild the caller identity that is attached to this connection's RPC calls, from its current permission
+        scopes. Calls in flight keep the previous object."""
         self.identity = {"id": self.node_id, "scopes": list(self.grant.scopes), "resources": {}}
 
     @property

@@ -23,14 +23,16 @@ __all__ = ["MAX_ABOUT_CHARS", "MAX_ERROR_CHARS", "Sessions"]
 log = logging.getLogger("broker.hub")
 
 MAX_ABOUT_CHARS = 255
-"""Maximum length of the ``about`` field of a ``hub.error``: enough for a whole topic name or pattern."""
+"""Maximum length of the ``about`` field of a ``hub.error`` message, which names the topic, pattern or operation
+concerned. It is enough for a whole topic name or pattern."""
 MAX_ERROR_CHARS = 300
 """Maximum length of the message of a ``hub.error``, which may quote input that is as long as a frame."""
 FLUSH_BYTES = 262_144
-"""Queued bytes for one connection above which they are sent before the batch ends, so that the replies to a whole batch
-are never in memory together."""
+"""Bytes queued for one connection above which the hub sends them immediately, instead of after the current batch of
+input. The replies to a whole batch are thus never in memory together."""
 MAX_BACKLOG_BYTES = 2 * 1024 * 1024
-"""Maximum bytes that may wait for a connection whose CALLS lane is full. Beyond that, the connection is closed."""
+"""Maximum bytes that may wait for a connection whose send queue for calls and control messages (the CALLS lane) is
+full. Beyond that, the connection is closed."""
 
 
 class Sessions(dict[int, Session]):
@@ -53,10 +55,10 @@ class Sessions(dict[int, Session]):
         self.by_node: dict[str, dict[int, Session]] = {}
         """Sessions by NodeId and then by connection id."""
         self._out: dict[int, list[bytes]] = {}
-        """Frames queued in this batch for each connection's CALLS lane."""
+        """The call and control frames queued during the current batch of input, by connection id."""
         self._out_bytes: dict[int, int] = {}
         self.backlog: dict[int, list[bytes]] = {}
-        """Frames that a full CALLS lane did not accept, by connection id."""
+        """Call and control frames that wait because their connection's send queue was full, by connection id."""
 
     # The table.
 
@@ -100,12 +102,13 @@ class Sessions(dict[int, Session]):
     # Statistics about slow subscribers.
 
     def count_queue_full(self, peer: int) -> None:
-        """Count that a fan-out found a subscriber's send queue full."""
+        """Count that a subscriber's send queue was full when the hub had events for it."""
         if (session := self.get(peer)) is not None:
             session.times_queue_full += 1
 
     def log_demoted(self, peer: int, topic: str, behind: int) -> None:
-        """Log that a slow subscriber has used up its backpressure budget, so that publishers no longer wait for it."""
+        """Log that a slow subscriber has delayed publishers for as long as it may, so that they no longer
+        wait for it."""
         if (session := self.get(peer)) is not None:
             label = f"{session.name} ({session.node_id[:10]})"
             log.warning("%s is %d events behind on %s, and no longer delays its publishers", label, behind, topic)
@@ -151,7 +154,8 @@ class Sessions(dict[int, Session]):
         self.send_error(session.peer, "ACCESS_DENIED", session.grant.denial(action, name), name, action)
 
     def is_congested(self, peer: int, extra_bytes: int) -> bool:
-        """Return whether ``extra_bytes`` more would fill over half of a connection's backlog.
+        """Return whether ``extra_bytes`` more would use over half of the overflow buffer (`MAX_BACKLOG_BYTES`) behind a
+        connection's full send queue.
 
         Callers check this so that a busy spoke is not disconnected because of what others send to it.
         """
@@ -159,12 +163,12 @@ class Sessions(dict[int, Session]):
         return backlog is not None and sum(map(len, backlog)) + extra_bytes > MAX_BACKLOG_BYTES // 2
 
     def flush(self) -> None:
-        """Hand the frames queued in this batch to the transport."""
+        """Hand the frames queued for all connections to the transport."""
         while self._out:
             self._flush_peer(next(iter(self._out)))
 
     def on_drained(self, conn: int) -> None:
-        """Try again to send a connection's backlog, now that its lane has capacity."""
+        """Try again to send the frames that a connection's full send queue had refused, now that it has capacity."""
         if (backlog := self.backlog.pop(conn, None)) is not None and not self._transport.send(conn, backlog, CALLS):
             self.backlog[conn] = backlog
 

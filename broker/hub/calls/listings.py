@@ -26,20 +26,24 @@ from broker.transport import Transport
 __all__ = ["DEFAULT_PAGE_ROWS", "MAX_PAGE_ROWS", "Listings", "concatenate_rows", "rows_from_dict"]
 
 DEFAULT_PAGE_ROWS: Final = 1_000
-"""Number of rows in a page if the request gives no ``limit``."""
+"""Number of rows in one page of a listing, such as ``hub.topics``, if the request gives no ``limit``."""
 MAX_PAGE_ROWS: Final = 10_000
 MAX_PAGE_BYTES: Final = 262_144
-"""Maximum size of a page with more than one row, so that other replies do not wait behind a megabyte."""
+"""Maximum size of one page of a listing, such as ``hub.topics``, unless it has only one row. It keeps other replies
+from waiting behind a megabyte."""
 ENVELOPE_BYTES: Final = 512
 """Bytes of a reply frame that are reserved for everything except the operation's output."""
 MAX_SPOKES_PER_ROW: Final = 1_000
-"""Maximum number of providers in one row of ``hub.operations``. An operation with more is split into several rows."""
+"""Maximum number of spokes that one row of the ``hub.operations`` listing names as providers of an operation. An
+operation with more is split into several rows."""
 MAX_SPOKE_BYTES: Final = 1_024
-"""Upper bound of the JSON size of one provider in a row: a NodeId and a name of 128 characters."""
+"""Upper bound of the JSON size of one spoke (a NodeId and a name of 128 characters) in the
+``hub.operations`` listing."""
 
 Row = dict[str, Any]
 Rows = Callable[[str], Iterator[tuple[str, Row]]]
-"""A row source: a function that yields, in key order, the ``(key, row)`` pairs whose key sorts after its argument."""
+"""The source of a listing's rows: a function that yields, in key order, the ``(key, row)`` pairs whose key sorts after
+its argument."""
 
 
 class SortedNames:
@@ -59,8 +63,8 @@ class SortedNames:
 
 
 class Listings:
-    """The registry of a hub's listings. It adds ``hub.operations``, ``hub.spokes`` and ``hub.topics`` to
-    ``operations``."""
+    """The registry of a hub's listings: paginated operations that list its state. It adds ``hub.operations``,
+    ``hub.spokes`` and ``hub.topics`` to ``operations``."""
 
     def __init__(
         self, transport: Transport, sessions: Sessions, calls: CallTable, topics: Topics, operations: HubOperations
@@ -119,8 +123,8 @@ class Listings:
             )
 
     def fit_row(self, row: Row) -> tuple[Row, int]:
-        """Return a row and its JSON size. A row too large for a frame loses its description and schemas and is marked
-        ``cut``."""
+        """Return a listing's row, shortened if necessary, and its JSON size. A row too large for a frame loses its
+        description and schemas and is marked ``cut``."""
         if (size := _size(row)) <= self._max_bytes:
             return row, size
         row = {**row, "description": None, "input_schema": None, "output_schema": None, "cut": True}
@@ -198,12 +202,12 @@ class Listings:
 
 
 def rows_from_dict(rows: dict[str, Row]) -> Rows:
-    """Return a row source for rows that are already built, given by key."""
+    """Wrap a dict of finished rows in the function from which a paginated listing reads its rows in key order."""
     return lambda after: ((key, rows[key]) for key in sorted(rows) if key > after)
 
 
 def concatenate_rows(lists: Mapping[str, tuple[Sequence[str], Callable[[str], Row]]]) -> Rows:
-    """Return a row source that lists several lists one after the other, adding the list's name to each row.
+    """Join several lists into the rows of one paginated listing, adding the list's name to each row.
 
     ``lists`` maps each name, in sorted order, to the list's sorted keys and a function that builds the row of a key.
     """

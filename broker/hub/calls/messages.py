@@ -1,4 +1,5 @@
-"""The hub's I/O around the call table: passes ``call.*`` messages to it and carries out the resulting effects.
+"""Routes RPC messages: passes each ``call.*`` message to the call table, the state machine that tracks calls in flight,
+and sends the messages that it returns.
 
 The routing decisions are in protocol/calls/table.py, and the hub's own operations in operations.py.
 """
@@ -77,7 +78,8 @@ class CallRouter(Component):
         self.perform(self.table.on_disconnected(session.peer, self._clock.monotonic()))
 
     def perform(self, effects: list[Effect]) -> None:
-        """Carry out the call table's effects: send messages and errors, and record ended calls in the metrics."""
+        """Carry out the actions that the call routing table has returned: send messages and errors, and record ended
+        calls in the metrics."""
         failed: tuple[int, str] | None = None
         for effect in effects:
             if type(effect) is SendToPeer:
@@ -121,7 +123,7 @@ class CallRouter(Component):
         return True
 
     def end_slow_streams(self, peer: int, frames: list[bytes]) -> list[bytes]:
-        """End, with an error, each stream that has an item among the ``frames`` that did not fit the queue of the
+        """Fail each streaming call that has a response among ``frames``, which did not fit into the send queue of the
         caller ``peer``.
 
         Return the remaining frames, which wait for capacity.

@@ -51,7 +51,8 @@ class HubStream:
 
 
 class HubOperations:
-    """The hub's own operations, served as the peer ``HUB`` of the call table."""
+    """Registers and runs the RPC operations that the hub itself provides (``hub.*``). The call table sees them as those
+    of the peer ``HUB``."""
 
     def __init__(self, node_id: str, calls: CallRouter, scheduler: Scheduler, clock: Clock) -> None:
         self._node_id, self._calls, self._scheduler, self._clock = node_id, calls, scheduler, clock

@@ -1,4 +1,5 @@
-"""The ``hub.history`` exchange, by which hubs tell each other which topics' history may be incomplete.
+"""The ``hub.history`` exchange, by which the hubs of a cluster tell each other on which topics they may lack past
+events.
 
 A hub learns of earlier events from the ``topic.head`` that answers its joining a swarm. Three steps put the report
 behind all of these: ``invited`` follows the invitations, ``joined`` the replies to them, and ``told`` the heads.
@@ -28,7 +29,8 @@ log = logging.getLogger("broker.hub")
 
 @dataclass(frozen=True)
 class _HistoryMessage(Schema):
-    """One step of the ``hub.history`` exchange between two hubs.
+    """One message of the ``hub.history`` exchange, by which two hubs tell each other on which topics they may lack past
+    events.
 
     ``own`` is the history that the sender has forgotten or lost, and ``inherited`` what other hubs have reported to it.
     ``joining`` means that it still waits for a report itself. ``loss`` is when its store was last found lost.
@@ -43,7 +45,8 @@ class _HistoryMessage(Schema):
 
 
 class HistoryExchange:
-    """Exchanges reports of unknown history between this hub and the others of its cluster."""
+    """Tells the cluster's other hubs on which topics this hub may lack past events, and receives their reports of the
+    same."""
 
     def __init__(self, sessions: Sessions, swarms: SwarmManager) -> None:
         self._sessions, self._swarms, self._cluster, self._topics = sessions, swarms, swarms.cluster, swarms.topics
@@ -51,10 +54,12 @@ class HistoryExchange:
         self._inherited.joining = self._cluster.has_other_hubs and not self._topics.watermarks.unknown_history().all
         self._inherited.copied_rules = self._topics.store.rules if self._cluster.shares_store else None
         self._losses: dict[str, float] = {}
-        """The time of the last store loss of each hub that has reported since this hub's start."""
+        """By NodeId, when each other hub last found that its store had lost events. Only hubs that have reported since
+        this hub's start are listed."""
 
     def on_hub_connected(self, hub: Session) -> None:
-        """Begin the exchange with a hub that has been invited to all swarms."""
+        """Start the ``hub.history`` exchange about missing past events with a newly connected hub. That hub must
+        already have been invited to all gossip swarms."""
         if not self._swarms.members.can_gossip(hub.peer):
             return
         if HISTORY in hub.registration.capabilities:
@@ -88,8 +93,9 @@ class HistoryExchange:
         return replace(report, own=UnknownHistory(all=True), inherited=UnknownHistory()).frame()
 
     def _inherit(self, hub: Session, report: _HistoryMessage) -> None:
-        """Take over a hub's unknown history, unless this hub was running when those events were published. A lost
-        store counts even then: it may have held events that had not been passed on."""
+        """Adopt another hub's report of the topics whose past events may be missing, unless this hub was running when
+        those events were published. A lost store counts even then: it may have held events that had not been passed on.
+        """
         inherited = self._inherited
         if self._losses.get(hub.node_id) == report.loss and not inherited.joining:
             return

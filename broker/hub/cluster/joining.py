@@ -27,8 +27,8 @@ DIAL_TIMEOUT: Final = 10.0
 
 
 async def join_cluster(endpoint: ext.Endpoint, ticket: Ticket, own: Ticket) -> dict[str, Any]:
-    """Ask the hub of ``ticket`` to admit this one, and return its ``hub.realm`` detail, which includes the cluster's
-    secret.
+    """Ask the hub of ``ticket`` to admit this hub to its cluster, and return the payload of its ``hub.realm`` reply,
+    which includes the cluster's secret.
 
     Raises Refused or Unreachable.
     """

@@ -1,4 +1,5 @@
-"""Connects the hubs of a cluster, and exchanges their swarm generations, admissions and bans.
+"""Connects the hubs of a cluster, and keeps their shared state in step: admitted and banned NodeIds, and the generation
+numbers from which gossip swarm ids are derived.
 
 Each hub holds a connection to every other one. Of two connections between the same hubs, the one that the smaller
 NodeId dialled stays. A hub sends ``hub.realm`` when another connects and whenever its state changes, and a receiver
@@ -39,18 +40,21 @@ __all__ = ["MAX_STATE_ENTRIES", "ClusterLinks"]
 log = logging.getLogger("broker.hub")
 
 CHUNKED_FIELDS: Final = ("kept", "hubs", "admitted", "admissions", "banned", "bans")
-"""The fields of the ``hub.realm`` message that may be split into chunks."""
+"""The fields of the cluster state message ``hub.realm`` that may be split over several frames."""
 MAX_STATE_ENTRIES: Final = MAX_OVERRIDES + 6 * MAX_ENTRIES
-"""The most entries of another hub's ``hub.realm`` message that are buffered until its last chunk arrives."""
+"""The most list and dict items of another hub's cluster state message (``hub.realm``) that are buffered until its last
+chunk arrives."""
 HUB_CAPABILITY: Final = "call.all"
-"""A capability that every hub announces and no spoke does. A hub announces ``realm/1`` only if gossip is enabled."""
+"""The capability string by which a registering peer is recognised as a hub: every hub announces it and no spoke does. A
+hub announces ``realm/1`` only if gossip is enabled."""
 
 
 @dataclass(frozen=True)
 class _ClusterStateMessage(Schema):
-    """The fields of a ``hub.realm`` message between hubs, after its chunks are assembled.
+    """The ``hub.realm`` message, in which one hub sends another the cluster's state, after its chunks are assembled.
 
-    `Cluster.merge` and `Admission.merge` check the values. Earlier releases send no ``admissions`` or ``bans``."""
+    `Cluster.merge` and `Admission.merge` check the values. Earlier releases send no ``admissions`` or ``bans``.
+    """
 
     TYPE = "hub.realm"
     base: StrictInt

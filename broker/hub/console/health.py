@@ -19,11 +19,11 @@ READING_INTERVAL: Final = 10.0
 """Seconds between two stored readings of the hub's metrics."""
 MAX_READINGS: Final = 60
 WINDOW: Final = 180.0
-"""Seconds over which an alert rule measures the increase of a counter."""
+"""Seconds over which the console's alert rules measure the increase of a counter."""
 RESOLVED_ALERT_RETENTION: Final = 86_400.0
 """Seconds for which the console still shows an alert after it has resolved."""
 MIN_BAD_CALLS: Final = 5
-"""The number of failed or slow calls up to which no alert fires, so that one mistyped call on a quiet hub
+"""The number of failed or slow calls up to which the console raises no alert, so that one mistyped call on a quiet hub
 is ignored."""
 
 Reading = dict[str, float]
@@ -195,7 +195,7 @@ class Health:
         self._alerts: dict[str, dict[str, Any]] = {}
 
     def evaluate(self, now: float, time: float) -> dict[str, Any]:
-        """Read the metrics and update the alerts.
+        """Read the hub's metrics, and update the console's alerts from them.
 
         Args:
             now: The monotonic time in seconds.

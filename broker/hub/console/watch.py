@@ -33,13 +33,15 @@ __all__ = ["ConsoleWatch"]
 
 REFRESH_INTERVAL: Final = 1.0
 IDLE_FACTOR: Final = 20
-"""Limits the CPU share of watching: the next refresh waits at least this many times as long as the last one took."""
+"""Limits the CPU spent on refreshing the console's live lists: the next refresh waits at least this many times as long
+as the last one took."""
 ITEM_INTERVAL: Final = 0.02
-"""Seconds between the stream items of one large update, which would not fit into a connection's send queue together."""
+"""Seconds between the messages of one large update to a console list, which would not fit into a connection's send
+queue together."""
 MAX_ITEM_BYTES: Final = 65_536
 MAX_ROWS: Final = 5_000
 MAX_LIST_BYTES: Final = 4 * 1024 * 1024
-"""The size of one list's JSON rows at which the list is truncated."""
+"""The JSON size at which a list that is streamed to the web console, such as that of topics, is truncated."""
 MAX_WATCHERS, MAX_WATCHERS_PER_NODE = 256, 32
 """The maximum number of ``hub.watch`` streams per hub and per NodeId. A console tab uses up to three."""
 MAX_DEPARTURES: Final = 100
@@ -48,8 +50,8 @@ KeyedRows = Iterable[tuple[str, Row]]
 
 
 class Snapshot(NamedTuple):
-    """The rows of one list at one moment, as JSON by row key. ``truncated`` is true if a limit excluded
-    further rows."""
+    """The rows of one of the web console's lists at one moment, as JSON by row key. ``truncated`` is true if a limit
+    excluded further rows."""
 
     rows: dict[str, bytes]
     truncated: bool
@@ -57,8 +59,8 @@ class Snapshot(NamedTuple):
 
 @dataclass(slots=True)
 class Watcher:
-    """One open ``hub.watch`` stream. Once the queued ``items`` have been delivered, the client has the snapshot
-    ``sent``."""
+    """One client's open ``hub.watch`` stream, which sends it the changes to one of the hub's lists. Once the queued
+    ``items`` have been delivered, the client has the snapshot ``sent``."""
 
     list: str
     node_id: str
@@ -68,7 +70,8 @@ class Watcher:
 
 
 class ConsoleWatch(Component):
-    """The hub component that implements ``hub.watch`` and keeps all its watchers up to date."""
+    """The hub component that implements ``hub.watch``, which streams live lists of spokes, topics and the like to the
+    web console."""
 
     def __init__(
         self,
@@ -208,7 +211,8 @@ class ConsoleWatch(Component):
 
 
 def _diff_items(before: Snapshot | None, after: Snapshot, max_bytes: int) -> Iterator[Row]:
-    """Yield the stream items that turn the snapshot ``before`` into ``after``, each of at most about ``max_bytes``."""
+    """Yield the update messages that turn a console's copy of a list from ``before`` into ``after``, each of at most
+    about ``max_bytes``."""
     if before == after:
         return
     known = {} if before is None else before.rows

@@ -1,4 +1,5 @@
-"""The services that all swarms of a hub share. Nothing here refers to an individual swarm."""
+"""The hub services, such as the endpoint, sessions and clock, that all of its gossip swarms share. Nothing here refers
+to an individual swarm."""
 
 from __future__ import annotations
 
@@ -24,12 +25,12 @@ __all__ = ["SwarmContext"]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SwarmContext:
-    """The hub services that a swarm uses, with helpers for the control messages that it sends."""
+    """The hub services that every gossip swarm uses, with helpers for the control messages that a swarm sends."""
 
     endpoint: ext.Endpoint
     node_id: str
     heartbeat_epoch: str
-    """The random epoch that this hub's heartbeats carry."""
+    """The random id that this hub puts into the ``epoch`` field of the heartbeats that it sends into gossip swarms."""
     sessions: Sessions
     topics: Topics
     cluster: Cluster
@@ -55,6 +56,6 @@ class SwarmContext:
         self.sessions.send(peer, "topic.repair", detail)
 
     def send_head_to_hubs(self, topic: str, publisher: str, epoch: str, seq: int) -> None:
-        """Send a publisher's newest sequence number to the other hubs, which may have missed it in the swarm."""
+        """Send a publisher's newest sequence number to the other hubs, which may have missed it in the gossip swarm."""
         for hub in self.sessions.hubs():
             self.sessions.queue(hub.peer, HeadMessage(topic, publisher, epoch, seq).frame())

@@ -19,12 +19,13 @@ from broker.protocol.wire import MANAGED_GOSSIP
 __all__ = ["GossipDirectory"]
 
 MAX_LISTED_PUBLISHERS: Final = 1_000
-"""The most publishers on the list that members of a topic with restricted publishing are sent (66 KB). A topic with
-more, or with more than fit into half a frame, is delivered by stream."""
+"""The most NodeIds on a gossip topic's list of allowed publishers, which every swarm member is sent (66 KB). A topic
+with more, or with more than fit into half a frame, is delivered by stream."""
 ID_BYTES: Final = 67
 """The size in bytes of one NodeId in a JSON list."""
 RECONNECT_GRACE: Final = 10.0
-"""Seconds that a disconnected publisher gets to reconnect and resend, before members are asked for its events."""
+"""Seconds that a disconnected publisher gets to reconnect and resend, before the hub asks gossip swarm members for its
+missing events."""
 
 
 class GossipDirectory:
@@ -39,7 +40,8 @@ class GossipDirectory:
         self._alone_at = now
 
     def note_alone(self, now: float) -> None:
-        """Record that the hub had no spokes until now, so that publishers get time to reconnect."""
+        """Record that the hub had no connected spokes until now, which restarts the time that publishers get to
+        reconnect before they count as gone."""
         self._alone_at = now
 
     # -- capabilities and permissions
@@ -49,7 +51,8 @@ class GossipDirectory:
         return peer in self.peers.sessions
 
     def is_managed(self, peer: int) -> bool:
-        """Return whether a connection has ``gossip/2``: it follows the hub's decisions and reports its progress."""
+        """Return whether a connection has the capability ``gossip/2``: it follows the hub's decisions about gossip
+        swarms, and reports what it has received."""
         session = self.peers.sessions.get(peer)
         return session is not None and MANAGED_GOSSIP in session.registration.capabilities
 
@@ -65,7 +68,8 @@ class GossipDirectory:
         return allowed or publisher in self._cluster.hubs
 
     def allowed_publishers(self, state: TopicState) -> dict[str, None] | None:
-        """Return a topic's known publishers that still may publish, or None if every swarm member may."""
+        """Return the NodeIds that have published on a topic and still have permission to, or None if every member of
+        its gossip swarm may publish."""
         if not self._admission.policy.scopes:
             return None
         known = dict.fromkeys(publisher for publisher, _, _ in state.ring.heads())

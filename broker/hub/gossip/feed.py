@@ -1,4 +1,5 @@
-"""Sends one topic's events and heads from the hub into its swarm, and watches whether the members keep up.
+"""Sends one topic's events, and announcements of each publisher's newest sequence number (*heads*), from the hub into
+the topic's gossip swarm, and watches whether the members keep up.
 
 The hub forwards every event that reached it by stream and was not seen in the swarm. While a burst enters the swarm,
 the topic's streams and repairs wait, so that the swarm has the whole uplink.
@@ -26,17 +27,17 @@ __all__ = ["Item", "SwarmFeed"]
 log = logging.getLogger("broker.hub")
 
 BURST_BYTES: Final = 65_536
-"""The number of bytes on their way into a swarm above which they count as a burst."""
+"""The number of bytes waiting to be delivered by a gossip swarm above which the hub treats them as a burst."""
 MAX_SWARM_FIRST: Final = 5.0
-"""The most seconds that a topic's streams and repairs wait for a burst to enter the swarm. After that they share the
-uplink with it."""
+"""The most seconds for which the hub pauses a topic's other deliveries (streams and repairs), so that a burst of events
+can enter its gossip swarm at full bandwidth. After that they share the uplink."""
 
 Item = tuple[Key, int, bytes]
-"""An event, as its sequence (publisher and epoch), its sequence number and its encoded frame."""
+"""One event of a gossip topic, as ((publisher, epoch), sequence number, encoded frame)."""
 
 
 class SwarmFeed:
-    """Forwards a topic's events into its swarm, no faster than the members confirm them.
+    """Forwards a topic's events from the hub into its gossip swarm, no faster than the members confirm them.
 
     Args:
         max_sequences: The most sequences for which heads are scheduled.
@@ -58,27 +59,32 @@ class SwarmFeed:
         self.queue = ForwardQueue()
         self._heads = HeadTimers(max_sequences)
         self._left_out_announced = 0
-        """The number of events that the queue had discarded when the last scheduled head was sent."""
+        """The forwarding queue's count of discarded events when the hub last finished announcing publishers' newest
+        sequence numbers. A higher count means that swarm members may lack events without knowing it."""
         self._swarm_first_until: float | None = None
-        """The time until which streams wait for the current burst; None once the burst has entered the swarm."""
+        """The time until which delivery by stream is paused in favour of a burst that is entering the gossip swarm;
+        None once it has entered."""
         self._held_back_from = 0
-        """The topic index of the first event that the streams are waiting for."""
+        """The position in the topic's log of the first event that is withheld from stream subscribers while a burst
+        enters the gossip swarm."""
         self._probe: StreamProbe | None = None
 
     @property
     def busy(self) -> bool:
-        """Whether a burst is on its way to the members."""
+        """Whether a burst of events is still queued for the gossip swarm, or unconfirmed by its members."""
         return bool(self.queue) or self._membership.progress.capacity < WINDOW_BYTES - BURST_BYTES
 
     @property
     def undelivered(self) -> int:
-        """The bytes of a hub-fed burst that not all members have confirmed."""
+        """The bytes of a burst that the hub is forwarding into the gossip swarm and that not all members have confirmed
+        yet."""
         if self._membership.overlay.mode != "hub" or not self.busy:
             return 0
         return self.queue.size + WINDOW_BYTES - self._membership.progress.capacity
 
     def stop(self) -> None:
-        """Discard the queued events and heads, and release the streams and acknowledgements that waited for them."""
+        """Stop forwarding into the gossip swarm: discard the queued events and announcements, and resume the stream
+        deliveries and acknowledgements that waited for them."""
         self._probe = None
         self.queue.clear()
         self._heads = HeadTimers(self._max_sequences)
@@ -88,7 +94,8 @@ class SwarmFeed:
     # -- events
 
     def add(self, key: Key, items: list[Item], gossiped: int, now: float) -> None:
-        """Expect the members to receive these events, and queue those that the swarm has not carried yet.
+        """Queue for the gossip swarm those of the given events that it has not carried yet, and expect its members to
+        confirm all of them.
 
         Args:
             gossiped: The newest sequence number that the hub has seen in the swarm.
@@ -108,7 +115,7 @@ class SwarmFeed:
             self._serve_streams()  # before the ring overwrites the events that they wait for
 
     def flush(self) -> None:
-        """Send queued events into the swarm. Withhold the topic's acknowledgements while some have to wait."""
+        """Send queued events into the gossip swarm. Withhold the topic's acknowledgements while some have to wait."""
         membership = self._membership
         handle = membership.handle
         if handle is None or not self.queue:
@@ -138,7 +145,8 @@ class SwarmFeed:
     # -- heads
 
     def schedule_head(self, key: Key, seq: int, now: float, *, in_swarm: bool) -> None:
-        """Schedule announcements that ``seq`` is the newest number of a sequence, in case members miss that event.
+        """Schedule announcements to the gossip swarm that ``seq`` is a publisher's newest sequence number, in case
+        members miss that event.
 
         Args:
             in_swarm: Whether the publisher is a member, and so announces its own heads too.
@@ -147,14 +155,16 @@ class SwarmFeed:
             self._send_heads(evicted)
 
     def send_due_heads(self, now: float) -> None:
-        """Announce the heads that are due, unless events are queued: a head must not overtake its events."""
+        """Send the announcements of publishers' newest sequence numbers that are due. They wait while events are
+        queued, because they must not overtake those."""
         if not self.queue:
             self._send_heads(self._heads.pop_due(now))
             if self._heads.next_due() is None:
                 self._left_out_announced = self.queue.left_out
 
     def _send_heads(self, heads: list[tuple[Key, int]]) -> None:
-        """Send heads to the other hubs and, unless every member is known to have all events, into the swarm.
+        """Announce publishers' newest sequence numbers (*heads*) to the other hubs and, unless every member is known to
+        have all events, to the gossip swarm.
 
         Members are not expected to confirm events that the queue discarded, so only a head reveals those.
         """
@@ -174,7 +184,8 @@ class SwarmFeed:
     # -- the members' progress
 
     def check_progress(self, now: float) -> None:
-        """Move lagging members back to the stream, or the whole topic if gossip is slower than streams."""
+        """Move gossip swarm members that lag back to delivery by stream, or the whole topic if gossip is slower than
+        streams."""
         context, membership = self._context, self._membership
         lagging = membership.progress.check(now)
         if membership.overlay.mode == "hub" and (rate := self._failing_rate(now)) is not None:
@@ -194,7 +205,8 @@ class SwarmFeed:
                 self._swarm_first_until = None
 
     def _failing_rate(self, now: float) -> float | None:
-        """Return gossip's bytes a second if streams are known to be faster, else None.
+        """Return the gossip swarm's delivery rate in bytes a second if direct streams from the hub are known to be
+        faster, else None.
 
         If the uplink's bandwidth is only assumed, this first measures it with a `StreamProbe`, over several calls.
         """
@@ -219,7 +231,8 @@ class SwarmFeed:
         return None
 
     def next_due(self) -> float | None:
-        """Return the next time at which events, heads or a check of the members' progress are due, if any."""
+        """Return the next time at which the hub must send events or announcements into the gossip swarm, or check its
+        members' progress; None if nothing is pending."""
         membership, state = self._membership, self._state
         return earliest(
             membership.progress.next_due(),

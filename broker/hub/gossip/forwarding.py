@@ -1,4 +1,5 @@
-"""The queue of events, and the timers of heads, that the hub sends into a swarm for publishers that are not members.
+"""The queue of events that the hub forwards into a gossip swarm for publishers outside it, and the timers for
+announcing each publisher's newest sequence number (its *head*).
 
 Events wait in the queue while the swarm is full. The topic's acknowledgements are then withheld, which slows the
 publishers down. If the queue overflows, its oldest events are discarded: members see a gap and request a repair from
@@ -17,19 +18,23 @@ from broker.protocol.topics.sequence_table import MAX_CURRENT_SEQUENCES
 __all__ = ["ForwardQueue", "HeadTimers"]
 
 MAX_RUN_EVENTS: Final = 256
-"""The most events of one publisher that are handed to the extension in one call."""
+"""The most events of one publisher that the hub forwards into a gossip swarm in one call to the Rust extension."""
 MAX_RUN_BYTES: Final = 65_536
-"""The most bytes that are handed to the extension in one call, so that any queue that is not full accepts them."""
+"""The most bytes that the hub forwards into a gossip swarm in one call to the Rust extension, so that any queue that is
+not full accepts them."""
 MAX_WAITING_EVENTS: Final = 8_192
-"""The most events that wait to be forwarded into one swarm: the full windows of two publishers."""
+"""The most events that wait at the hub to be forwarded into one gossip swarm: the full send windows of two
+publishers."""
 MAX_WAITING_BYTES: Final = 8 * 1024 * 1024
-"""The most bytes that wait to be forwarded into one swarm: `MAX_WAITING_EVENTS` events of 1 KB."""
+"""The most bytes that wait at the hub to be forwarded into one gossip swarm: `MAX_WAITING_EVENTS` events of 1 KB."""
 
 STREAM_HEAD_DELAYS: Final = (1.0, 2.0, 4.0, 8.0, 10.0, 10.0, 10.0, 10.0)
-"""Seconds between the heads that the hub announces after the last event of a publisher outside the swarm."""
+"""Seconds between the hub's repeated announcements of a publisher's newest sequence number after its last event, for a
+publisher outside the gossip swarm."""
 GOSSIP_HEAD_DELAYS: Final = (3.0, 6.0, 12.0)
-"""Seconds between the heads that the hub announces for a publisher in the swarm. That publisher sends its own, but may
-disconnect before its last event has reached every member."""
+"""Seconds between the hub's repeated announcements of a publisher's newest sequence number after its last event, for a
+publisher inside the gossip swarm. That publisher sends its own, but may disconnect before its last event has reached
+every member."""
 
 Key = tuple[str, str]
 
@@ -45,7 +50,7 @@ class _Run:
 
 
 class ForwardQueue:
-    """A bounded queue of the events that the hub forwards into one topic's swarm. ``left_out`` counts those
+    """A bounded queue of the events that the hub forwards into one topic's gossip swarm. ``left_out`` counts those
     discarded."""
 
     def __init__(self) -> None:
@@ -62,7 +67,7 @@ class ForwardQueue:
         return self._bytes
 
     def clear(self) -> None:
-        """Discard all queued events, because the topic returns to streams."""
+        """Discard all events that wait to be forwarded into the gossip swarm."""
         self._runs.clear()
         self._waiting = self._bytes = 0
 
@@ -81,7 +86,7 @@ class ForwardQueue:
             self.left_out += self._pop_oldest()
 
     def _pop_oldest(self) -> int:
-        """Remove the oldest run from the queue, and return its number of events."""
+        """Remove the oldest group of consecutive events from the queue, and return how many events it had."""
         run = self._runs.popleft()
         self._waiting -= len(run.frames)
         self._bytes -= run.size
@@ -93,7 +98,7 @@ class ForwardQueue:
         others: Iterable[ext.Swarm] = (),
         on_sent: Callable[[Key, int, int], bool] = lambda _key, _last, _size: True,
     ) -> bool:
-        """Send queued events into the swarm, and return whether the queue is now empty.
+        """Send queued events into the gossip swarm, and return whether the queue is now empty.
 
         Args:
             others: Older generations of the swarm, which get the events too if they have capacity.
@@ -113,14 +118,15 @@ class ForwardQueue:
 
 
 class HeadTimers:
-    """Schedules the heads by which the hub announces each publisher's newest sequence number in a swarm."""
+    """Schedules the hub's repeated announcements of each publisher's newest sequence number in a gossip swarm."""
 
     def __init__(self, max_sequences: int = MAX_CURRENT_SEQUENCES) -> None:
         self._max_sequences = max_sequences
         self._known: dict[Key, _Head] = {}
 
     def on_event(self, key: Key, seq: int, now: float, *, in_swarm: bool) -> list[tuple[Key, int]]:
-        """Restart a sequence's timer after an event, and return any evicted head, which must be announced now.
+        """Restart the timer for announcing a publisher's newest sequence number, after its event ``seq``. If that
+        evicts another publisher's timer, return its key and sequence number, which must be announced now.
 
         Args:
             in_swarm: Whether the publisher is a member, and so announces its own heads too.
@@ -137,7 +143,8 @@ class HeadTimers:
         return evicted
 
     def pop_due(self, now: float) -> list[tuple[Key, int]]:
-        """Return the sequences whose head is due, each with its newest number, and schedule their next heads."""
+        """Return each (publisher, epoch) whose newest sequence number is due to be announced, with that number, and
+        schedule the next announcements."""
         due: list[tuple[Key, int]] = []
         for key, head in list(self._known.items()):
             if head.due > now:

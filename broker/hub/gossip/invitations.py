@@ -1,4 +1,4 @@
-"""Sends the ``topic.swarm`` messages that invite a connection into a swarm or dismiss it.
+"""Sends the ``topic.swarm`` messages that invite a connection into a topic's gossip swarm or dismiss it.
 
 An invitation waits until the latest additions to the peer list have been sent (peers.py). Otherwise the bootstrap peers
 that it names would refuse the invited spoke.
@@ -20,7 +20,8 @@ __all__ = ["Invitations"]
 
 
 class InvitingSwarm(Protocol):
-    """The state of a swarm that an invitation carries, read at the moment when the invitation is sent."""
+    """The attributes of a gossip swarm from which an invitation to join it is built, at the moment when
+    that is sent."""
 
     @property
     def overlay(self) -> Overlay: ...
@@ -29,7 +30,7 @@ class InvitingSwarm(Protocol):
 
 
 class Invitations:
-    """The queue of invitations for all swarms of a hub.
+    """The hub's queue of messages that invite spokes and other hubs to join a topic's gossip swarm.
 
     Args:
         swarms: The current swarms, by topic.
@@ -55,31 +56,33 @@ class Invitations:
         self._node_id, self._address, self._message_bytes = node_id, address, message_bytes
         self._schedule_flush = schedule_flush
         self._pending: dict[tuple[str, int], Invite] = {}
-        """The invitations that have not been sent yet, by topic and connection."""
+        """The invitations to gossip swarms that have not been sent yet, by topic and connection."""
         self._callbacks: list[Callable[[], None]] = []
 
     def queue(self, topic: str, invite: Invite) -> None:
-        """Queue an invitation. It replaces any that is still queued for the same topic and connection."""
+        """Queue an invitation for a connection to join a topic's gossip swarm. It replaces any that is still queued for
+        the same topic and connection."""
         self._pending[topic, invite.peer] = invite
         self._schedule_flush()
 
     def when_sent(self, callback: Callable[[], None]) -> None:
-        """Call a function once all queued invitations have been sent."""
+        """Call a function once all queued invitations to gossip swarms have been sent."""
         self._callbacks.append(callback)
         self._schedule_flush()
 
     def dismiss(self, topic: str, generation: int, peer: int) -> None:
-        """Tell a connection to leave a topic's swarm, and cancel its queued invitation."""
+        """Tell a connection to leave a topic's gossip swarm, and cancel its queued invitation."""
         self._pending.pop((topic, peer), None)
         self._sessions.send(peer, "topic.swarm", {"topic": topic, "id": None, "generation": generation})
 
     def cancel_all(self, topic: str) -> None:
-        """Cancel the queued invitations of a topic whose swarm has closed."""
+        """Cancel the queued invitations to a topic's gossip swarm, which has closed."""
         for key in [key for key in self._pending if key[0] == topic]:
             del self._pending[key]
 
     def send_pending(self, now: float) -> None:
-        """Send the changes to the peer list and then, if none is left, the queued invitations."""
+        """Send the changes to the list of allowed gossip peers and then, if none is left, the queued invitations to
+        swarms."""
         peers = self._directory.peers
         if peers.changed:
             peers.flush(now)

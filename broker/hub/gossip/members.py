@@ -1,4 +1,4 @@
-"""Applies changes of connections, subscriptions and access rules to the membership of all swarms of a hub.
+"""Applies changes of connections, subscriptions and access rules to the membership of all gossip swarms of a hub.
 
 A NodeId that loses access to a topic still knows the swarm's id. The swarm therefore moves to a new generation, with a
 new id that only the remaining members are sent.
@@ -23,7 +23,7 @@ log = logging.getLogger("broker.hub")
 
 
 class SwarmMembers(Component):
-    """Keeps the members of all swarms in step with the hub's connections, subscriptions and access rules.
+    """Keeps the members of all gossip swarms in step with the hub's connections, subscriptions and access rules.
 
     Args:
         swarms: The current swarms, by topic.
@@ -53,7 +53,8 @@ class SwarmMembers(Component):
         self._message_bytes, self._idle_timeout = message_bytes, idle_timeout
         self._schedule_flush, self._touch_swarm, self._wake_at = schedule_flush, touch_swarm, wake_at
         self._adopted: list[tuple[TopicSwarm, frozenset[str]]] = []
-        """Swarms affected by another hub's access change, each with the NodeIds that must leave it."""
+        """The gossip swarms affected by an access change made at another hub, each with the NodeIds that
+        must leave it."""
         self._denied = admission.policy.deny
 
     def can_gossip(self, peer: int) -> bool:
@@ -61,13 +62,13 @@ class SwarmMembers(Component):
         return self._directory.can_gossip(peer)
 
     def after_invitations(self, callback: Callable[[], None]) -> None:
-        """Call a function once all queued swarm invitations have been sent."""
+        """Call a function once all queued invitations to gossip swarms have been sent."""
         self._invitations.when_sent(callback)
 
     # -- subscriptions
 
     def on_subscribe(self, session: Session, patterns: Sequence[str]) -> None:
-        """Invite a connection to the existing swarms of all topics that match its new patterns."""
+        """Invite a connection to the existing gossip swarms of all topics that match its new patterns."""
         if self._swarms and session.peer in self.peers.sessions:
             now = self._clock.monotonic()
             for swarm in list(self._swarms.values()):
@@ -75,7 +76,8 @@ class SwarmMembers(Component):
                     swarm.membership.admit(session.peer, subscribes=True, now=now)
 
     def on_unsubscribe(self, peer: int) -> None:
-        """Remove a connection from the swarms of topics to which it neither subscribes nor publishes any more."""
+        """Remove a connection from the gossip swarms of topics to which it neither subscribes nor publishes
+        any more."""
         now = self._clock.monotonic()
         for swarm in list(self._swarms.values()):
             subscribers = self._topics.subscriptions.match(swarm.topic)
@@ -129,7 +131,7 @@ class SwarmMembers(Component):
             other.shares_key = True
 
     def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
-        """Remove a closed connection from all swarms."""
+        """Remove a closed connection from all gossip swarms."""
         now = self._clock.monotonic()
         for swarm in list(self._swarms.values()):
             swarm.on_disconnect(session.peer, now)
@@ -139,7 +141,8 @@ class SwarmMembers(Component):
     # -- access rules
 
     def on_access_changed(self, sessions: Sequence[Session]) -> None:
-        """Remove from each swarm the NodeIds that may no longer read it, and change its id if they know that."""
+        """Remove from each gossip swarm the NodeIds that may no longer read its topic, and give the swarm a new id if
+        they know the current one."""
         now, admission = self._clock.monotonic(), self._admission
         policy = admission.policy
         banned = {node_id for node_id in self.peers.node_ids() if not admission.admits(node_id)}
@@ -163,7 +166,8 @@ class SwarmMembers(Component):
         self._wake_at(now)
 
     def adopt_generations(self, banned: frozenset[str]) -> None:
-        """Move the swarms to the generations that another hub has announced, leaving the ``banned`` NodeIds behind."""
+        """Move the gossip swarms to the new ids (generations) that another hub has announced, leaving the ``banned``
+        NodeIds behind."""
         now, cluster = self._clock.monotonic(), self._cluster
         self.peers.set_hubs(cluster.hubs, now)
         for swarm in list(self._swarms.values()):
@@ -178,7 +182,8 @@ class SwarmMembers(Component):
         self._wake_at(now)
 
     def _rekey(self, affected: list[tuple[TopicSwarm, frozenset[str]]], now: float) -> None:
-        """Move each affected swarm to a new generation, without the given NodeIds. The other swarms keep theirs."""
+        """Give each affected gossip swarm a new id (generation), to shut out the NodeIds listed with it. The other
+        swarms keep theirs."""
         topics = {swarm.topic for swarm, _ in affected}
         generation = self._cluster.rekey(
             {topic: swarm.overlay.generation for topic, swarm in self._swarms.items() if topic not in topics}

@@ -1,4 +1,5 @@
-"""The members and generations of one topic's swarm at the hub.
+"""Manages the members of one topic's gossip swarm at the hub, and the swarm's *generations*: the successive ids that it
+gets when a member loses access.
 
 The state machine in protocol/gossip/overlay.py decides who is a member. This module carries out its effects, keeps the
 list of allowed publishers, and sends the heartbeats by which spokes know that they have joined.
@@ -23,24 +24,28 @@ from broker.protocol.gossip.progress import SwarmProgress
 __all__ = ["SwarmMembership", "too_many_publishers"]
 
 JOIN_INTERVAL: Final = 1.0
-"""Seconds between the hub's attempts to become a neighbour of members."""
+"""Seconds between the hub's attempts to connect to members of a gossip swarm while none of them is its neighbour."""
 ALLOW_LIST_DELAY: Final = 0.1
-"""Seconds that members get to receive a new publisher list. Until then they would refuse a new publisher's events."""
+"""Seconds for which the hub pauses sending into a gossip swarm, so that the members first receive a new list of allowed
+publishers. Until then they would refuse a new publisher's events."""
 CLOSE_DELAY: Final = 2.0
-"""Seconds after the hub leaves a swarm in which events by stream are still ordered with those that came by gossip."""
+"""Seconds for which the hub keeps a gossip swarm's state after leaving it, so that events arriving by stream are still
+ordered with those that came by gossip."""
 INBOX_BYTES: Final = 4 * 1024 * 1024
-"""The most bytes from one swarm that the extension queues for the hub."""
+"""The most bytes received from one gossip swarm that the Rust extension queues for the hub's Python code."""
 REPAIR_CACHE_BYTES: Final = 65_536
-"""The size of the extension's cache of signed batches. It is small because the hub answers repairs from its rings."""
+"""Bytes of recent gossip messages that the Rust extension caches for each of the hub's swarms, for resending. It is
+small because the hub answers repairs from its rings."""
 
 
 def too_many_publishers(limit: int) -> str:
-    """Return the reason that is logged when a topic has more publishers than its members can be told of."""
+    """Return the log text which explains that a topic cannot use gossip because it has more than ``limit``
+    publishers."""
     return f"it has more than {limit} publishers, the limit for a gossip topic with restricted publishing"
 
 
 class SwarmMembership:
-    """Manages who is in one topic's swarm, and the hub's own presence there.
+    """Invites and removes the members of one topic's gossip swarm, and joins and leaves that swarm for the hub itself.
 
     Args:
         publishers: The NodeIds that may publish, or None if every member may.
@@ -68,15 +73,17 @@ class SwarmMembership:
         self._on_joined, self._on_leaving = on_joined, on_leaving
         self.overlay = self._new_overlay()
         self.handles: dict[int, ext.Swarm] = {}
-        """The extension's handle for each generation that the hub is in; the current generation is last."""
+        """The Rust extension's handle for each generation (successive id) of this gossip swarm that the hub has joined;
+        the current one is last."""
         self.publishers = publishers
-        """The NodeIds that may publish in the swarm, or None if every member may."""
+        """The NodeIds that may publish in the gossip swarm, or None if every member may."""
         self.pacing = Pacing()
         self.progress = SwarmProgress(context.uplink.bandwidth(self._clock.monotonic()))
         self.hold_until = 0.0
-        """The time until which the hub sends no events into the swarm, so that a new publisher list arrives first."""
+        """The time until which the hub sends no events into the gossip swarm, so that a new list of allowed publishers
+        reaches the members first."""
         self.close_at: float | None = None
-        """The earliest time at which the swarm may be closed; None until all members have left."""
+        """The earliest time at which the gossip swarm may be closed; None until all members have left."""
         self.heartbeat = HeartbeatSchedule()
         self._join_at = 0.0
 
@@ -88,28 +95,31 @@ class SwarmMembership:
 
     @property
     def active(self) -> bool:
-        """Whether the swarm carries the topic's events: it is neither on standby nor ending."""
+        """Whether the gossip swarm carries the topic's events, rather than being idle (on standby) or ending."""
         return self.overlay.mode != "standby" and not self.overlay.ending
 
     @property
     def handle(self) -> ext.Swarm | None:
-        """The extension's handle for the current generation, or None if the hub has left the swarm."""
+        """The Rust extension's handle for the gossip swarm under its current id, or None if the hub has
+        left the swarm."""
         return self.handles.get(self.overlay.generation)
 
     # -- lifecycle
 
     def reset(self) -> None:
-        """Prepare for the swarm to begin, with a new state machine if the previous one has ended."""
+        """Prepare the gossip swarm for a start or restart, with a new membership state machine if the previous one has
+        ended."""
         if self.overlay.ending:
             self.overlay = self._new_overlay()
         self.close_at = None
 
     def reset_progress(self) -> None:
-        """Stop waiting for the members to confirm events."""
+        """Discard the record of which events the gossip swarm's members have confirmed, so that the hub stops waiting
+        for them."""
         self.progress = SwarmProgress(self.progress.uplink)
 
     def close(self) -> None:
-        """Leave every generation immediately and dismiss all members."""
+        """Make the hub leave the gossip swarm immediately, under all its ids, and tell all members to leave."""
         for generation in list(self.handles):
             self._leave(generation)
         for peer in self.overlay.members():
@@ -118,11 +128,13 @@ class SwarmMembership:
     # -- the state machine
 
     def step(self, event: overlay.Event, now: float) -> None:
-        """Pass an event to the overlay state machine and carry out its effects."""
+        """Pass an input to the state machine that decides the gossip swarm's membership, and carry out the actions that
+        it returns."""
         self.perform(self.overlay.handle(event, now))
 
     def perform(self, effects: Sequence[overlay.Effect]) -> None:
-        """Carry out effects of the overlay state machine."""
+        """Carry out the actions that the gossip membership state machine has returned, such as inviting or dismissing a
+        member."""
         context, state, now = self._context, self._state, self._clock.monotonic()
         for effect in effects:
             match effect:
@@ -176,7 +188,8 @@ class SwarmMembership:
     # -- members
 
     def invite_all(self, now: float) -> None:
-        """Invite the topic's subscribers and, if the swarm is active, its connected publishers."""
+        """Invite a topic's subscribers to its gossip swarm and, if the swarm is carrying events, its connected
+        publishers too."""
         subscribers = self._context.topics.subscriptions.match(self._topic)
         publishers = set(self._state.publishers.values()).difference(subscribers) if self.active else ()
         events = [self._admit_event(peer, subscribes=peer in subscribers) for peer in (*subscribers, *publishers)]
@@ -184,7 +197,7 @@ class SwarmMembership:
         self._touch()
 
     def admit(self, peer: int, *, subscribes: bool, now: float, requested: bool = False) -> None:
-        """Invite one connection if it belongs in the swarm.
+        """Invite one connection to the topic's gossip swarm, if it is eligible.
 
         Args:
             subscribes: Whether the connection subscribes to the topic; otherwise it only publishes.
@@ -195,7 +208,8 @@ class SwarmMembership:
             self._touch()
 
     def _admit_event(self, peer: int, *, subscribes: bool, requested: bool = False) -> overlay.Admit | None:
-        """Build the event that admits a connection to the swarm, or return None if it must stay on the stream.
+        """Build the state machine input that admits a connection to the gossip swarm, or return None if the hub must
+        keep sending it the topic directly.
 
         No spoke is admitted to a swarm that exists only for the cluster's hubs. A legacy spoke (one without
         ``gossip/2``) forwards through relays and at any speed, so it is admitted only where gossip was asked for.
@@ -211,17 +225,19 @@ class SwarmMembership:
         return overlay.Admit(peer, session.node_id, subscribes, "spoke" if managed else "released")
 
     def on_linked(self, peer: int, now: float) -> None:
-        """Handle a spoke's report that it has another spoke as a neighbour, and so may now receive heartbeats."""
+        """Handle a spoke's report that it has another spoke as a gossip neighbour, by sending heartbeats that can now
+        reach it."""
         self.step(overlay.Linked(peer), now)
         self.heartbeat.on_invitation(now, len(self.overlay))
 
     def on_neighbours_changed(self) -> None:
-        """Send heartbeats for a while after a change of neighbours, so that the broadcast tree forms again."""
+        """Send heartbeats into the gossip swarm for a while after a change of neighbours, so that its broadcast tree
+        forms again."""
         self.heartbeat.extend(self._clock.monotonic())
         self._touch()
 
     def on_disconnect(self, peer: int, now: float) -> None:
-        """Remove a closed connection from the swarm."""
+        """Remove a closed connection from the gossip swarm."""
         self._state.gossip_subscribers.discard(peer)
         self._selector.unpin(peer)
         self.pacing.remove_member(peer)
@@ -231,14 +247,16 @@ class SwarmMembership:
         self.step(overlay.MemberDisconnected(peer), now)
 
     def demote(self, peer: int, now: float, *, slow: bool) -> None:
-        """Move a lagging member back to the stream. It is either ``slow`` or receives nothing."""
+        """Move a gossip swarm member that lags back to direct delivery from the hub. It is either ``slow`` or receives
+        nothing."""
         self.pacing.remove_member(peer)
         self.progress.unfollow(peer, now)
         self.step(overlay.MemberLagged(peer, slow), now)
         self.on_neighbours_changed()
 
     def repair_sources(self, key: Key) -> tuple[int | None, list[int], list[int]]:
-        """Return the connections that can be asked for a sequence's events: publisher, members and other hubs.
+        """Return the connections from which the hub can request a publisher's missing events: the publisher, gossip
+        swarm members and other hubs.
 
         The publisher is None unless it is connected and holds the sequence. Members are listed only in that case.
         """
@@ -255,7 +273,8 @@ class SwarmMembership:
         return None, members if newest is None else [newest, *members], hubs
 
     def send_heartbeat(self, handle: ext.Swarm, now: float) -> None:
-        """Send a heartbeat, and try to join some members if none of them is the hub's neighbour."""
+        """Send a heartbeat into the gossip swarm, and try to connect to some members if none of them is the hub's
+        neighbour."""
         converging = self.overlay.is_converging(now)
         self.heartbeat.tick(now, len(self.overlay), converging=converging)
         for each in self.handles.values():
@@ -271,12 +290,14 @@ class SwarmMembership:
     # -- publishers
 
     def publisher_connection(self, node_id: str) -> int | None:
-        """Return a publisher's connection. Of several with its key, prefer one that was invited to this swarm."""
+        """Return the id of a publisher's connection, or None. If its NodeId has several, prefer one that was invited to
+        this gossip swarm."""
         sessions = self._context.sessions.by_node.get(node_id, {})
         return max(reversed(sessions), key=self.overlay.__contains__, default=None)
 
     def on_publisher(self, peer: int, publisher: str, now: float) -> None:
-        """Add a connection that publishes to the topic for the first time to the publisher list, and invite it."""
+        """Handle a connection's first publish on a gossip topic: add it to the swarm's allowed publishers, and invite
+        it to the swarm."""
         if self.publishers is not None and publisher not in self.publishers:
             if len(self.publishers) >= (limit := self._directory.max_publishers):
                 self._disable_gossip(too_many_publishers(limit), now)
@@ -286,7 +307,8 @@ class SwarmMembership:
         self.admit(peer, subscribes=False, now=now)
 
     def add_remote_publishers(self, publishers: Sequence[str] | None, now: float) -> None:
-        """Add another hub's publishers to the publisher list, as far as this hub's access rules allow them."""
+        """Add another hub's publishers to the gossip swarm's allowed publishers, as far as this hub's access rules
+        permit."""
         if self.publishers is None or publishers is None:
             return
         new = [node_id for node_id in publishers if node_id not in self.publishers]
@@ -298,7 +320,8 @@ class SwarmMembership:
             self.send_allow_lists(now)
 
     def refresh_publishers(self, now: float) -> None:
-        """Rebuild the publisher list from the current access rules, and send it to the members if it has changed."""
+        """Rebuild the gossip swarm's list of allowed publishers from the current access rules, and send it to the
+        members if it has changed."""
         directory, before = self._directory, self.publishers
         self.publishers = directory.allowed_publishers(self._state)
         if self.publishers is not None and before is not None:
@@ -311,7 +334,7 @@ class SwarmMembership:
             self.send_allow_lists(now)
 
     def send_allow_lists(self, now: float) -> None:
-        """Give the extension and all members the current lists of hubs and of allowed publishers."""
+        """Give the Rust extension and all gossip swarm members the current lists of hubs and of allowed publishers."""
         publishers = None if self.publishers is None else list(self.publishers)
         for handle in self.handles.values():
             handle.allow(hubs=self._context.cluster.hubs, authors=publishers)

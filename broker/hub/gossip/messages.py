@@ -1,4 +1,5 @@
-"""Handles the control messages about swarms: membership state, progress reports, and responses to the hub's repairs.
+"""Handles the control messages about gossip swarms: joins and departures, progress reports, and responses to the hub's
+requests for missing events.
 
 A member is trusted about another publisher's events only if it has that publisher's signature. An unsigned report leads
 only to a repair request, and one member's claim that it lacks a range does not by itself make the range lost.
@@ -35,18 +36,18 @@ __all__ = ["OpenBatch", "SwarmMessages"]
 log = logging.getLogger("broker.hub")
 
 OpenBatch = Callable[[str, bytes, Sequence[str]], tuple[str, str, int, list[Frame]]]
-"""The type of ``ext.open_batch``, which verifies a signed batch and returns its publisher, epoch, first number and
-events."""
+"""The type of ``ext.open_batch``, which verifies a signed gossip message and returns its publisher, epoch, first
+sequence number and events."""
 
 MAX_BOOTSTRAP: Final = 16
-"""The most bootstrap peers that are used from another hub's invitation."""
+"""The most peer addresses that the hub uses from another hub's invitation to a gossip swarm."""
 MAX_BATCH_CHARS: Final = 90_000
-"""The most base64 characters of a signed batch that is reassembled from chunks. The largest gossip message
-is 64 KiB."""
+"""The most base64 characters of a signed gossip message that the hub reassembles from ``topic.batch`` chunks. The
+largest gossip message is 64 KiB."""
 
 
 class SwarmMessages(Component):
-    """Handles the control messages about swarms that the hub receives from spokes and from other hubs."""
+    """Handles the control messages about gossip swarms that the hub receives from spokes and from other hubs."""
 
     def __init__(
         self, sessions: Sessions, swarms: SwarmManager, metrics: HubMetrics, clock: Clock, open_batch: OpenBatch
@@ -70,8 +71,8 @@ class SwarmMessages(Component):
         self._swarms.members.on_unsubscribe(peer)
 
     def on_swarm_state(self, session: Session, detail: Any) -> None:
-        """Handle ``topic.swarm``: a spoke has joined, has left or asks for a swarm, or another hub sends an
-        invitation."""
+        """Handle ``topic.swarm``: a spoke has joined, has left or asks for a topic's gossip swarm, or another hub sends
+        an invitation to one."""
         if session.is_hub and isinstance(detail, dict) and "id" in detail:
             self._on_invitation(session, InvitationMessage.read(detail))
             return
@@ -117,8 +118,8 @@ class SwarmMessages(Component):
         swarms.touch_swarm(swarm)
 
     def _open(self, session: Session, topic: str) -> TopicSwarm | None:
-        """Open a swarm for a spoke that asks for it, or that is still in it after a hub restart; else send
-        a refusal."""
+        """Open a topic's gossip swarm for a spoke that asks for it, or that is still in it after a hub restart. If that
+        is not possible, send the spoke a refusal and return None."""
         swarms = self._swarms
         if not swarms.directory.may_join(session.peer, topic):
             self._refuse(session, topic)
@@ -139,7 +140,8 @@ class SwarmMessages(Component):
             self._refuse_no_swarm(session, topic)
 
     def _refuse_no_swarm(self, session: Session, topic: str) -> None:
-        """Send the error ``NO_SWARM`` and a dismissal, so that the spoke leaves any swarm and continues by stream."""
+        """Tell a spoke that a topic has no gossip swarm (error ``NO_SWARM`` and a dismissal), so that it leaves any and
+        continues by stream."""
         reason = (
             "this hub delivers the topic by stream: check topics.carrier, topics.carriers and gossip.enabled, "
             "and whether too many topics have a swarm"
@@ -151,7 +153,8 @@ class SwarmMessages(Component):
         self._sessions.send(session.peer, "topic.swarm", {"topic": topic, "id": None, "generation": 0})
 
     def on_batch(self, session: Session, detail: Any) -> None:
-        """Handle ``topic.batch``: a signed batch of events, or a chunk of one, that the hub requested from a member."""
+        """Handle ``topic.batch``: missing events, signed by their publisher, that the hub requested from a gossip swarm
+        member. The message may be one chunk of them."""
         message = SignedBatch.read(detail)
         topic, data, session.batch_chunks = message.topic, session.batch_chunks + message.data, ""
         if len(data) > MAX_BATCH_CHARS:
@@ -212,7 +215,8 @@ class SwarmMessages(Component):
                 swarm.ack_lost_tail(key, owner)
 
     def reported(self, session: Session, topic: str, publisher: str, epoch: str, seq: int) -> None:
-        """Handle a member's ``topic.head``: the newest number that it has received of a publisher's sequence."""
+        """Handle a gossip swarm member's report (``topic.head``) of the newest sequence number that it has received
+        from a publisher."""
         swarms = self._swarms
         swarm, key = swarms.by_topic.get(topic), (publisher, epoch)
         if swarm is None or session.peer not in swarm.overlay:
@@ -245,7 +249,7 @@ class SwarmMessages(Component):
             )
 
     def _on_invitation(self, session: Session, invitation: InvitationMessage) -> None:
-        """Join the swarm of a topic to which another hub invites this one."""
+        """Join the gossip swarm of a topic to which another hub invites this one."""
         if invitation.id is None:
             return  # the swarm ends at that hub; here it ends once nobody needs it
         swarms, topic = self._swarms, invitation.topic
@@ -278,7 +282,7 @@ class SwarmMessages(Component):
         )
 
     def relayed(self, session: Session, message: Message, frame: bytes) -> None:
-        """Accept an event that another hub sends from its ring in response to a repair request."""
+        """Accept a missing event that another hub resends at this hub's request."""
         origin = parse_origin(message.meta)
         swarm = self._swarms.by_topic.get(message.type)
         if swarm is None or origin is None or not self._swarms.directory.may_publish(origin.publisher, message.type):

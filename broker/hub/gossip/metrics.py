@@ -23,7 +23,8 @@ if TYPE_CHECKING:
 __all__ = ["SwarmTotals"]
 
 GAUGE_COUNTERS: Final = ("neighbours", "queued_events", "kept_bytes", "chunk_bytes")
-"""Entries of ``Swarm.counters()`` that are current values, not totals, and so are discarded when a swarm closes."""
+"""The keys of a gossip swarm's ``counters()`` that are gauges, not totals, and so are discarded when the
+swarm closes."""
 
 
 class ScrapedSwarm(Protocol):
@@ -47,20 +48,22 @@ class SwarmTotals:
     def __init__(self) -> None:
         self.repairs_asked = self.repairs_served = self.repairs_merged = self.left_out = self.contradicted = 0
         self.left_behind = 0
-        """Times that a slow swarm member used up its backpressure budget, so that publishers stopped waiting for it."""
+        """Times that a slow gossip swarm member had delayed publishers for as long as it may, so that they stopped
+        waiting for it."""
         self.demoted = 0
-        """Swarm members that were moved to stream delivery because they lagged."""
+        """Number of gossip swarm members that were moved to stream delivery because they lagged."""
         self.failed_moves = 0
         """Topics that were moved back to stream delivery because gossip did not help."""
         self.mismatched = 0
         """Events received by stream whose hash differs from the one that a gossip batch had announced."""
         self.switches = {"gossip": 0, "stream": 0}
         self.joins = {"hub": 0, "member": 0}
-        """Swarm joins by this hub and by members. A member that has joined no longer receives the topic by stream."""
+        """Number of gossip swarm joins, by who joined: this hub or a member. A member that has joined no longer
+        receives the topic by stream."""
         self._closed_totals: dict[str, int] = {}
 
     def add(self, counters: Mapping[str, int]) -> None:
-        """Add the final counters of a swarm that the hub is leaving, so that the totals never decrease."""
+        """Add the final counters of a gossip swarm that the hub is leaving, so that the totals never decrease."""
         for name, count in counters.items():
             if name not in GAUGE_COUNTERS:
                 self._closed_totals[name] = self._closed_totals.get(name, 0) + count
@@ -155,7 +158,8 @@ class SwarmTotals:
 
 
 def _verdict_family(swarms: Iterable[ScrapedSwarm]) -> Metric:
-    """Build the gauge that counts the publishers' sequences in all swarms by how completely the hub received them."""
+    """Build the Prometheus gauge that counts the publishers on gossip topics, once per topic and epoch, by how
+    completely the hub received their events."""
     counts = dict.fromkeys(("complete", "repaired", "lost", "missing", "unknown"), 0)
     for swarm in swarms:
         for verdict in swarm.sequences.verdicts():

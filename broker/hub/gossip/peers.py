@@ -27,14 +27,15 @@ __all__ = ["GossipPeers"]
 log = logging.getLogger("broker.hub")
 
 ADDITION_DELAY: Final = 0.05
-"""Seconds for which additions to the peer list are batched. A thousand spokes that connect together then cause twenty
-updates a second, not a million messages."""
+"""Seconds for which additions to the list of allowed gossip peers are batched before they are sent. A thousand spokes
+that connect together then cause twenty updates a second, not a million messages."""
 DISCONNECT_GRACE: Final = 60.0
-"""Seconds that a disconnected spoke stays on the peer list: twice its longest pause between attempts to reconnect."""
+"""Seconds that a disconnected spoke stays on the list of allowed gossip peers: twice its longest pause between attempts
+to reconnect."""
 MAX_REMOTE_PEERS: Final = 20_000
 """The most gossip peers that are accepted from one other hub."""
 FINAL_CLOSE_CODES: Final = (CloseCode.BANNED, CloseCode.KICKED, CloseCode.NOT_ADMITTED)
-"""The close codes after which a spoke is removed from the peer list immediately."""
+"""The close codes after which a spoke is removed immediately from the list of allowed gossip peers."""
 
 
 class GossipPeers:
@@ -62,9 +63,9 @@ class GossipPeers:
         )
         self._hubs: tuple[str, ...] = ()
         self.sessions: dict[int, Session] = {}
-        """The connections that can gossip."""
+        """The sessions of the spokes and hubs that support gossip, by connection id."""
         self._listeners: dict[int, Session] = {}
-        """The connections that have been sent the peer list, and are sent every change to it."""
+        """The connections that have been sent the list of allowed gossip peers, and are sent every change to it."""
         self._contacts: dict[str, dict[str, Any]] = {}
         self._expires_at: dict[str, float] = {}
         self._added: dict[str, None] = {}
@@ -87,8 +88,8 @@ class GossipPeers:
             yield from known
 
     def on_remote_peers(self, hub: str, add: Iterable[str], remove: Iterable[str], full: bool, now: float) -> int:
-        """Apply another hub's update of its peers, which are this hub's peers too. Return how many exceeded
-        the limit."""
+        """Apply another hub's update of its gossip peers, which may gossip with this hub's too. Return how many were
+        ignored because they exceed `MAX_REMOTE_PEERS`."""
         before = set(self.node_ids())
         known = self._remote.setdefault(hub, {})
         if full:
@@ -125,18 +126,18 @@ class GossipPeers:
         self._removed[node_id] = None
 
     def contact(self, node_id: str) -> dict[str, Any] | None:
-        """Return a peer's NodeId and addresses in the form that invitations use, or None if it is not this
-        hub's peer."""
+        """Return a gossip peer's NodeId and addresses, as listed in swarm invitations, or None if it has not registered
+        at this hub."""
         return self._contacts.get(node_id)
 
     @property
     def changed(self) -> bool:
-        """Whether the peer list has changes that `flush` has not sent yet."""
+        """Whether the list of allowed gossip peers has changes that `flush` has not sent yet."""
         return bool(self._removed) or self._due is not None
 
     @property
     def has_pending_additions(self) -> bool:
-        """Whether there are new peers that the others have not been told of yet."""
+        """Whether there are new gossip peers that the existing ones have not been told of yet."""
         return self._due is not None
 
     def disconnected_for(self, node_id: str, now: float) -> float | None:
@@ -145,7 +146,7 @@ class GossipPeers:
         return None if until is None else now - (until - DISCONNECT_GRACE)
 
     def on_register(self, session: Session, address: GossipAddress, now: float) -> None:
-        """Add a connection that can gossip to the peer list, or update its addresses.
+        """Add a connection to the list of allowed gossip peers, or update its addresses.
 
         Raises:
             ValueError: An address is malformed.
@@ -166,8 +167,8 @@ class GossipPeers:
             self.send_peer_list(session.peer)
 
     def on_disconnect(self, session: Session, code: int | None, now: float) -> None:
-        """Forget a closed connection. Its NodeId stays a peer for `DISCONNECT_GRACE`, unless it was banned
-        or kicked."""
+        """Forget a gossip peer's closed connection. Its NodeId may go on gossiping for `DISCONNECT_GRACE`, unless it
+        was banned or kicked."""
         self._listeners.pop(session.peer, None)
         if self.sessions.pop(session.peer, None) is None:
             return
@@ -179,7 +180,8 @@ class GossipPeers:
             self._expires_at[session.node_id] = now + DISCONNECT_GRACE
 
     def remove(self, node_ids: Iterable[str]) -> None:
-        """Remove NodeIds from the peer list: at this hub immediately, and at the spokes with the next `flush`."""
+        """Remove NodeIds from the list of allowed gossip peers: at this hub immediately, and at the spokes with the
+        next `flush`."""
         known = set(self.node_ids())
         removed = [node_id for node_id in node_ids if node_id in known]
         if not removed:
@@ -193,7 +195,8 @@ class GossipPeers:
         self._endpoint.admit_peers([], removed)
 
     def flush(self, now: float) -> None:
-        """Send the removals from the peer list, and the additions if they are due."""
+        """Send connected spokes and hubs the removals from the list of allowed gossip peers, and the additions if they
+        are due."""
         additions_due = self._due is not None and self._due <= now
         if additions_due:
             self._due = None
@@ -213,7 +216,8 @@ class GossipPeers:
                 self._queue(peer, frame)
 
     def tick(self, now: float) -> None:
-        """Remove the peers that have been disconnected for too long, unless they are now connected to another hub."""
+        """Remove the gossip peers that have been disconnected for too long, unless they are now connected to another
+        hub."""
         expired = [node_id for node_id, until in self._expires_at.items() if until <= now]
         elsewhere = set(self._remote_ids()) if expired else set()
         for node_id in elsewhere.intersection(expired):
@@ -228,7 +232,8 @@ class GossipPeers:
         return min(dues, default=None)
 
     def send_peer_list(self, peer: int) -> None:
-        """Send a connection the full peer list, unless it has had it already, and every change from now on."""
+        """Send a connection the full list of allowed gossip peers, unless it has had it already, and every change from
+        now on."""
         session = self.sessions.get(peer)
         if session is None or peer in self._listeners:
             return

@@ -19,28 +19,33 @@ from broker.protocol.topics.sequence_table import MAX_CURRENT_SEQUENCES
 __all__ = ["RepairRequests"]
 
 DENIALS_UNTIL_LOST: Final = 3
-"""The number of members (or all, if there are fewer) that must lack a range of events before it counts as lost."""
+"""The number of gossip swarm members (or all, if there are fewer) that must lack a range of events before the hub
+counts it as lost."""
 MAX_REFILL_EVENTS: Final = 4_096
-"""The most events in one refill request to a member: a quarter of what can wait behind a gap
-(protocol/topics/tracker.py)."""
+"""The most events that the hub requests at a time from a gossip swarm member that has reported newer events than the
+hub has. It is a quarter of what can wait behind a gap (protocol/topics/tracker.py)."""
 REFILL_RETRY_DELAY: Final = 0.3
-"""Seconds without progress after which the rest of a refill is requested again."""
+"""Seconds without progress after which the hub again asks a gossip swarm member for events that the member has and the
+hub lacks."""
 PUBLISHER_CHECK_INTERVAL: Final = 1.0
-"""Seconds between checks of whether a disconnected publisher has returned, before members are asked for its events."""
+"""Seconds between checks of whether a disconnected publisher has returned, before the hub asks gossip swarm members for
+its missing events."""
 MAX_REFILL_ATTEMPTS: Final = 3
-"""The number of fruitless refill requests after which a member's report is disregarded."""
+"""The number of fruitless requests after which the hub stops asking a gossip swarm member for events that it claimed to
+have."""
 MAX_REFILL_PEERS: Final = 16
-"""The most members whose reports of one sequence are remembered. One is asked, and the next if that one leaves or
-fails."""
+"""The most gossip swarm members that the hub remembers as sources for one publisher's missing events. One is asked, and
+the next if that one leaves or fails."""
 
 T = TypeVar("T")
 Key = tuple[str, str]
-"""A publisher's NodeId and epoch, which identify a sequence."""
+"""A publisher's NodeId and epoch, which identify one series of sequence numbers on a topic."""
 SendRequest = Callable[[int, dict[str, Any]], None]
 
 
 class _Refill:
-    """An attempt to fetch from members the events of one sequence that they have reported and the hub lacks.
+    """An attempt to fetch one publisher's events from gossip swarm members that report having them while the hub does
+    not.
 
     ``claimed`` is the newest number that each member has reported. ``peer`` is the member being asked, so far
     ``attempts`` times without progress.
@@ -59,13 +64,15 @@ class _Refill:
         return self.claimed[self.peer]
 
     def choose_peer(self) -> None:
-        """Switch to the member that has reported the highest sequence number."""
+        """Choose as the source of the missing events the gossip swarm member that has reported the highest sequence
+        number."""
         self.peer = max(self.claimed, key=self.claimed.__getitem__)
         self.attempts = 0
 
 
 class RepairRequests:
-    """Sends the hub's repair requests for one gossip topic, and tracks who has been asked and who lacks what.
+    """Sends the hub's requests for the missing events of one gossip topic, and tracks who has been asked and who lacks
+    what.
 
     Args:
         send: Sends ``topic.repair`` with the given detail to a connection.
@@ -76,7 +83,8 @@ class RepairRequests:
         self._topic, self._send, self._max_sequences = topic, send, max_sequences
         self._turns: dict[Key, int] = {}
         self._requested: dict[Key, None] = {}
-        """The sequences for which a repair was requested. Only batches of these are accepted from members."""
+        """Each (publisher, epoch) for which the hub has requested missing events. Swarm members' responses are accepted
+        only for these."""
         self._denied: dict[Key, tuple[int, int, set[int]]] = {}
         self._refills: dict[Key, _Refill] = {}
 
@@ -89,7 +97,8 @@ class RepairRequests:
         members: Sequence[int],
         hubs: Sequence[int] = (),
     ) -> bool:
-        """Request the events ``first`` to ``last`` from their publisher, or else from other hubs and members in turn.
+        """Request the missing events ``first`` to ``last`` from their publisher, or else from other hubs and gossip
+        swarm members in turn.
 
         Returns:
             False if there is nobody to ask.
@@ -113,7 +122,8 @@ class RepairRequests:
     def on_denial(
         self, key: Key, peer: int, first: int, last: int, enough: Callable[[set[int]], bool]
     ) -> tuple[int, int] | None:
-        """Record that a peer lacks a range. Return the range that is lost if the peers that lack it are ``enough``."""
+        """Record a peer's reply that it lacks the requested events ``first`` to ``last``. If ``enough`` accepts the set
+        of peers that lack them, return the range that is now lost."""
         a, b, peers = self._denied.get(key, (first, last, set()))
         a, b = max(a, first), min(b, last)
         if a > b:
@@ -128,8 +138,8 @@ class RepairRequests:
     # -- refills, from what members report after a hub restart
 
     def on_report(self, key: Key, peer: int, seq: int, newest: int, now: float) -> None:
-        """Record that a member has received a sequence up to ``seq``, and plan a refill if the hub's ``newest`` is
-        lower."""
+        """Record that a gossip swarm member has a publisher's events up to ``seq``, and plan to fetch them if the hub
+        has them only up to ``newest``."""
         if seq <= newest:
             return
         if (refill := self._refills.get(key)) is None:
@@ -142,15 +152,18 @@ class RepairRequests:
                 refill.at = now - REFILL_RETRY_DELAY
 
     def postpone_refill(self, key: Key, now: float) -> None:
-        """Delay a refill, because the publisher, which has all of the events, may still reconnect."""
+        """Delay fetching a publisher's missing events from gossip swarm members, because the publisher, which has them
+        all, may still reconnect."""
         self._refills[key].at = now + PUBLISHER_CHECK_INTERVAL - REFILL_RETRY_DELAY
 
     def cancel_refill(self, key: Key) -> None:
-        """Cancel a refill, because the publisher has reconnected."""
+        """Stop fetching a publisher's missing events from gossip swarm members, because the publisher has
+        reconnected."""
         self._refills.pop(key, None)
 
     def refill(self, key: Key, newest: int, now: float) -> None:
-        """Request the next part of a refill if that is due. ``newest`` is the newest number that the hub has by now."""
+        """Ask a gossip swarm member for the next range of a publisher's events that it has and the hub lacks, if a
+        request is due. ``newest`` is the newest sequence number that the hub has by now."""
         refill = self._refills.get(key)
         if refill is None:
             return
@@ -177,7 +190,7 @@ class RepairRequests:
         return min((refill.at + REFILL_RETRY_DELAY for refill in self._refills.values()), default=None)
 
     def on_disconnect(self, peer: int) -> None:
-        """Stop asking a member whose connection has closed."""
+        """Stop requesting missing events from a gossip swarm member whose connection has closed."""
         for key in [key for key, refill in self._refills.items() if peer in refill.claimed]:
             self._skip_peer(key, peer)
 

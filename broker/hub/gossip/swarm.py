@@ -37,20 +37,22 @@ __all__ = ["SwarmOwner", "TopicSwarm"]
 log = logging.getLogger("broker.hub")
 
 REPAIR_DELAY: Final = 0.25
-"""Seconds that the hub waits before it requests a repair of a gap. Gossip has several paths, so most gaps close by
-themselves."""
+"""Seconds that the hub waits before it requests events that are missing from a gossip topic. Gossip has several paths,
+so most gaps close by themselves."""
 CHUNK_TIMEOUT: Final = 2.0
-"""Seconds without a chunk after which the hub requests an incomplete large event by stream."""
+"""Seconds without a further gossip chunk of a large event after which the hub requests that event by stream instead."""
 MAX_QUEUED_BYTES: Final = 1024 * 1024
-"""The most bytes of an ``auto`` topic that are queued for its swarm. More wait in the ingress throttle."""
+"""The most bytes that are queued for the gossip swarm of a topic whose delivery mode is ``auto``. More wait in the
+ingress throttle."""
 MAX_HELD_EVENTS_PER_REPAIR: Final = 64
-"""The most events in one repair response that are taken from those waiting behind a gap of the hub's own."""
+"""The most out-of-order events, held while the hub waits for earlier ones, that it includes in one response to a
+subscriber's request for missing events."""
 HEX_EPOCH: Final = re.compile("[0-9a-f]{16}")
-"""The form that a publisher's epoch must have to fit into a signed batch."""
+"""The form that a publisher's epoch id must have for its events to travel in signed gossip messages."""
 
 
 class SwarmOwner(Protocol):
-    """The callbacks by which a swarm notifies whoever keeps the table of swarms (`SwarmManager`)."""
+    """The callbacks by which one topic's gossip swarm notifies the manager of all swarms (`SwarmManager`)."""
 
     def touch_swarm(self, swarm: TopicSwarm) -> None: ...
     def disable_gossip(self, swarm: TopicSwarm, reason: str, now: float) -> None: ...
@@ -61,7 +63,7 @@ class SwarmOwner(Protocol):
 
 
 class TopicSwarm(IngressHandler):
-    """One topic's swarm at the hub. While the swarm is active, this object handles the topic's incoming events.
+    """One topic's gossip swarm at the hub. While the swarm is active, this object handles the topic's incoming events.
 
     Args:
         publishers: The NodeIds that may publish, or None if every member may.
@@ -106,12 +108,14 @@ class TopicSwarm(IngressHandler):
         self.used_at = self._clock.monotonic()
         """The time of the topic's last event, accurate to about a second."""
         self._gossiped: dict[Key, int] = {}
-        """The newest sequence number that the hub has seen in the swarm, by publisher and epoch."""
+        """The newest sequence number that the hub has seen in the gossip swarm, by publisher and epoch."""
         self._acked_early: dict[Key, int] = {}
-        """For sequences that wait behind a gap: the number up to which the publisher has sent all that it has."""
+        """By (publisher, epoch), the sequence number up to which the hub acknowledges events although earlier ones are
+        still missing. The publisher has sent all that it has up to there."""
         self._early = EarlyEvents(context.topics.store, self.topic)
         self._reack: dict[Key, None] = {}
-        """The sequences whose publishers sent a duplicate, and get their acknowledgement and window again."""
+        """Each (publisher, epoch) that sent a duplicate event, and so is sent its acknowledgement and send window again
+        at the next flush."""
 
     def _new_sequences(self) -> Sequences[Item]:
         sequences = self._context.make_sequences(since="start", repair_delays={self.topic: REPAIR_DELAY})
@@ -123,42 +127,46 @@ class TopicSwarm(IngressHandler):
 
     @property
     def overlay(self) -> Overlay:
-        """The state machine that decides who is a member of the swarm."""
+        """The state machine that decides who is a member of the gossip swarm."""
         return self.membership.overlay
 
     @property
     def publishers(self) -> dict[str, None] | None:
-        """The NodeIds that may publish in the swarm, or None if every member may."""
+        """The NodeIds that may publish in the gossip swarm, or None if every member may."""
         return self.membership.publishers
 
     @property
     def undelivered(self) -> int:
-        """The bytes of a hub-fed burst that not all members have confirmed. A draining hub waits for them."""
+        """The bytes of a burst that the hub is forwarding into the gossip swarm and that not all members have confirmed
+        yet. A draining hub waits for them."""
         return self.feed.undelivered
 
     @property
     def left_out(self) -> int:
-        """The number of events that were not forwarded into the swarm because its queue was full."""
+        """The number of events that were not forwarded into the gossip swarm because its queue was full."""
         return self.feed.queue.left_out
 
     @property
     def capacity(self) -> int:
-        """The number of bytes that can be queued for the swarm now."""
+        """The number of further bytes that fit into the queue of events for the gossip swarm."""
         return MAX_QUEUED_BYTES - self.feed.queue.size
 
     @property
     def may_stand_by(self) -> bool:
-        """Whether the swarm can go on standby immediately: it is hub-fed, has no gaps and has no legacy members."""
+        """Whether the gossip swarm can be made idle immediately, with its members staying connected. That requires that
+        only the hub sends into it, no event is missing, and no member lacks ``gossip/2``."""
         return self.overlay.mode == "hub" and self.sequences.is_gapless and not self.overlay.has_legacy_members
 
     @property
     def is_finished(self) -> bool:
-        """Whether the swarm can be closed: all members have left some time ago and no repair is pending."""
+        """Whether the gossip swarm can be closed: all members left some time ago, and no missing event is still being
+        requested."""
         close_at = self.membership.close_at
         return close_at is not None and self._clock.monotonic() >= close_at and self.sequences.next_due() is None
 
     def may_help(self, now: float) -> bool:
-        """Return whether this standby swarm has enough members to be worth a move to gossip, or may soon have."""
+        """Return whether this idle gossip swarm has enough members to be worth moving its topic to gossip, or may soon
+        have."""
         return not self.overlay.ending and (
             len(self.overlay.joined()) >= MIN_SUBSCRIBERS or self.overlay.is_forming(now)
         )
@@ -166,7 +174,7 @@ class TopicSwarm(IngressHandler):
     # -- lifecycle
 
     def begin(self, now: float) -> None:
-        """Join the swarm, and invite the topic's subscribers and publishers."""
+        """Make the hub join the topic's gossip swarm, and invite the topic's subscribers and publishers."""
         membership = self.membership
         membership.reset()
         self._install(membership.active)
@@ -174,7 +182,8 @@ class TopicSwarm(IngressHandler):
         membership.invite_all(now)
 
     def apply_mode(self, now: float) -> None:
-        """Switch the swarm to the delivery mode that its `ModeSelector` has chosen."""
+        """Switch the gossip swarm to the mode that its `ModeSelector` has chosen, such as from idle (standby) to
+        carrying the topic's events."""
         membership = self.membership
         mode, was_active = self.selector.mode, membership.active
         if mode == membership.overlay.mode or membership.overlay.ending:
@@ -187,7 +196,8 @@ class TopicSwarm(IngressHandler):
         membership.invite_all(now)
 
     def _install(self, installed: bool) -> None:
-        """Make this swarm the topic's ingress handler, or let the topic's events go straight to its ring again."""
+        """Route the topic's incoming events through this gossip swarm or, if ``installed`` is false, straight to the
+        topic's in-memory buffer again."""
         self.state.credit = 0  # the ingress throttle decides again
         if installed == (self.state.ingress is self):
             return
@@ -199,14 +209,15 @@ class TopicSwarm(IngressHandler):
         self._context.totals.switches["gossip" if installed else "stream"] += 1
 
     def end(self, now: float) -> None:
-        """Begin to move the topic back to streams: dismiss the members and stop forwarding."""
+        """Begin to move the topic from gossip back to direct streams from the hub: dismiss the swarm's members and stop
+        forwarding."""
         self._cluster.on_swarm_ended(self.overlay.generation)
         self.membership.step(overlay.EndSwarm(), now)
         self.feed.stop()
         self.membership.reset_progress()
 
     def close(self) -> None:
-        """Leave the swarm immediately, even if it still has members.
+        """Make the hub leave the topic's gossip swarm immediately, even if it still has members.
 
         Open gaps are marked as lost, so that the events behind them are delivered: their publishers are waiting for an
         acknowledgement.
@@ -221,19 +232,19 @@ class TopicSwarm(IngressHandler):
         self._owner.on_swarm_closed(self)
 
     def on_disconnect(self, peer: int, now: float) -> None:
-        """Remove a closed connection from the swarm, and stop asking it for repairs."""
+        """Remove a closed connection from the gossip swarm, and stop asking it for missing events."""
         self.repairs.on_disconnect(peer)
         self.membership.on_disconnect(peer, now)
 
     def on_hub_connected(self, now: float) -> None:
-        """Retry the open repairs, since another hub that may have the events has connected."""
+        """Request the topic's missing events again, since another hub that may have them has connected."""
         self.sequences.on_resubscribe(now)
         self._owner.touch_swarm(self)
 
     # -- incoming events
 
     def ingest(self, state: TopicState, peer: int, publisher: str, epoch: str, seq: int, frame: bytes) -> None:
-        """Accept an event that came by stream, over its publisher's connection.
+        """Accept an event of a gossip topic that its publisher sent directly to the hub.
 
         Raises:
             TopicError: The epoch cannot travel by gossip, or the event differs from its signed reference.
@@ -272,7 +283,8 @@ class TopicSwarm(IngressHandler):
         self._owner.touch_swarm(self)
 
     def on_gossip(self, publisher: str, epoch: str, first: int, frames: list[Frame], *, requested: bool = False) -> int:
-        """Accept a batch of consecutive events that was signed by their publisher, or by a hub on its behalf.
+        """Accept consecutive events from a gossip message that was signed by their publisher, or by a hub on its
+        behalf.
 
         Args:
             first: The sequence number of the first event.
@@ -309,7 +321,8 @@ class TopicSwarm(IngressHandler):
         return len(frames)
 
     def _is_valid_run(self, publisher: str, epoch: str, first: int, run: list[bytes]) -> bool:
-        """Return whether all events of a run are valid JSON and match their signed references, if they have any."""
+        """Return whether consecutive events are all valid JSON, and match the size and hash that a signed gossip
+        message announced for them, if any."""
         try:
             check_batch(run)
         except FrameError:
@@ -318,7 +331,8 @@ class TopicSwarm(IngressHandler):
         return not self.references.known or all(map(self._matches_reference, ids, run))
 
     def _matches_reference(self, event_id: EventId, frame: bytes) -> bool:
-        """Return whether an event has the size and hash that a signed batch gave for it, if any; log a mismatch."""
+        """Return whether an event has the size and hash that a signed gossip message announced for it, if any; log a
+        mismatch."""
         if self.references.verify(event_id, frame):
             return True
         self._context.totals.mismatched += 1
@@ -336,7 +350,8 @@ class TopicSwarm(IngressHandler):
             self._owner.touch_swarm(self)
 
     def on_publisher_announced(self, peer: int, publisher: str, epoch: str, first: int, gossiped: int) -> None:
-        """Handle a connecting publisher that holds its events from ``first`` on and has gossiped up to ``gossiped``."""
+        """Handle a connecting publisher's announcement that it can resend its events from sequence number ``first`` on,
+        and has sent those up to ``gossiped`` by gossip."""
         now, key = self._clock.monotonic(), (publisher, epoch)
         self.pacing.forget(key)
         if gossiped:
@@ -354,7 +369,8 @@ class TopicSwarm(IngressHandler):
             self._gossiped[key] = seq
 
     def _accept_ordered(self, key: Key, items: list[Item], now: float) -> None:
-        """Append events that are now in order to the topic's ring, and forward them into the swarm if necessary."""
+        """Append events that are now in order to the topic's ring buffer, and forward them into the gossip swarm if
+        necessary."""
         if not items:
             return
         publisher, epoch = key
@@ -382,11 +398,13 @@ class TopicSwarm(IngressHandler):
         return max(0 if verdict is None else verdict.known, self.state.ring.newest(*key))
 
     def heads_beyond_ring(self) -> dict[Key, int]:
-        """Return the newest known number of each sequence that has a gap, and so extends beyond the ring."""
+        """Return the newest known sequence number of each (publisher, epoch) whose later events cannot enter the
+        topic's ring buffer because earlier ones are missing."""
         return {(publisher, epoch): known for publisher, epoch, known in self.sequences.heads_with_gaps()}
 
     def read_beyond_ring(self, publisher: str, epoch: str, first: int, last: int) -> RangeResult:
-        """Return the events of a range that wait behind a gap, for a subscriber's repair.
+        """Return, for a subscriber that requests them, those events of a range that the hub holds outside the ring
+        buffer because earlier ones are missing (a gap).
 
         The hub may go on requesting that gap for as long as the subscriber goes on requesting this range.
         """
@@ -396,7 +414,7 @@ class TopicSwarm(IngressHandler):
         return [frame for _, _, frame in items], lost, following
 
     def on_events_expected(self, key: Key, seq: int) -> None:
-        """Send a publisher's newest sequence number to the other hubs, which may have missed it in the swarm."""
+        """Send a publisher's newest sequence number to the other hubs, which may have missed it in the gossip swarm."""
         self._context.send_head_to_hubs(self.topic, *key, seq)
 
     # -- lost events
@@ -409,24 +427,26 @@ class TopicSwarm(IngressHandler):
         self._owner.touch_swarm(self)
 
     def _tail_is_lost(self, key: Key) -> bool:
-        """Return whether the newest known events of a sequence have been marked as lost."""
+        """Return whether the newest known events of a publisher and epoch have been marked as lost."""
         verdict = self.sequences.verdict(self.topic, *key)
         return verdict is not None and not verdict.missing and verdict.known > self.state.ring.newest(*key)
 
     def ack_lost_tail(self, key: Key, peer: int) -> None:
-        """Acknowledge a sequence's newest events if they are lost, so that their publisher ``peer`` stops waiting."""
+        """Acknowledge a publisher's newest events if they are marked as lost, so that its connection ``peer`` stops
+        waiting."""
         if self._tail_is_lost(key):
             self._context.send_ack(peer, self.topic, key[1], self.newest_known(key))
 
     def _announce_lost_tail(self, key: Key) -> None:
-        """Tell stream subscribers and other hubs of lost events at the end of a sequence, which no gap reveals."""
+        """Tell stream subscribers and other hubs if a publisher's newest events are lost, since no later event will
+        reveal that."""
         if self._tail_is_lost(key):
             self._announce_lost_start(key, self.newest_known(key) + 1)
             self._topics.skip_to(self.state, *key, self.newest_known(key))
             self.on_events_expected(key, self.newest_known(key))
 
     def _announce_lost_start(self, key: Key, first: int) -> None:
-        """Tell stream subscribers where a sequence began if its events before ``first`` are lost.
+        """Tell stream subscribers at which sequence number a publisher began, if its events before ``first`` are lost.
 
         They would otherwise take the first event that they receive for the beginning, and see no gap.
         """
@@ -439,7 +459,7 @@ class TopicSwarm(IngressHandler):
     # -- acknowledgements and flow control
 
     def ack_past_gap(self, key: Key, first: int, last: int) -> None:
-        """Acknowledge the events behind a gap that their publisher cannot fill.
+        """Acknowledge a publisher's events that follow the missing range ``first`` to ``last``, which it cannot resend.
 
         Another hub may still have ``first`` to ``last``, so the later events keep waiting here. Their publisher need
         not wait with them.
@@ -452,7 +472,8 @@ class TopicSwarm(IngressHandler):
         self._ack_waiting(key, force=True)
 
     def _ack_waiting(self, key: Key, *, force: bool = False) -> None:
-        """Continue `ack_past_gap` with the events that have arrived since. A durable topic stores them first."""
+        """Acknowledge a publisher's further events that are held behind a gap which it cannot fill (see
+        `ack_past_gap`). A durable topic stores them first."""
         if (seq := self._acked_early.get(key)) is None:
             return
         if seq <= self.state.ring.newest(*key):
@@ -471,14 +492,15 @@ class TopicSwarm(IngressHandler):
             self._context.send_ack(peer, self.topic, key[1], seq)
 
     def pace_for_member(self, peer: int, key: Key, seq: int) -> None:
-        """Pace a publisher by a member that has received up to ``seq``, if that member's policy is ``block``."""
+        """Apply backpressure to a publisher for a gossip swarm member that has received its events only up to ``seq``,
+        if that member's slow-consumer policy is ``block``."""
         topics, now = self._topics, self._clock.monotonic()
         options = topics.subscriptions.match(self.topic).get(peer)
         if options and options.policy == "block" and self.pacing.on_report(key, peer, seq, options.max_block, now):
             topics.send_window_update(self.state, *key)
 
     def on_progress_report(self, peer: int, key: Key, seq: int) -> None:
-        """Record the newest sequence number that a member has received from the swarm."""
+        """Record the newest sequence number of a publisher that a member has received from the gossip swarm."""
         membership = self.membership
         if membership.overlay.kind(peer) == "spoke":
             membership.progress.on_report(peer, key, seq, self._clock.monotonic())
@@ -503,14 +525,15 @@ class TopicSwarm(IngressHandler):
     # -- flush and timers
 
     def flush(self) -> None:
-        """Repeat the acknowledgements for duplicates, and send the queued events into the swarm."""
+        """Acknowledge again to publishers that sent duplicates, and send the queued events into the gossip swarm."""
         for key in self._reack:
             self._topics.send_window_update(self.state, *key)
         self._reack.clear()
         self.feed.flush()
 
     def tick(self, now: float) -> None:
-        """Run whatever is due: membership timers, repairs, flow control, heads and the heartbeat."""
+        """Run the gossip swarm's timed work: membership timeouts, requests for missing events, flow control,
+        announcements of newest sequence numbers, and the heartbeat."""
         membership = self.membership
         membership.step(overlay.OverlayTick(), now)
         self._repair_gaps(now)
@@ -525,7 +548,8 @@ class TopicSwarm(IngressHandler):
             membership.send_heartbeat(handle, now)
 
     def _repair_gaps(self, now: float) -> None:
-        """Request the gaps that are due, and give up on those that have been open for too long."""
+        """Send the requests for missing events that are due, and give up on events that have been missing
+        for too long."""
         sequences, directory = self.sequences, self._context.directory
         if (due := sequences.next_due()) is None or due > now:
             return
@@ -544,7 +568,8 @@ class TopicSwarm(IngressHandler):
             self._announce_lost_tail(key)
 
     def _refill(self, now: float) -> None:
-        """Request from members the events that they have reported and the hub lacks, once the publisher has left.
+        """Request from gossip swarm members the events that they have reported and the hub lacks, once the publisher
+        has left.
 
         A publisher that reconnects is the better source, since it has more of its own events.
         """

@@ -1,4 +1,5 @@
-"""Manages the hub's swarms: which topics have one, their timers, and the events that the extension delivers from them.
+"""Manages the hub's gossip swarms: which topics have one, their timers, and the events that the Rust extension delivers
+from them.
 
 A topic gets a swarm when the configuration says so, when a spoke asks for one, or when streams would cost the hub too
 much (protocol/gossip/mode.py, throttle.py). A few topics with many distant subscribers keep a standby swarm, since
@@ -55,23 +56,25 @@ __all__ = ["SwarmManager"]
 log = logging.getLogger("broker.hub")
 
 MAX_SWARMS: Final = 1_000
-"""The most topics that have a swarm at one time. Each costs some tasks in the extension, and heartbeats while its
-members change."""
+"""The most topics that have a gossip swarm at one time. Each costs some tasks in the extension, and heartbeats while
+its members change."""
 MAX_STREAM_ONLY_TOPICS: Final = 10_000
 """The most topics that are remembered as unsuitable for gossip."""
 STANDBY_SUBSCRIBERS: Final = 16
-"""The number of distant subscribers from which an ``auto`` topic keeps a standby swarm."""
+"""The number of subscribers across a wide-area network from which a topic in delivery mode ``auto`` keeps an idle
+(standby) gossip swarm ready for bursts."""
 MAX_STANDBY: Final = 8
-"""The most standby swarms that are formed ahead of need. Each costs a subscriber up to five idle connections."""
+"""The most idle (standby) gossip swarms that the hub forms in advance, ready for bursts. Each costs a subscriber up to
+five idle connections."""
 MAX_STANDBY_PEERS: Final = 500
-"""The number of gossip spokes above which the hub forms no standby swarm ahead of need. Each member is sent the NodeIds
-of all, which makes 16 MB in total."""
+"""The number of gossip-capable spokes above which the hub forms no idle (standby) swarms in advance. Each member is
+sent the NodeIds of all, which makes 16 MB in total."""
 STANDBY_TIMEOUT: Final = 600.0
-"""Seconds without an event after which a standby swarm ends."""
+"""Seconds without an event on a topic after which the hub ends its idle (standby) gossip swarm."""
 EVALUATION_INTERVAL: Final = 1.0
-"""Seconds between evaluations of the topics' delivery modes."""
+"""Seconds between the hub's decisions whether to deliver each topic by stream or by gossip."""
 MIN_TICK_INTERVAL: Final = 0.005
-"""The minimum seconds between runs of the swarms' timer."""
+"""The minimum seconds between runs of the timer that serves all gossip swarms."""
 
 
 class SwarmManager(Component):
@@ -147,7 +150,8 @@ class SwarmManager(Component):
         self._by_id: dict[int, TopicSwarm] = {}
         self._touched: dict[TopicSwarm, None] = {}
         self._published: dict[str, int] = {}
-        """Each topic's count of published events at the last evaluation."""
+        """Each topic's count of published events when the delivery modes were last evaluated, for computing event
+        rates."""
         self._stream_only: dict[str, None] = {}
         """The topics that turned out to be unsuitable for gossip."""
         self._evaluated_at = self._clock.monotonic()
@@ -195,8 +199,8 @@ class SwarmManager(Component):
         self.unshared.discard(state.topic)
 
     def on_events(self, state: TopicState) -> None:
-        """Report a topic with new events to the other hubs as unshared, if neither a swarm nor Redis
-        carries it there."""
+        """Handle new events on a topic: if neither gossip nor a shared Redis carries them to the cluster's other hubs,
+        tell those hubs that they are missing them."""
         if not self._sharing or state.topic.startswith(HUB_TOPIC_PREFIXES):
             return
         swarm = self.by_topic.get(state.topic)
@@ -204,14 +208,16 @@ class SwarmManager(Component):
             self.unshared.add(state.topic)
 
     def mark_unshared(self, hub: str, topic: str) -> None:
-        """Record that this hub is not in the swarm by which another hub shares a topic."""
+        """Record that this hub misses another hub's events on a topic, because it is not in that topic's
+        gossip swarm."""
         if not (
             topic.startswith(HUB_TOPIC_PREFIXES) or (self.cluster.shares_store and self.topics.store.policy_for(topic))
         ):
             self.topics.missing.add(hub, [topic], "no_swarm")
 
     def open(self, state: TopicState, *, shared: bool = False, standby: bool = False) -> TopicSwarm | None:
-        """Return a topic's swarm, creating it if necessary; None if the topic must use streams or a limit is reached.
+        """Return a topic's gossip swarm, creating it if necessary; None if the topic must use streams or a limit is
+        reached.
 
         Args:
             shared: Create it for the cluster's hubs, even if spokes get the topic by stream.
@@ -250,8 +256,8 @@ class SwarmManager(Component):
         return swarm
 
     def open_on_request(self, topic: str) -> TopicSwarm | None:
-        """Return the swarm of a topic for which a spoke asks for gossip, opening the topic if necessary; None if
-        refused.
+        """Return a topic's gossip swarm for a spoke that asks for gossip, creating topic and swarm if necessary; None
+        if the topic cannot use gossip.
 
         Raises:
             TopicError: The topic cannot be opened.
@@ -261,7 +267,7 @@ class SwarmManager(Component):
         return self.open(self.topics.get_or_open(topic))
 
     def disable_gossip(self, swarm: TopicSwarm, reason: str, now: float) -> None:
-        """End a swarm and keep its topic on streams from now on, logging the ``reason``."""
+        """End a gossip swarm and deliver its topic by stream from now on, logging the ``reason``."""
         self._mark_stream_only(swarm.topic, reason)
         swarm.selector.disable_gossip()
         swarm.end(now)
@@ -278,7 +284,8 @@ class SwarmManager(Component):
     # -- moving ``auto`` topics between stream and gossip
 
     def move_to_gossip(self, swarm: TopicSwarm, now: float) -> None:
-        """Activate a standby swarm, because the topic's streams exceed the hub's uplink."""
+        """Start delivering a topic through its idle gossip swarm, because sending each subscriber a copy exceeds the
+        hub's bandwidth."""
         uplink = self.uplink
         swarm.membership.progress.uplink = bandwidth = uplink.bandwidth(now)
         source = "measured" if uplink.is_measured(now) else "configured" if uplink.is_known(now) else "assumed"
@@ -290,7 +297,8 @@ class SwarmManager(Component):
         swarm.apply_mode(now)
 
     def move_to_stream(self, swarm: TopicSwarm, rate: float, now: float) -> None:
-        """End a swarm that is no faster than streams. It delivered ``rate`` bytes a second to most members."""
+        """End a gossip swarm that is no faster than direct streams from the hub, and return its topic to those. It
+        delivered ``rate`` bytes a second to most members."""
         backoff = self.uplink.failures.add(swarm.topic, rate, now)
         log.warning(
             "%s moves back to streams for %.0f s: gossip delivered only %.2f Mbit/s to each subscriber",
@@ -301,7 +309,7 @@ class SwarmManager(Component):
         swarm.end(now)
 
     def on_swarm_closed(self, swarm: TopicSwarm) -> None:
-        """Remove a closed swarm from the table, and add its counters to the totals."""
+        """Forget a gossip swarm that has closed, and add its counters to the hub's totals."""
         del self.by_topic[swarm.topic]
         self._touched.pop(swarm, None)
         self._invitations.cancel_all(swarm.topic)
@@ -327,7 +335,8 @@ class SwarmManager(Component):
         self._maintain_standby([topic for topic, events in rates.items() if events], now)
 
     def _maintain_standby(self, busy: list[str], now: float) -> None:
-        """End the standby swarms that are no longer needed, and form them for ``busy`` topics that may need one."""
+        """End the idle (standby) gossip swarms that are no longer needed, and form new ones for ``busy`` topics that
+        may need one."""
         for topic in self.by_topic.keys() & busy:
             self.by_topic[topic].used_at = now
         standby = [
@@ -349,7 +358,7 @@ class SwarmManager(Component):
                 capacity -= self.open(state, standby=True) is not None
 
     def _event_rates(self, now: float) -> dict[str, float]:
-        """Return the events a second since the last evaluation, for each topic that had events or has a swarm."""
+        """Return the events a second since the previous call, for each topic that had events or has a gossip swarm."""
         seconds, self._evaluated_at = max(now - self._evaluated_at, 0.001), now
         published, rates = self._published, dict.fromkeys(self.by_topic, 0.0)
         states = self.topics.by_name
@@ -364,7 +373,8 @@ class SwarmManager(Component):
         return rates
 
     def _loads(self, rates: dict[str, float], now: float) -> Iterator[tuple[str, ModeSelector, TopicLoad]]:
-        """Yield the mode selector and load of each topic that uses gossip or could move to it."""
+        """Yield each topic that uses gossip or could move to it, with the object that chooses its delivery mode and
+        with its current traffic."""
         enough = len(self.directory.peers.sessions) >= MIN_SUBSCRIBERS
         for topic, events in rates.items():
             state = self.topics.by_name[topic]
@@ -391,23 +401,26 @@ class SwarmManager(Component):
     # -- callbacks of the swarms (SwarmOwner)
 
     def on_handle_joined(self, swarm: TopicSwarm, handle: ext.Swarm) -> None:
-        """Route the extension's events for a newly joined generation to its swarm."""
+        """Register the Rust extension's ``handle`` for a gossip swarm that the hub has just joined, so that its events
+        are routed to ``swarm``."""
         self._by_id[handle.id] = swarm
 
     def on_handle_leaving(self, handle: ext.Swarm) -> None:
-        """Stop routing events for a generation that the hub is about to leave, and add its counters to the totals."""
+        """Unregister the Rust extension's ``handle`` for a gossip swarm that the hub is about to leave, and add its
+        counters to the totals."""
         self._by_id.pop(handle.id, None)
         self.totals.add(handle.counters())
 
     def touch_swarm(self, swarm: TopicSwarm) -> None:
-        """Schedule a flush of a swarm that has something to send or a new deadline."""
+        """Schedule a ``flush`` of a gossip swarm that has something to send or a new deadline."""
         self._touched[swarm] = None
         self._scheduler.schedule_flush(self)
 
     # -- the cluster's other hubs
 
     def on_hub_connected(self, hub: Session) -> None:
-        """Share every topic with a newly connected hub of the cluster, by inviting that hub to the topic's swarm."""
+        """Share every topic with a newly connected hub of the cluster, by inviting that hub to the topic's gossip
+        swarm."""
         if self.directory.can_gossip(hub.peer):
             self._sharing = True
             self.topics.missing.discard_hub(hub.node_id)
@@ -449,7 +462,8 @@ class SwarmManager(Component):
         self.count_batch(topic_swarm, author, topic_swarm.on_gossip(author, epoch, first_seq, frames))
 
     def count_batch(self, swarm: TopicSwarm, publisher: str, count: int) -> None:
-        """Charge a batch of ``count`` events to its publisher's rate limit. A count of 0 logs a rejected batch."""
+        """Charge ``count`` events received in one gossip message to their publisher's rate limit. A count of 0 means
+        that the message was rejected, which is logged."""
         if not count:
             self.totals.contradicted += 1
             log.warning(
@@ -477,7 +491,7 @@ class SwarmManager(Component):
     # -- time
 
     def schedule_flush(self) -> None:
-        """Arrange for `flush` to be called at the end of the current batch."""
+        """Arrange for `flush` to be called after the current batch of incoming messages."""
         self._scheduler.schedule_flush(self)
 
     def wake_at(self, at: float) -> None:
@@ -486,7 +500,8 @@ class SwarmManager(Component):
         self._scheduler.schedule_flush(self)
 
     def flush(self, now: float) -> float | None:
-        """Send the pending invitations and the queued events of all touched swarms, and return the next deadline."""
+        """Send the pending gossip swarm invitations and the queued events of each swarm that has new work, and return
+        the next deadline."""
         if not self.enabled:
             return None
         self._invitations.send_pending(now)
@@ -512,7 +527,7 @@ class SwarmManager(Component):
                 self.touch_swarm(swarm)
 
     def _on_swarm_finished(self, swarm: TopicSwarm, now: float) -> None:
-        """Close a swarm that all members have left, or begin it again if the topic needs gossip by now."""
+        """Close a gossip swarm that all members have left, or start it again if the topic needs gossip by now."""
         if swarm.selector.gossip:
             swarm.begin(now)
             self.touch_swarm(swarm)

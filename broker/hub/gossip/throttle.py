@@ -1,5 +1,5 @@
-"""The ingress throttle of ``auto`` topics, which holds a burst until it is known whether streams or gossip should carry
-it.
+"""The ingress throttle, which holds a burst of incoming events on a topic in delivery mode ``auto`` until it is known
+whether streams or gossip should carry it.
 
 What a stream has been given cannot be taken back. A burst therefore waits here, before the ring, unacknowledged and
 invisible to subscribers, as if it were still in transit. It is released to the streams as fast as the hub's uplink
@@ -37,31 +37,37 @@ from broker.transport import Transport
 __all__ = ["IngressThrottle"]
 
 MAX_BACKLOG_BYTES: Final = 64 * 1024 * 1024
-"""The most bytes that the throttle holds for all topics: the full windows of eight publishers. The backlog of a topic
-that exceeds it is released unthrottled."""
+"""The most bytes of incoming events that the hub delays, over all topics, to fit its outgoing bandwidth: the full send
+windows of eight publishers. The backlog of a topic that exceeds it is released unthrottled."""
 UNTHROTTLED_BYTES: Final = 4 * 1024 * 1024
-"""The bytes that a topic may pass between checks when the uplink is not its limit. By then a slow subscriber is being
-served from the ring."""
+"""The bytes of incoming events that a topic may accept between two throttling checks, when the hub's outgoing bandwidth
+is not the bottleneck. By then a slow subscriber is being served from the ring."""
 STREAM_POLL_INTERVAL: Final = 0.004
-"""Seconds between checks of a backlog that is waiting for the streams."""
+"""Seconds between attempts to release a topic's throttled events while they wait for bandwidth on the subscribers'
+streams."""
 SWARM_POLL_INTERVAL: Final = 0.02
-"""Seconds between checks of a backlog that is waiting for a swarm."""
+"""Seconds between attempts to release a topic's throttled events while they wait for its gossip swarm."""
 JOIN_WAIT: Final = 3.0
-"""Seconds that a burst waits for subscribers to join a swarm once the uplink is free. The others stay on the stream."""
+"""Seconds for which the hub holds a burst of events, once its outgoing link is free, so that subscribers can join the
+topic's gossip swarm. The others stay on the stream."""
 MAX_JOIN_WAIT: Final = 20.0
-"""The most seconds in total that a burst waits for subscribers to join a swarm."""
+"""The most seconds in total for which the hub holds a burst of events so that subscribers can join the topic's gossip
+swarm."""
 MIN_BURST_TO_MOVE: Final = 0.25
-"""A burst moves to a swarm that is ready if streams would need more than this many seconds for it."""
+"""Seconds that a burst of events would need by stream, above which the hub sends it through the topic's already formed
+gossip swarm."""
 MIN_BURST_TO_FORM: Final = 1.0
-"""A burst waits for a new swarm to form if streams would need more than this many seconds for it."""
+"""Seconds that a burst of events would need by stream, above which the hub holds it until a new gossip swarm has
+formed."""
 BURST_DETECTION_TIME: Final = 0.3
-"""Seconds after an idle period for which all but the first events are held, to see whether they start a burst for a
-standby swarm."""
+"""Seconds for which the hub holds all but the first events after an idle period, to see whether they start a burst that
+the topic's standby gossip swarm should carry."""
 
 
 @dataclass(slots=True)
 class _Backlog:
-    """One topic's throttled events, queued by publisher as (peer, epoch, seq, frame).
+    """One topic's incoming events that the hub is delaying to fit its outgoing bandwidth, queued by publisher as (peer,
+    epoch, seq, frame).
 
     The backlog waits for the streams or, from ``forming_since`` on, for subscribers to join the swarm; in both cases up
     to the time ``until``. ``sampled_peers`` are the connections used to measure the uplink, and ``distant`` is whether
@@ -78,7 +84,7 @@ class _Backlog:
 
 
 class IngressThrottle(Component, IngressHandler):
-    """Holds a topic's incoming events while the hub's uplink or the topic's swarm cannot take them.
+    """Holds a topic's incoming events while the hub's outgoing bandwidth or the topic's gossip swarm cannot take them.
 
     It is given an event only when the topic has used up its `TopicState.credit`.
     """
@@ -96,7 +102,7 @@ class IngressThrottle(Component, IngressHandler):
         self._metrics, self._scheduler, self._clock = metrics, scheduler, clock
         self._backlogs: dict[str, _Backlog] = {}
         self.bytes = 0
-        """The total size of the events held for all topics, in bytes."""
+        """The total size in bytes of the incoming events that are being throttled, over all topics."""
 
     def ingest(self, state: TopicState, peer: int, publisher: str, epoch: str, seq: int, frame: bytes) -> None:
         backlog = self._backlogs.get(state.topic) or self._renew_credit(state, len(frame))
@@ -140,8 +146,8 @@ class IngressThrottle(Component, IngressHandler):
     # -- choosing between stream and gossip
 
     def _renew_credit(self, state: TopicState, size: int) -> _Backlog | None:
-        """Give a topic new credit for an event of ``size`` bytes and return None, or else start a backlog and return
-        it."""
+        """Decide whether a topic's incoming event of ``size`` bytes must be throttled. If so, return a new queue for
+        the topic's held events; otherwise renew the topic's byte allowance and return None."""
         swarms, now = self._swarms, self._clock.monotonic()
         swarm = swarms.by_topic.get(state.topic)
         state.credit = HEADROOM_BYTES
@@ -160,7 +166,8 @@ class IngressThrottle(Component, IngressHandler):
         return backlog
 
     def _capacity(self, backlog: _Backlog, waiting: int, now: float) -> int:
-        """Return how many bytes of a backlog may be released now, and move the topic to gossip if that is warranted."""
+        """Return how many bytes of a topic's throttled events may be released now, and move the topic to gossip if that
+        is warranted."""
         swarms, state = self._swarms, backlog.state
         swarm = swarms.by_topic.get(state.topic)
         if swarm is not None and swarm.membership.active:
@@ -200,8 +207,8 @@ class IngressThrottle(Component, IngressHandler):
         return self._wait_for_swarm(backlog, swarm, now, now)
 
     def _measure_uplink(self, backlog: _Backlog, now: float) -> tuple[UplinkEstimator, bool]:
-        """Update the topic's uplink estimator from its sampled connections; return it and whether the uplink is
-        saturated."""
+        """Update a topic's estimate of the hub's outgoing bandwidth from a sample of its subscribers' connections.
+        Return the estimator, and whether that bandwidth is saturated."""
         state = backlog.state
         estimator = state.uplink = state.uplink or UplinkEstimator()
         sampled = ((peer, self._transport.stats(peer)) for peer in backlog.sampled_peers if peer in state.fan_out_set)
@@ -214,8 +221,8 @@ class IngressThrottle(Component, IngressHandler):
         return estimator, estimator.update(readings, queued_bytes, now)
 
     def _wait_for_swarm(self, backlog: _Backlog, swarm: TopicSwarm, since: float, now: float) -> int:
-        """Hold a backlog while its swarm forms, then move the topic there if enough have joined. Return the bytes to
-        release."""
+        """Hold a topic's throttled events while its gossip swarm forms, then move the topic there if enough subscribers
+        have joined. Return the bytes to release."""
         state = backlog.state
         estimator, _ = self._measure_uplink(backlog, now)
         # While the streams keep the uplink busy, the invitations are queued behind them.
@@ -236,8 +243,8 @@ class IngressThrottle(Component, IngressHandler):
     # -- releasing held events
 
     def _release_fairly(self, backlog: _Backlog, publishers: list[str], capacity: float) -> int:
-        """Release about ``capacity`` bytes of a backlog, shared equally among the publishers; return the bytes
-        released."""
+        """Release about ``capacity`` bytes of a topic's throttled events, shared equally among the publishers; return
+        the bytes released."""
         released = 0
         for turn, publisher in enumerate(publishers):
             if released >= capacity:
@@ -246,8 +253,8 @@ class IngressThrottle(Component, IngressHandler):
         return released
 
     def _release(self, backlog: _Backlog, publisher: str, capacity: float) -> int:
-        """Release one publisher's events until they reach ``capacity`` bytes, move it to the back, and return their
-        size."""
+        """Release one publisher's throttled events until they reach ``capacity`` bytes, move that publisher to the back
+        of the queue, and return the bytes released."""
         queue, topic, released = backlog.queues.pop(publisher), backlog.state.topic, 0
         while queue and released < capacity:
             peer, epoch, seq, frame = queue.popleft()

@@ -1,5 +1,5 @@
-"""Tracks the topics that have events at this hub but no swarm, so that the cluster's other hubs do not get those
-events.
+"""Tracks the topics that have events at this hub but no gossip swarm, so that their events do not reach the cluster's
+other hubs.
 
 The other hubs are sent ``hub.unshared``, since they might otherwise never learn of such a topic. They then warn their
 subscribers (topics/missing.py).
@@ -31,7 +31,8 @@ log = logging.getLogger("broker.hub")
 
 @dataclass(frozen=True)
 class _Unshared(Schema):
-    """The ``hub.unshared`` message. ``all`` means that there are more such topics than the connection can take."""
+    """The ``hub.unshared`` message, in which a hub lists the topics whose events it cannot pass on to the cluster's
+    other hubs. ``all`` means that there are more such topics than the connection can take."""
 
     TYPE = "hub.unshared"
     topics: Annotated[list[str], FailFast()]
@@ -44,24 +45,26 @@ class UnsharedTopics(Component):
     def __init__(self, sessions: Sessions, missing: MissingTopics, scheduler: Scheduler, clock: Clock) -> None:
         self._sessions, self._missing, self._scheduler, self._clock = sessions, missing, scheduler, clock
         self._topics: set[str] = set()
-        """The open topics that have events and no swarm. ``topics.max_topics`` bounds the set."""
+        """The topics whose events do not reach the cluster's other hubs, because they have no gossip swarm.
+        ``topics.max_topics`` bounds the set."""
         self._unreported: list[str] = []
         self._log_after = clock.monotonic()
         self.controls = {_Unshared.TYPE: self._on_report}
 
     def add(self, topic: str) -> None:
-        """Record that a topic has events and no swarm."""
+        """Record that a topic's events do not reach the other hubs because it has no gossip swarm, and schedule a
+        report to them."""
         if topic not in self._topics:
             self._topics.add(topic)
             self._unreported.append(topic)
             self._scheduler.schedule_flush(self)
 
     def discard(self, topic: str) -> None:
-        """Record that a topic has a swarm now, or has ended."""
+        """Stop listing a topic as not reaching the other hubs, because it has a gossip swarm now or was evicted."""
         self._topics.discard(topic)
 
     def on_hub_connected(self, hub: Session) -> None:
-        """Report all unshared topics to a hub."""
+        """Tell a newly connected hub which of this hub's topics do not reach it."""
         self._report(hub, sorted(self._topics.difference(self._unreported)))
 
     def flush(self, now: float) -> None:

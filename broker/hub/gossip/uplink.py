@@ -1,4 +1,5 @@
-"""What the hub knows of its uplink's bandwidth, and of earlier moves to gossip, when it chooses for ``auto`` topics."""
+"""Tracks the hub's outgoing bandwidth (its *uplink*) and its failed moves to gossip, which guide the choice between
+stream and gossip for topics in delivery mode ``auto``."""
 
 from __future__ import annotations
 
@@ -21,11 +22,12 @@ ASSUMED_UPLINK: Final = 12_500_000.0
 """The hub's assumed bandwidth to distant subscribers, in bytes a second (100 Mbit/s), until it is measured or
 configured."""
 MIN_UPLINK: Final = 125_000.0
-"""The lowest uplink bandwidth that is recorded, in bytes a second. A lower measurement indicates a brief outage."""
+"""The lowest value that is recorded for the hub's outgoing bandwidth, in bytes a second. A lower measurement indicates
+a brief outage."""
 PACKET_BYTES: Final = 1_400
 """The assumed size of a lost packet, in bytes."""
 MEASUREMENT_LIFETIME: Final = 600.0
-"""Seconds for which a measurement of the uplink is used."""
+"""Seconds for which a measurement of the hub's outgoing bandwidth stays valid."""
 
 
 class HubUplink:
@@ -56,15 +58,16 @@ class HubUplink:
         return self._configured if self.is_known(now) else ASSUMED_UPLINK
 
     def is_known(self, now: float) -> bool:
-        """Return whether the bandwidth was measured or configured, and is not merely assumed."""
+        """Return whether the hub's outgoing bandwidth was measured or configured, and is not merely assumed."""
         return self.is_measured(now) or self._configured != TopicsConfig().uplink_bytes
 
     def is_measured(self, now: float) -> bool:
-        """Return whether the bandwidth was measured within the last `MEASUREMENT_LIFETIME` seconds."""
+        """Return whether the hub's outgoing bandwidth was measured within the last `MEASUREMENT_LIFETIME` seconds."""
         return now < self._measured_until
 
     def record(self, bandwidth: float, now: float) -> None:
-        """Record that streams have saturated the uplink at ``bandwidth`` bytes a second."""
+        """Record a measurement of the hub's outgoing bandwidth: streams to subscribers saturated it at ``bandwidth``
+        bytes a second."""
         self._measured, self._measured_until = max(bandwidth, MIN_UPLINK), now + MEASUREMENT_LIFETIME
 
     def delivered_bytes(self, peers: Sequence[int]) -> int:
@@ -73,7 +76,8 @@ class HubUplink:
         return sum(stats.bytes_sent - stats.lost_packets * PACKET_BYTES for stats in all_stats)
 
     def remote_sample(self, state: TopicState) -> tuple[list[int], bool]:
-        """Return a sample of a topic's live subscribers that could gossip, and whether most of the sample is distant.
+        """Return a sample of a topic's live subscribers that could gossip, and whether most of them are across a
+        wide-area network.
 
         The sample is empty if there are few such subscribers, or if most are on this machine and do not use the uplink.
         """
@@ -88,7 +92,7 @@ class HubUplink:
         return list(rtts), 2 * sum(rtt >= DISTANT_RTT for rtt in rtts.values()) >= len(sample)
 
     def may_try_gossip(self, state: TopicState, now: float, *, measured: bool = False) -> bool:
-        """Return whether ``auto`` may move a topic to gossip.
+        """Return whether the hub may automatically move a topic from stream delivery to gossip.
 
         During the backoff after a failed move it may only if the streams were just ``measured`` to be less than half as
         fast as gossip was.

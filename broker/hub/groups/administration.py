@@ -23,7 +23,8 @@ log = logging.getLogger("broker.hub")
 
 
 def change(groups: GroupManager, input: Any) -> Future[dict[str, Any]]:
-    """Apply the input of ``hub.name``.
+    """Run the administrative operation ``hub.name``: rewind or delete a consumer group, redeliver its dead letters, or
+    accept a loss of stored data.
 
     Returns:
         The operation's output, once the change is stored.
@@ -95,7 +96,8 @@ def _retry_dead(groups: GroupManager, group: ConsumerGroup) -> int:
 def _find_starts(
     groups: GroupManager, topics: list[StoredTopic], to: str | float, then: Callable[[dict[StoredTopic, int]], None]
 ) -> None:
-    """Find each topic's first index at or after ``to``. For a time, the store is read for one topic at a time."""
+    """Find where a rewound consumer group starts in each topic's log, and pass those positions to ``then``. ``to`` is
+    "start", "now" or a Unix time; for a time, the store is read for one topic at a time."""
     if isinstance(to, str):
         then({topic: groups.start_index(topic, to) for topic in topics})
         return
@@ -115,7 +117,8 @@ def _find_starts(
 
 
 def _rewind(groups: GroupManager, old: ConsumerGroup, starts: dict[StoredTopic, int]) -> dict[str, int]:
-    """Replace a group by one that begins at ``starts``, without failed attempts or losses."""
+    """Rewind a consumer group: replace it by one that begins at the log positions ``starts``, without failed attempts
+    or losses."""
     groups.delete(old)
     new = groups.create(old.name, old.patterns, in_order=old.dispatcher.in_order)
     new.dead_count, new.accepted_loss = old.dead_count, groups.store.last_loss

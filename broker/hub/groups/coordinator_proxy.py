@@ -39,9 +39,10 @@ NO_GOSSIP: Final = (
     "gossip.enabled = false; enable gossip at all hubs, or use the other hub"
 )
 WINDOW_BYTES: Final = 1_048_576
-"""The most bytes, plus one frame, sent for a connection at another hub that this connection has not accepted yet."""
+"""The flow-control window for consumer group messages to a spoke at another hub: the most bytes, plus one frame, that
+its connection has not accepted yet."""
 MAX_TEXT_BYTES: Final = 64 * 1_048_576
-"""The largest ``hub.dealer`` message that is assembled from chunks."""
+"""The maximum size of a consumer group message between hubs (``hub.dealer``), after its chunks are assembled."""
 MAX_PENDING_CHANGES: Final = 64
 """The most administrative changes of consumer groups that may wait for their result."""
 
@@ -55,7 +56,8 @@ class _ProxyMessage(Schema):
 
 @dataclass(slots=True, eq=False)
 class _HubLink:
-    """The connection to another hub, with that hub's spoke connections whose group members this hub serves."""
+    """The connection to another hub for consumer group messages, with the spokes at that hub whose group members this
+    hub serves."""
 
     session: Session
     sessions: Sessions
@@ -76,7 +78,8 @@ class _HubLink:
 
 @dataclass(slots=True, eq=False)
 class _RemoteConnection:
-    """The connection to a spoke at another hub, as a `MemberConnection`."""
+    """Sends consumer group messages to a spoke that is connected to another hub, through that hub. It implements
+    `MemberConnection`."""
 
     link: _HubLink
     number: int
@@ -94,20 +97,21 @@ class _RemoteConnection:
 
 
 class CoordinatorProxy(Component):
-    """Passes members' messages to the local `GroupManager` while this hub coordinates consumer groups, and otherwise to
-    the hub that does. Without a coordinator, members wait."""
+    """Routes the messages of consumer group members to the hub that coordinates all groups: to the local `GroupManager`
+    if that is this hub, and otherwise over the network. Without a coordinator, members wait."""
 
     def __init__(self, groups: GroupManager, sessions: Sessions, scheduler: Scheduler) -> None:
         self._groups, self._sessions, self._scheduler = groups, sessions, scheduler
         self._translate: Callable[[MemberReport], MemberReport] | None = None
-        """Converts a member's report to this hub's topic indexes; None unless this hub is the group coordinator."""
+        """The function that converts the event positions in a consumer group member's report to those of this hub's
+        log; None unless this hub is the group coordinator."""
         self._links: dict[int, _HubLink] = {}
         self._coordinators: dict[_HubLink, None] = {}
         """The hubs that claim to coordinate consumer groups. The latest counts; a mistaken one cannot store anything
         and steps down."""
         self._coordinator: _HubLink | None = None
         self._rows: dict[str, dict[str, Any]] = {}
-        """The list of consumer groups as the last coordinator reported it."""
+        """The listing row of each consumer group, by name, as last reported by the hub that coordinates the groups."""
         self._warned_of_gossip = False
         self._count = count()
         self._numbers: dict[MemberConnection, int] = {}
@@ -135,7 +139,8 @@ class CoordinatorProxy(Component):
             self._scheduler.schedule_flush(self)
 
     def announce(self) -> None:
-        """If this hub is the group coordinator, tell the other hubs so, with the current list of groups."""
+        """If this hub coordinates the cluster's consumer groups, tell the other hubs so, with the current list of
+        groups."""
         if self._translate is not None and (hubs := self._sessions.hubs()):
             rows = self._groups.rows()
             for link in map(self._link, hubs):
@@ -145,7 +150,8 @@ class CoordinatorProxy(Component):
             self._scheduler.schedule_flush(self)
 
     def on_loss_accepted(self, loss: float) -> None:
-        """Record that a loss was accepted at another hub, so that it stays accepted if this hub takes over."""
+        """Record that an operator at another hub has accepted a loss of stored events, so that it stays accepted if
+        this hub takes over the consumer groups."""
         self._groups.accept_loss(loss)
 
     def _choose_coordinator(self, *, force: bool = False) -> None:
@@ -208,8 +214,8 @@ class CoordinatorProxy(Component):
         return answer
 
     def _change(self, input: Any, answer: Callable[[Any], None]) -> None:
-        """Apply an administrative change to a group at this hub, and call ``answer`` with the output or an error
-        message."""
+        """Apply an administrative change to a consumer group at this hub, and call ``answer`` with the output or an
+        error message."""
         try:
             changed = administration.change(self._groups, input)
         except CallError as error:
@@ -241,8 +247,8 @@ class CoordinatorProxy(Component):
             self._coordinator.send(kind, number, peer.node_id, peer.label, detail)
 
     def _rejoin(self, peer: MemberConnection) -> None:
-        """Ask a connection's members to join again. The connection gets a new number, so that no earlier message
-        reaches it."""
+        """Ask the consumer group members on a connection to join again. The connection gets a new id between the hubs,
+        so that no earlier message reaches it."""
         self.on_member_disconnected(peer)
         self._unsent[self._number(peer)] = deque([GroupStatus("", code=REJOIN).frame()])
         self._scheduler.schedule_flush(self)

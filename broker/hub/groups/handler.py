@@ -26,13 +26,13 @@ __all__ = ["NEEDS_SHARED_STORE", "GroupHandler"]
 log = logging.getLogger("broker.hub")
 
 NEEDS_SHARED_STORE = "names and several hubs go together only with a Redis store: each hub would deal every event"
-"""The close reason for a hub that cannot join because of consumer groups. Joining hubs compare the text, so it is
-fixed."""
+"""The close reason sent to a hub that cannot join a cluster because consumer groups exist and the hubs share no Redis
+store. Joining hubs compare the text, so it is fixed."""
 
 
 @dataclass(slots=True, eq=False)
 class _LocalConnection:
-    """The connection to a spoke at this hub, as a `MemberConnection`."""
+    """Sends consumer group messages to a spoke that is connected to this hub. It implements `MemberConnection`."""
 
     session: Session
     transport: Transport
@@ -81,7 +81,8 @@ class GroupHandler(Component):
             self._groups.on_member_disconnected(connection)
 
     def on_access_changed(self, sessions: Sequence[Session]) -> None:
-        """Make the members on these connections join again, so that their new scopes are checked."""
+        """Make the consumer group members on these connections join again, so that their changed permissions are
+        checked."""
         for session in sessions:
             if (connection := self._connections.get(session.peer)) is not None:
                 self._groups.on_member_disconnected(connection)

@@ -30,5 +30,5 @@ class GroupIndex:
                 self._patterns.remove(pattern)
 
     def matching(self, topic: str) -> Iterable[str]:
-        """Return each group that has a pattern matching the topic, once."""
+        """Return the name of each consumer group that has a pattern matching the topic, once."""
         return {group: None for pattern in self._patterns.patterns_matching(topic) for group in self._groups[pattern]}

@@ -48,10 +48,11 @@ __all__ = ["ACCEPTED_LOSS", "KIND", "STORE_RECORD", "GroupManager", "MemberConne
 log = logging.getLogger("broker.hub")
 
 STORE_RECORD: Final = KIND, ""
-"""The key of the record that holds the store's random id and its commit number. A backup lacks this record."""
+"""The key of the stored record that holds the store's random id and the number of its last consumer group commit, by
+which lost commits are detected. A backup lacks this record."""
 ACCEPTED_LOSS: Final = "loss", "accepted"
-"""The key of the record that holds the latest loss of the store which an operator has accepted for all consumer groups,
-future ones included."""
+"""The key of the stored record that holds the time of the latest data loss that an operator has accepted for all
+consumer groups, future ones included."""
 LOST_STORE: Final = (
     "the hub's store was lost, restored from a backup or out of use for a run, so acknowledged events may be missing; "
     "`broker group TICKET --accept-loss` accepts that, and leaves every group's progress as it is"
@@ -68,11 +69,12 @@ MAX_MEMBERS: Final = 1_000
 """The most members of one consumer group, including those expected back, and the most members on one connection."""
 MAX_LISTED_MEMBERS: Final = 20
 SEND_RETRY_DELAY: Final = 0.02
-"""Seconds after which sending to a congested connection is tried again."""
+"""Seconds after which the hub tries again to send to a consumer group member whose connection was congested."""
 
 
 class MemberConnection(Protocol):
-    """A hashable connection to a spoke that has group members, at this hub or at another one."""
+    """The interface for sending to a spoke that has consumer group members, whether it is connected to this hub or to
+    another one. Instances must be hashable."""
 
     @property
     def node_id(self) -> str: ...
@@ -90,30 +92,31 @@ class _ActiveGroup:
     due: float | None = None
     reading: bool = False
     reported_lost: int = 0
-    """The number of lost events that the members have been told about."""
+    """The number of a consumer group's lost events that its members have been told about."""
 
 
 @dataclass(slots=True, eq=False)
 class _ConnectedMember:
-    """A group member's connection, and what remains to be sent to it."""
+    """A consumer group member's connection, and what remains to be sent to it."""
 
     connection: MemberConnection
     id: str
     active: _ActiveGroup
     state: MemberState
     unsent: deque[bytes] = field(default_factory=deque)
-    """Frames that the connection has not accepted yet. Nothing more is dispatched to the member while any wait here."""
+    """Frames for a consumer group member that its connection has not accepted yet. Nothing more is dispatched to the
+    member while any wait here."""
     lost_commit: int = 0
-    """The last commit number that was confirmed to this member if the store has since lost that commit, and otherwise
-    0."""
+    """The number of the last store commit that was confirmed to this consumer group member, if the store has since lost
+    that commit; otherwise 0."""
     skipped: int = 0
-    """Stored events that the group left out when this member created it."""
+    """The number of already stored events that the consumer group skipped when this member created it."""
     stored_ref: int = 0
     commit: int = 0
     needs_status: bool = False
-    """Whether the group's status is due to be sent to the member."""
+    """Whether this member is due to be sent its consumer group's status."""
     idle: bool = False
-    """Whether the member was last told that no events are waiting."""
+    """Whether this consumer group member was last told that no events are waiting."""
 
 
 class GroupManager(Component, StoreListener):
@@ -142,8 +145,8 @@ class GroupManager(Component, StoreListener):
         self._memory_advice = 'store.engine is "memory"' if config.store.engine == "memory" else "give it --data"
         self._store_id, self._commit, self._writing_commit = "", 0, 0
         self._skipped_commits = range(0)
-        """The commit numbers skipped at this start. Numbering jumps to the current time, so that the numbers of commits
-        which the store has lost are not reused."""
+        """The store commit numbers that the hub skipped when it loaded the consumer groups. Numbering jumps to the
+        current time, so that the numbers of commits which the store has lost are not reused."""
         kind, key = ACCEPTED_LOSS
         self._accepted_loss: float = self.store.records(kind).get(key, 0.0)
         self._groups: dict[str, _ActiveGroup] = {}
@@ -154,7 +157,8 @@ class GroupManager(Component, StoreListener):
         self._unwritten: dict[_ActiveGroup, None] = {}
         self._reported: dict[_ConnectedMember, None] = {}
         self._committing: dict[_ConnectedMember, int] | None = None
-        """The members whose reports the commit in progress will confirm, with each report's number."""
+        """The consumer group members whose reports will be confirmed when the running store commit ends, each with its
+        report's number."""
         self.store.add_listener(self)
 
     @property
@@ -191,7 +195,8 @@ class GroupManager(Component, StoreListener):
         self._warn_of_loss()
 
     def _check_durability(self, group: ConsumerGroup) -> None:
-        """Make a restored group's verdict `unknown` if the present retention rules hide events from it."""
+        """Set the delivery verdict of a consumer group loaded from the store to `unknown`, if changed retention rules
+        mean that some of its events are not stored."""
         rules = self.store.rules
         old = rules if group.durability_rules is None else group.durability_rules
         group.durability_rules = rules_for(rules, group.patterns)
@@ -209,7 +214,7 @@ class GroupManager(Component, StoreListener):
         return commit in self._skipped_commits or commit > self._commit
 
     def stop(self) -> None:
-        """Drop all groups from memory without writing to the store."""
+        """Drop all consumer groups from memory without writing to the store."""
         for active in list(self._groups.values()):
             self._remove(active)
 
@@ -258,7 +263,8 @@ class GroupManager(Component, StoreListener):
         self._touch(member.active)
 
     def on_member_disconnected(self, connection: MemberConnection) -> None:
-        """Start the grace period of a connection's members, after it has ended or when they have to join again."""
+        """Mark the consumer group members on a connection as disconnected, which starts the grace period in which they
+        may rejoin. This is also used when they have to join again."""
         for member in list(self._connections.get(connection, {}).values()):
             self._disconnect(member)
 
@@ -283,7 +289,8 @@ class GroupManager(Component, StoreListener):
             )
 
     def _create_for(self, join: GroupJoin) -> int:
-        """Create the group for its first member. Return how many stored events it skips for lack of a ``since``."""
+        """Create a consumer group when its first member joins. Return how many stored events it skips because that
+        member gave no ``since``."""
         if join.store and join.store == self._store_id and not self._lacks_commit(join.commit):
             raise TopicError(
                 f"consumer group {join.name} was deleted while this member was disconnected", code="NAME_FORGOTTEN"
@@ -329,14 +336,15 @@ class GroupManager(Component, StoreListener):
         return active.group if (active := self._groups.get(name)) else None
 
     def create(self, name: str, patterns: Sequence[str], *, in_order: bool) -> ConsumerGroup:
-        """Add a group without progress. The caller sets where it starts in each topic, then calls `catch_up`."""
+        """Create a consumer group that has no position in any topic yet. The caller sets where it starts in each topic,
+        then calls `catch_up`."""
         group = ConsumerGroup(name, patterns, self._rules, self._rng.getrandbits(40), in_order=in_order)
         group.durability_rules = rules_for(self.store.rules, patterns)
         self._add(group)
         return group
 
     def delete(self, group: ConsumerGroup) -> None:
-        """Remove a group, from the store too."""
+        """Delete a consumer group from memory and from the store."""
         self._publish_dead_letters(group)
         self._remove(self._groups[group.name])
         for key in group.record_keys():
@@ -346,7 +354,7 @@ class GroupManager(Component, StoreListener):
         return sum(map(_is_active, self._groups[group.name].members.values()))
 
     def schedule(self, group: ConsumerGroup) -> None:
-        """Store and dispatch what has changed in a group's progress."""
+        """Schedule a consumer group whose progress has changed for dispatching events and for the next store commit."""
         self._touch(self._groups[group.name])
 
     def _add(self, group: ConsumerGroup) -> None:
@@ -376,7 +384,8 @@ class GroupManager(Component, StoreListener):
         return topic.first if since == "start" else topic.next
 
     def catch_up(self, group: ConsumerGroup) -> None:
-        """Bring a group up to date with what its topics have stored and removed."""
+        """Update a consumer group's progress with the events that have been stored in its topics or deleted
+        from them."""
         for topic in self.topics_of(group):
             group.progress.grow(group.track(topic.name), topic.stored)
         for topic in map(self.store.topics.__getitem__, group.progress.tracks):
@@ -387,8 +396,8 @@ class GroupManager(Component, StoreListener):
         return [self._groups[group] for group in self._index.matching(topic) if topic != DEAD_LETTER_PREFIX + group]
 
     def _trackers_of(self, topic: str) -> list[_ActiveGroup]:
-        """Return the groups that have progress in a topic. That includes a group's own dead letters if some were
-        redelivered."""
+        """Return the consumer groups that track a position in a topic. That includes a group's own dead letters if some
+        were redelivered."""
         among = self._consumers_of(topic)
         if (
             topic.startswith(DEAD_LETTER_PREFIX)
@@ -448,7 +457,8 @@ class GroupManager(Component, StoreListener):
             self._reported.clear()
 
     def _publish_dead_letters(self, group: ConsumerGroup) -> None:
-        """Publish a group's new dead letters, in the same commit that settles their events."""
+        """Publish a consumer group's new dead letters, in the same store commit that marks the failed events as
+        finished."""
         dead, group.dispatcher.dead_letters = group.dispatcher.dead_letters, []
         for one in dead:
             self._publisher.publish(
@@ -487,7 +497,8 @@ class GroupManager(Component, StoreListener):
     # Losses of the store. A group's verdict is `unknown` from when one is found until an operator accepts it.
 
     def accept_loss(self, loss: float) -> bool:
-        """Accept the losses up to this one for all groups, future ones included. Return False if none was open."""
+        """Record that an operator accepts the store's data losses up to the time ``loss``, for all consumer groups,
+        future ones included. Return False if they were already accepted."""
         if loss <= self._accepted_loss:
             return False
         self._accepted_loss = loss
@@ -497,14 +508,16 @@ class GroupManager(Component, StoreListener):
         return True
 
     def accept_all_losses(self) -> bool:
-        """Accept all losses so far for all groups. Return False if none was open."""
+        """Record that an operator accepts all data losses so far, so that no consumer group reports `unknown` because
+        of them. Return False if there was nothing to accept."""
         bypassed = [active.group for active in self._groups.values() if active.group.bypassed]
         for group in bypassed:
             self.accept_loss_for(group)
         return self.accept_loss(self.store.last_loss) or bool(bypassed)
 
     def accept_loss_for(self, group: ConsumerGroup) -> bool:
-        """Accept all losses so far for one group. Return False if none was open."""
+        """Record that an operator accepts all data losses so far for one consumer group, so that it no longer reports
+        `unknown` because of them. Return False if there was nothing to accept."""
         was_unknown, group.accepted_loss = self._is_unknown(group), max(group.accepted_loss, self.store.last_loss)
         if group.bypassed:  # a member ends its `unknown` when this number rises
             group.bypassed, group.accepted_loss = False, self._accepted_for(group) + 1e-6
@@ -553,8 +566,8 @@ class GroupManager(Component, StoreListener):
                 active.group.dispatcher.defer_expiry(self._reconnects_until)
 
     def _serve(self, active: _ActiveGroup, now: float) -> None:
-        """Remove a group's expired members, dispatch its events, send due statuses, and start its next read from the
-        store."""
+        """Do a consumer group's pending work: remove expired members, dispatch events, send status messages, and start
+        its next read from the store."""
         group, members = active.group, active.members
         dispatcher, progress = group.dispatcher, group.progress
         for state in (expired := dispatcher.expire(now)):
@@ -635,7 +648,8 @@ class GroupManager(Component, StoreListener):
 
 
 def _commit_at(loss: float) -> int:
-    """Return the commit number that divides the commits before a loss of the store from those after it."""
+    """Convert the time at which the store was found to have lost data into a commit number, which divides the commits
+    before that loss from those after it."""
     return math.ceil(loss * 1e6)
 
 
@@ -644,7 +658,8 @@ def _consumes(group: ConsumerGroup, topic: str) -> bool:
 
 
 def _is_active(member: _ConnectedMember) -> bool:
-    """Return whether a member still belongs to its group. One that has left stays attached until that is confirmed."""
+    """Return whether a member still belongs to its consumer group. One that has left stays attached until that is
+    confirmed."""
     return member.active.group.dispatcher.members.get(member.state.id) is member.state
 
 
@@ -659,7 +674,7 @@ def _readable_runs(runs: list[StoredRun]) -> list[EventRun]:
 
 
 def _truncated_dead_letters(runs: list[StoredRun]) -> Iterator[int]:
-    """Yield the indexes of dead letters whose payload was left out because it did not fit."""
+    """Yield the log positions of those stored dead letters whose payload was left out because it was too large."""
     for run in runs:
         for index, frame in enumerate(run.frames, run.start):
             if "cut" in (decode(frame).meta or {}).get("dead", ()):

@@ -39,13 +39,16 @@ log = logging.getLogger("broker.hub")
 
 KIND: Final = "presence"
 LAST_RUN: Final = "last_run"
-"""The kind of the store's records that map the identity of an offline program to its last NodeId."""
+"""The kind of the stored records that hold the last NodeId of each offline program, so that its restart under a new
+NodeId is recognised."""
 MAX_PRESENT: Final = 20_000
-"""The most NodeIds that are tracked as online or expected back: as many as there can be connections."""
+"""The most NodeIds whose presence the hub tracks, online or expected to reconnect: as many as there can be
+connections."""
 CLUSTER_QUERY_TIMEOUT: Final = 1.0
 """Seconds for other hubs to answer that a missing spoke is connected to them."""
 CHECK_INTERVAL: Final = 0.1
-"""Seconds between checks for a sign of life of a spoke that may have been restarted."""
+"""Seconds between checks for traffic from a spoke that may be dead, because the same program has connected under a new
+NodeId."""
 NO_CAPACITY: Final = "presence and will are refused: the hub tracks too many spokes, or its store is full"
 TIMED_OUT: Final = "idle timeout"
 """The close reason that all transports give for a connection that timed out."""
@@ -62,7 +65,8 @@ class _HubPresenceMessage(Schema):
 
 @dataclass(slots=True)
 class _PresenceState:
-    """The name, will and connections of a spoke that is online or expected back."""
+    """The presence record of a spoke that is online or expected to reconnect: its name, last-will event and
+    connections."""
 
     name: str
     after: float
@@ -93,7 +97,8 @@ class PresenceTracker(Component):
         self._pauses, self._no_expiry_until = PauseDetector(), -math.inf
         self._restarts = RestartDetector()
         self._watched: dict[str, list[tuple[int, float]]] = {}
-        """Connected spokes that a newer NodeId may replace, with their connection statistics when that one arrived."""
+        """Connected spokes that may be dead because the same program has connected under a newer NodeId, each with its
+        connection statistics at that moment. A change in those shows that the spoke is alive."""
         self._last_runs: dict[str, str] = self._store.records(LAST_RUN)
         for node_id, (name, after, will) in self._store.records(KIND).items():
             identity = _identity(node_id, name, will)
@@ -137,7 +142,8 @@ class PresenceTracker(Component):
             self._publish_presence(node_id, session.name, online=True)
 
     def _replace_past_run(self, identity: str, node_id: str, *, first_seen: bool) -> None:
-        """Retire the previous NodeId of a program. One that is still connected has to time out first."""
+        """Handle a program that may have restarted under a new NodeId, by marking its previous NodeId as offline
+        without publishing its will. One that is still connected has to time out first."""
         if (offline := self._last_runs.pop(identity, None)) is not None:
             self._store.put(LAST_RUN, identity, None)
             if first_seen:
@@ -259,8 +265,8 @@ class PresenceTracker(Component):
         self._store.put(LAST_RUN, identity, node_id)
 
     def _hide(self, node_id: str) -> None:
-        """Leave the presence of a program's past run out of ``since="last"``. Live subscribers and replays still get
-        its events."""
+        """Hide the presence event of a restarted program's previous NodeId from subscribers that start with
+        ``since="last"``. Live subscribers and replays still get its events."""
         self._store.when_stored(partial(self._clear_if_offline, PRESENCE_PREFIX + node_id))
 
     def _clear_if_offline(self, topic: str) -> None:
@@ -283,6 +289,6 @@ class PresenceTracker(Component):
 
 
 def _identity(node_id: str, name: str, will: str | None) -> str | None:
-    """Return the digest that all runs of a spoke's program share. A spoke without a name is stored under a prefix of
-    its NodeId, which is ignored here."""
+    """Return the digest of a spoke's name and last will by which its program is recognised after a restart. A spoke
+    without a name is stored under a prefix of its NodeId, which is ignored here."""
     return identity_of(None if name == node_id[:10] else name, will)

@@ -12,7 +12,8 @@ __all__ = ["HubPublisher"]
 
 
 class HubPublisher:
-    """Numbers and publishes the hub's own events.
+    """Publishes the events that the hub itself originates (dead letters, presence and wills), and gives them sequence
+    numbers.
 
     It remembers the sequence numbers of ``max_topics`` topics, and starts a new epoch in a topic that it has forgotten.
     """
@@ -22,7 +23,8 @@ class HubPublisher:
         self._next_seqs: dict[str, tuple[str, int]] = {}
 
     def publish(self, topic: str, write: Callable[[dict[str, Any]], bytes | None]) -> None:
-        """Publish the frame that ``write`` builds from the event's author, epoch and seq, unless it returns None.
+        """Publish an event as the hub itself. ``write`` builds its frame from the author, epoch and sequence number, or
+        returns None to publish nothing.
 
         The event is committed together with the records that are put into the store in this turn of the event loop.
         """

@@ -1,4 +1,5 @@
-"""Tells a restarted program from a second device. Both arrive with a NodeId that the hub has not seen.
+"""Decides, for presence tracking, whether a spoke with a new NodeId is a restart of a known program or a second device.
+Both arrive with a NodeId that the hub has not seen.
 
 Spokes have the same identity if they have the same name and will topic; spokes without a name, if they have the same
 will. A new NodeId replaces the previous one of its identity, unless two of them were alive at the same time: then they
@@ -19,7 +20,8 @@ __all__ = ["RestartDetector", "identity_of"]
 
 
 def identity_of(name: str | None, will: str | None) -> str | None:
-    """Return a digest of what all runs of a program have in common; None for a spoke without name and will."""
+    """Return a digest of a spoke's name and last will, by which its program is recognised after a restart under a new
+    NodeId; None if it has neither."""
     if name is None and will is None:
         return None
     about = decode(will.encode()).type if name is not None and will is not None else will
@@ -28,7 +30,8 @@ def identity_of(name: str | None, will: str | None) -> str | None:
 
 @dataclass(slots=True)
 class _Runs:
-    """The NodeIds that may be runs of one program and are online or expected back, oldest first."""
+    """The NodeIds, oldest first, that may be successive restarts of one program and are online or expected to
+    reconnect."""
 
     node_ids: dict[str, None] = field(default_factory=dict)
     succeeded: set[str] = field(default_factory=set)
@@ -41,13 +44,15 @@ class _Runs:
 
 
 class RestartDetector:
-    """Groups spokes by program identity, to decide whether a new NodeId replaces an earlier one."""
+    """Decides whether a spoke with a new NodeId is a restart of an earlier one or another device, by grouping the
+    spokes that have the same name and last will."""
 
     def __init__(self) -> None:
         self._runs: dict[str, _Runs] = {}
 
     def add(self, identity: str, node_id: str, *, first_seen: bool) -> str | None:
-        """Record a spoke that is online, and return the NodeId that it replaces if that one turns out to be dead."""
+        """Record that a spoke is online. If it may be a restart of the same program, return the earlier NodeId, which
+        it replaces if that turns out to be dead."""
         runs = self._runs.setdefault(identity, _Runs())
         if node_id in runs.node_ids:
             return None
@@ -62,21 +67,24 @@ class RestartDetector:
         return previous
 
     def on_alive(self, identity: str, node_id: str) -> None:
-        """Record that a spoke is still alive, which shows that a newer NodeId of its identity is another device."""
+        """Record that a spoke is still alive, which shows that a newer NodeId with the same name and last will is
+        another device, not its restart."""
         if self.has_successor(identity, node_id):
             self._runs[identity].mark_as_fleet()
 
     def has_successor(self, identity: str, node_id: str) -> bool:
-        """Return whether a newer NodeId replaces this one unless it shows a sign of life."""
+        """Return whether a spoke is presumed to have restarted under a newer NodeId, because it has sent nothing since
+        that one connected."""
         return node_id in self._runs[identity].succeeded
 
     def is_fleet(self, identity: str) -> bool:
-        """Return whether several spokes of an identity were alive at the same time."""
+        """Return whether several spokes with the same name and last will were alive at the same time, and so are
+        separate devices rather than restarts."""
         return self._runs[identity].is_fleet
 
     def remove(self, identity: str, node_id: str, *, disconnected: Container[str]) -> None:
-        """Forget a spoke. Its identity stops counting as a fleet of devices when one spoke is left and that one is
-        connected."""
+        """Stop tracking a spoke for restart detection. The spokes of its ``identity`` stop counting as separate devices
+        when only one is left and that one is connected."""
         runs = self._runs[identity]
         del runs.node_ids[node_id]
         runs.succeeded.discard(node_id)

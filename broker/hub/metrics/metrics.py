@@ -32,18 +32,20 @@ if TYPE_CHECKING:
 __all__ = ["HubGauges", "HubMetrics", "TopicCounters", "close_label"]
 
 MAX_REASONS: Final = 64
-"""The maximum number of distinct values of a reason label. The hub itself uses fewer."""
+"""The maximum number of distinct label values of a Prometheus counter that is labelled by reason. The hub itself uses
+fewer."""
 BATCH_BITS: Final = 14
-"""The number of finite buckets in the histogram of FFI batch sizes. Their bounds are the powers of two up to 8,192."""
+"""The number of finite buckets in the histogram of how many items the Rust extension passes to Python at a time. Their
+bounds are the powers of two up to 8,192."""
 PROTOCOL_CLOSE_LABELS: Final = tuple(
     code.name.lower() for code in CloseCode if code >= CloseCode.EMPTY_FRAME and code != CloseCode.KICKED
 )
-"""Label values for the close codes that blame the peer."""
+"""Prometheus label values for the connection close codes that indicate a fault of the peer."""
 ERROR_CODE_LABELS: Final = (
     *("access_denied", "validation_error", "bad_topic", "bad_pattern", "reserved_topic", "no_swarm", "unknown_type"),
     "not_kept",
 )
-"""Label values for the codes of ``hub.error`` messages that are not also close codes."""
+"""Prometheus label values for the codes of ``hub.error`` messages that are not also close codes."""
 EVENT_COUNTER_HELP: Final = {
     "published": (
         "Events published, by topic and by carrier (the delivery mode: stream, gossip or datagram). In a cluster, each "
@@ -75,7 +77,7 @@ class TopicCounters:
 
     def __init__(self, totals: TopicTotals | None = None) -> None:
         self.totals = totals or TopicTotals(OTHER)
-        """The topic's counters that do not depend on the delivery mode."""
+        """The topic's metric counters that are shared by all its delivery modes (stream, gossip and datagram)."""
         self.published = self.originated = self.delivered = self.dropped = self.repaired = self.lost = (
             self.duplicates
         ) = 0
@@ -154,7 +156,8 @@ class HubGauges:
     """The number of frames in the send queues of all connections."""
     queue_bytes: int = 0
     slow_consumers: int = 0
-    """The number of lagging subscribers, which are served from a ring because their send queue was full."""
+    """The number of lagging subscribers, which the hub serves from a topic's ring buffer because their send queue was
+    full."""
     topics: int = 0
     patterns: int = 0
     ring_events: int = 0
@@ -212,16 +215,17 @@ class HubMetrics(Collector):
         ProcessCollector(registry=self.registry)
 
     def topic(self, name: str, carrier: str = "stream") -> TopicCounters:
-        """Return a topic's counters for one delivery mode. Topics beyond the label limit share theirs."""
+        """Return a topic's metric counters for one delivery mode (stream, gossip or datagram). Topics beyond the label
+        limit share one set."""
         return self._topics.counters(name, carrier)
 
     def topic_totals(self, name: str) -> TopicTotals:
-        """Return a topic's counters that do not depend on the delivery mode. Topics beyond the label limit share
-        theirs."""
+        """Return a topic's metric counters that are shared by all its delivery modes. Topics beyond the label limit
+        share one set."""
         return self._topics.totals(name)
 
     def record_connect(self) -> None:
-        """Count a spoke's first registration on a connection."""
+        """Count a spoke as newly connected in the metrics, at its first ``hub.register`` on a connection."""
         self.connects += 1
 
     def record_disconnect(self, reason: str | int | None) -> None:
@@ -246,7 +250,7 @@ class HubMetrics(Collector):
         self._grants_refused.add(reason)
 
     def record_batch(self, size: int) -> None:
-        """Record that the extension passed ``size`` items to Python in one batch."""
+        """Record in the metrics that the Rust extension passed ``size`` items to Python in one batch."""
         self._batches[min(max(size - 1, 0).bit_length(), BATCH_BITS)] += 1
         self._batch_items += size
 

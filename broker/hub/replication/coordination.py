@@ -33,15 +33,16 @@ __all__ = ["replicating"]
 log = logging.getLogger("broker.hub")
 
 POLL_INTERVAL: Final = 0.25
-"""Seconds between checks of the other hubs' histories in Redis, and of the group coordinator's lease."""
+"""Seconds between polls of a shared Redis for other hubs' new events, and for the lease that makes a hub the consumer
+group coordinator."""
 
 
 @asynccontextmanager
 async def replicating(
     store: RedisStore, topics: Topics, swarms: SwarmManager, proxy: CoordinatorProxy, max_topics: int
 ) -> AsyncIterator[None]:
-    """Replicate events and compete for the coordinator's lease during the block, which starts once the hub has caught
-    up."""
+    """Run the background tasks of a hub on a shared Redis for the duration of the block: copy other hubs' events, and
+    compete to coordinate the consumer groups. The block starts once the hub has caught up."""
     async with aclosing(Server(store.url)) as server:
         replicator = Replicator(server, swarms.cluster.hub, topics, swarms, max_topics, proxy.on_loss_accepted)
         coordination = _Coordination(server, store, swarms.cluster, topics.store, proxy, replicator)
@@ -80,7 +81,8 @@ async def _repeat(work: Callable[[], Awaitable[None]], description: str) -> None
 
 
 class _Coordination:
-    """The two background jobs of a hub on a shared Redis: replication, and its terms as the group coordinator."""
+    """The two background jobs of a hub on a shared Redis: copying other hubs' events, and coordinating the consumer
+    groups while it holds the lease."""
 
     def __init__(
         self,
@@ -95,14 +97,14 @@ class _Coordination:
         self._topic_store, self._proxy, self._replicator = topic_store, proxy, replicator
         self.lease = lease.Lease(server, LEASE_KEY, self._hub)
         self.tried = asyncio.Event()
-        """Set once this hub has become the group coordinator or has failed to."""
+        """Set once this hub's first attempt to become the consumer group coordinator has succeeded or failed."""
         self._last_coordinator = self._hub
-        """The NodeId of the last known group coordinator."""
+        """The NodeId of the hub that was last known to coordinate the consumer groups."""
         self._translator = ProgressTranslator(0)
 
     async def check_cluster(self) -> None:
-        """Raise ConfigError if a hub of another cluster keeps holding the lease, because members here could not reach
-        it.
+        """Raise ConfigError if a hub of another cluster uses the same Redis and keeps holding the consumer group
+        coordinator's lease, because group members here could not reach it.
 
         A hub that this one replaces loses the lease within one term.
         """
@@ -126,7 +128,8 @@ class _Coordination:
         await self._replicator.catch_up()
 
     async def coordinate(self) -> None:
-        """Coordinate the consumer groups until the lease is lost, if it can be acquired now."""
+        """Try to acquire the lease in Redis and, if that succeeds, coordinate the cluster's consumer groups until it is
+        lost."""
         try:
             if not await self._read_coordinator() and self._last_coordinator != self._hub:
                 # Redis was emptied, and only the last coordinator still knows the groups: let it go first.

@@ -1,4 +1,4 @@
-"""Copies from the other hubs' histories in Redis the events that this hub lacks.
+"""Copies the events that this hub lacks from the event logs that other hubs store in a shared Redis.
 
 These are events from before its start, from while it was down, and of a hub that died before passing them on. Between
 running hubs gossip is faster, and this only reads the headers of stored runs.
@@ -30,15 +30,14 @@ __all__ = ["Replicator", "wait_for_commit"]
 log = logging.getLogger("broker.hub")
 
 KIND: Final = "copied"
-"""The kind of the store's records that hold, for each other hub and topic, the last run that was checked for
-replication."""
+"""The kind of the stored records that hold how far this hub has copied each other hub's events on each topic."""
 MAX_BATCH_BYTES: Final = 1_048_576
 """The most bytes that are copied from another hub before waiting for this hub's store to commit them."""
 
 
 class Replicator(StoreListener):
-    """Copies missing events from the other hubs' histories in a shared Redis, and detects when Redis has
-    lost commits."""
+    """Copies missing events from the logs that other hubs store in a shared Redis, and detects when Redis has lost
+    commits."""
 
     def __init__(
         self,
@@ -54,7 +53,8 @@ class Replicator(StoreListener):
         self._topics, self._store, self._swarms, self._max_topics = topics, topics.store, swarms, max_topics
         self._last: dict[str, list[Any]] = self._store.records(KIND)
         self._commits: dict[str, tuple[bytes, bytes]] = {}
-        """Each other hub's incarnation id, and the commit up to which its history has been checked."""
+        """For each other hub, the id of the process that writes its log in Redis, and the commit number up to which
+        this hub has checked that log for events to copy."""
         self._busy = asyncio.Lock()
         self._seen: dict[str, int] = {}
         """The last commit number seen in Redis for each hub, including this one."""
@@ -138,8 +138,8 @@ class Replicator(StoreListener):
             await self._check_for_gaps(other, topic, end)
 
     async def _check_for_gaps(self, other: History, topic: str, end: int) -> None:
-        """Mark a topic's history as unknown if the other hub removed runs before they were copied. If those runs ended
-        a publisher's sequence, no later sequence number would reveal the gap."""
+        """Record that this hub may lack events of a topic, if the other hub deleted some before they were copied. If
+        those were a publisher's last events, no later sequence number would reveal the gap."""
         _, sequences = await other.snapshot(topic)
         newest = self._topics.get_or_open_internal(topic).ring.newest
         if any(one.newest_index < end and one.newest > newest(*key) for key, one in sequences.items()):
@@ -157,8 +157,8 @@ class Replicator(StoreListener):
         return not (topic.first and any(run.at <= one.at for one in await self._own.read(run.topic, 0, None, 1)))
 
     def _accept_run(self, run: StoredRun) -> None:
-        """Add another hub's run of events to this hub, with its original storage time. Earlier events that neither has
-        are lost."""
+        """Add consecutive events copied from another hub to this hub's topic, with their original storage time. Earlier
+        events that neither has are lost."""
         topics, key = self._topics, (run.publisher, run.epoch)
         state = topics.get_or_open_internal(run.topic)
         stored, next_seq = self._store.topics[run.topic], state.ring.newest(*key) + 1

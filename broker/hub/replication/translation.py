@@ -1,5 +1,5 @@
-"""Converts consumer groups' records (protocol/groups/group.py) from one hub's topic indexes to another's, at a
-failover.
+"""Converts consumer groups' stored progress (protocol/groups/group.py) at a failover, from positions in the old hub's
+topic logs (*topic indexes*) to positions in the new hub's.
 
 Each hub stores events in its own order, so they are matched by publisher, epoch and sequence number. An event that was
 unsettled at the old hub, or that the old hub never had, is unsettled at the new one. An unsettled event that the new
@@ -26,7 +26,8 @@ Snapshot = tuple[TopicRow, dict[tuple[str, str], SequenceRow]]
 
 
 class _Piece(NamedTuple):
-    """Events that are consecutive at both hubs, with their first index at the old hub and at the new one."""
+    """A range of events that is consecutive in the topic logs of both the old and the new hub of a failover, with its
+    start position in each."""
 
     old: int
     new: int
@@ -34,20 +35,22 @@ class _Piece(NamedTuple):
 
 
 class _IndexMap(NamedTuple):
-    """Maps one topic's indexes at the old hub to those at the new hub, from the first event that any group has not
-    settled."""
+    """Maps positions in one topic's log from the old hub of a failover to the new one, starting at the first event that
+    some consumer group has not finished."""
 
     old: TopicRow
     new: TopicRow
     common: list[_Piece]
-    """The ranges of events that both hubs have, sorted by old index."""
+    """The ranges of a topic's events that both the old and the new hub of a failover have, sorted by position in the
+    old hub's log."""
     further: list[tuple[int, int]]
-    """The ranges of new indexes whose events the old hub never had."""
+    """The ranges of positions in the new hub's topic log whose events the old hub, before the failover, never had."""
     removed: int
-    """The number of events that the old hub never had and the new hub has already removed."""
+    """The number of a topic's events that the old hub of a failover never had and the new hub has already deleted."""
 
     def ranges(self, begin: int, end: int) -> Iterator[tuple[int, int]]:
-        """Yield the ranges of new indexes that hold the events from old index ``begin`` to before ``end``."""
+        """Translate the positions from ``begin`` to before ``end`` in the old hub's topic log, and yield the ranges
+        that hold those events in the new hub's log."""
         for at in range(max(bisect_right(self.common, begin, key=attrgetter("old")) - 1, 0), len(self.common)):
             old, new, events = self.common[at]
             if old >= end:
@@ -60,7 +63,8 @@ class _IndexMap(NamedTuple):
 
 
 class ProgressTranslator:
-    """Converts the previous coordinator's group records, and members' late reports, to this hub's topic indexes.
+    """Converts consumer groups' stored progress and members' late reports after a failover, from positions in the
+    previous coordinator's topic logs to positions in this hub's.
 
     The converted progress gets the given ``generation``.
     """
@@ -68,12 +72,14 @@ class ProgressTranslator:
     def __init__(self, generation: int) -> None:
         self._generation = generation
         self._index_maps: dict[tuple[str, int], _IndexMap] = {}
-        """The map from old to new indexes, by topic and old generation."""
+        """The maps from the previous coordinator's log positions to this hub's, by topic and by the generation of the
+        old progress record."""
 
     async def translate_records(
         self, records: dict[str, Any], old: History, new: History, catch_up: Callable[[], Awaitable[None]]
     ) -> dict[str, Any]:
-        """Return the groups' records converted from the history ``old`` to the history ``new``. Both may go on growing.
+        """Return the consumer groups' stored records with their positions converted from one hub's event log, ``old``,
+        to another's, ``new``. Both logs may go on growing.
 
         ``catch_up`` must return when ``new`` has copied all that it can from ``old``.
         """
@@ -116,8 +122,8 @@ class ProgressTranslator:
         return [self._generation, settled.edges, *ends]
 
     def translate_report(self, report: MemberReport) -> MemberReport:
-        """Return a member's report with the old coordinator's event ids converted, so that members keep the events they
-        had."""
+        """Return a consumer group member's report with its event ids converted from the previous coordinator's to this
+        hub's, so that the member keeps its events across a failover."""
         if not self._index_maps:
             return report
         return replace(

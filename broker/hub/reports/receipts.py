@@ -36,17 +36,19 @@ from broker.runtime.clock import Clock
 __all__ = ["RESTART_GRACE", "ReceiptService"]
 
 RESTART_GRACE: Final = 45.0
-"""Seconds after a crash for which receipts are partial, because unsaved subscribers may still be reconnecting. It
-covers a spoke's longest backoff and one attempt."""
+"""Seconds after a hub crash for which ``hub.receipts`` marks its answers as partial, because subscribers that were not
+saved may still be reconnecting. It covers a spoke's longest backoff and one attempt."""
 SAVE_INTERVAL: Final = 5.0
 """The minimum seconds between writes of the file that lists the subscribers."""
 EXPIRY_INTERVAL: Final = 60.0
-"""Seconds between sweeps that remove expired positions and offline subscribers."""
+"""Seconds between sweeps of the data for delivery receipts, which remove expired subscriber positions and offline
+subscribers."""
 
 
 @dataclass(frozen=True)
 class _Query:
-    """The input of ``hub.receipts``, apart from the paging fields."""
+    """The input of the operation ``hub.receipts``, which asks which subscribers have received an event, apart from the
+    paging fields."""
 
     topic: str
     epoch: Name
@@ -58,7 +60,8 @@ class _Query:
 
 
 class ReceiptService(Component):
-    """Stores the subscribers' reported positions and ended subscriptions, and answers ``hub.receipts`` from them.
+    """Answers ``hub.receipts``, which tells a publisher which subscribers have received an event, from the subscribers'
+    reported positions and ended subscriptions.
 
     It must precede the topics in the router's list of components, to see the patterns of a connection that has closed.
     """
@@ -101,7 +104,8 @@ class ReceiptService(Component):
         operations.add(RECEIPTS, "which subscribers have received an event", self._answer)
 
     def record(self, session: Session, row: SequenceReport, now: float) -> None:
-        """Store a position that a subscriber of ``row.topic`` has reported."""
+        """Record, for delivery receipts, how far a subscriber reports having received one publisher's events on
+        ``row.topic``."""
         returning = False
         if self._positions.get(session.node_id, row[:3]) is None:
             returning = self._subscribed_before(session, row.topic, now)
@@ -121,7 +125,8 @@ class ReceiptService(Component):
         self._note_change()
 
     def on_unsubscribe(self, session: Session, patterns: Iterable[str]) -> None:
-        """Remember the patterns from which a connection has just unsubscribed."""
+        """Remember the patterns from which a connection has just unsubscribed, so that delivery receipts can still list
+        it."""
         self._count_evictions(
             self._departures.on_unsubscribe(session.node_id, session.name, patterns, self._clock.monotonic())
         )
@@ -194,7 +199,8 @@ class ReceiptService(Component):
         return {"counts": Counter(row["status"] for row in rows.values()), "partial": partial, **page}
 
     def _rows(self, query: _Query, publisher: str, now: float) -> dict[str, Row]:
-        """Return a row for each NodeId that subscribes to the topic or is remembered as offline."""
+        """Return the delivery receipt of the queried event for each NodeId that subscribes to its topic or is
+        remembered as an offline subscriber."""
         rows: dict[str, Row] = {}
         for node_id, departure in self._departures.of_topic(query.topic, now).items():
             if query.max_offline is None or now - departure.at < query.max_offline:

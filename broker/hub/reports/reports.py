@@ -1,4 +1,5 @@
-"""Handles ``topic.report``: checks it, adds its counts to the metrics and passes its positions on to receipts.py."""
+"""Handles ``topic.report``, in which subscribers report what they have received: checks it, adds its counts to the
+metrics, and passes its positions on to receipts.py."""
 
 from __future__ import annotations
 
@@ -22,24 +23,29 @@ from broker.transport import Transport
 __all__ = ["MESSAGE_COST", "ROW_RATE", "ReportHandler"]
 
 ROW_RATE: Final = 4_096
-"""The most report rows a second that the hub accepts from one connection. A report over this rate is ignored."""
+"""The most rows of subscriber progress reports (``topic.report``) a second that the hub accepts from one connection. A
+report over this rate is ignored."""
 MESSAGE_COST: Final = 4
-"""The number of rows that each report is charged against the rate limit, in addition to its own."""
+"""The fixed cost, in rows, that each subscriber report (``topic.report``) is charged against its connection's rate
+limit, in addition to its own rows."""
 MAX_LATENCY: Final = 60.0
-"""The longest latency that is recorded, in seconds. This bounds what a false sample adds to the histogram's sum."""
+"""The longest delivery latency, in seconds, that the hub records from a subscriber's report. This bounds what a false
+sample adds to the histogram's sum."""
 RETRY_INTERVAL: Final = 0.5
-"""Seconds between attempts to credit counts that were reported before the hub had their events."""
+"""Seconds between attempts to add to the metrics the event counts that a subscriber reported before the hub itself had
+those events."""
 MAX_EARLY_AGE: Final = 60.0
-"""Seconds for which the hub retries crediting counts that exceed its own, so that a false report does not keep growing
-with the topic."""
+"""Seconds for which the hub keeps a subscriber's reported event counts that exceed its own, to add them to the metrics
+once it catches up. The limit keeps a false report from growing with the topic."""
 MAX_EARLY: Final = 8_192
-"""The most pairs of subscriber and topic with counts that await crediting. Further pairs wait for the subscriber's next
-report."""
+"""The most (subscriber, topic) pairs whose reported event counts exceed the hub's own, and wait to be added to the
+metrics. Further pairs wait for the subscriber's next report."""
 
 
 @dataclass(slots=True)
 class _Claim:
-    """The context needed to credit a subscriber's reported counts for one topic, even after it has disconnected."""
+    """The data needed to add a subscriber's reported event counts for one topic to the metrics, even after it has
+    disconnected."""
 
     session: Session
     connections: int
@@ -47,7 +53,8 @@ class _Claim:
     """The reported latency samples in seconds, corrected for clock offsets."""
     expires_at: float
     checked_events: int = 0
-    """The event total of the topic's metric label at the last attempt to credit the counts."""
+    """The hub's own count of events under this topic's metric label when it last tried to add the subscriber's reported
+    counts to the metrics."""
 
 
 class ReportHandler(Component):
@@ -67,8 +74,8 @@ class ReportHandler(Component):
         self._buckets: dict[int, TokenBucket] = {}
         self._allowances, self._offsets = Allowances(), ClockOffsets()
         self._early: dict[tuple[str, str], _Claim] = {}
-        """Reported counts that exceed the hub's own, by NodeId and topic. Gossip can reach a subscriber
-        before the hub."""
+        """Subscribers' reported event counts that exceed the hub's own, and so are not fully in the metrics yet, by
+        NodeId and topic. Gossip can reach a subscriber before the hub."""
         self._retry_at = 0.0
         self.controls = {SubscriberReport.TYPE: self.on_report}
 
@@ -117,7 +124,8 @@ class ReportHandler(Component):
             self._early[key] = claim
 
     def _retry(self, key: tuple[str, str], now: float) -> None:
-        """Credit an early claim with the events that the hub has received since the last attempt."""
+        """Try again to add a subscriber's reported event counts to the metrics, which exceeded the hub's own count at
+        the last attempt."""
         claim, state = self._early[key], self._topics.by_name.get(key[1])
         if state is None or now >= claim.expires_at:
             del self._early[key]
@@ -127,7 +135,8 @@ class ReportHandler(Component):
             del self._early[key]
 
     def _credit(self, claim: _Claim, state: TopicState, reported: Counts) -> bool:
-        """Add to the metrics as much as the topic has carried, and return whether an excess remains."""
+        """Add a subscriber's reported counts to the metrics, capped at what the hub itself has seen on the topic, and
+        return whether an excess remains."""
         session, totals = claim.session, self._metrics.topic_totals(state.topic)
         claim.checked_events = totals.events
         # A durable topic also has events from before this process, of unknown size.

@@ -55,15 +55,15 @@ class RosterFile:
         self._writer = ThreadPoolExecutor(1, thread_name_prefix="broker-roster")
         self._writing: Future[None] | None = None
         self.failing = False
-        """Whether the last write failed, so that the file is out of date."""
+        """Whether the last write of the subscriber list failed, so that its file is out of date."""
 
     @property
     def busy(self) -> bool:
-        """Whether the last `save` is still being written."""
+        """Whether the subscriber list from the last `save` is still being written to its file."""
         return self._writing is not None and not self._writing.done()
 
     def load(self) -> Roster:
-        """Return the saved roster, or an empty one if there is none or it is damaged."""
+        """Return the saved list of subscribers, or an empty one if its file is missing or damaged."""
         try:
             roster: Roster = type_adapter(Roster).validate_json(self._path.read_bytes())
             for pattern in {pattern for subscriber in roster.subscribers for pattern in subscriber.patterns}:

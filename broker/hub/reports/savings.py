@@ -1,4 +1,5 @@
-"""Measures what the hub sends into each topic's swarm, and warns about topics for which gossip does not pay off."""
+"""Measures the bytes that the hub sends into each topic's gossip swarm, and warns about topics for which gossip saves
+no bandwidth."""
 
 from __future__ import annotations
 
@@ -26,10 +27,11 @@ __all__ = ["LOG_INTERVAL", "WINDOW", "GossipSavings"]
 log = logging.getLogger("broker.hub")
 
 POLL_INTERVAL: Final = 2.0
-"""Seconds between readings of the swarms' byte counters. What a swarm sends after its last reading is not counted."""
+"""Seconds between readings of how many bytes the hub has sent into each gossip swarm. What a swarm sends after its last
+reading is not counted."""
 WINDOW: Final = 30.0
-"""Seconds over which gossip's savings on a topic are evaluated. A warning takes two bad windows in a row, because
-reports lag behind events."""
+"""Seconds over which the hub evaluates whether gossip saves it bandwidth on a topic. A warning takes two bad windows in
+a row, because reports lag behind events."""
 LOG_INTERVAL: Final = 600.0
 """The minimum seconds between log warnings about ineffective gossip."""
 MAX_LOGGED_TOPICS: Final = 5
