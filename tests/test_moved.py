@@ -1,4 +1,4 @@
-"""What moves leaves its old name behind."""
+"""The old import paths of internal modules still import."""
 
 from __future__ import annotations
 
@@ -17,6 +17,6 @@ def test_a_module_is_found_by_its_older_name(old: str) -> None:
     assert getattr(sys.modules[package], name) is sys.modules[MOVED[old]]
 
 
-def test_what_is_nowhere_is_not_found() -> None:
+def test_an_unknown_module_is_not_found() -> None:
     with pytest.raises(ModuleNotFoundError, match=r"broker\.hub\.nowhere"):
         import_module("broker.hub.nowhere")
