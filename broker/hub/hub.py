@@ -27,7 +27,6 @@ from broker.errors import BindError, ConfigError, TicketError, Unreachable
 from broker.hub.addresses import resolve_addresses, watch_addresses
 from broker.hub.cluster.joining import join_cluster
 from broker.hub.cluster_state import Cluster
-from broker.hub.groups.handler import NEEDS_SHARED_STORE
 from broker.hub.metrics.metrics import HubGauges, HubMetrics
 from broker.hub.relay_watch import RelayWatch
 from broker.hub.replication.coordination import replicating
@@ -409,7 +408,11 @@ class Hub:
                 key="join",
             )
         if has_local_groups:
-            raise ConfigError(f"this hub has consumer groups, and {NEEDS_SHARED_STORE}", key="join")
+            raise ConfigError(
+                "this hub has consumer groups, which in a cluster need a shared Redis store\n"
+                "give all hubs one Redis as their store.engine, or delete this hub's consumer groups",
+                key="join",
+            )
         own = Ticket(node_id=self.node_id, addrs=tuple(endpoint.addrs()), relays=tuple(config.relays))
         detail = await join_cluster(endpoint, ticket, own)
         return Cluster.from_message(config.data, self.node_id, detail)

@@ -68,7 +68,8 @@ __all__ = ["Factories", "HubRouter"]
 
 
 class Factories(NamedTuple):
-    """Constructors of the hub's state machines, and its signature check. The simulator passes instrumented ones."""
+    """The constructors of the hub's state machines, and the function that verifies signed gossip messages, gathered so
+    that they can be replaced. The simulator passes instrumented ones."""
 
     calls: Callable[..., CallTable] = CallTable
     ring: Callable[..., Ring] = Ring
@@ -78,7 +79,8 @@ class Factories(NamedTuple):
 
 
 class HubRouter(Router):
-    """The router of a complete hub, which exposes the main components as attributes.
+    """Builds and connects all components of a hub, and routes the transport's messages to them. The main components are
+    exposed as attributes.
 
     Args:
         transport: Carries all connections.

@@ -292,5 +292,5 @@ async def test_only_the_known_fields_of_a_peers_error_are_logged(caplog: pytest.
         peer.say("hub.error", {"code": "UNKNOWN_TYPE", "message": "what is that?", "about": quoted})
         peer.say("hub.error", "a secret")
         await until(lambda: caplog.text.count("p says") == 2)
-        assert "p says UNKNOWN_TYPE: what is that?" in caplog.text
+        assert "p reports the error UNKNOWN_TYPE: what is that?" in caplog.text
         assert "a secret" not in caplog.text

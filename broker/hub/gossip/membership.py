@@ -258,7 +258,7 @@ class SwarmMembership:
         """Return the connections from which the hub can request a publisher's missing events: the publisher, gossip
         swarm members and other hubs.
 
-        The publisher is None unless it is connected and holds the sequence. Members are listed only in that case.
+        If the publisher is connected and holds those events, no members are listed. Otherwise the publisher is None.
         """
         sessions = self._context.sessions
         peer = self._state.publishers.get(key)

@@ -41,17 +41,17 @@ _NODE_ID: Final = re.compile(r"[0-9a-fA-F]{64}")
 
 
 class _DialTarget:
-    """The dial state of one NodeId that the hub keeps connected."""
+    """The state of the hub's outgoing connection to one NodeId, which it redials whenever the connection ends."""
 
     __slots__ = ("attempts", "conn", "failure", "ticket", "timer", "token")
 
     def __init__(self, ticket: Ticket) -> None:
         self.ticket = ticket
         self.token = 0
-        """The token of the latest dial attempt; failures of earlier attempts are ignored."""
+        """The id of the hub's latest attempt to dial this peer; failures of earlier attempts are ignored."""
         self.attempts = 0
         self.conn: int | None = None
-        """The id of the resulting connection, once the peer has registered."""
+        """The id of the connection that the hub has dialled to this peer; None until the peer has registered."""
         self.failure: str | None = None
         self.timer: Timer | None = None
 
@@ -128,14 +128,16 @@ class Dialler(Component):
         return True
 
     def slow_down(self, node_id: str, slow: bool) -> None:
-        """Set whether a hub is dialled only every `BACKOFF_MOST` seconds, because the connection would be refused."""
+        """Set whether another hub is redialled only every `MAX_BACKOFF` seconds, because the connection would be
+        refused."""
         if slow:
             self._slowed.add(node_id)
         else:
             self._slowed.discard(node_id)
 
     def rows(self) -> list[dict[str, Any]]:
-        """Return one listing row for each dial target, with its connection status, last failure and addresses."""
+        """Return one listing row for each peer that the hub dials, with its connection status, last failure and
+        addresses."""
         return [
             {
                 "node_id": node_id,
@@ -148,7 +150,7 @@ class Dialler(Component):
         ]
 
     def stop(self) -> None:
-        """Cancel all pending retries and save the address book."""
+        """Cancel all pending dial retries, and save the address book of dialled peers."""
         self._stopped = True
         for dialled in self._targets.values():
             self._cancel_retry(dialled)
@@ -201,7 +203,7 @@ class Dialler(Component):
         self._schedule_retry(delay, dialled)
 
     def _record_address(self, dialled: _DialTarget) -> None:
-        """Save the address at which a target answered, so that it is tried first next time."""
+        """Save the address at which a dialled peer answered, so that it is tried first next time."""
         stats = self._transport.stats(dialled.conn) if dialled.conn is not None else None
         if stats is not None and stats.path == "direct" and stats.remote_addr:
             self.book.learn(Ticket(dialled.ticket.node_id, (stats.remote_addr,)))

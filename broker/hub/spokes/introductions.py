@@ -39,17 +39,17 @@ __all__ = ["GRANT_SECONDS", "Introductions"]
 log = logging.getLogger("broker.hub")
 
 GRANT_SECONDS: Final = 120.0
-"""Lifetime of a grant in seconds. It limits both how long direct calls work without a hub, and how long a spoke that no
-hub can reach keeps serving a banned caller."""
+"""Lifetime in seconds of a grant: the hub's signed permission for one spoke to call another directly. It limits both
+how long direct calls work without a hub, and how long a spoke that no hub can reach keeps serving a banned caller."""
 ANSWER_TIMEOUT: Final = 5.0
-"""Seconds that the callee has to accept or refuse an introduction."""
+"""Seconds that a spoke has to accept or refuse another spoke's request for a direct connection."""
 MAX_PENDING: Final = 1_000
-"""Maximum number of introductions that wait for the callee's reply."""
+"""Maximum number of requests for a direct connection between spokes that wait for the callee's reply."""
 MAX_GRANTS: Final = 20_000
-"""Maximum number of unexpired grants that the hub tracks."""
+"""Maximum number of unexpired grants (signed permissions for direct calls between spokes) that the hub tracks."""
 MAX_REPORTED_PEERS: Final = 256
-"""Maximum number of direct peers that a reconnecting spoke may report. They are stored with its session and do not
-count towards `MAX_GRANTS`."""
+"""Maximum number of directly connected spokes that a spoke may report when it reconnects to the hub. They are stored
+with its session and do not count towards `MAX_GRANTS`."""
 _INPUT_SCHEMA: Final = {
     "type": "object",
     "properties": {
@@ -62,7 +62,8 @@ _INPUT_SCHEMA: Final = {
 
 
 class _IntroductionRefused(Exception):
-    """An introduction was refused. ``reason`` is the metric label, and ``error`` is sent to the caller."""
+    """Raised when the hub refuses a spoke's request for a direct connection to another spoke. ``reason`` is the metric
+    label, and ``error`` is sent to the caller."""
 
     def __init__(self, reason: str, error: CallError) -> None:
         super().__init__(str(error))
@@ -71,7 +72,8 @@ class _IntroductionRefused(Exception):
 
 @dataclass(slots=True)
 class _PendingIntroduction:
-    """An introduction that was sent to the callee and waits for its reply."""
+    """A spoke's request for a direct connection, which the hub has passed to the callee and which waits for
+    its reply."""
 
     caller: str
     callee: Session
@@ -85,12 +87,12 @@ class _PendingIntroduction:
 class _IssuedGrant:
     operations: frozenset[str]
     expires_at: float
-    """The time at which the grant expires, in monotonic seconds."""
+    """The monotonic time at which the caller's permission to call the other spoke directly expires."""
 
 
 class Introductions(Component):
-    """The hub component that introduces spokes to each other and revokes their grants. ``sign`` signs with the hub's
-    key."""
+    """The hub component that sets up direct connections between spokes: it exchanges their addresses, and issues and
+    revokes signed permissions to call (grants). ``sign`` signs with the hub's key."""
 
     def __init__(
         self,
@@ -110,7 +112,8 @@ class Introductions(Component):
         self._sign = sign
         self._pending: dict[str, _PendingIntroduction] = {}
         self._grants: dict[tuple[str, str], _IssuedGrant] = {}
-        """The issued grants, by the NodeIds of (caller, callee)."""
+        """The permissions for direct calls between spokes that the hub has issued, by the NodeIds of
+        (caller, callee)."""
         self.controls = {"hub.introduced": self._on_introduced}
         description = "get another spoke's addresses and a grant to call it directly"
         operations.add("hub.introduce", description, self._introduce, kind="mutation", input_schema=_INPUT_SCHEMA)
@@ -126,7 +129,8 @@ class Introductions(Component):
             raise refusal.error from None
 
     def introduce_for_shortcut(self, caller: Session, callee: Session, request: ShortcutRequest) -> Future[Any]:
-        """Start an introduction for an automatic direct connection, and return a future for the caller's half of it."""
+        """Ask the callee to accept an automatic direct connection from the caller. Return a future for what the caller
+        needs to connect: the callee's addresses and a signed permission to call it."""
         try:
             _, addresses = _parse_input({"spoke": callee.node_id, "addrs": request.addrs, "relays": request.relays})
             return self._ask_callee(caller.node_id, callee, addresses, shortcut=True)
@@ -211,8 +215,8 @@ class Introductions(Component):
         return {"addrs": addrs, "relays": list(addresses.relays)}
 
     def _on_introduced(self, session: Session, detail: Any) -> None:
-        """Handle ``hub.introduced``: a callee's reply to an introduction, or a reconnected spoke's list of direct
-        peers."""
+        """Handle ``hub.introduced``: a spoke's reply to a request for a direct connection, or a reconnected spoke's
+        list of the spokes it is directly connected to."""
         message = IntroducedMessage.read(detail)
         if message.peers is not None:
             reported = message.peers[:MAX_REPORTED_PEERS]
@@ -261,13 +265,15 @@ class Introductions(Component):
     # Revocation.
 
     def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
-        """Fail the introductions that wait for the disconnected spoke's reply. Its existing grants stay valid."""
+        """Fail the requests for direct connections that wait for the disconnected spoke's reply. Its existing
+        permissions for direct calls stay valid."""
         for ref in [ref for ref, pending in self._pending.items() if pending.callee is session]:
             message = f"{session.name} disconnected before it answered"
             self._conclude(ref, "not_here", ExecutionFailed(message, retryable=True))
 
     def on_access_changed(self, sessions: Sequence[Session]) -> None:
-        """Revoke the grants and direct connections that the changed access rules no longer allow."""
+        """Revoke the permissions for direct calls between spokes, and end the direct connections, that the changed
+        access rules no longer allow."""
         admission, now = self._admission, self._clock.monotonic()
         # Evaluated lazily, because revoking a node also removes its other grants.
         left = (one for one in list(self._grants.items()) if one[0] in self._grants)
@@ -284,7 +290,8 @@ class Introductions(Component):
             self._watch_peers(session, session.introduced)
 
     def revoke_node(self, node_id: str, reason: str) -> None:
-        """Revoke all grants that involve ``node_id``, and tell its direct peers to disconnect from it."""
+        """Revoke all permissions for direct calls from or to ``node_id``, and tell the spokes that are directly
+        connected to it to disconnect."""
         for caller, callee in [pair for pair in self._grants if node_id in pair]:
             self._revoke_grant(caller, callee, reason)
         for session in self._sessions.values():
@@ -300,7 +307,8 @@ class Introductions(Component):
                     self._sessions.send(peer, "hub.introduce", {"id": other, "grant": None, "reason": reason})
 
     def _watch_peers(self, session: Session, others: Iterable[str]) -> None:
-        """Record a spoke's direct peers, and tell it to disconnect from those that are not admitted.
+        """Record which spokes a spoke is directly connected to, and tell it to disconnect from those that the hub does
+        not admit.
 
         This covers introductions made by another hub or before a restart. Both ends report each other when they
         reconnect, so only the reporting spoke is told.

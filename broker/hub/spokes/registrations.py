@@ -155,8 +155,8 @@ class Registrations(Component):
         self._sessions.send(session.peer, "hub.register", detail if invite is None else {**detail, "invite": invite})
 
     def update_operations(self, session: Session) -> None:
-        """Enter a spoke's operations in the call table, as far as permissions and limits allow, and report the rest to
-        it."""
+        """Make the RPC operations that a spoke has registered callable, as far as its permissions and the limits allow.
+        The spoke is told of those that are refused."""
         registration, grant = session.registration, session.grant
         allowed = tuple(one for one in registration.operations if grant.may("offer", one.id))
         if len(allowed) < len(registration.operations):
@@ -172,4 +172,6 @@ class Registrations(Component):
 def _on_peer_error(session: Session, detail: Any) -> None:
     # Log only the known fields: a dialled peer was sent a secret, and may quote the message that held it.
     error = HubError.read_leniently(detail)
-    log.warning("%s says %s: %s", session.name, error.code[:MAX_ERROR_CHARS], error.message[:MAX_ERROR_CHARS])
+    log.warning(
+        "%s reports the error %s: %s", session.name, error.code[:MAX_ERROR_CHARS], error.message[:MAX_ERROR_CHARS]
+    )

@@ -28,21 +28,23 @@ from broker.protocol.shortcuts import SHORTCUT, CallReport, ShortcutRequest
 __all__ = ["ShortcutGrants"]
 
 MAX_CALLEES: Final = 64
-"""Maximum number of shortcuts of one caller; the least recently renewed one is evicted."""
+"""Maximum number of automatic direct connections (shortcuts) from one calling spoke; the least recently renewed one is
+evicted."""
 MAX_REPORTABLE_OPERATIONS: Final = 4_096
-"""Maximum number of operations on which one caller may report calls; those of the oldest shortcuts are evicted."""
+"""Maximum number of operations for which one spoke may report its direct calls to the hub's metrics; those of its
+oldest direct connections are evicted."""
 HUB_ENFORCED_LIMITS: Final = (
     "calls_in_flight",
     "calls_in_flight_per_node",
     "calls_in_flight_per_peer",
     "max_frame_bytes",
 )
-"""The keys of ``[limits]`` that disable shortcuts when they are below their defaults, since only the hub
-enforces them."""
+"""The keys of ``[limits]`` that disable automatic direct connections between spokes when they are below their defaults,
+since only the hub enforces them."""
 
 
 class _ShortcutCaller:
-    """The shortcut state of one connection that has been granted at least one shortcut."""
+    """The hub's record of a spoke that may call other spokes over automatic direct connections (shortcuts)."""
 
     __slots__ = ("callees", "in_flight", "reportable")
 
@@ -54,8 +56,8 @@ class _ShortcutCaller:
 
 
 class ShortcutGrants(Component):
-    """The hub component that grants shortcuts and withdraws them. It must be notified of changes after the
-    call table."""
+    """The hub component that allows and withdraws shortcuts: automatic direct connections for calls between spokes. It
+    must be notified of changes after the call table."""
 
     def __init__(
         self, config: HubConfig, sessions: Sessions, calls: CallTable, introductions: Introductions, metrics: HubMetrics
@@ -68,7 +70,8 @@ class ShortcutGrants(Component):
 
     @property
     def in_flight(self) -> int:
-        """The number of calls in flight on shortcuts, according to the callers' latest reports."""
+        """The number of calls in flight on automatic direct connections between spokes, according to the callers'
+        latest reports."""
         return sum(caller.in_flight for caller in self._callers.values())
 
     # Granting.
@@ -98,7 +101,9 @@ class ShortcutGrants(Component):
             or not self._only_session(session.node_id)
             or not self._exclusive_operations(callee.node_id)
         ):
-            raise ExecutionFailed("the operation must have exactly one provider, another spoke that accepts shortcuts")
+            raise ExecutionFailed(
+                "the operation must have exactly one provider, another spoke that accepts automatic direct connections"
+            )
         return callee
 
     def _on_introduced(self, session: Session, identity: dict[str, Any], ref: str, answer: Future[Any]) -> None:
@@ -127,8 +132,8 @@ class ShortcutGrants(Component):
         return next(iter(sessions.values())) if len(sessions) == 1 else None
 
     def _exclusive_operations(self, node_id: str) -> frozenset[str]:
-        """Return the non-streaming operations that only ``node_id`` provides, or none if it does not accept
-        shortcuts."""
+        """Return the non-streaming operations that only ``node_id`` provides, or none if it does not accept automatic
+        direct connections."""
         callee = self._only_session(node_id)
         if callee is None or callee.closing or SHORTCUT not in callee.registration.capabilities:
             return frozenset()
@@ -141,15 +146,16 @@ class ShortcutGrants(Component):
         self._changed = True
 
     def on_access_changed(self, sessions: Sequence[Session]) -> None:
-        """Withdraw the shortcuts of the spokes whose scopes changed, because their grants carry the old scopes."""
+        """Withdraw the automatic direct connections of callers whose permission scopes changed, because their signed
+        permissions carry the old scopes."""
         self._changed = True
         for session in sessions:
             for callee in self._callers[session.peer].callees if session.peer in self._callers else ():
                 self._restrict(session.peer, callee, frozenset())
 
     def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
-        """Tell the callees of a disconnected caller that it is gone, so that they do not wait for it to resume its
-        calls."""
+        """Tell the spokes that a disconnected caller was calling directly that it is gone, so that they do not wait for
+        it to resume its calls."""
         self._changed = True
         caller = self._callers.pop(session.peer, None)
         for node_id in caller.callees if caller is not None else ():
@@ -177,7 +183,8 @@ class ShortcutGrants(Component):
     # Reports.
 
     def _on_call_report(self, session: Session, detail: Any) -> None:
-        """Record a ``hub.called`` report in the metrics.
+        """Add to the hub's metrics the calls that a spoke reports (``hub.called``) having made over an automatic direct
+        connection, or shortcut.
 
         It is trusted only for operations to which the caller had a shortcut: it could have made those calls through the
         hub too.
@@ -192,7 +199,8 @@ class ShortcutGrants(Component):
 
 
 def _strict_limit(config: HubConfig) -> str | None:
-    """Return the config key of a call limit that is below its default and so disables shortcuts, or None."""
+    """Return the config key of a call limit that is below its default and so disables automatic direct connections
+    between spokes, or None."""
     if config.calls.max_timeout < CallsConfig().max_timeout:
         return "calls.max_timeout"
     defaults = LimitsConfig()

@@ -42,11 +42,12 @@ __all__ = [
 ]
 
 INCARNATION_RECORD: Final = ("marks", "life")
-"""Kind and key of the stored record that holds the hub's incarnation id and watermark state."""
+"""Kind and key of the stored record that holds the id of the hub's unbroken history (incarnation id) and the state of
+its resume counter (watermark)."""
 
 
 class StoreLost(StoreError):
-    """The engine has lost data that it had confirmed.
+    """Raised when a storage engine has lost data that it had confirmed as committed.
 
     `StoreEngine.write` raises it once. The hub then writes its whole `StoreState` again, and reports the events that it
     cannot find as lost.
@@ -81,20 +82,22 @@ class StoredRun(NamedTuple):
 
     @property
     def end(self) -> int:
-        """The topic index after the run's last event."""
+        """The position in the topic's log just after the last of these events."""
         return self.start + self.events
 
     @property
     def last(self) -> int:
-        """The sequence number of the run's last event."""
+        """The publisher's sequence number of the last of these stored events."""
         return self.first + self.events - 1
 
     def loss_reason(self, now: float) -> str:
-        """Return why the run cannot be delivered, "expired" or "damaged", or an empty string if it can."""
+        """Return why these stored events cannot be delivered, "expired" or "damaged", or an empty string if
+        they can."""
         return "expired" if 0 < self.expires <= now else "" if self.frames else "damaged"
 
     def from_index(self, index: int) -> StoredRun:
-        """Return the run without its events before a topic index, which must be less than ``end``."""
+        """Return these stored events without those before position ``index`` in the topic's log, which must be less
+        than ``end``."""
         if (cut := index - self.start) <= 0:
             return self
         return self._replace(start=index, first=self.first + cut, events=self.events - cut, frames=self.frames[cut:])
@@ -135,7 +138,8 @@ class SequenceRow(NamedTuple):
 
 @dataclass(slots=True)
 class StoreState:
-    """Everything in a store except the events themselves.
+    """Everything that the hub's store holds except the events themselves: topic metadata, publishers' sequence number
+    ranges, and key-value records.
 
     ``sequences`` are keyed by topic, publisher and epoch. ``records``, keyed by kind and key, are JSON values that the
     hub's components need after a restart.
@@ -154,11 +158,13 @@ class WriteBatch:
     """
 
     deleted: set[str] = field(default_factory=set)
-    """Topics to delete, together with their runs and sequences."""
+    """The topics that this transaction deletes, with all their events and publishers' sequence numbers."""
     cuts: dict[str, int] = field(default_factory=dict)
-    """By topic, an index on a boundary between runs. The runs before it are deleted."""
+    """By topic, the log position before which this transaction deletes the stored events. It always lies on a boundary
+    between stored rows."""
     topics: dict[str, TopicRow] = field(default_factory=dict)
-    """Topic rows to write, including one for every topic that appears in ``runs``, ``cuts`` or ``sequences``."""
+    """The topic metadata that this transaction writes, by topic. Every topic that appears in ``runs``, ``cuts`` or
+    ``sequences`` is included."""
     runs: list[StoredRun] = field(default_factory=list)
     sequences: dict[tuple[str, str, str], SequenceRow | None] = field(default_factory=dict)
     records: dict[tuple[str, str], bytes | None] = field(default_factory=dict)
@@ -168,22 +174,25 @@ class StoreReader(Protocol):
     """The read operations of a `StoreEngine`."""
 
     def read(self, topic: str, index: int, max_bytes: int) -> list[StoredRun]:
-        """Return a topic's whole runs that end after ``index``, in order, until they total ``max_bytes`` or number some
-        hundreds."""
+        """Read a topic's stored events from log position ``index`` on, as whole rows in order. The first row may begin
+        before ``index``. Reading stops when the rows total ``max_bytes`` or number some hundreds."""
 
     def find(self, topic: str, publisher: str, epoch: str, first: int, max_bytes: int) -> list[StoredRun]:
-        """Return the runs of one sequence whose last sequence number is at least ``first``, limited as in `read`."""
+        """Read the stored events of one publisher and epoch on a topic, as whole rows, from the row that reaches
+        sequence number ``first``. The size is limited as in `read`."""
 
     def oldest(self, topic: str, index: int, count: int) -> list[StoredRun]:
-        """Return a topic's first ``count`` runs that end after ``index``, without their frames."""
+        """Return the headers, without the events' frames, of a topic's first ``count`` stored rows that end after log
+        position ``index``."""
 
     def free_space(self, reserve: int) -> int | None:
-        """Return the free bytes beyond ``reserve``, negative if there are fewer. None if the engine cannot tell, or
-        if deleting events would free nothing for now."""
+        """Return the free bytes on the store's disk beyond ``reserve``, negative if there are fewer. None if the engine
+        cannot tell, or if deleting events would free nothing for now."""
 
 
 class StoreEngine(StoreReader, Protocol):
-    """A storage engine. Every failure is a StoreError, and the next call retries (see tests/hub/store/contract.py)."""
+    """The interface of a storage backend for the hub's events and records: SQLite, Redis or memory. Every failure is a
+    StoreError, and the next call retries (see tests/hub/store/contract.py)."""
 
     persistent: bool
     """Whether the stored data survives the end of the process."""
@@ -192,19 +201,20 @@ class StoreEngine(StoreReader, Protocol):
         """Open the store, and return everything in it except the events."""
 
     def write(self, batch: WriteBatch) -> None:
-        """Commit a batch atomically. Once this returns, the batch survives a power cut."""
+        """Commit a transaction to the store atomically. Once this returns, it survives a power cut."""
 
     def close(self) -> None: ...
 
 
 def pack(run: StoredRun) -> bytes:
-    """Serialise a run's frames for storage: a CRC-32, the frame lengths, and the frames."""
+    """Serialise a group of consecutive events for storage: a CRC-32, the frame lengths, and the frames."""
     body = b"".join([struct.pack(f"<{run.events}I", *map(len, run.frames)), *run.frames])
     return _crc(run, body) + body
 
 
 def unpack(run: StoredRun, packed: bytes) -> StoredRun:
-    """Return the run with the frames that `pack` serialised, or with no frames if the checksum does not match."""
+    """Decode the bytes from `pack`, and return ``run`` with those event frames, or with none if the checksum does not
+    match."""
     if packed[:4] != _crc(run, memoryview(packed)[4:]):
         return run._replace(frames=[])
     ends = accumulate(struct.unpack_from(f"<{run.events}I", packed, 4), initial=4 + 4 * run.events)

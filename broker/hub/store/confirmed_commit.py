@@ -24,7 +24,8 @@ class ConfirmedCommitFile:
         self._path = directory / FILE
 
     def read(self) -> int | None:
-        """Return the recorded commit number: 0 if the file does not exist, and None if it is damaged."""
+        """Return the number of the last commit that Redis confirmed: 0 if the file does not exist, and None if it is
+        damaged."""
         try:
             text = self._path.read_bytes().strip()
         except FileNotFoundError:

@@ -16,9 +16,10 @@ from broker.hub.store import StoredRun, unpack
 __all__ = ["copy_intact_rows", "intact_runs", "is_corrupt", "is_damage"]
 
 CHUNK_ROWS: Final = 4_096
-"""Number of row ids that one statement copies when a damaged file is rebuilt."""
+"""Number of row ids that one SQL statement copies when a damaged SQLite store is rebuilt."""
 ROW_TYPES: Final = (str, int, str, str, int, int, int, int, int | float, int | float)
-"""The Python types of the columns of ``run``, without ``frames``."""
+"""The expected Python types of the columns of the SQLite event table ``run``, without ``frames``, used to detect
+damaged rows."""
 
 
 def is_corrupt(error: BaseException) -> bool:
@@ -27,15 +28,18 @@ def is_corrupt(error: BaseException) -> bool:
 
 
 def is_damage(error: BaseException) -> bool:
-    """Return whether an error comes from the file's content: a page, its header, or text that is not UTF-8."""
+    """Return whether an SQLite error is caused by a damaged database file: a bad page, a bad header, or text that is
+    not UTF-8."""
     code = getattr(error, "sqlite_errorcode", None)  # Python's own error about text has none
     return is_corrupt(error) or (isinstance(error, sqlite3.DatabaseError) and code in (None, sqlite3.SQLITE_NOTADB))
 
 
 def intact_runs(db: sqlite3.Connection, where: str, values: tuple[Any, ...], *, frames: bool) -> Iterator[StoredRun]:
-    """Yield the runs that a condition selects, one query for each, without those whose row is unreadable.
+    """Yield the rows of stored events that an SQL condition selects, skipping unreadable ones. Each row takes a query
+    of its own.
 
-    The condition must use one index only. Raises sqlite3.DatabaseError if that index is damaged."""
+    The condition must use one index only. Raises sqlite3.DatabaseError if that index is damaged.
+    """
     with contextlib.closing(db.execute(f"SELECT rowid FROM run WHERE {where}", values)) as rowids:
         for (rowid,) in rowids:
             row = _columns(db, "topic, next, author, epoch, last, events, size, mark, at, expires", rowid)
@@ -58,8 +62,8 @@ def _columns(db: sqlite3.Connection, columns: str, rowid: int) -> Any:
 
 
 def copy_intact_rows(damaged: Path, db: sqlite3.Connection) -> None:
-    """Fill an empty store from a damaged one. Only runs may be left out: damage to another table raises
-    sqlite3.DatabaseError."""
+    """Copy the readable rows of a damaged SQLite store into an empty one. Only rows of events may be left out: damage
+    to another table raises sqlite3.DatabaseError."""
     db.execute("ATTACH ? AS damaged", (f"{damaged.resolve().as_uri()}?mode=ro",))
     for table in ("topic", "sequence", "record"):
         db.execute(f"INSERT INTO main.{table} SELECT * FROM damaged.{table} WHERE true")  # WHERE: builds new indexes
@@ -82,8 +86,8 @@ def _max_rowid(db: sqlite3.Connection) -> int:
 
 
 def _copy_runs(db: sqlite3.Connection, begin: int, end: int) -> None:
-    """Copy a range of row ids from the damaged file, halving the range on failure until the unreadable rows are
-    isolated."""
+    """Copy the event rows with ids from ``begin`` to before ``end`` out of a damaged SQLite file, halving the range on
+    failure until the unreadable rows are isolated."""
     # A range is read up to the row after it, which may be unreadable.
     where, values = ("rowid = ?", [begin]) if end - begin == 1 else ("rowid >= ? AND rowid < ?", [begin, end])
     try:

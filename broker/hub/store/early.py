@@ -1,4 +1,5 @@
-"""Stores early events: those that wait behind a gap that only another hub can fill (hub/gossip/swarm.py).
+"""Stores *early events*: those that arrived ahead of missing ones which only another hub can supply
+(hub/gossip/swarm.py).
 
 They have no topic index yet, but their publisher must not have to wait for that hub. So they are stored as records
 until the ring accepts them.
@@ -18,21 +19,22 @@ from broker.protocol.topics.retention import ttl_of
 __all__ = ["EARLY_RECORDS", "EarlyEvents", "append_early_events"]
 
 EARLY_RECORDS: Final = "early"
-"""Kind of the stored records that hold early events."""
+"""Kind of the stored records that hold events which arrived out of order and wait for missing earlier ones."""
 
 Key = tuple[str, str]
 
 
 class EarlyEvents:
-    """Stores one topic's events that wait behind a gap. Their number is bounded by what the topic's swarm
-    holds back."""
+    """Stores one topic's events that arrived out of order and wait for missing earlier ones. Their number is bounded by
+    what the topic's gossip swarm holds back."""
 
     def __init__(self, store: TopicStore, topic: str) -> None:
         self._store, self._topic = store, topic
         self._seqs: dict[Key, deque[int]] = {}
 
     def put(self, events: Iterable[tuple[Key, int, bytes]]) -> None:
-        """Store events, given as ((publisher, epoch), seq, frame) in the order of their sequence numbers."""
+        """Store events that wait for missing earlier ones, given as ((publisher, epoch), seq, frame) in the order of
+        their sequence numbers."""
         for key, seq, frame in events:
             self._seqs.setdefault(key, deque()).append(seq)
             self._store.put(
@@ -40,8 +42,9 @@ class EarlyEvents:
             )
 
     def discard_through(self, key: Key, newest: int) -> None:
-        """Delete a sequence's records up to ``newest``. The ring must have accepted those events in this turn of the
-        event loop, so that both changes are in one commit."""
+        """Delete the stored out-of-order events of one (publisher, epoch) up to sequence number ``newest``. The topic's
+        ring buffer must have accepted those events in this turn of the event loop, so that both changes are in one
+        commit."""
         seqs = self._seqs.get(key)
         while seqs and seqs[0] <= newest:
             self._store.put(EARLY_RECORDS, self._record_key(key, seqs.popleft()), None)
@@ -53,8 +56,8 @@ class EarlyEvents:
 
 
 def append_early_events(opened: OpenedStore, store: TopicStore, watermark: int) -> None:
-    """At startup, append the events that were still waiting behind a gap to their topics, after ``watermark``. The
-    events in the gap are lost."""
+    """At startup, append to their topics' logs the stored events that were still waiting for missing earlier ones,
+    which now count as lost. The appended events are stamped with ``watermark``."""
     engine, _, state = opened
     batch, now = WriteBatch(), store.now()
     for name, (topic, publisher, epoch, seq, text, at) in sorted(

@@ -81,7 +81,8 @@ class MemoryStore:
 
 
 def take_bytes(max_bytes: int, runs: Iterable[StoredRun]) -> list[StoredRun]:
-    """Return the first runs up to and including the one that brings their total size to ``max_bytes``."""
+    """Return the first rows of stored events, up to and including the one that brings their total size to
+    ``max_bytes``."""
     found: list[StoredRun] = []
     for run in runs:
         found.append(run)

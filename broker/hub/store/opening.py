@@ -77,8 +77,8 @@ def _create_sqlite_engine(directory: Path) -> StoreEngine:
 
 
 async def wait_until_stored(store: TopicStore) -> None:
-    """Wait until all events and records so far are committed, for at most `FINAL_COMMIT_TIMEOUT`. Return immediately if
-    the store is failing or not persistent."""
+    """Wait until the store has committed everything given to it so far, for at most `FINAL_COMMIT_TIMEOUT`. Return
+    immediately if the store is failing or not persistent."""
     if store.persistent and not store.failure:
         done = asyncio.Event()
         store.when_stored(done.set)

@@ -1,5 +1,5 @@
-"""The retention policies and limits in force: those in the config, and those that have vanished from it since the last
-start.
+"""Determines the retention policies and store limits that apply: those in the config, and those that were removed from
+it since the last start.
 
 A hub that is started without its config must not delete what that config retained. So the store records the settings,
 and a missing one stays in force until the config replaces it; a rule is replaced only by one that is at least as
@@ -31,8 +31,8 @@ Rules = Mapping[str, RetentionPolicy | None]
 
 
 class StoreLimits(NamedTuple):
-    """The limits ``store.bytes``, ``store.free_bytes`` and ``topics.max_topics``. The field names are
-    stored as keys."""
+    """The size limits of the hub's store, from the settings ``store.bytes``, ``store.free_bytes`` and
+    ``topics.max_topics``. The field names are stored as keys."""
 
     bytes: int
     free_bytes: int
@@ -48,9 +48,10 @@ class Policies:
             pattern: RetentionPolicy(**dict(one)) if one else None for pattern, one in config.topics.retention.items()
         }
         self._rules = self._configured
-        """The rules in force by pattern: the configured ones, and the missing ones that still apply."""
+        """The retention rules in force, by topic pattern: the configured ones, and those removed from the config that
+        still apply."""
         self.shortened: Iterable[str] = ()
-        """Stored topics whose policy is, or may be, stricter than at the last start."""
+        """The stored topics whose retention policy is, or may be, stricter than at the hub's last start."""
         last = orjson.loads(state.records.get(SETTINGS_RECORD, b"{}"))
         self.limits = _limits(config, last)
         if "keep" in last:
@@ -63,15 +64,18 @@ class Policies:
         """For the pattern of each retention rule in force, whether the matching topics are stored."""
 
     def record(self) -> dict[str, Any]:
-        """Return the settings in force, as JSON for the next start."""
+        """Return the retention rules and store limits in force, as JSON to store for comparison at the hub's next
+        start."""
         return {"keep": {pattern: one and list(one) for pattern, one in self._rules.items()}, **self.limits._asdict()}
 
     def has_rule(self, topic: str) -> bool:
-        """Return whether a topic's policy is fixed, rather than a default for those who need the topic stored."""
+        """Return whether a topic has an explicit retention policy, from a rule or as one of the hub's own topics,
+        rather than the default one."""
         return topic.startswith("hub.") or _effective_rule(self._rules, topic) is not None
 
     def policy_for(self, topic: str) -> RetentionPolicy | None:
-        """Return a topic's policy, or None if a rule says not to store it. The hub's own topics are always stored."""
+        """Return a topic's retention policy, or None if a rule says not to store it. The hub's own topics are always
+        stored."""
         rule = _effective_rule(self._rules, topic)
         if rule is None or rule in self._configured:
             return self._policy(self._configured, rule, topic)
@@ -88,7 +92,8 @@ class Policies:
         return RetentionPolicy() if topic.startswith("hub.") else self._default
 
     def _compare(self, last: Rules, topics: Iterable[str]) -> None:
-        """Find the stored topics for which the config is stricter than the ``last`` rules, and why."""
+        """Compare the configured retention rules with the ``last`` start's, and warn about stored topics that would now
+        lose events. A rule that was merely removed from the config stays in force."""
         configured, missing, changed = self._configured, Counter[str](), Counter[str]()
         shortened, both = [], {**last, **configured}
         for topic in topics if last != configured else ():
@@ -116,13 +121,15 @@ class Policies:
 
 
 def _effective_rule(rules: Rules, topic: str) -> str | None:
-    """Return the rule that applies to a topic. The hub's own topics need a rule that names and stores them."""
+    """Return the pattern of the retention rule that applies to a topic, or None. The hub's own topics need a rule that
+    names and stores them."""
     rule = matching_rule(rules, topic) if rules else None
     return None if rule and topic.startswith("hub.") and not (rule.startswith("hub.") and rules[rule]) else rule
 
 
 def _limits(config: HubConfig, last: Mapping[str, Any]) -> StoreLimits:
-    """Return the config's limits. One that it does not set is no stricter than at the ``last`` start."""
+    """Return the store's size limits from the config. A limit that the config does not set is no stricter than at the
+    ``last`` start, so that no events are deleted by accident."""
     values = []
     limits = (("store", "bytes", max), ("store", "free_bytes", min), ("topics", "max_topics", max))
     for (section, key, looser), stored_key in zip(limits, StoreLimits._fields, strict=True):
@@ -139,7 +146,7 @@ def _limits(config: HubConfig, last: Mapping[str, Any]) -> StoreLimits:
 
 
 def _loosest(*policies: RetentionPolicy) -> RetentionPolicy:
-    """Return the strictest policy that retains all that any of these does."""
+    """Return the strictest retention policy that keeps every event that any of the given policies keeps."""
     return RetentionPolicy._make(max(bounds) if all(bounds) else 0 for bounds in zip(*policies, strict=True))
 
 

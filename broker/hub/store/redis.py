@@ -48,21 +48,23 @@ T = TypeVar("T")
 
 FORMAT: Final = 1
 HUBS_KEY: Final = "broker:hubs"
-"""Redis key of the set of NodeIds of all hubs that have stored a history."""
+"""Redis key of the set of NodeIds of all hubs that have written to this Redis."""
 LEASE_KEY, COORDINATOR_KEY = "broker:names:lease", "broker:names:dealer"
-"""Redis keys of the group coordinator's lease, and of the NodeId of the hub whose group records are current."""
+"""Redis keys of the lease that makes a hub the consumer group coordinator, and of the NodeId of the hub whose stored
+consumer groups are current."""
 GROUP_RECORDS: Final = "name"
 """Kind of the stored records that hold consumer groups."""
 TERM_RECORD: Final = ("term", "")
-"""Kind and key of the record that holds the coordinator lease's token. A batch with a new token contains all group
-records."""
+"""Kind and key of the stored record that holds the token of the Redis lease which makes this hub the consumer group
+coordinator. A transaction with a new token contains all group records."""
 REPLICATION_TIMEOUT: Final = 5.0
 """Seconds that a commit waits for the Redis replicas to confirm it."""
 MAX_DELETED_TOPICS: Final = 10_000
 """Maximum number of deleted topics that are remembered, to delete them again if Redis rolls back to when
 they existed."""
 MAX_RUNS: Final = 256
-"""Maximum number of runs that one read returns. Redis serves no other client during the read."""
+"""Maximum number of stream entries, each a group of consecutive events, that one read from Redis returns. Redis serves
+no other client during the read."""
 
 _OPEN: Final = f"""#!lua flags=allow-oom
 local format, life, commit = unpack(redis.call('HMGET', KEYS[1], 'format', 'life', 'commit'))
@@ -152,11 +154,12 @@ class History:
         return {name.decode(): _topic(row) for name, row in await self._hash("topics")}
 
     async def end(self, topic: str) -> int:
-        """Return the topic index after a topic's last stored event."""
+        """Return the position in a topic's log just after its last stored event."""
         return _topic(await self._server.execute(("HGET", self.key("topics"), topic))).next
 
     async def snapshot(self, topic: str) -> tuple[TopicRow, dict[tuple[str, str], SequenceRow]]:
-        """Read a topic's row and its sequences atomically."""
+        """Read from Redis, atomically, a topic's metadata and the range of sequence numbers of each of its
+        publishers."""
         row, rows = await self._server.execute(
             script(_SNAPSHOT, [self.key("topics"), self.key("sequences", topic)], topic)
         )
@@ -170,19 +173,19 @@ class History:
         return float(await self._server.execute(("HGET", self.key("records"), orjson.dumps(LOSS_RECORD))) or 0)
 
     async def corrections(self, today: float) -> Corrections:
-        """Return the corrections that translate this hub's stored timestamps to dates, as judged at the
-        date ``today``."""
+        """Return the offsets that correct this hub's stored timestamps for jumps of its system clock, given that the
+        current time is ``today``."""
         record = await self._server.execute(("HGET", self.key("records"), orjson.dumps(JUMPS_RECORD)))
         return Corrections(orjson.loads(record or b"[]"), today)
 
     async def read(self, topic: str, index: int, max_bytes: int | None, count: int = MAX_RUNS) -> list[StoredRun]:
-        """Return up to ``count`` runs of a topic that end after ``index``. If ``max_bytes`` is None, omit
-        their frames."""
+        """Read up to ``count`` stream entries of a topic's events that end after log position ``index``. If
+        ``max_bytes`` is None, omit their frames."""
         return await self._runs(topic, str(index + 1), b"", max_bytes, count)
 
     async def find(self, topic: str, publisher: str, epoch: str, first: int, max_bytes: int | None) -> list[StoredRun]:
-        """Return the runs of one sequence from the number ``first`` on. If ``max_bytes`` is None, return only the first
-        run, without frames."""
+        """Read the stored events of one publisher and epoch from sequence number ``first`` on. If ``max_bytes`` is
+        None, return only the header of the first stream entry."""
         sequence = orjson.dumps([publisher, epoch])
         return await self._runs(
             topic, b"[%b%020d" % (sequence, first), sequence, max_bytes, MAX_RUNS if max_bytes else 1
@@ -191,8 +194,8 @@ class History:
     async def _runs(
         self, topic: str, begin: str | bytes, sequence: bytes, max_bytes: int | None, count: int
     ) -> list[StoredRun]:
-        """Read runs from Redis, skipping entries with a damaged header. Those leave gaps, which are
-        reported as lost."""
+        """Read stream entries of a topic's events from Redis, skipping those with a damaged header. Those leave gaps,
+        which are reported as lost."""
         runs: list[StoredRun] = []
         while True:
             size = max_bytes - sum(run.size for run in runs) if max_bytes else ""
@@ -222,17 +225,18 @@ class RedisStore:
         self._history, self._commit_file = History(self._server, hub), commit_file
         self._loop = asyncio.SelectorEventLoop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="broker-redis", daemon=True)
-        """Runs a private event loop, because an engine's methods block and the Redis client is asynchronous."""
+        """The thread that runs the Redis client's private event loop, because a storage engine's methods block and that
+        client is asynchronous."""
         self._thread.start()
         self._incarnation = self._confirmed = self._attempted = 0
         self._sizes: dict[str, int] = {}
         self._deleted: deque[tuple[int, str]] = deque(maxlen=MAX_DELETED_TOPICS)
         self._rewrite_all = False
-        """Whether the next batch holds the hub's whole state, because Redis has lost confirmed commits."""
+        """Whether the next transaction rewrites the hub's whole state, because Redis has lost confirmed commits."""
         self._term = ""
         self.token = ""
-        """The lease token while this hub is the group coordinator, set from the hub's event loop. Group records of any
-        other term are not written."""
+        """The token of the Redis lease that makes this hub the consumer group coordinator; empty if it is not. It is
+        set from the hub's event loop. Group records made under any other token are not written."""
 
     def load(self) -> StoreState:
         try:
@@ -256,7 +260,8 @@ class RedisStore:
         return self._run(self._history.read(topic, index, None, count))
 
     def free_space(self, reserve: int) -> None:
-        """Return None. Redis's memory is shared with other clients, so no events are deleted early to free it."""
+        """Return None, for unknown free space: Redis's memory is shared with other clients, so no events are deleted
+        early to free it."""
 
     def close(self) -> None:
         if not self._loop.is_closed():
@@ -368,7 +373,7 @@ class RedisStore:
         yield from (_put(names, pair, value) for pair, value in batch.records.items() if pair[0] == GROUP_RECORDS)
 
     async def _commit(self, command: Command) -> Any:
-        """Run a command, and return its result once neither a power cut nor a failover would undo it.
+        """Run a Redis command, and return its result once neither a power cut nor a failover would undo it.
 
         The durability settings are checked every time, because the connection may now lead to a different server.
         """
@@ -399,7 +404,8 @@ def _put(key: str, pair: tuple[str, str], value: bytes | None) -> Command:
 
 
 def _decode_run(topic: str, entry_id: bytes, head: bytes, packed: bytes) -> StoredRun | None:
-    """Return the run of a stream entry, or None if its head is damaged."""
+    """Decode a Redis stream entry into the consecutive events that it holds, or return None if its header
+    is damaged."""
     try:
         run = StoredRun._make([topic, *orjson.loads(head), []])
     except (ValueError, TypeError):

@@ -27,22 +27,24 @@ T = TypeVar("T")
 CHECK_INTERVAL: Final = 1.0
 """Seconds between retention checks, and so the time for which a topic may exceed its limits."""
 MAX_TOPICS_PER_STEP, MAX_RUNS_PER_STEP = 16, 200
-"""Maximum topics, and runs per topic, that one retention step reads, so that commits do not wait long behind it."""
+"""Maximum number of topics, and of stored rows per topic, that one check for events to delete reads, so that commits do
+not wait long behind it."""
 MIN_RETAINED_BYTES: Final = 64 << 20
-"""Bytes of events that are retained however full the disk is. Deleting so little would not help."""
+"""Bytes of stored events that the hub keeps however full the disk is. Deleting so little would not help."""
 MAX_SLEEP: Final = 10.0
-"""Maximum seconds between retention steps while any event is stored, so that an idle hub records a jump of
-the clock."""
+"""Maximum seconds between checks for stored events to delete while there are any, so that even an idle hub notices a
+jump of the system clock."""
 REPORT_INTERVAL: Final = 60.0
-"""Seconds between log lines about deleted events."""
+"""Minimum seconds between log warnings about stored events that retention has deleted."""
 MAX_REPORTED: Final = 5
 """Maximum number of topics or consumer groups that one log line about deleted events lists."""
 MANY_EVENTS, LARGE_SHARE = 1_000, 0.1
-"""Events found too old at a start are logged from this count, or from this share of all stored events."""
+"""The number of events, or share of all stored events, from which the hub warns that it deleted them at its start
+because they were too old."""
 
 
 class _Store(Protocol):
-    """The members of `broker.hub.store.topic_store.TopicStore` that retention uses."""
+    """The attributes and methods of `broker.hub.store.topic_store.TopicStore` that the deletion of old events needs."""
 
     topics: dict[str, StoredTopic]
     limits: StoreLimits
@@ -69,29 +71,33 @@ class Retention:
     ) -> None:
         self._store, self._max_bytes, self._clock = store, max_bytes, clock
         self._shortened = set(shortened)
-        """Topics whose policy may have become stricter, until each has been trimmed to it. Their deletions
-        are logged."""
+        """The topics whose retention policy may have become stricter at this start, until each has been trimmed to it.
+        Their deletions are logged."""
         self._unreported = Counter[str]()
-        """Deleted events that the operator may not expect, by topic and reason."""
+        """Counts of deleted events that the operator may not expect and that are still to be logged, by topic and
+        reason."""
         self._unacknowledged = Counter[str]()
         """Deleted events that a consumer group had not acknowledged, by group; not logged yet."""
         self._unchecked = set(stored)
-        """Topics whose events from before the start have not all been checked yet."""
+        """The topics whose events from before the hub's start have not all been checked against their retention policy
+        yet."""
         self._overdue = Counter[str]()
-        """Events that were too old or had expired at the start, by topic and reason."""
+        """Counts of stored events that were deleted because they were already too old or expired when the hub started,
+        by topic and reason."""
         self._stored_at_start = sum(row.next - row.first for row in stored.values())
         self._report_at = 0.0
         self.alarm = Alarm(clock, self._step)
         self._soon: dict[str, None] = {}
         self._later: list[tuple[float, str]] = []
-        """A heap of (time, topic): when each topic's oldest run becomes too old or expires."""
+        """A heap of (time, topic): when each topic's oldest stored events become too old or expire."""
         self._due: dict[str, float] = {}
-        """The current check time of each topic. Entries of ``_later`` that differ from it are stale."""
+        """The time of each topic's next retention check. Entries of the heap ``_later`` that differ from it
+        are stale."""
         self._reading = False
         self._excess_bytes = 0
         """Bytes that must still be deleted because the store is out of space."""
         self.removed = Counter[str]()
-        """Number of deleted events, by reason."""
+        """Number of stored events that have been deleted, by reason."""
 
     def on_appended(self, topic: StoredTopic) -> None:
         policy = topic.policy
@@ -108,7 +114,7 @@ class Retention:
         self._soon.pop(topic.name, None)
 
     def review_all(self) -> None:
-        """Check every topic again, because the age of its events has changed."""
+        """Schedule a retention check of every stored topic, because the age of its events has changed."""
         self._soon |= dict.fromkeys(self._store.topics)
         self.wake()
 
@@ -173,7 +179,8 @@ class Retention:
             self.report()
 
     def report(self) -> None:
-        """Log the deletions that no unchanged policy asked for, and those of dead letters or unacknowledged events."""
+        """Log warnings about deleted events that the operator may not expect: those deleted for lack of space or by a
+        shortened retention policy, dead letters, and events that a consumer group had not acknowledged."""
         self._report_overdue()
         deleted, self._unreported = self._unreported, Counter()
         groups, self._unacknowledged = self._unacknowledged, Counter()
@@ -187,7 +194,8 @@ class Retention:
             )
 
     def _report_overdue(self) -> None:
-        """End the check after the start, and log it if it deleted much: the date may be wrong."""
+        """End the retention check that follows the hub's start, and warn if it deleted many events, since the system
+        date may be wrong."""
         overdue, self._overdue, self._unchecked = self._overdue, Counter(), set()
         if overdue and overdue.total() >= min(MANY_EVENTS, LARGE_SHARE * self._stored_at_start):
             log.warning(
@@ -197,7 +205,8 @@ class Retention:
             )
 
     def _trim(self, topic: StoredTopic, runs: list[StoredRun], min_size: int) -> None:
-        """Delete those of a topic's oldest ``runs`` that exceed its policy or must free space.
+        """Delete those of a topic's oldest stored events, given as ``runs``, that exceed its retention policy or must
+        go to free space.
 
         The topic is not trimmed for space below ``min_size`` bytes, because larger topics go first.
         """
@@ -248,6 +257,6 @@ class Retention:
 
 
 def _format_largest(counts: Counter[str]) -> str:
-    """List the largest counts for a log line."""
+    """Format the largest counts as text for a log line, such as "12 of orders (age), and others"."""
     listed = ", ".join(f"{count} of {label}" for label, count in counts.most_common(MAX_REPORTED))
     return f"{listed}, and others" if len(counts) > MAX_REPORTED else listed

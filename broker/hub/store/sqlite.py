@@ -46,7 +46,8 @@ MIGRATIONS: Final = (
     CREATE TABLE record (kind TEXT, key TEXT, value BLOB, PRIMARY KEY (kind, key));
     """,
 )
-"""The SQL that upgrades each file format to the next. A released migration must never change."""
+"""The SQL scripts that upgrade the SQLite store's schema from each version to the next. A released migration must never
+change."""
 FORMAT: Final = len(MIGRATIONS)
 SETTINGS: Final = """
     PRAGMA journal_mode = WAL;
@@ -60,14 +61,16 @@ default for ``secure_delete`` makes deleting ten times slower."""
 ROWS_PER_STATEMENT: Final = 64
 """Maximum number of rows that one SQL statement writes."""
 FEW_RUNS, MAX_RUNS = 8, 512
-"""Numbers of run headers that one read fetches: at first, and again if those runs were too small to fill it."""
+"""Numbers of event rows whose headers one SQLite read fetches: in its first query, and in a second if those rows were
+too small to reach the read's byte limit."""
 SPARE_PAGES: Final = 4_096
 """Number of free pages that stay in the database file, and the most that are returned to the file system at a time: 16
 MiB."""
 LARGE_WAL: Final = 8 << 20
-"""Bytes of the write-ahead log beyond which a reader may be blocking checkpoints, which begin at half of that."""
+"""Size in bytes of SQLite's write-ahead log beyond which another program's read may be preventing checkpoints. SQLite
+starts those at half this size."""
 FULL_DISK: Final = 1 << 20
-"""Free bytes below which a failure to write is put down to a full disk."""
+"""Free disk space in bytes below which an SQLite write failure is reported as a full disk."""
 RESTORE_ADVICE: Final = (
     "the file is damaged: move topics.db* out of the data directory, and put a backup there as topics.db "
     "(`broker store DIR --copy FILE` makes backups)\n"
@@ -98,15 +101,19 @@ class SqliteStore:
         self._inodes: tuple[int | None, int | None] = None, None
         """The inodes of the open database and its write-ahead log."""
         self._refusing = False
-        """Whether the last `_check_files` failed, so that the next write must check before it commits."""
+        """Whether the last check of the database files (`_check_files`) failed, so that the next write must repeat it
+        before committing."""
         self._undeletable: dict[str, int] = {}
-        """By topic, the index up to which runs stay in the file because a page among them is damaged."""
+        """By topic, the log position up to which deleted events remain in the SQLite file, because a damaged page
+        prevents their removal."""
 
     @contextlib.contextmanager
     def _connection(self, advice: str = "") -> Iterator[sqlite3.Connection]:
-        """Yield the connection. A failure closes it, because its cached pages may not be on the disk.
+        """Yield the SQLite connection, opening it if necessary, and turn errors into StoreError. A failure closes it,
+        because its cached pages may not be on the disk.
 
-        ``advice`` is appended to the error if the file is damaged."""
+        ``advice`` is appended to the error if the file is damaged.
+        """
         try:
             yield self._db or self._open()
         except (sqlite3.Error, OSError, ValueError, TypeError) as error:  # the last two: a damaged row
@@ -115,7 +122,8 @@ class SqliteStore:
             raise StoreError(f"{self.path.name}: {self._describe(error)}{advice if is_damage(error) else ''}") from None
 
     def _describe(self, error: Exception) -> str:
-        """Return the cause of a failure. SQLite reports a full disk as an I/O error when it cannot create a file."""
+        """Return the cause of an SQLite or file error, as text for the operator. SQLite reports a full disk as an I/O
+        error when it cannot create a file."""
         cause = str(getattr(error, "strerror", error))
         code = getattr(error, "sqlite_errorcode", 0) & 0xFF
         with contextlib.suppress(OSError):
@@ -124,7 +132,7 @@ class SqliteStore:
         return cause
 
     def _run_with_repair(self, work: Callable[[sqlite3.Connection], T]) -> T:
-        """Run ``work`` on the connection. If a damaged page stops it, rebuild the file and run it again."""
+        """Run ``work`` on the SQLite connection. If a damaged page stops it, rebuild the file and run it again."""
         with self._connection() as db:
             try:
                 return work(db)
@@ -197,7 +205,8 @@ class SqliteStore:
             self._undeletable[topic] = end
 
     def _check_files(self, db: sqlite3.Connection) -> None:
-        """Raise StoreError if a restart would not find what was committed, or a reader is about to fill the disk."""
+        """Raise StoreError if the SQLite files were removed or replaced, so that a restart would lose commits, or if
+        another program's read is making the write-ahead log fill the disk."""
         self._refusing = True
         self._check_inode()
         wal_inode, wal_bytes = _stat(self._wal)
@@ -274,7 +283,7 @@ class SqliteStore:
         )
 
     def _select(self, in_bulk: Query, row_by_row: Query) -> list[StoredRun]:
-        """Read runs in bulk, or row by row if one of them is damaged."""
+        """Read stored events with the query ``in_bulk``, falling back to ``row_by_row`` if a row is damaged."""
 
         def select(db: sqlite3.Connection) -> list[StoredRun]:
             try:

@@ -1,5 +1,5 @@
-"""Tracks which events of one topic's ring are stored, and builds the topic's share of the next commit. topic_store.py
-decides when to commit."""
+"""Tracks which events in one topic's ring buffer have been written to the store, and builds the topic's share of the
+next commit. topic_store.py decides when to commit."""
 
 from __future__ import annotations
 
@@ -18,13 +18,14 @@ __all__ = ["MAX_RUN_BYTES", "StoredTopic", "any_expires"]
 
 MAX_RUN_EVENTS: Final = 512
 MAX_RUN_BYTES: Final = 262_144
-"""Maximum bytes in one run, and so the most that one damaged row loses. A row for each event would cost a third of the
-speed and of the space."""
+"""Maximum bytes of consecutive events that are stored as one database row, and so the most that one damaged row loses.
+A row for each event would cost a third of the speed and of the space."""
 
 
 class StoredTopic:
-    """The storage state of one topic. The store holds the topic indexes from ``first`` up to, but excluding, `stored`,
-    in ``size`` bytes. The other fields are those of `broker.hub.store.TopicRow`."""
+    """Tracks which of one topic's events are in the store, and prepares the rest for the next commit. The store holds
+    the log positions from ``first`` up to, but excluding, `stored`, in ``size`` bytes. The other fields are those of
+    `broker.hub.store.TopicRow`."""
 
     __slots__ = (
         "_changed",
@@ -46,28 +47,29 @@ class StoredTopic:
         self.name, self.ring, self.policy = name, ring, policy
         self.first, self.size, self.removal_reason, self.expires = row.first, row.size, row.removal_reason, row.expires
         self.waiting_bytes = 0
-        """This topic's share of the store's count of bytes that are not committed yet."""
+        """Bytes of this topic's events that are not committed yet, as last added to the store's total."""
         self._runs: list[StoredRun] = []
-        """Runs that were collected from the ring and are not confirmed as committed yet."""
+        """The topic's new events, grouped into database rows, whose commit has not been confirmed yet."""
         self._changed: dict[RingSequence, None] = {}
         self._cut = 0
         self._writing: tuple[int, Iterable[RingSequence], int] = 0, (), 0
-        """The number of runs, the changed sequences and the cut that the commit in progress contains."""
+        """What the running store commit contains for this topic: the number of event rows, the publishers whose
+        sequence numbers changed, and the log position before which events are deleted."""
         self._expiring = math.inf
-        """The earliest expiry time among the stored events that may still be in the ring."""
+        """The earliest ttl expiry time among the topic's stored events that may still be in its ring buffer."""
 
     @property
     def stored(self) -> int:
-        """The topic index after the last committed event."""
+        """The position in the topic's log just after its last committed event."""
         return self.ring.stored
 
     @property
     def next(self) -> int:
-        """The topic index that the next event will get."""
+        """The position in the topic's log that its next event will get."""
         return self.ring.next_index
 
     def collect_runs(self, at: float, watermark: int) -> None:
-        """Group the ring's new events into runs for the next commit, stamped with the arrival time ``at``.
+        """Group the topic's new events into database rows for the next commit, stamped with the arrival time ``at``.
         ``watermark`` is the hub's newest."""
         ring = self.ring
         taken = self._runs[-1].end if self._runs else ring.stored
@@ -80,12 +82,13 @@ class StoredTopic:
                 self._runs.append(StoredRun(*where, len(frames), size, sequence.watermark, at, self.expires, frames))
 
     def mark_changed(self, sequences: Iterable[RingSequence]) -> None:
-        """Have the next commit write the rows of these sequences, or delete those that the ring has forgotten."""
+        """Have the next commit store the sequence number ranges of these publishers, or delete those that the topic no
+        longer tracks."""
         self._changed.update(dict.fromkeys(sequences))
 
     def write(self, batch: WriteBatch) -> None:
-        """Add the topic's changes to a batch. Call it right after `collect_runs`, and then `on_committed` or
-        `on_commit_failed`."""
+        """Add the topic's new events, deletions and metadata to a store transaction. Call it right after
+        `collect_runs`, and then `on_committed` or `on_commit_failed`."""
         table = self.ring.sequences
         size = self.size + sum(run.size for run in self._runs)
         batch.topics[self.name] = TopicRow(
@@ -107,7 +110,8 @@ class StoredTopic:
         self._cut = max(self._cut, cut)
 
     def on_committed(self) -> list[StoredRun]:
-        """Record that the commit in progress has succeeded, and return the runs that it stored."""
+        """Record that the running store commit has succeeded, and return the rows of this topic's events that it
+        stored."""
         count, self._writing = self._writing[0], (0, (), 0)
         runs, self._runs = self._runs[:count], self._runs[count:]
         for run in runs:
@@ -118,8 +122,8 @@ class StoredTopic:
         return runs
 
     def remove(self, run: StoredRun, end: int, reason: str) -> None:
-        """Delete the events of the topic's oldest run that lie before the index ``end``. A partly deleted run keeps its
-        bytes until the rest is deleted."""
+        """Delete the events in ``run``, the topic's oldest stored row, that lie before log position ``end``. A partly
+        deleted row keeps its bytes until the rest is deleted."""
         self.first, self.removal_reason = end, reason
         if end == run.end:
             self.size, self._cut = self.size - run.size, end
@@ -128,8 +132,8 @@ class StoredTopic:
             self._changed[sequence] = None
 
     def expire(self, now: float) -> None:
-        """Drop stored events from the ring if any may have expired. Call this before reading the ring, which knows
-        nothing of time."""
+        """Drop a topic's stored events from its ring buffer if the ttl of any may have passed, so that they are read
+        from the store instead. Call this before reading the ring buffer, which does not check expiry."""
         if self._expiring <= now:
             self._expiring = math.inf
             self.ring.leave_to_store(self.stored)

@@ -1,4 +1,4 @@
-"""The time by which stored events age and expire, and how it survives jumps of the system clock.
+"""The clock by which stored events age and expire, which is protected against jumps of the system clock.
 
 A process stamps its events on a timeline of its own, which starts at the system date and ignores jumps. Stored stamps
 never change. Instead the process records each jump, and later processes correct its stamps when they read them. A run's
@@ -23,34 +23,39 @@ __all__ = ["JUMPS_RECORD", "CorrectedReader", "Corrections", "Timeline"]
 log = logging.getLogger("broker.hub")
 
 JUMPS_RECORD: Final = ("clock", "jumps")
-"""Kind and key of the stored record of clock jumps, which holds a list of `Process` rows, oldest first."""
+"""Kind and key of the stored record that lists the jumps of the system clock for each hub process (`Process`), oldest
+first."""
 MAX_STEP: Final = 3_600.0
 """Maximum seconds by which the system clock may be adjusted without that counting as a jump."""
 TRUSTED_AFTER: Final = 86_400.0
-"""Seconds after which the date that the system clock has jumped to is assumed to be correct."""
+"""Seconds after a jump of the system clock from which the new date is assumed to be correct."""
 MAX_DATES: Final = 8
 """Maximum number of clock jumps that are recorded for one process."""
 
 Process = tuple[int, Sequence[tuple[float, float]]]
-"""The clock history of one hub process: the watermark after which its runs begin, and the dates that its clock showed
-before its first jump and after each, with their distance from its timeline. Processes without a jump share one row,
-without dates."""
+"""The jumps of the system clock during one hub process, as stored to correct its events' timestamps. It holds the
+watermark after which the process's events begin, and the dates that the clock showed before its first jump and after
+each, with their distance from the jump-free clock (`Timeline`). Processes without a jump share one row, without dates.
+"""
 
 
 class Corrections:
-    """Translates stored stamps to dates, as judged at the date ``today``. Immutable, so any thread may use it."""
+    """Computes the offsets that correct stored events' timestamps for past jumps of the system clock, given that the
+    current time is ``today``. Immutable, so any thread may use it."""
 
     def __init__(self, processes: Sequence[Process], today: float) -> None:
         self._starts = [start for start, _ in processes]
         self._seconds = [0.0, *(_correction(dates, today) for _, dates in processes)]
 
     def seconds(self, watermark: float) -> float:
-        """Return what to add to the stamps of a run with this watermark."""
+        """Return the seconds to add to stored events' timestamps to correct for clock jumps. ``watermark`` identifies
+        the hub process that stored them."""
         return self._seconds[bisect_left(self._starts, watermark)]
 
 
 def _correction(dates: Sequence[tuple[float, float]], today: float) -> float:
-    """Choose the clock that makes a process's events youngest, among those that were not ahead of today."""
+    """Return the seconds to add to the timestamps of a hub process whose system clock jumped. Of the clock settings
+    that were not ahead of ``today``, choose the one that makes its events youngest."""
     earliest = min((jump for _, jump in dates), default=0.0)
     return max((jump for date, jump in dates if date <= today + MAX_STEP), default=earliest)
 
@@ -67,12 +72,14 @@ class Timeline:
     ) -> None:
         self._clock, self._save, self._on_trusted = clock, save, on_trusted
         self._suspended: Callable[[], float] = getattr(clock, "suspended", float)
-        """Seconds that the machine has been suspended: they pass for events too. A simulated clock has none."""
+        """A function that returns the seconds for which the machine has been suspended, which count towards stored
+        events' age. A simulated clock has none."""
         self._offset = clock.time() - clock.monotonic() - self._suspended()
         self.jump = 0.0
-        """Seconds by which the system clock is ahead of this timeline."""
+        """Seconds by which the system clock has jumped ahead of the clock by which stored events age."""
         self.jumped_at: float | None = None
-        """Monotonic time of a jump that is not trusted yet."""
+        """The monotonic time at which the system clock jumped, while its new date is not trusted yet;
+        otherwise None."""
         self._trusted = 0.0
         self._dates: list[tuple[float, float]] = []
         self._start = max((one.watermark for one in state.sequences.values()), default=-1)
@@ -80,15 +87,18 @@ class Timeline:
         self._earlier = [process for process in self._recorded if process[0] < self._start]
         self._corrections = Corrections(self._recorded, clock.time())
         self.previous_correction = self._corrections.seconds(math.inf)
-        """Seconds to add to a stamp in a record of the previous process."""
+        """Seconds to add to a timestamp stored by the previous hub process, to correct for jumps of the
+        system clock."""
 
     @property
     def has_jumps(self) -> bool:
-        """Whether the stamps of any earlier process may need correcting."""
+        """Whether the system clock jumped during an earlier hub process, so that stored timestamps may need
+        correcting."""
         return bool(self._earlier)
 
     def begin(self) -> None:
-        """Record where this process's runs begin, if earlier ones have corrections."""
+        """Store where this hub process's events begin, if earlier processes saw clock jumps, so that their corrections
+        are not applied to its timestamps."""
         if self._recorded:
             self._record()
 
@@ -120,12 +130,14 @@ class Timeline:
         self._save([*self._earlier, (self._start, self._dates)] if needs_row else self._earlier or None)
 
     def from_date(self, date: float) -> float:
-        """Return a past date on this timeline. After a jump either clock may be right: take the younger result."""
+        """Convert a past system time to the jump-free clock by which stored events age. After a jump either clock may
+        be right: take the younger result."""
         candidates, latest = (date, date - self.jump), self() + MAX_STEP
         return max((one for one in candidates if one <= latest), default=min(candidates))
 
     def correct(self, run: StoredRun) -> StoredRun:
-        """Return a stored run with its stamps on this timeline. May be called from the store's thread."""
+        """Return stored events with their arrival and expiry times corrected for jumps of the system clock. May be
+        called from the store's thread."""
         if run.watermark > self._start or not (seconds := self._corrections.seconds(run.watermark) - self._trusted):
             return run
         # A timeline may begin in 1970, and an expiry that is not positive would mean "never".
@@ -133,8 +145,8 @@ class Timeline:
 
 
 class CorrectedReader:
-    """A `broker.hub.store.StoreReader` that corrects the timestamps of an engine's runs for jumps of the
-    system clock."""
+    """A `broker.hub.store.StoreReader` that corrects the timestamps of the events it reads for jumps of the system
+    clock."""
 
     def __init__(self, store: StoreEngine, timeline: Timeline) -> None:
         self._store, self._correct = store, timeline.correct

@@ -46,14 +46,15 @@ log = logging.getLogger("broker.hub")
 T = TypeVar("T")
 
 COMMIT_DELAY: Final = 0.001
-"""Seconds that a commit waits for more events, so that it does not compete for the CPU with the fan-out of a single
-event."""
+"""Seconds that a store commit waits for more events, so that it does not compete for the CPU with sending a single
+event to subscribers."""
 IMMEDIATE_COMMIT_EVENTS: Final = 32
 """Number of uncommitted events on one topic from which a commit starts without waiting for `COMMIT_DELAY`."""
 REPLY_TIME: Final = 0.002
-"""An event that arrives within these seconds after a commit probably comes from a publisher that waited for it."""
+"""Seconds after a store commit within which a new event is committed immediately, because its publisher was probably
+waiting for the previous acknowledgement."""
 RETRY_DELAY: Final = 1.0
-"""Seconds after which a failed commit or read is retried."""
+"""Seconds after which a failed store commit or read is retried."""
 MAX_CONCURRENT_READS: Final = 4
 """Maximum number of reads submitted to the engine at a time, and so the most that a commit has to wait behind."""
 COMMIT_BUCKETS: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.1, 0.25, 1.0, 2.5, 10.0)
@@ -76,21 +77,22 @@ class StoreListener:
         """Handle the start of a commit. Records passed to `TopicStore.put` during this call are included in it."""
 
     def on_stored(self, topic: str, runs: list[StoredRun]) -> None:
-        """Handle runs of a topic that have just been committed."""
+        """Handle events of a topic that have just been committed to the store."""
 
     def on_store_failed(self, topic: str) -> None:
         """Handle a failed commit of a topic's events, which will be retried. `TopicStore.failure` has the error."""
 
     def on_events_removed(self, topic: str) -> None:
-        """Handle the deletion of a topic's oldest events by retention, which has advanced its ``first`` index."""
+        """Handle the deletion of a topic's oldest stored events under its retention policy or for lack of space. The
+        topic's ``first`` position has advanced."""
 
     def on_topic_deleted(self, topic: str) -> None:
-        """Handle a topic that is about to be deleted with all its events. If it is created again, its indexes restart
-        at 0."""
+        """Handle a topic that is about to be deleted from the store with all its events. If it is created again, its
+        log positions restart at 0."""
 
     def on_rollback(self) -> None:
-        """Handle the discovery that the engine has lost commits. The hub writes its topic rows, sequences and records
-        again."""
+        """Handle the discovery that the storage engine has lost confirmed commits. The hub then writes its topic
+        metadata, sequence number ranges and records again."""
 
     def on_loss(self) -> None:
         """Handle a newly recorded loss of stored data; see `TopicStore.last_loss`."""
@@ -145,7 +147,7 @@ class TopicStore:
         self.commit_started: float | None = None
         """The monotonic time at which the commit in progress started, or None if there is none."""
         self._idle_since: float | None = 0.0
-        """When the last commit ended; None if events were already waiting for the next."""
+        """The monotonic time at which the last store commit ended; None if events were already waiting for the next."""
         self._queries: deque[tuple[Callable[[StoreReader], Any], Callable[[Any], object]]] = deque()
         """Reads that wait for the engine, with their callbacks. Each subscriber has at most one outstanding, which
         bounds the queue."""
@@ -172,7 +174,8 @@ class TopicStore:
             self._record_start(state)
 
     def _record_start(self, state: StoreState) -> None:
-        """Record this start's settings, and move the expiry of last values to this process's timeline. Blocks."""
+        """At startup, store the retention settings in force, and correct the expiry time of each topic's newest event
+        for jumps of the system clock. This blocks."""
         self.put(*SETTINGS_RECORD, self._policies.record())
         self.now.begin()
         for name, row in state.topics.items() if self.now.has_jumps else ():
@@ -190,8 +193,8 @@ class TopicStore:
         return self._policies.policy_for(topic) if needed else None
 
     def require(self, pattern: str) -> bool:
-        """Have the topics that match a pattern stored until `release`. Return False if the retention rules exclude them
-        all."""
+        """Make the store hold the topics that match a pattern, even without a retention rule, until `release` is
+        called. Return False if the retention rules exclude them all."""
         if not any_durable(self.rules, pattern):
             return False
         self._required_counts[pattern] += 1
@@ -210,7 +213,7 @@ class TopicStore:
         return bool(self._required_counts and self._required_index.patterns_matching(topic))
 
     def add(self, name: str, ring: Ring, policy: RetentionPolicy, row: TopicRow | None = None) -> StoredTopic:
-        """Start storing a topic. Pass the ``row`` from which its ring was restored if it is already in the store."""
+        """Start storing a topic's events. If the topic is already in the store, pass its stored metadata as ``row``."""
         if row is None:
             ring.make_durable()
         topic = self.topics[name] = StoredTopic(name, ring, policy, row or TopicRow(first=ring.first_index))
@@ -261,8 +264,8 @@ class TopicStore:
         topic.waiting_bytes, self.full = waiting, self.waiting_bytes > self._max_waiting_bytes
 
     def mark_changed(self, topic: StoredTopic, sequences: Iterable[RingSequence] = ()) -> None:
-        """Schedule a commit of a topic's row, and of the rows of the given sequences, for example because they were
-        forgotten."""
+        """Schedule a commit of a topic's metadata, and of the sequence number ranges of the given publishers, for
+        example because the hub has stopped tracking them."""
         topic.mark_changed(sequences)
         self._next.topics[topic] = None
         self.schedule_commit()
@@ -283,11 +286,13 @@ class TopicStore:
         return self._next.freed + self._writing.freed
 
     def records(self, kind: str) -> dict[str, Any]:
-        """Return all records of one kind by key, whether they were `put` in this run or an earlier one."""
+        """Return the stored key-value records of one kind, by key, whether they were written before or since the hub's
+        start."""
         return {key: orjson.loads(value) for (of, key), value in self._records.items() if of == kind}
 
     def put(self, kind: str, key: str, value: Any) -> None:
-        """Store a JSON value as a record in the next commit. None deletes the record."""
+        """Store a JSON value under ``kind`` and ``key`` in the next commit, so that it survives a restart. None deletes
+        the record."""
         if value is None:
             self._records.pop((kind, key), None)
         else:
@@ -303,7 +308,7 @@ class TopicStore:
             listener.on_loss()
 
     def when_stored(self, then: Callable[[], object]) -> None:
-        """Call ``then`` once all events and records so far have been committed."""
+        """Call ``then`` once the store has committed everything given to it so far."""
         self._next.waiters.append(then)
         self.schedule_commit()
 
@@ -396,8 +401,8 @@ class TopicStore:
     # Reading.
 
     def read(self, topic: str, index: int, then: Callable[[list[StoredRun]], object]) -> None:
-        """Read one batch of a topic's stored runs from ``index`` on, or from its ``first`` if that is later, and pass
-        it to ``then``.
+        """Read a batch of a topic's stored events from log position ``index`` on, or from its oldest if that is later,
+        and pass them to ``then``.
 
         Indexes that the runs skip are lost. If there is no run, so is everything from ``index`` on that was stored at
         the time of the call.
@@ -418,14 +423,15 @@ class TopicStore:
         self.query(lambda store: store.read(topic, begin, MAX_RUN_BYTES), found)
 
     def _report_missing(self, topic: str, begin: int, end: int, runs: list[StoredRun]) -> None:
-        """Log the events from index ``begin`` on that a read has passed over; up to ``end`` if it found nothing."""
+        """Count and log the events that a store read should have returned and did not, from log position ``begin`` on.
+        If the read returned nothing, all up to ``end`` are missing."""
         found = sum(run.from_index(begin).events for run in runs if run.end > begin)
         if (missing := (runs[-1].end if runs else end) - begin - found) > 0:
             self.damaged += 1
             log.error("%s: %d stored events are missing or unreadable, and are reported as lost", topic, missing)
 
     def report_damaged(self, runs: list[StoredRun]) -> list[StoredRun]:
-        """Count and log those of the runs that are damaged, and return all runs unchanged."""
+        """Count and log the damaged ones among rows of events read from the store, and return all rows unchanged."""
         for run in runs:
             if not run.frames:
                 self.damaged += 1
@@ -433,8 +439,8 @@ class TopicStore:
         return runs
 
     def index_at(self, topic: str, time: float, then: Callable[[int], object]) -> None:
-        """Find the index of a topic's first stored event that arrived at or after the system time ``time``, and pass it
-        to ``then``."""
+        """Find the log position of a topic's first stored event that arrived at or after the system time ``time``, and
+        pass it to ``then``."""
         self.now()
         time -= self.now.jump
         first, end = (one.first, one.stored) if (one := self.topics.get(topic)) else (0, 0)
@@ -478,7 +484,8 @@ class TopicStore:
 
 
 class _Changes:
-    """The topics, records and callbacks that belong to one commit."""
+    """The pending changes of one store commit: changed and deleted topics, key-value records, and the callbacks that
+    wait for it."""
 
     __slots__ = ("deleted", "freed", "records", "topics", "waiters")
 
@@ -498,8 +505,8 @@ class _Changes:
 
 
 def find_first_index(store: StoreReader, topic: str, low: int, high: int, reached: Callable[[StoredRun], bool]) -> int:
-    """Find by binary search the topic index between ``low`` and ``high`` at which the runs begin to satisfy
-    ``reached``.
+    """Binary-search a topic's stored log between the positions ``low`` and ``high``, and return the position of the
+    first row of events for which ``reached`` is true.
 
     Once true for a run, ``reached`` must be true for all later runs.
     """

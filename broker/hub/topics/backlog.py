@@ -1,4 +1,5 @@
-"""Serves lagging subscribers and repair requests from the store, for events that have left a topic's ring.
+"""Reads from the store the events that have left a topic's in-memory ring buffer, for subscribers that are behind or
+that request missing events (repairs).
 
 Each connection has at most one store read in flight. Its topics and gaps take turns, and only while its send queue has
 capacity. lagging.py has the part that is common to stored and unstored topics.
@@ -23,12 +24,13 @@ __all__ = ["Backlog"]
 T = TypeVar("T")
 
 MAX_QUEUED_GAPS: Final = 8_192
-"""Maximum number of one connection's repair requests that wait for the store: enough for one in each sequence of a
-topic. The subscriber repeats any further ones."""
+"""Maximum number of one subscriber's requests for missing events that wait for a store read: enough for one for each
+publisher of a topic. The subscriber repeats any further ones."""
 
 
 class _Gap(NamedTuple):
-    """A queued repair request for one sequence, up to the sequence number ``last``."""
+    """A subscriber's queued request for one publisher's missing events, up to the sequence number ``last``, which must
+    be read from the store."""
 
     state: TopicState
     sequence: RingSequence
@@ -37,13 +39,14 @@ class _Gap(NamedTuple):
 
 @dataclass(slots=True)
 class _SeekTarget:
-    """A subscriber's start position that only the store can translate into a topic index. The earliest
-    candidate wins."""
+    """A subscriber's requested start on a topic, which must be looked up in the store to get a position in the topic's
+    log. The earliest of its candidates wins."""
 
     watermark: tuple[int, int] | None = None
-    """A watermark to begin after, and the lowest topic index that it can correspond to."""
+    """The resume position (watermark) after which a subscriber starts, with the lowest position in the topic's log that
+    it can correspond to."""
     first_seqs: dict[tuple[str, str], int] = field(default_factory=dict)
-    """The sequence number to begin at, by (publisher, epoch)."""
+    """The sequence number at which a subscriber starts, by (publisher, epoch)."""
 
 
 @dataclass(slots=True)
@@ -51,7 +54,8 @@ class _StoreReads:
     """The queued and running store reads of one connection."""
 
     queue: dict[TopicState | _Gap, int] = field(default_factory=dict)
-    """Topics to read, and gaps with their first sequence number, in the order in which they are served."""
+    """A subscriber's pending store reads, in the order in which they are served: topics to catch up on, and requests
+    for missing events, each with its first sequence number."""
     seeks: dict[TopicState, _SeekTarget] = field(default_factory=dict)
     seeking: TopicState | None = None
     last_read: TopicState | None = None
@@ -61,7 +65,8 @@ class _StoreReads:
 
 
 class Backlog(LaggingSubscribers):
-    """Extends `LaggingSubscribers` to read from the store the events that have left the ring."""
+    """Extends `LaggingSubscribers` to send subscribers older events from the store, once those have left the topic's
+    in-memory ring buffer."""
 
     def __init__(self, store: TopicStore, *args: Any) -> None:
         super().__init__(*args)
@@ -71,7 +76,8 @@ class Backlog(LaggingSubscribers):
     def rewind_into_store(
         self, state: TopicState, peer: int, since: RingSince, after: int | None, watermark: int | None
     ) -> None:
-        """Move a subscriber's cursor back into the store if its start position lies before the ring.
+        """Move a subscriber's read position (cursor) back into the stored log, if it asked to start before the events
+        in the topic's ring buffer.
 
         The cursor was set in the ring by ``since``, or else at the topic index ``after``. With a ``watermark``,
         ``after`` is only a lower bound.
@@ -170,8 +176,8 @@ class Backlog(LaggingSubscribers):
         self._answer_sync(peer)
 
     def _readable_topic(self, state: TopicState, peer: int) -> StoredTopic | None:
-        """Return the stored topic to read for a subscriber, or None if it was evicted or the subscriber has paused it.
-        A subscriber repeats its requests when it resumes."""
+        """Return the stored topic from which to read for a subscriber, or None if the topic was evicted or the
+        subscriber has paused it. A subscriber repeats its requests when it resumes."""
         exists = self._registry.by_name.get(state.topic) is state
         return state.stored if exists and peer not in state.paused else None
 
@@ -185,8 +191,8 @@ class Backlog(LaggingSubscribers):
         )
 
     def _track_read(self, reads: _StoreReads, peer: int, then: Callable[[T], None]) -> Callable[[T], None]:
-        """Mark a connection as busy, and return a callback that calls ``then`` and starts its next read if it is still
-        open."""
+        """Mark a subscriber's connection as having a store read in progress, and return the callback for the result. If
+        the connection is still open, that calls ``then`` and starts its next read."""
 
         def done(answer: T) -> None:
             if self._reads.get(peer) is reads:
@@ -198,7 +204,7 @@ class Backlog(LaggingSubscribers):
         return done
 
     def _seek(self, reads: _StoreReads, peer: int, topic: StoredTopic, state: TopicState) -> None:
-        """Have the store translate a subscriber's start position into a topic index, and move its cursor there."""
+        """Look up a subscriber's requested start in the store, and move its read position in the topic's log there."""
         start, reads.seeking = reads.seeks.pop(state), state
         name, end = topic.name, topic.stored
 
@@ -221,7 +227,7 @@ class Backlog(LaggingSubscribers):
         self._store.query(find_index, self._track_read(reads, peer, found))
 
     def _read(self, reads: _StoreReads, peer: int, topic: StoredTopic, state: TopicState, cursor: Cursor) -> None:
-        """Read the stored events at a subscriber's cursor, and send them."""
+        """Read the stored events at a lagging subscriber's read position, and send them to it."""
         index, end = cursor.index, state.ring.first_index
 
         def found(runs: list[StoredRun]) -> None:
@@ -241,8 +247,8 @@ class Backlog(LaggingSubscribers):
     def _batch_from_runs(
         self, state: TopicState, peer: int, topic: StoredTopic, cursor: Cursor, runs: list[StoredRun]
     ) -> ReadBatch:
-        """Build a subscriber's next batch from stored runs, with ``topic.lost`` for removed, expired and damaged
-        events.
+        """Build the next frames for a lagging subscriber from events read from the store, with ``topic.lost`` messages
+        for deleted, expired and damaged events.
 
         In doubt, more removed events are reported than the subscriber missed. That is safe, because it ignores a loss
         report for events that it has.
@@ -274,7 +280,8 @@ class Backlog(LaggingSubscribers):
         return ReadBatch(frames, events)
 
     def _read_gap(self, reads: _StoreReads, peer: int, topic: StoredTopic, gap: _Gap) -> None:
-        """Answer one batch of a repair request from the store, and queue the rest."""
+        """Send a subscriber one batch of the missing events that it requested, read from the store, and queue the rest
+        of the request."""
         state, sequence, _ = gap
         where, first = (topic.name, sequence.publisher, sequence.epoch), reads.queue[gap]
         begin, last = max(first, sequence.removed + 1), min(gap.last, state.ring.oldest_seq(sequence) - 1)
@@ -306,7 +313,8 @@ class Backlog(LaggingSubscribers):
 def _sendable_frames(
     topic: StoredTopic, run: StoredRun, first: int, last: int, max_bytes: int
 ) -> tuple[list[bytes], int]:
-    """Return a range of a run's frames, with a ``topic.lost`` for each above ``max_bytes``, and the number of those."""
+    """Return the frames of the stored events ``first`` to ``last``, with each one larger than ``max_bytes`` replaced by
+    a ``topic.lost`` message, and the number of replacements."""
     frames = run.frames[first - run.first : last - run.first + 1]
     if max(map(len, frames), default=0) <= max_bytes:
         return frames, 0
@@ -320,8 +328,8 @@ def _sendable_frames(
 def _frames_for_range(
     topic: StoredTopic, sequence: RingSequence, first: int, last: int, runs: list[StoredRun], now: float, max_bytes: int
 ) -> tuple[list[bytes], int]:
-    """Return frames that cover each sequence number of a range in order, as an event or as lost, and the number of
-    events among them."""
+    """Build the reply to a request for a publisher's events ``first`` to ``last``: the stored events in order, and
+    ``topic.lost`` messages for the rest. Return the frames and how many of them are events."""
     frames: list[bytes] = []
     events = 0
 

@@ -73,8 +73,8 @@ class DatagramForwarder(Component):
         route.counters.dropped += dropped
 
     def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
-        """Clear the cached routes, which would otherwise keep the closed connection alive until the topic's next
-        datagram."""
+        """Clear the cached lists of datagram recipients, which would otherwise keep the closed connection alive until
+        the topic's next datagram."""
         self._routes.clear()
 
     def stop(self) -> None:

@@ -19,32 +19,37 @@ from broker.runtime.clock import Clock
 __all__ = ["FanOut"]
 
 MAX_UNACKED_EVENTS: Final = 256
-"""Number of unacknowledged events on a topic from which acknowledgements are sent without waiting for `ACK_DELAY`."""
+"""Number of unacknowledged events on a topic from which the hub acknowledges them to their publishers without waiting
+for `ACK_DELAY`."""
 
 ACK_DELAY: Final = 0.003
-"""Seconds that an acknowledgement waits for more events, so that a slow trickle does not cost one message per event."""
+"""Seconds that the hub delays an acknowledgement to a publisher to wait for more events, so that a slow trickle does
+not cost one message per event."""
 
 
 class FanOut:
-    """Sends pending events to each topic's fan-out set, and sends or withholds the publishers' acknowledgements.
+    """Sends each topic's new events to its live subscribers (the fan-out set), and sends or withholds the publishers'
+    acknowledgements.
 
     Withholding acknowledgements is how a slow subscriber applies backpressure. ``send`` sends one control message to a
-    connection, and may delay it to enforce a rate limit."""
+    connection, and may delay it to enforce a rate limit.
+    """
 
     def __init__(
         self, registry: TopicRegistry, sessions: Sessions, clock: Clock, send: Callable[[int, str, Any], None]
     ) -> None:
         self._registry, self._sessions, self._clock, self._send = registry, sessions, clock, send
         self._acks_due: dict[str, TopicState] = {}
-        """Topics, by name, whose acknowledgements are sent at the next tick."""
+        """The topics, by name, whose publishers get their delayed acknowledgements when the timer next fires."""
         self._blocked: dict[TopicState, None] = {}
-        """Topics on which a lagging subscriber is using up its backpressure budget."""
+        """The topics whose publishers are currently being delayed by a slow subscriber."""
 
     def send_pending(self, state: TopicState) -> Sequence[int]:
-        """Send a topic's pending events to its fan-out set, and return the subscribers that fell behind.
+        """Send a topic's new events to its live subscribers, and return the subscribers that fell behind.
 
         Those had a full queue and got none of the events. Call this through `LaggingSubscribers.flush_topic`, which
-        first sends the messages that must precede the events."""
+        first sends the messages that must precede the events.
+        """
         pending, counters = state.pending, state.counters
         state.pending = []
         self._registry.on_fanned_out(state)
@@ -84,7 +89,8 @@ class FanOut:
             self.ack(state, *head)
 
     def ack(self, state: TopicState, publisher: str, epoch: str, seq: int) -> None:
-        """Send ``topic.ack`` up to ``seq`` to the connection that last published in this sequence, if it is known."""
+        """Acknowledge a publisher's events up to ``seq``, by sending ``topic.ack`` to the connection that last
+        published under that epoch, if it is known."""
         peer = state.publishers.get((publisher, epoch))
         if peer is None:
             return
@@ -96,8 +102,8 @@ class FanOut:
         self._send(peer, "topic.ack", detail)
 
     def check_lagging(self, state: TopicState) -> None:
-        """Apply the slow-consumer policies of a topic's lagging subscribers after its ring has changed, and account
-        for the ring's new size."""
+        """Apply the slow-consumer policies of a topic's lagging subscribers after its ring buffer has changed, and
+        update the hub's memory total."""
         for effect in state.ring.tick(self._clock.monotonic()):
             match effect:
                 case Demoted(peer):
@@ -118,7 +124,7 @@ class FanOut:
             self._send_acks(state)
 
     def on_topic_evicted(self, state: TopicState) -> None:
-        """Stop watching the backpressure budgets of a topic that was evicted."""
+        """Stop tracking whether slow subscribers delay the publishers of a topic that was evicted."""
         self._blocked.pop(state, None)
 
     def next_deadline(self, now: float, idle_deadline: Callable[[], float | None]) -> float | None:
@@ -129,7 +135,8 @@ class FanOut:
         return due
 
     def tick(self, lagging_topics: dict[TopicState, None]) -> None:
-        """Enforce the backpressure budgets that have run out, and send the delayed acknowledgements."""
+        """Stop waiting for slow subscribers that have delayed publishers for as long as they may, and send the delayed
+        acknowledgements."""
         for state in lagging_topics | self._blocked:
             self.check_lagging(state)
             self.release_acks(state)

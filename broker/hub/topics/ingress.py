@@ -1,4 +1,4 @@
-"""The default handler of a topic's incoming events, which appends them straight to its ring."""
+"""The default handler of a topic's incoming events, which appends them straight to its in-memory ring buffer."""
 
 from __future__ import annotations
 
@@ -11,14 +11,16 @@ from broker.protocol.topics.ring import AppendOutcome
 __all__ = ["RingIngress"]
 
 MAX_PENDING_EVENTS: Final = 512
-"""Number of pending events at which a topic is fanned out before the batch ends, well before its ring could overwrite
-them."""
+"""Number of a topic's unsent events at which the hub sends them to subscribers without waiting for the end of the input
+batch. That is well before the ring buffer could overwrite them."""
 
 
 class RingIngress(IngressHandler):
-    """Appends events to their topic's ring, drops duplicates, and tracks which topics need a fan-out after the batch.
+    """Appends incoming events to their topic's ring buffer, drops duplicates, and tracks which topics have new events
+    to send to subscribers.
 
-    ``ring_events`` is the capacity of each ring, in events."""
+    ``ring_events`` is the capacity of each ring, in events.
+    """
 
     is_direct = True
 
@@ -26,10 +28,11 @@ class RingIngress(IngressHandler):
         self._lagging = lagging
         self._max_pending = min(MAX_PENDING_EVENTS, max(1, ring_events // 2))
         self.dirty: list[TopicState] = []
-        """Topics that have received events in this batch. A topic may appear twice, or may have been evicted since."""
+        """The topics that have received events since the last flush, and so have some to send to subscribers. A topic
+        may appear twice, or may have been evicted since."""
 
     def take_dirty(self) -> list[TopicState]:
-        """Return the topics that have received events in this batch, and start a new list."""
+        """Return the topics that have received events since the previous call, and start a new list."""
         dirty, self.dirty = self.dirty, []
         return dirty
 
@@ -51,7 +54,8 @@ class RingIngress(IngressHandler):
     def extend(
         self, state: TopicState, publisher: str, epoch: str, first_seq: int, frames: list[bytes], *, replicated: bool
     ) -> None:
-        """Append consecutive events of one sequence. ``replicated`` means that they were published at another hub."""
+        """Append consecutive events of one publisher and epoch to a topic's ring buffer, dropping duplicates.
+        ``replicated`` means that they were published at another hub."""
         done = 0
         while chunk := frames[done : done + self._max_pending - len(state.pending)]:
             new = state.ring.extend(publisher, epoch, first_seq + done, chunk)

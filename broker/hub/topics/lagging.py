@@ -1,4 +1,5 @@
-"""Delivery to lagging subscribers, which read from a topic's ring as their send queues drain.
+"""Delivers events to lagging subscribers, which catch up from a topic's in-memory ring buffer as their send queues
+drain.
 
 A subscriber lags when it is slow, joins late or resumes; once it has caught up, it rejoins the topic's fan-out set.
 Repair requests are served here too, and so are the control messages that must stay in order with the events.
@@ -26,31 +27,33 @@ from broker.transport import CALLS, TOPICS, Transport
 __all__ = ["LaggingSubscribers"]
 
 MAX_READ_EVENTS, MAX_READ_BYTES = 512, 262_144
-"""Maximum size of one batch for a lagging subscriber: a quarter of a connection's lane, so that several topics fit."""
+"""Maximum events and bytes that are sent to a lagging subscriber at a time: a quarter of a connection's send queue for
+events, so that several topics fit."""
 
 MAX_PACKED_BATCHES = 16
-"""Maximum number of framed batches that are cached for sharing between lagging subscribers: 4 MiB, or as many frames if
-those are larger. The cache is cleared when no subscriber lags."""
+"""Maximum number of encoded batches of events that are cached for sharing between lagging subscribers: 4 MiB, or as
+many frames if those are larger. The cache is cleared when no subscriber lags."""
 
 MAX_QUEUED_REPAIRS = 512
-"""Maximum number of repair requests of one connection that wait for capacity in its send queue."""
+"""Maximum number of one subscriber's requests for missing events whose replies wait for capacity in its send queue."""
 
 MAX_QUEUED_NOTICES = 1_000
-"""Maximum number of sequence announcements that wait for capacity in one connection's send queue. At the limit the
-connection is closed, and the spoke reconnects and subscribes again."""
+"""Maximum number of control messages about publishers' sequence numbers that wait for capacity in one subscriber's send
+queue. At the limit the connection is closed, and the spoke reconnects and subscribes again."""
 
 MAX_CACHED_REPAIRS = 64
-"""Maximum number of repair replies in the cache: 16 MiB in the worst case."""
+"""Maximum number of cached replies to subscribers' requests for missing events: 16 MiB in the worst case."""
 REPAIR_CACHE_TTL = 0.6
-"""Seconds for which a repair reply is cached. Spokes that miss the same events ask within 0.5 s of each other
-(``REPAIR_DELAY_RANGE`` in spoke/gossip/swarms.py). An expired reply is dropped with the next batch."""
+"""Seconds for which the reply to a request for missing events is cached for other subscribers. Spokes that miss the
+same events ask within 0.5 s of each other (``REPAIR_DELAY_RANGE`` in spoke/gossip/swarms.py). An expired reply is
+dropped with the next batch."""
 
 _RepairReply = tuple[RangeResult, list[bytes]]
 
 
 class LaggingSubscribers:
-    """Serves the subscribers that are behind on a topic, answers repair requests, and keeps control messages in order
-    with each connection's events."""
+    """Serves the subscribers that are behind on a topic, answers requests for missing events (repairs), and keeps
+    control messages in order with each connection's events."""
 
     def __init__(
         self,
@@ -67,39 +70,46 @@ class LaggingSubscribers:
         self.replies: dict[int, list[bytes]] = {}
         """Replies to subscribe requests, by connection, which must be sent before any newer event."""
         self.last_watermarks: dict[int, int] = {}
-        """The last watermark sent to each subscriber that understands ``topic.begin``. Others are sent
-        ``topic.head``."""
+        """By connection, the last resume position (watermark) that the subscriber was sent. Only those that understand
+        ``topic.begin`` are listed; others are sent ``topic.head``."""
         self.supports_pending: set[int] = set()
-        """Subscribers with the capability ``topic.pending``."""
+        """The subscribers that understand ``topic.pending``, the reply that requested events are still on their way
+        from the publisher."""
         self._unread_topics: dict[int, set[str]] = {}
-        """By connection, the topics to feed when its send queue drains."""
+        """By connection, the topics whose unread events are sent to it when its send queue drains."""
         self._repairs: dict[int, deque[tuple[str, str, str, int, int]]] = {}
-        """By connection, the repair requests whose replies did not fit in its send queue."""
+        """By connection, the requests for missing events whose replies did not fit in its send queue."""
         self._syncs: set[int] = set()
-        """Connections whose ``topic.sync`` will be answered after their pending repairs."""
+        """The connections that wait for a reply to ``topic.sync``, an ordering barrier that is answered only after
+        their requests for missing events."""
         self._notices: dict[int, deque[list[bytes]]] = {}
         """By connection, the control messages that wait for capacity in its send queue."""
         self._repair_cache: dict[tuple[TopicState, str, str, int, int], tuple[float, _RepairReply]] = {}
-        """Recent repair replies with their expiry times, by topic, publisher, epoch and range."""
+        """Recent replies to requests for missing events, with their expiry times, by topic, publisher, epoch and range
+        of sequence numbers."""
         self._packed: dict[tuple[TopicState, int, int], ext.Frames] = {}
-        """Framed batches that lagging subscribers share, by topic, first topic index and number of events."""
+        """Encoded batches of events that lagging subscribers share, by topic, first log position and number
+        of events."""
         self.has_caches = False
-        """Whether any repair reply or shared batch is cached, so that `expire_caches` has work to do."""
+        """Whether any encoded events are cached for resending to subscribers, so that `expire_caches` has
+        work to do."""
         self.topics: dict[TopicState, None] = {}
-        """Topics that have lagging subscribers or reservations, whose backpressure budgets must be checked as time
-        passes."""
+        """The topics that have lagging subscribers, or hold positions for disconnected ones, so that the time for which
+        those delay publishers must be checked."""
         self.behind: dict[int, set[TopicState]] = {}
         """By connection, the topics on which it still has events to read."""
         self.progressed: dict[TopicState, None] = {}
-        """Topics whose lagging subscribers have read on or left in this batch. `release_acks` checks each once
-        afterwards."""
+        """The topics on which a lagging subscriber has advanced or left since the last flush, so that withheld
+        acknowledgements may now be sent. `release_acks` checks each once."""
 
     # Live events, and the control messages that are ordered with them.
 
     def flush_topic(self, state: TopicState) -> None:
-        """Fan out a topic's pending events, after the replies and announcements that must precede them.
+        """Send a topic's new events to its live subscribers, after the subscribe replies and sequence number
+        announcements that must precede them.
 
-        Subscribers whose queue is full become lagging subscribers."""
+        Subscribers whose queue is full become lagging subscribers.
+        """
         if self.replies:
             self.send_replies()
         if not (count := len(state.pending)):
@@ -120,11 +130,13 @@ class LaggingSubscribers:
             self.send_now(peer, frames)
 
     def announce(self, state: TopicState, rows: list[SequenceStart], pending: int = 0) -> None:
-        """Send sequence ranges to all subscribers of a topic: live, lagging and gossip ones.
+        """Tell all subscribers of a topic (live, lagging and gossip) the first and newest sequence number of the
+        publishers in ``rows``.
 
-        ``pending`` is the number of events in the ring that the fan-out set will get after the announcement."""
+        ``pending`` is the number of events in the ring that the fan-out set will get after the announcement.
+        """
         sent = state.without_unsent(rows)  # see `rows_for`
-        if sent != rows:  # the full ranges go first: events that a later range adds would count as repaired
+        if sent != rows:  # send the full ranges first: events that a later range adds would count as repaired
             self.send_ranges(state, self.supports_pending.intersection(state.fan_out_set.members()), rows)
         frames = [begin_frame(state.topic, sent), *head_frames(state.topic, sent, with_baseline=True, with_newest=True)]
         if fell_behind := state.fan_out_set.send(frames):
@@ -132,7 +144,8 @@ class LaggingSubscribers:
         self.send_ranges(state, {*state.lagging, *state.gossip_subscribers}, rows)
 
     def _announce_new_sequences(self, state: TopicState) -> None:
-        """Announce the sequences that begin above 1. Without that, subscribers would have to guess where they begin."""
+        """Tell a topic's subscribers the first sequence number of each new publisher that starts above 1. Without that,
+        they would have to guess where its events begin."""
         sequences = state.ring.sequences
         if sequences.evicted:  # a forgotten sequence may be among the new ones
             self.announce_forgotten_sequences(state)
@@ -141,8 +154,8 @@ class LaggingSubscribers:
         self.announce(state, rows, len(state.pending))
 
     def announce_forgotten_sequences(self, state: TopicState) -> None:
-        """Send the final ranges of sequences that a ring has just forgotten to its lagging and gossip subscribers, who
-        may lack events of them and can no longer request those."""
+        """Send a topic's lagging and gossip subscribers the final range of sequence numbers of each publisher that the
+        topic has just stopped tracking. They may lack some of those events, and can no longer request them."""
         forgotten, state.ring.sequences.evicted = state.ring.sequences.evicted, []
         for one in forgotten:  # announced events that have arrived are no longer expected
             if (announced := state.announced.get((one.publisher, one.epoch))) and announced[-1] <= one.newest:
@@ -153,14 +166,14 @@ class LaggingSubscribers:
     # Subscribers that are behind.
 
     def on_fell_behind(self, state: TopicState, peers: Sequence[int], index: int) -> None:
-        """Turn subscribers whose send queue was full into lagging ones, starting at the first topic index that they
-        missed."""
+        """Switch subscribers whose send queue was full from live delivery to catching up, starting at ``index``, the
+        first position in the topic's log that they missed."""
         for peer in self._start_lagging(state, peers, index):
             self._sessions.count_queue_full(peer)
 
     def _start_lagging(self, state: TopicState, peers: Sequence[int], index: int) -> list[int]:
-        """Give a ring cursor at ``index`` to those of the connections that still subscribe to a topic, and
-        return them."""
+        """Make connections catch up on a topic from log position ``index``, if they still subscribe to it, and return
+        those that do."""
         now, options = self._clock.monotonic(), self._subscriptions.match(state.topic)
         subscribed = [peer for peer in peers if peer in options]
         for peer in subscribed:
@@ -170,7 +183,8 @@ class LaggingSubscribers:
         return subscribed
 
     def hold_back(self, state: TopicState) -> None:
-        """Stop streaming a topic until `end_hold_back`, so that its gossip swarm gets the hub's whole uplink."""
+        """Pause a topic's delivery by stream until `end_hold_back`, so that its gossip swarm gets all of the hub's
+        outgoing bandwidth."""
         self.flush_topic(state)
         state.swarm_first = True
         for peer in self._start_lagging(state, state.fan_out_set.members(), state.ring.next_index):
@@ -178,8 +192,8 @@ class LaggingSubscribers:
             state.held_back.add(peer)
 
     def end_hold_back(self, state: TopicState) -> None:
-        """Resume streaming a topic after `hold_back`: serve its lagging subscribers first, and then the waiting
-        repairs."""
+        """Resume a topic's delivery by stream after `hold_back`: serve its lagging subscribers first, and then the
+        waiting requests for missing events."""
         state.swarm_first = False
         for peer in list(state.lagging):  # also those whose queue was full: it may have drained meanwhile
             self.feed(state, peer)
@@ -187,8 +201,8 @@ class LaggingSubscribers:
             self.on_drained(peer)
 
     def sync(self, peer: int) -> None:
-        """Answer a ``topic.sync`` in order after the events already sent to a connection, once its repairs are
-        answered."""
+        """Answer a subscriber's ordering barrier ``topic.sync``, after the events already sent to it and the replies to
+        its requests for missing events."""
         self._syncs.add(peer)
         self._answer_sync(peer)
 
@@ -201,8 +215,8 @@ class LaggingSubscribers:
         return peer in self._repairs
 
     def on_drained(self, peer: int) -> None:
-        """Use a connection's free queue capacity: send its waiting control messages, then repairs, then
-        unread events."""
+        """Refill a subscriber's send queue that has capacity again: first with waiting control messages, then with
+        missing events that it requested, then with unread events."""
         for frames in self._notices.pop(peer, ()):
             self.send_in_order(peer, frames)
         for repair in self._repairs.pop(peer, ()):
@@ -252,7 +266,7 @@ class LaggingSubscribers:
         return peer in state.lagging
 
     def _pack_batch(self, state: TopicState, peer: int, batch: ReadResult) -> ReadBatch:
-        """Turn the result of a ring read into a batch to send.
+        """Turn the events read from a topic's ring buffer for a lagging subscriber into frames to send.
 
         When publishers outrun the connections, many subscribers read the same events. Those are framed once, and the
         subscribers share the buffer.
@@ -275,13 +289,15 @@ class LaggingSubscribers:
         state.counters.repaired += events if repaired else 0
 
     def add(self, state: TopicState, peer: int) -> None:
-        """Register a subscriber as lagging on a topic. The caller has already given it a cursor in the ring."""
+        """Register a subscriber as lagging on a topic. The caller has already set its read position in the topic's ring
+        buffer."""
         state.lagging.setdefault(peer, None)
         self.behind.setdefault(peer, set()).add(state)
         self.topics[state] = None
 
     def remove(self, state: TopicState, peer: int) -> None:
-        """Drop the ring cursor and lagging state of a subscriber or reservation on a topic."""
+        """Discard a subscriber's read position and catch-up state on a topic. ``peer`` may also be the id of a
+        reservation for a disconnected subscriber."""
         state.ring.remove_cursor(peer)
         state.paused.discard(peer)
         state.held_back.discard(peer)
@@ -314,8 +330,8 @@ class LaggingSubscribers:
             topics.discard(state.topic)
 
     def join(self, state: TopicState, peer: int) -> None:
-        """Add a subscriber to a topic's fan-out set. If it receives the topic by gossip, send it the newest sequence
-        numbers instead, so that it misses nothing in the changeover."""
+        """Start sending a topic's events live to a subscriber. If it receives the topic by gossip, send it the newest
+        sequence numbers instead, so that it misses nothing in the changeover."""
         if peer not in state.gossip_subscribers:
             state.fan_out_set.add(peer)
             return
@@ -329,7 +345,7 @@ class LaggingSubscribers:
     def send_ranges(
         self, state: TopicState, peers: Iterable[int], rows: Sequence[SequenceStart], *, with_baseline: bool = True
     ) -> None:
-        """Tell subscribers where sequences begin and how far they extend.
+        """Tell subscribers the first and newest sequence number of each publisher in ``rows``.
 
         The message goes ahead of what they have yet to read from the ring, but after what they have been sent, which
         may predate such a beginning. ``with_baseline`` means that they may not know these sequences yet.
@@ -344,14 +360,14 @@ class LaggingSubscribers:
             self.send_in_order(peer, frames if peer in self.last_watermarks else heads)
 
     def rows_for(self, state: TopicState, peer: int, rows: Sequence[SequenceStart]) -> Sequence[SequenceStart]:
-        """Return sequence ranges as they should be sent to one subscriber. A subscriber without ``topic.pending`` would
-        give up an event that is slow to reach the hub, so it is not told of events that have never left their
-        publisher."""
+        """Adapt publishers' ranges of sequence numbers for announcing to one subscriber. A subscriber without
+        ``topic.pending`` would give up on an event that is slow to reach the hub, so it is not told of events that have
+        never left their publisher."""
         return rows if peer in self.supports_pending else state.without_unsent(rows)
 
     def _lost_frames(self, state: TopicState, peer: int, ranges: Sequence[tuple[str, str, int, int]]) -> list[bytes]:
-        """Count the ranges that a lagging subscriber will not get, and return the ``topic.lost`` frames that report
-        them."""
+        """Return the ``topic.lost`` frames for ranges of events that a lagging subscriber will not get, and count those
+        events as lost."""
         frames = []
         for publisher, epoch, first, last in ranges:
             count = last - first + 1
@@ -374,7 +390,8 @@ class LaggingSubscribers:
             self._sessions.close_slow_consumer(peer, f"{MAX_QUEUED_NOTICES} sequence announcements behind")
 
     def send_now(self, peer: int, frames: list[bytes]) -> None:
-        """Send frames in order with a connection's events or, if that queue is full, ahead of them in the CALLS lane.
+        """Send control frames in order with a connection's events or, if that queue is full, ahead of them in the queue
+        for calls.
 
         The frames describe the events that follow, so they must never arrive after those.
         """
@@ -383,7 +400,7 @@ class LaggingSubscribers:
                 self._sessions.queue(peer, frame)
 
     def pause(self, state: TopicState, peer: int) -> None:
-        """Stop sending a topic to a subscriber, keeping its position in the ring."""
+        """Stop sending a topic to a subscriber, keeping its position in the topic's ring buffer."""
         state.fan_out_set.remove(peer)
         state.ring.pause(peer)
         state.paused.add(peer)
@@ -428,7 +445,8 @@ class LaggingSubscribers:
             first = next_seq
 
     def _build_repair_reply(self, state: TopicState, publisher: str, epoch: str, first: int, last: int) -> _RepairReply:
-        """Return the first batch of a requested range, with the frames of the reply.
+        """Build the reply to a request for the missing events ``first`` to ``last``, limited to one batch. Return the
+        read result and the frames to send.
 
         Many subscribers request the same range when gossip loses a message, so replies are cached.
         """
@@ -447,8 +465,8 @@ class LaggingSubscribers:
         return reply
 
     def _begin_frames(self, state: TopicState, publisher: str, epoch: str, asked: int) -> list[bytes]:
-        """Return a ``topic.begin`` if a repair request starts before its sequence does, because the subscriber has then
-        mistaken the sequence's beginning for a gap."""
+        """Return a ``topic.begin`` message with a publisher's first sequence number, if a subscriber has requested
+        events from before that number because it took them to be missing. Otherwise return no frames."""
         sequence = state.ring.sequences.get(publisher, epoch)
         if sequence is None or sequence.first <= asked:
             return []
@@ -457,7 +475,8 @@ class LaggingSubscribers:
         ]
 
     def expire_caches(self) -> None:
-        """Drop expired repair replies, and all shared batches if no subscriber lags. Called after each batch."""
+        """Drop the expired cached replies to requests for missing events and, if no subscriber lags, all cached
+        catch-up batches. Called after each batch of input."""
         if not self.topics:
             self._packed.clear()
         now = self._clock.monotonic() if self._repair_cache else 0.0
@@ -466,7 +485,7 @@ class LaggingSubscribers:
         self.has_caches = bool(self._packed or self._repair_cache)
 
     def release_acks(self) -> None:
-        """Release the acknowledgements that lagging subscribers no longer block.
+        """Send publishers the withheld acknowledgements that lagging subscribers no longer block.
 
         The check visits every lagging subscriber of a topic, so it runs once per batch rather than after each read.
         """
@@ -475,7 +494,7 @@ class LaggingSubscribers:
             self._fan_out.release_acks(state)
 
     def _read_range(self, state: TopicState, publisher: str, epoch: str, first: int, last: int) -> RangeResult:
-        """Read the start of a range of sequence numbers, up to the size of one batch."""
+        """Read a publisher's events ``first`` to ``last`` from the hub's memory, stopping at the size of one batch."""
         frames, missing = state.ring.read_range(publisher, epoch, first, last, MAX_READ_EVENTS)
         if not frames and not missing:
             return state.ingress.read_beyond_ring(publisher, epoch, first, last)
@@ -488,7 +507,8 @@ class LaggingSubscribers:
         return frames, missing, first + len(frames) + sum(b - a + 1 for a, b in missing)
 
     def on_disconnected(self, peer: int) -> None:
-        """Discard the state of a closed connection. The extension has already removed it from all fan-out sets."""
+        """Discard a closed connection's catch-up state and queued replies. The Rust extension has already removed it
+        from live delivery."""
         self._unread_topics.pop(peer, None)
         self.last_watermarks.pop(peer, None)
         self.supports_pending.discard(peer)

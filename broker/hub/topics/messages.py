@@ -31,8 +31,8 @@ from broker.protocol.wire import BEGIN, PENDING, RESERVED_PREFIXES, CloseCode
 __all__ = ["TopicMessages"]
 
 MAX_ASSIGNED_SEQUENCES = 1_000
-"""Maximum number of topics per connection for which the hub assigns sequence numbers. A publisher that returns to a
-forgotten topic starts a new epoch."""
+"""Maximum number of topics per connection for which the hub assigns sequence numbers to events that were published
+without one. A publisher that returns to a forgotten topic starts a new epoch."""
 POLICIES = ("block", "drop_oldest", "disconnect")
 """The slow-consumer policies that a subscriber can request."""
 
@@ -47,7 +47,8 @@ class GossipListener(Protocol):
 
 
 class TopicMessages(Component):
-    """Handles the events, subscriptions, pauses, repair requests and ``topic.head`` messages that spokes send.
+    """Validates and handles spokes' publish/subscribe messages: events, subscriptions, pauses, requests for missing
+    events, and announcements of sequence numbers (``topic.head``).
 
     Args:
         throttle: Takes a topic's events instead of its ingress handler when the topic has used up its credit.
@@ -149,7 +150,7 @@ class TopicMessages(Component):
         self._warned_about_ttl.discard(session.peer)
 
     def charge_rate_limit(self, session: Session) -> None:
-        """Charge the events that a connection sent in this batch to its publisher's rate limit."""
+        """Charge the events that a connection published in the current batch of input to its NodeId's rate limit."""
         count, session.batch_events = session.batch_events, 0
         self._limits.on_published(session, count)
 
@@ -250,8 +251,8 @@ class TopicMessages(Component):
         self.topics.lagging.sync(session.peer)
 
     def on_head(self, session: Session, detail: Any) -> None:
-        """Handle a ``topic.head``: either a publisher's announcement of its own events, or a gossip member's report of
-        what it has received."""
+        """Handle ``topic.head``, which carries a newest sequence number: either a publisher announces its own, or a
+        gossip swarm member reports how far it has received a publisher's events."""
         request = ProgressMessage.read(detail)
         topic, epoch, seq = request.topic, request.epoch, request.seq
         receives_own_events = session.registration.supports_gossip and "first" not in detail

@@ -1,4 +1,5 @@
-"""Topics whose events exist at another hub of the cluster and do not reach this one.
+"""Tracks the topics whose events exist at another hub of the cluster and do not reach this one, and warns their
+subscribers.
 
 A subscription that matches such a topic cannot be complete, so its spoke is sent a ``gap`` and the verdict becomes
 ``unknown``. gossip/unshared.py, cluster/links.py and replication/replicator.py detect these topics.
@@ -32,12 +33,12 @@ REASONS: Final[dict[Reason, str]] = {
     "no_swarm": "one of the two hubs has no swarm for it (too many topics have one, or it has too many publishers)",
     "not_copied": "it is not copied from Redis (topics.max_topics is reached here, or topics.retention excludes it)",
 }
-"""The explanation of each reason code, for the hub's log."""
+"""The log text for each reason why another hub's events do not reach this hub."""
 MAX_MISSING_TOPICS: Final = 50_000
-"""Maximum number of missing topics remembered by name (13 MB of names at most). Beyond it, all topics of the reporting
-hub count as missing."""
+"""Maximum number of topics that the hub remembers by name as having events at other hubs that do not reach it (13 MB of
+names at most). Beyond it, all topics of the reporting hub count as missing."""
 LOG_INTERVAL: Final = 60.0
-"""Seconds between warnings about single topics."""
+"""Minimum seconds between log warnings that a topic's events do not pass between the hubs of a cluster."""
 
 
 class MissingTopics:
@@ -58,28 +59,31 @@ class MissingTopics:
         self._lagging, self._subscriptions, self._cluster, self._store = lagging, subscriptions, cluster, store
         self._clock, self._max_frame_bytes = clock, max_frame_bytes
         self._topics: dict[tuple[Reason, str], set[str]] = {}
-        """By reason and topic, the hubs whose events are missing."""
+        """By (reason, topic), the other hubs whose events on that topic do not reach this hub."""
         self._indexes = {reason: TopicTrie() for reason in REASONS}
         self._hubs: dict[str, Reason] = {}
-        """Hubs from which the events of any topic may be missing, each with the reason."""
+        """The other hubs whose events may not reach this hub on any topic, each with the reason."""
         self._log_after = clock.monotonic()
 
     def reason(self, patterns: Sequence[str]) -> Reason | None:
-        """Return why events that match valid patterns may be missing, or None if none are known to be."""
+        """Return why other hubs' events on topics that match the patterns may not reach this hub, or None if no such
+        problem is known. The patterns must be valid."""
         return next((reason for reason in REASONS if self.lacks(patterns, reason)), None)
 
     def lacks(self, patterns: Sequence[str], reason: Reason) -> bool:
-        """Return whether events that match valid patterns may be missing for one reason."""
+        """Return whether, for the given reason, other hubs' events on topics that match the patterns may not reach this
+        hub. The patterns must be valid."""
         if self.has_hub(reason) and any(self._affects(reason, pattern) for pattern in patterns):
             return True
         return bool(self._topics) and any(map(self._indexes[reason].topics_matching, patterns))
 
     def has_hub(self, reason: Reason) -> bool:
-        """Return whether all topics of some other hub may be missing for the given reason."""
+        """Return whether, for the given reason, some other hub's events may not reach this hub on any topic."""
         return reason in self._hubs.values()
 
     def add(self, hub: str, topics: Sequence[str], reason: Reason) -> None:
-        """Record that a hub's events on valid topics do not arrive, and notify their subscribers."""
+        """Record that another hub's events on these topics do not reach this hub, and notify the topics' subscribers.
+        The names must be valid."""
         new = [topic for topic in dict.fromkeys(topics) if (reason, topic) not in self._topics]
         if len(self._topics) + len(new) > MAX_MISSING_TOPICS:
             self.add_hub(hub, reason)
@@ -102,7 +106,7 @@ class MissingTopics:
             )
 
     def discard(self, hub: str, topic: str) -> None:
-        """Record that a hub's events on a topic arrive again."""
+        """Record that another hub's events on a topic reach this hub again."""
         for reason, index in self._indexes.items():
             if hub in (hubs := self._topics.get((reason, topic), set())):
                 hubs.remove(hub)
@@ -111,7 +115,7 @@ class MissingTopics:
                     index.remove(topic)
 
     def add_hub(self, hub: str, reason: Reason) -> None:
-        """Record that a hub's events on any topic may not arrive, and notify the subscribers."""
+        """Record that another hub's events may not reach this hub on any topic, and notify the subscribers."""
         if self._hubs.get(hub) in (reason, "not_copied"):
             return
         self._hubs[hub] = reason
@@ -125,19 +129,22 @@ class MissingTopics:
                 self._notify(peer, patterns, reason)
 
     def discard_hub(self, hub: str) -> None:
-        """Record that a hub has connected with gossip. It will report again which topics it cannot share."""
+        """Stop treating all topics of another hub as unreachable, because it has connected with gossip enabled. It will
+        report again which topics it cannot share."""
         if self._hubs.get(hub) != "not_copied":
             self._hubs.pop(hub, None)
 
     def _affects(self, reason: Reason, pattern: str | None) -> bool:
-        """Return whether a fault of a whole hub concerns a pattern; None stands for a stored topic."""
+        """Return whether subscribers of a pattern miss events when another hub's events do not arrive for ``reason``.
+        They do not if a shared Redis carries those topics. None stands for any stored topic."""
         if pattern is not None and pattern.startswith(HUB_TOPIC_PREFIXES):
             return False
         copied = self._cluster.shares_store and reason != "not_copied"
         return not (copied and (pattern is None or all_durable(self._store.rules, pattern)))
 
     def _notify(self, peer: int, topics: list[str], reason: Reason) -> None:
-        """Send a gap for some topics or patterns. A released spoke applies it to all its subscriptions."""
+        """Tell a subscriber that it may be missing other hubs' events on some topics or patterns. A spoke of an earlier
+        release applies that to all its subscriptions."""
         if peer in self._lagging.last_watermarks:  # older spokes have no message for it
             detail = {"gap": reason, "topics": topics}
             self._lagging.send_now(peer, split_message("topic.begin", detail, self._max_frame_bytes, cut=("topics",)))

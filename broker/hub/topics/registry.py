@@ -24,7 +24,8 @@ _Rank = tuple[bool, int, bool]
 
 
 class TopicRegistry:
-    """Owns the table of topics, counts the bytes in their rings, and decides which topics and events are evicted.
+    """Owns the hub's table of topics, counts the bytes in their ring buffers, and decides which topics and events are
+    evicted.
 
     Other classes may read the public attributes, but change them only through the methods.
 
@@ -48,14 +49,15 @@ class TopicRegistry:
         self.by_name: dict[str, TopicState] = {}
         """All topics by name, least recently active first."""
         self.bytes = 0
-        """Total size of all rings, as of the last `account` of each."""
+        """Total size in bytes of all topics' ring buffers, as of the last call of `account` for each."""
         self.changed: dict[TopicState, None] = {}
-        """Topics that have fanned out events since the last watermark."""
+        """The topics that have sent subscribers new events since the hub last advanced its resume counter
+        (watermark)."""
         self._trie = TopicTrie()
         self._buffered: OrderedDict[TopicState, None] = OrderedDict()
         """Topics that have events in memory, least recently active first."""
         self._candidates: list[tuple[TopicState, _Rank]] = []
-        """The next topics to evict, in reverse order, each with its rank when it was selected."""
+        """The next topics to evict, in reverse order, each with its eviction sort key at the time it was selected."""
 
     # The table.
 
@@ -90,7 +92,8 @@ class TopicRegistry:
             self._buffered.move_to_end(state)
 
     def add_watermark(self, number: int) -> None:
-        """Record a new watermark in the ring of each topic that has changed since the previous one."""
+        """Record the hub's new resume position (watermark) in the ring buffer of each topic that has had events since
+        the previous one."""
         for state in self.changed:
             state.ring.add_watermark(number)
         self.changed.clear()
@@ -98,8 +101,8 @@ class TopicRegistry:
     # Memory.
 
     def account(self, state: TopicState, *, most_recent: bool = False) -> None:
-        """Update the totals after a topic's ring has changed. With ``most_recent``, also move the topic to the end of
-        the eviction order."""
+        """Update the hub's memory totals after a topic's ring buffer has changed. With ``most_recent``, also move the
+        topic to the end of the eviction order."""
         if most_recent:
             self.by_name[state.topic] = self.by_name.pop(state.topic)
         ring = state.ring
@@ -114,10 +117,11 @@ class TopicRegistry:
             self._record_limit("authors")
 
     def evict_events(self) -> list[TopicState]:
-        """Evict events from the least recently active topics until all rings fit in ``max_bytes``.
+        """Evict events from the least recently active topics until all ring buffers together fit in ``max_bytes``.
 
         Returns the topics that were visited; the caller must have each accounted again. Topics that have no events in
-        memory, or that need not give up any, are not visited."""
+        memory, or that need not give up any, are not visited.
+        """
         self._record_limit("log_bytes")
         excess, visited = self.bytes - self.max_bytes, []
         for state in self._buffered:
@@ -151,9 +155,11 @@ class TopicRegistry:
         return self._lowest_ranked() if victim.stored else victim
 
     def _lowest_ranked(self) -> TopicState:
-        """Return the topic whose eviction loses least, because the least active one may hold a week of stored events.
+        """Return the topic whose eviction loses the least stored data. The least recently active topic is not simply
+        taken, because it may hold a week of stored events.
 
-        One scan of all topics selects the lowest sixteenth, which serves the following evictions too."""
+        One scan of all topics selects the lowest sixteenth, which serves the following evictions too.
+        """
         while True:
             if not self._candidates:
                 lowest = heapq.nsmallest(len(self.by_name) // 16 + 1, self.by_name.values(), key=self._rank)

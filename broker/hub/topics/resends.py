@@ -1,4 +1,5 @@
-"""Events that a reconnected publisher has announced and the hub has not received yet.
+"""Tracks the events that a reconnected publisher has announced and the hub has not received yet, and answers
+subscribers' requests for them.
 
 A subscriber gives up a gap that the hub does not answer for. So the hub answers ``topic.pending`` while the publisher
 is sending the events, and ``topic.lost`` if the publisher no longer has them. lagging.py and backlog.py answer for the
@@ -21,12 +22,13 @@ from broker.runtime.clock import Clock
 __all__ = ["RESEND_TIMEOUT", "Resends"]
 
 RESEND_TIMEOUT: Final = 3_600.0
-"""Seconds that the hub expects a connected publisher's next announced event: 16 MiB at 40 kbit/s."""
+"""Seconds for which the hub waits for the next event that a reconnected publisher has announced it will resend: enough
+for 16 MiB at 40 kbit/s."""
 
 
 class Resends:
-    """Records the events that reconnected publishers announce, and answers repair requests for those that have not
-    arrived."""
+    """Records the events that reconnected publishers announce they will resend, and answers subscribers' requests for
+    those that have not arrived."""
 
     def __init__(self, registry: TopicRegistry, lagging: LaggingSubscribers, sessions: Sessions, clock: Clock) -> None:
         self._registry, self._lagging, self._sessions, self._clock = registry, lagging, sessions, clock
@@ -34,9 +36,11 @@ class Resends:
     def record(
         self, state: TopicState, peer: int, publisher: str, head: ProgressMessage, acked: int, *, only_source: bool
     ) -> None:
-        """Record a publisher's ``topic.head``, which the hub has answered with ``acked``.
+        """Record which events a reconnected publisher will resend, from its announcement ``head`` and the hub's
+        acknowledgement up to ``acked``.
 
-        ``only_source``: no other hub or store has what the ring lacks."""
+        ``only_source`` means that no other hub or store has the events that this hub lacks.
+        """
         key = publisher, head.epoch
         state.resends.pop(key, None)
         if head.seq <= (received := state.ring.newest(*key)):
@@ -56,7 +60,8 @@ class Resends:
         )
 
     def answer(self, peer: int, gap: Repair) -> None:
-        """Answer the part of a repair request that lies beyond the hub's newest event of that publisher."""
+        """Answer a subscriber's request for missing events that the hub has not received either: report them as still
+        being resent by their publisher, or as lost."""
         topic, publisher, epoch, first, last = gap
         state, key = self._registry.by_name.get(topic), (publisher, epoch)
         if state is None or key not in state.announced or (resend := state.resends.get(key)) is None:
@@ -69,7 +74,7 @@ class Resends:
                 self._report_lost(state, peer, gap._replace(first=first, last=end), resend)
             first = end + 1
         if not state.ingress.is_direct and key not in state.ingress.heads_beyond_ring():
-            # A publisher that goes over to the swarm sends acknowledged events again only if the hub asks for them.
+            # A publisher that switches to gossip resends acknowledged events only if the hub requests them.
             _, acked, _ = state.announced[key]
             first = max(first, acked + 1)
         first, last = max(first, resend.acked + 1), min(last, resend.last)

@@ -1,4 +1,5 @@
-"""Reservations, which make publishers wait for a subscriber whose connection broke as they would for a slow one.
+"""Holds a disconnected subscriber's position in its topics (a *reservation*), so that publishers wait for it as they
+would for a slow subscriber.
 
 A reservation is a paused cursor in each ring, under an id of its own, and lasts for the subscriber's backpressure
 budget. A restarted hub holds one in every topic on behalf of all subscribers, since they reconnect within moments.
@@ -21,21 +22,25 @@ from broker.runtime.clock import Clock
 __all__ = ["Reservations"]
 
 MAX_RESERVATIONS = 1_000
-"""Maximum number of reservations for disconnected subscribers. Beyond it, the oldest is released."""
+"""Maximum number of disconnected subscribers for which the hub holds a read position while they reconnect. Beyond it,
+the oldest is released."""
 
 
 class _Reservation(NamedTuple):
-    """The ring cursors held for one disconnected subscriber, until the monotonic time ``until``."""
+    """The read positions that the hub holds in topics' ring buffers for one disconnected subscriber, until the
+    monotonic time ``until``."""
 
     node_id: str
-    """The subscriber's NodeId; empty for the reservations that a restarted hub holds for all subscribers."""
+    """The NodeId of the disconnected subscriber whose position is held; empty if a restarted hub holds it on behalf of
+    all subscribers."""
     until: float
     topics: dict[str, float]
-    """The subscriber's remaining backpressure budget on each topic, in seconds."""
+    """By topic, the seconds for which the disconnected subscriber may still delay publishers."""
 
 
 class Reservations(Component):
-    """Holds ring positions for disconnected subscribers, so that events are not overwritten before they reconnect."""
+    """Holds disconnected subscribers' positions in topics' ring buffers, so that events are not overwritten before they
+    reconnect."""
 
     def __init__(
         self,
@@ -53,25 +58,27 @@ class Reservations(Component):
         self._registry, self._metrics = registry, metrics
         self._reservations: dict[int, _Reservation] = {}
         self._ids = count(-1, -1)
-        """Source of reservation ids, which are negative so that they never equal a connection id."""
+        """The source of ids for the positions held for disconnected subscribers. They are negative, so that they never
+        equal a connection id."""
         self._expected_until = 0.0
 
     def __len__(self) -> int:
         return len(self._reservations)
 
     def expect_reconnects(self, seconds: float) -> None:
-        """Reserve every topic that opens within ``seconds`` after a restart, so that the events that publishers resend
-        are not overwritten before the subscribers have reconnected."""
+        """After a hub restart, hold the events of every topic that is created within ``seconds``, so that those that
+        publishers resend are not overwritten before the subscribers have reconnected."""
         self._expected_until = self._clock.monotonic() + seconds
 
     def on_topic_opened(self, state: TopicState, now: float) -> None:
-        """Reserve a new topic if subscribers are still expected to reconnect after a restart."""
+        """Keep a new topic's events from being overwritten, if subscribers are still expected to reconnect after a hub
+        restart."""
         if now < self._expected_until:
             self._add(_Reservation("", self._expected_until, {state.topic: self._expected_until - now}), now)
 
     def reserve(self, peer: int, node_id: str) -> None:
-        """Reserve the topics of a subscriber whose connection broke, for what is left of its backpressure budget on
-        each. Disconnecting does not renew a budget."""
+        """Hold the position of a subscriber whose connection broke in each of its topics, for the time that it may
+        still delay publishers there. Disconnecting does not renew that time."""
         topics: dict[str, float] = {}
         for state in self._registry.by_name.values() if self._subscriptions.patterns(peer) else ():
             options = self._subscriptions.match(state.topic).get(peer)
@@ -106,14 +113,14 @@ class Reservations(Component):
                 self._fan_out.release_acks(state)
 
     def on_resubscribed(self, node_id: str) -> None:
-        """Release the reservations of a spoke that has subscribed again. Its new connection applies backpressure from
-        now on."""
+        """Release the positions that were held for a disconnected spoke, which has now subscribed again. Its new
+        connection applies backpressure from now on."""
         for id in [id for id, reservation in self._reservations.items() if reservation.node_id == node_id]:
             self._release(id)
 
     def tick(self, now: float) -> None:
-        """Release expired reservations, and have the topics flushed, because other subscribers may now be the blocking
-        ones."""
+        """Release the expired positions held for disconnected subscribers, and have the topics flushed, because other
+        subscribers may now be the ones that delay publishers."""
         self._scheduler.schedule_flush(self._topics)
         for id in [id for id, reservation in self._reservations.items() if reservation.until <= now]:
             self._release(id)

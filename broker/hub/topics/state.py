@@ -1,4 +1,5 @@
-"""The hub's state for one topic, the interface for handlers of its incoming events, and frames about its sequences.
+"""The hub's state for one topic, the interface for handlers of its incoming events, and encoders for the control
+messages about its publishers' sequence numbers.
 
 A sequence is the events of one publisher and epoch on one topic, numbered from 1.
 """
@@ -39,60 +40,67 @@ class ReadBatch(NamedTuple):
 
 
 RangeResult = tuple[list[bytes], list[tuple[int, int]], int]
-"""The result of reading a range of sequence numbers: the frames found, the ranges that are lost, and the sequence
-number at which to continue."""
+"""The result of reading a publisher's events by a range of sequence numbers: the frames found, the ranges that are
+lost, and the sequence number at which to continue."""
 
 
 @dataclass(slots=True, kw_only=True)
 class Resend:
-    """The events ``first..last`` that a publisher has announced over the connection ``peer`` (resends.py)."""
+    """The events ``first..last`` that a reconnected publisher has announced it can resend over the connection ``peer``
+    (see resends.py)."""
 
     peer: int
     first: int
     last: int
     acked: int
-    """The hub's answer to the announcement. The publisher sends only later events."""
+    """The sequence number up to which the hub acknowledged a reconnected publisher's events. The publisher resends only
+    later ones."""
     gossiped: int
-    """The newest sequence number that the publisher has given to a swarm."""
+    """The newest sequence number that the publisher has sent by gossip."""
     only_source: bool
-    """Whether the publisher was the only possible source of the events before ``first``, which are then lost."""
+    """Whether no other hub or store can have the publisher's events before ``first``, so that those which the hub lacks
+    are lost."""
     received: int
-    """The hub's newest sequence number when ``deadline`` was set."""
+    """The newest sequence number that the hub had from the resending publisher when ``deadline`` was set, used to
+    detect progress."""
     deadline: float
 
 
 class IngressHandler:
-    """Receives a topic's incoming events. The default appends them to the ring (ingress.py); `Topics.set_ingress`
-    installs a gossip swarm in front of it."""
+    """The interface for receiving a topic's incoming events. The default appends them to the topic's ring buffer
+    (ingress.py); `Topics.set_ingress` installs a gossip swarm in front of it."""
 
     name = "stream"
     """The topic's delivery mode, as shown in metrics and listings."""
     is_direct = False
-    """Whether events go straight to the ring, with no swarm in between. Such a handler has no send window, and is not
-    told of acknowledgements."""
+    """Whether this handler appends a topic's incoming events straight to its ring buffer, with no gossip swarm in
+    between. Such a handler has no send window, and is not told of acknowledgements."""
 
     def ingest(self, state: TopicState, peer: int, publisher: str, epoch: str, seq: int, frame: bytes) -> None:
         """Accept an event that arrived on its publisher's connection, or refuse it by raising TopicError."""
         raise NotImplementedError
 
     def on_publisher_announced(self, peer: int, publisher: str, epoch: str, first: int, gossiped: int) -> None:
-        """Handle a (re)connected publisher that holds its events from ``first`` on, and has sent those up to
-        ``gossiped`` to a swarm."""
+        """Handle a (re)connected publisher's announcement that it can resend its events from sequence number ``first``
+        on, and has sent those up to ``gossiped`` by gossip."""
 
     def on_events_expected(self, key: tuple[str, str], seq: int) -> None:
-        """Handle the news that the sequence ``key`` extends to ``seq``, beyond the ring's newest event."""
+        """Handle the announcement that the (publisher, epoch) ``key`` has published up to sequence number ``seq``,
+        which the hub has not received yet."""
 
     def heads_beyond_ring(self) -> dict[tuple[str, str], int]:
-        """Return the newest known sequence number of each (publisher, epoch) for which the handler knows of events that
-        the ring lacks."""
+        """Return the newest known sequence number of each (publisher, epoch) that has events which are not in the
+        topic's ring buffer yet."""
         return {}
 
     def read_beyond_ring(self, publisher: str, epoch: str, first: int, last: int) -> RangeResult:
-        """Return the events of a range that the handler holds and has not yet passed to the ring."""
+        """Return those of a publisher's events ``first`` to ``last`` that this handler holds and has not yet appended
+        to the topic's ring buffer."""
         return [], [], first
 
     def on_acknowledged(self, events: int) -> None:
-        """Handle the news that this number of events is about to be acknowledged."""
+        """Take note, for flow control, that the hub is about to acknowledge this number of the topic's events to their
+        publishers."""
 
     def window(self, key: tuple[str, str], seq: int) -> int | None:
         """Return how many events a publisher may send beyond the acknowledged ``seq``, or None for no limit."""
@@ -105,11 +113,11 @@ class IngressHandler:
         """Count ``size`` bytes of missing events that were sent to a subscriber."""
 
     def on_repair_cache_hit(self) -> None:
-        """Count a repair request that was answered from the cache of recent replies."""
+        """Count a subscriber's request for missing events that was answered from the cache of recent replies."""
 
 
 class TopicState:
-    """The hub's state for one topic: its ring of recent events, its subscribers and its publishers.
+    """The hub's state for one topic: its ring buffer of recent events, its subscribers and its publishers.
 
     The fan-out set holds the subscribers that receive events live by stream. The other modules of this package change
     the fields.
@@ -149,57 +157,61 @@ class TopicState:
     ) -> None:
         self.topic, self.ring, self.fan_out_set, self.counters = topic, ring, fan_out_set, counters
         self.accounted_bytes = 0
-        """The ring's size in bytes as last added to the registry's total."""
+        """The size in bytes of the topic's ring buffer, as last added to the hub's memory total."""
         self.accounted_forgotten = 0
-        """The ring's count of forgotten sequences as last seen by the registry."""
+        """The number of publishers that the topic had stopped tracking at the last memory accounting, so that an
+        increase can be counted in the metrics."""
         self.published = self.published_bytes = 0
         self.gossip_bytes = 0
         """Bytes that subscribers report as received by gossip alone."""
         self.replicated = 0
-        """Pending events whose publisher is connected to another hub."""
+        """How many of the topic's events that wait to be sent to subscribers were published at another hub."""
         self.unacked = 0
         """Number of events received since acknowledgements were last sent."""
         self.pending: list[bytes] = []
-        """Frames that were appended to the ring and have not been fanned out yet."""
+        """The topic's new events, as frames, that are in its ring buffer and have not been sent to subscribers yet."""
         self.lagging: dict[int, ReadBatch | None] = {}
         """The lagging subscribers, each with the batch that was read for it and did not fit in its queue, if any."""
         self.paused: set[int] = set()
         self.publishers: dict[tuple[str, str], int] = {}
-        """By (publisher, epoch), the connection that last published in that sequence, which gets its
+        """By (publisher, epoch), the connection that last published those events, and so gets their
         acknowledgements."""
         self.announced: dict[tuple[str, str], tuple[int, int, int]] = {}
         """By (publisher, epoch), the sequence numbers (assumed, acked, newest) of reconnected publishers that have not
         resent all their events yet. Existing subscribers are assumed to have the events up to ``assumed``."""
         self.resends: dict[tuple[str, str], Resend] = {}
-        """The resends in progress, by (publisher, epoch). An entry is valid only while its key is in ``announced``."""
+        """By (publisher, epoch), the range of events that a reconnected publisher is resending to the hub. An entry is
+        valid only while its key is in ``announced``."""
         self.ingress = ingress
         self.stored: StoredTopic | None = None
         self.durable = False
-        """Whether acknowledged events are in a store that survives a restart."""
+        """Whether the topic's acknowledged events are in a store that survives a restart."""
         self.credit = 0
-        """Bytes that may still go to the ingress handler before the throttle checks the hub's uplink
-        (gossip/throttle.py)."""
+        """Bytes of incoming events that the topic may still accept before the hub checks whether to throttle it for
+        lack of outgoing bandwidth (gossip/throttle.py)."""
         self.uplink: UplinkEstimator | None = None
         self.gossip_subscribers: set[int] = set()
-        """Subscribers that receive the topic by gossip, and so are not in the fan-out set."""
+        """The subscribers that receive the topic by gossip, so that the hub does not send them each event directly."""
         self.swarm_first = False
-        """Whether the hub's uplink is reserved for the swarm, so that lagging subscribers and repairs wait. See
-        `LaggingSubscribers.hold_back`."""
+        """Whether the topic's delivery by stream, including catch-up and resends, is paused so that its gossip swarm
+        gets all of the hub's outgoing bandwidth. See `LaggingSubscribers.hold_back`."""
         self.held_back: set[int] = set()
-        """Subscribers that lag only because the swarm came first. What they read is not counted as repaired."""
+        """The subscribers that lag only because the hub paused their stream in favour of the topic's gossip swarm. What
+        they read is not counted as repaired."""
         self.acks_withheld = False
         """Whether acknowledgements are withheld because the topic's gossip queue is full."""
 
     def remember_publisher(self, key: tuple[str, str], peer: int) -> None:
-        """Record the connection to which a sequence's acknowledgements go. The table is large enough for every
-        connection that a hub can have, because a publisher without an entry would wait in vain."""
+        """Record the connection to which acknowledgements for the (publisher, epoch) ``key`` are sent. The table is
+        large enough for every connection that a hub can have, because a publisher without an entry would wait in vain.
+        """
         if len(self.publishers) >= MAX_LAGGING and key not in self.publishers:
             self.publishers.pop(next(iter(self.publishers)))
         self.publishers[key] = peer
 
     def expected_ranges(self) -> list[SequenceStart]:
-        """Return the ranges that reconnected publishers have announced and not fully sent, and forget the completed
-        ones.
+        """Return the ranges of sequence numbers that reconnected publishers have announced and not fully resent, and
+        forget the completed ones.
 
         A subscriber that does not know such a sequence begins after the events that it is assumed to have.
         """
@@ -211,7 +223,8 @@ class TopicState:
     def beginnings(
         self, since: RingSince, after: int | None = None, *, changed_only: bool = False
     ) -> list[SequenceStart]:
-        """Return where a subscriber begins in each sequence of the topic, and how far each sequence extends.
+        """Return, for each publisher and epoch on the topic, the sequence number at which a subscriber starting at
+        ``since`` begins, and the newest one.
 
         If ``after`` is given, the subscriber has all events before that topic index, except in sequences that ``since``
         lists. ``changed_only`` omits the sequences that have had no event since then.
@@ -243,7 +256,8 @@ class TopicState:
         return list(rows.values())
 
     def without_unsent(self, rows: Sequence[SequenceStart]) -> Sequence[SequenceStart]:
-        """Shorten rows by the announced events that have never left their publisher."""
+        """Shorten publishers' ranges of sequence numbers to exclude the events that a publisher has announced but never
+        sent to anyone."""
         if not (self.resends and self.announced):
             return rows
         ahead, shortened = self.ingress.heads_beyond_ring(), []
@@ -256,7 +270,8 @@ class TopicState:
         return shortened
 
     def beginnings_from_last(self) -> list[SequenceStart]:
-        """Return where a subscriber begins in each sequence if it starts with the topic's newest event."""
+        """Return each publisher's first and newest sequence number for a subscriber that starts with the topic's newest
+        event (``since="last"``)."""
         ring = self.ring
         last = {
             (one.publisher, one.epoch): one.newest
@@ -271,14 +286,16 @@ def _first_seq(since: object) -> int:
 
 
 def begin_frame(topic: str, rows: Iterable[SequenceStart], **more: Any) -> bytes:
-    """Encode a ``topic.begin`` message with the sequence ranges of one topic."""
+    """Encode a ``topic.begin`` message, which tells a subscriber the first and newest sequence number of each listed
+    publisher on a topic."""
     return encode("topic.begin", {"at": [[topic, *row] for row in rows], **more})
 
 
 def head_frames(
     topic: str, rows: Iterable[SequenceStart], *, with_baseline: bool, with_newest: bool, tag: str | None = None
 ) -> list[bytes]:
-    """Encode sequence ranges as ``topic.head`` messages, for older spokes that do not understand ``topic.begin``.
+    """Encode publishers' first and newest sequence numbers as ``topic.head`` messages, for older spokes that do not
+    understand ``topic.begin``.
 
     ``with_baseline`` says where to begin in a sequence that the spoke does not know. ``with_newest`` says how far each
     sequence extends, so that the spoke sees what it lacks as a gap.

@@ -98,8 +98,8 @@ class Topics(Component, StoreListener):
         self._pauses = SubscriptionTable()
         """The subscribed patterns that each connection has paused."""
         self.dropped_at_start: dict[str, int] = {}
-        """Stored topics that were deleted at this start because the retention rules now exclude them, each with the
-        index after its last event."""
+        """The stored topics that were deleted at the hub's start because the retention rules now exclude them, each
+        with the log position after its last event."""
         self._warned: set[int] = set()
         """Connections of publishers that have been told of the current store failure."""
 
@@ -129,16 +129,17 @@ class Topics(Component, StoreListener):
 
     @property
     def ring_bytes(self) -> int:
-        """Total size in bytes of the events in the rings of all topics."""
+        """Total size in bytes of the events in all topics' in-memory ring buffers."""
         return self._registry.bytes
 
     def schedule_flush(self) -> None:
-        """Have pending events fanned out and acknowledged at the end of this batch."""
+        """Arrange for new events to be sent to subscribers and acknowledged to publishers after the current batch of
+        input."""
         self._scheduler.schedule_flush(self)
 
     def publish(self, peer: int, topic: str, publisher: str, epoch: str, seq: int, frame: bytes) -> None:
-        """Pass one event, whose meta has been validated, to its topic's ingress handler. Open the topic if
-        necessary."""
+        """Accept one published event, whose metadata has been validated, into its topic. Create the topic
+        if necessary."""
         state = self.by_name.get(topic) or self.open(topic)
         state.ingress.ingest(state, peer, publisher, epoch, seq, frame)
 
@@ -162,7 +163,8 @@ class Topics(Component, StoreListener):
         return self.by_name[topic]
 
     def accept(self, state: TopicState, publisher: str, epoch: str, first_seq: int, frames: list[bytes]) -> None:
-        """Append consecutive events of one sequence to a topic's ring, bypassing the topic's ingress handler."""
+        """Append consecutive events of one publisher and epoch straight to a topic's ring buffer, bypassing any gossip
+        swarm that orders its incoming events."""
         if state.stored is None and any_expires(frames):
             self.ensure_stored(state, required=True)
         replicated = self._cluster.has_other_hubs and not self._is_local(publisher)
@@ -174,9 +176,9 @@ class Topics(Component, StoreListener):
         return is_spoke or publisher == self._transport.node_id
 
     def on_publisher_head(self, peer: int, publisher: str, head: ProgressMessage) -> None:
-        """Handle the ``topic.head`` of a (re)connected publisher: acknowledge what the hub has, and announce the rest
-        to subscribers. A subscriber that does not know the publisher begins after the events that some hub has
-        acknowledged."""
+        """Handle a (re)connected publisher's announcement of its newest sequence number (``topic.head``): acknowledge
+        what the hub has, and announce the rest to subscribers. A subscriber that does not know the publisher begins
+        after the events that some hub has acknowledged."""
         topic, epoch, seq = head.topic, head.epoch, head.seq
         # Clamp the value before passing it on: a subscriber closes a connection that sends it an invalid range.
         acked = seq if head.acked is None else min(head.acked, seq)
@@ -207,7 +209,8 @@ class Topics(Component, StoreListener):
         )
 
     def _record_announcement(self, state: TopicState, key: tuple[str, str], acked: int, seq: int) -> None:
-        """Record that a sequence extends to ``seq``, of which some hub has acknowledged the events up to ``acked``."""
+        """Record that the (publisher, epoch) ``key`` has published up to sequence number ``seq``, and that some hub has
+        acknowledged its events up to ``acked``."""
         state.announced.pop(key, None)
         if len(state.announced) >= state.ring.sequences.limits.current:
             state.announced.pop(next(iter(state.announced)))
@@ -215,13 +218,14 @@ class Topics(Component, StoreListener):
         state.announced[key] = (0 if self._cluster.has_other_hubs else acked, acked, seq)
 
     def begin_sequence(self, state: TopicState, publisher: str, epoch: str, start: int) -> None:
-        """Record and announce that a sequence with no event in the ring yet begins at sequence number ``start``."""
+        """Record, and tell subscribers, that a publisher's events in an epoch begin at sequence number ``start``,
+        before the topic has any of them."""
         state.ring.sequences.admit(publisher, epoch, start)
         self._flush_and_announce(state, [SequenceStart(publisher, epoch, start, start - 1)])
 
     def skip_to(self, state: TopicState, publisher: str, epoch: str, seq: int) -> None:
-        """Give up the events of a sequence between the ring's newest and ``seq``, and report them as lost to
-        subscribers."""
+        """Give up on a publisher's events after the newest that the hub has, up to sequence number ``seq``, and report
+        them as lost to subscribers."""
         first = state.ring.newest(publisher, epoch) + 1
         self._record_announcement(state, (publisher, epoch), seq, seq)
         self.lagging.flush_topic(state)
@@ -232,12 +236,14 @@ class Topics(Component, StoreListener):
         state.counters.lost += len(subscribers) * (seq - first + 1)
 
     def _flush_and_announce(self, state: TopicState, rows: list[SequenceStart]) -> None:
-        """Fan out a topic's pending events, and then send sequence ranges to all its subscribers."""
+        """Send a topic's new events to its subscribers, and then tell them the first and newest sequence number of the
+        publishers in ``rows``."""
         self.lagging.flush_topic(state)
         self.lagging.announce(state, rows)
 
     def open(self, topic: str) -> TopicState:
-        """Create a topic, evicting another if the table is full. Existing matching subscribers join its fan-out set.
+        """Create a topic, evicting another if the hub has too many. Subscribers with a matching pattern start receiving
+        it.
 
         Raises:
             TopicError: The name is invalid or reserved.
@@ -247,7 +253,7 @@ class Topics(Component, StoreListener):
         return self._open(topic, self._new_ring())
 
     def ensure_capacity(self, is_evictable: Callable[[str], bool] | None = None) -> bool:
-        """Evict a topic if the table is full, and return whether another can now be opened.
+        """Evict a topic if the hub has reached ``topics.max_topics``, and return whether another can now be created.
 
         With ``is_evictable``, evict only a topic whose name it accepts.
         """
@@ -278,8 +284,8 @@ class Topics(Component, StoreListener):
         return state
 
     def _evict(self, victim: TopicState) -> None:
-        """Delete a topic and its stored events. Its lagging and gossip subscribers are told how far each sequence went,
-        so that they see the events they lack as a gap."""
+        """Delete a topic and its stored events. Its lagging and gossip subscribers are told each publisher's newest
+        sequence number, so that they notice the events they lack."""
         members = set(victim.gossip_subscribers)
         if victim.ring.next_index:  # its first events may have come in this batch
             self._listener.on_events(victim)
@@ -312,7 +318,8 @@ class Topics(Component, StoreListener):
     # Stored topics.
 
     def restore(self, opened: OpenedStore, saved_state: HubState) -> None:
-        """Restore topics and watermarks from the store and the previous run's state, before any spoke connects.
+        """Restore the topics and subscribers' resume counter (watermark) from the store and the previous run's state,
+        before any spoke connects.
 
         Raises:
             StoreError: The first commit failed.
@@ -393,8 +400,8 @@ class Topics(Component, StoreListener):
     # After each batch.
 
     def flush(self, now: float) -> float | None:
-        """Fan out and acknowledge the events of this batch, feed the lagging subscribers of those topics, and enforce
-        the memory limit."""
+        """Send the events received in the current batch of input to live and lagging subscribers, acknowledge them or
+        schedule their commit, and enforce the memory limit."""
         registry, lagging = self._registry, self.lagging
         if lagging.replies:
             lagging.send_replies()
@@ -439,7 +446,8 @@ class Topics(Component, StoreListener):
         resubscribe: bool = False,
         denied: bool = False,
     ) -> list[tuple[str, TopicError]]:
-        """Add a connection's patterns, and start delivery on the matching topics at the position ``since``.
+        """Subscribe a connection to topic patterns, and start delivery on the matching topics at the position
+        ``since``.
 
         Args:
             tag: Echoed in the reply.
@@ -549,7 +557,8 @@ class Topics(Component, StoreListener):
         return self.by_name.get(topic) or self.open(topic)
 
     def set_ingress(self, state: TopicState, ingress: IngressHandler | None) -> None:
-        """Set the handler of a topic's incoming events; None restores the default, which appends them to the ring.
+        """Set the handler of a topic's incoming events; None restores the default, which appends them to its ring
+        buffer.
 
         Pending events are first fanned out, and counted under the previous delivery mode.
         """
@@ -564,11 +573,11 @@ class Topics(Component, StoreListener):
             self._fan_out.ack(state, publisher, epoch, state.ring.ackable(publisher, epoch))
 
     def release_acks(self, state: TopicState) -> None:
-        """Send a topic's acknowledgements after its swarm has stopped withholding them."""
+        """Send publishers a topic's acknowledgements, which were withheld while its gossip queue was full."""
         self._fan_out.release_acks(state)
 
     def unsubscribe(self, peer: int, patterns: Sequence[str]) -> list[str]:
-        """Remove a peer's patterns, and return those that it had."""
+        """Unsubscribe a connection from topic patterns, and return those to which it was subscribed."""
         removed = [pattern for pattern in patterns if self.subscriptions.remove(peer, pattern)]
         for pattern in removed:
             self._pauses.remove(peer, pattern)
@@ -591,7 +600,8 @@ class Topics(Component, StoreListener):
             self._update_pause_state(state, peer)
 
     def resume(self, peer: int, patterns: Sequence[str], tag: str | None = None) -> None:
-        """Resume paused patterns where they stopped. With a ``tag``, notify the subscriber when it has caught up."""
+        """Resume delivery to a subscriber on paused topic patterns, from where it stopped. With a ``tag``, notify the
+        subscriber when it has caught up."""
         resumed = [pattern for pattern in patterns if self._pauses.remove(peer, pattern)]
         for state in self.matching(resumed):
             self._update_pause_state(state, peer)
@@ -625,7 +635,7 @@ class Topics(Component, StoreListener):
         self.lagging.on_drained(conn)
 
     def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
-        """Discard a closed connection's subscriptions. The transport has already removed it from all fan-out sets."""
+        """Discard a closed connection's subscriptions. The transport has already removed it from live delivery."""
         peer = session.peer
         if code in UNEXPECTED_CLOSE_CODES:
             self.reservations.reserve(peer, session.node_id)
@@ -636,6 +646,7 @@ class Topics(Component, StoreListener):
         self.watermarks.on_disconnected(peer)
 
     def tick(self, now: float) -> None:
-        """Enforce expired backpressure budgets, and send the acknowledgements and watermarks that are due."""
+        """Stop waiting for subscribers that have delayed publishers for too long, and send the acknowledgements and
+        resume positions (watermarks) that are due."""
         self._fan_out.tick(self.lagging.topics)
         self.watermarks.tick(now)

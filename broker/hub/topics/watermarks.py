@@ -1,4 +1,4 @@
-"""Watermarks, which let a subscriber resume without guessing what it has missed.
+"""Issues *watermarks*: hub-wide resume positions, which let a subscriber reconnect without guessing what it has missed.
 
 A watermark is a hub-wide counter. A subscriber that holds one has been told of every event before it. The reply to each
 subscribe request carries one, and while events flow, every subscriber that is caught up gets a new one each second. A
@@ -40,27 +40,30 @@ __all__ = ["Watermarks"]
 log = logging.getLogger("broker.hub")
 
 WATERMARK_INTERVAL: Final = 1.0
-"""Seconds between watermarks. Up to this much of a stream is sent twice after a connection breaks."""
+"""Seconds between the resume positions (watermarks) that the hub sends to subscribers. Up to this much of a stream is
+sent twice after a connection breaks."""
 INTERVALS_PER_SWARM_WATERMARK: Final = 10
-"""Number of watermark intervals between watermarks for gossip subscribers. These also need each sequence's newest
-number, because the hub cannot see what they have received."""
+"""How many `WATERMARK_INTERVAL` periods pass between the resume positions (watermarks) sent to subscribers that receive
+a topic by gossip. These also need each publisher's newest sequence number, because the hub cannot see what they have
+received."""
 MAX_SWARM_ROWS: Final = 1_000
-"""Maximum number of a topic's changed sequences that are sent with a watermark to gossip subscribers. If more have
-changed, those subscribers keep their old watermark."""
+"""Maximum number of a topic's publishers whose newest sequence numbers are sent to gossip subscribers together with a
+resume position (watermark). If more have changed, those subscribers keep their old watermark."""
 MAX_EVICTED_TOPICS: Final = 4_096
-"""Maximum number of evicted topics remembered by name. When an older one is dropped, every subscriber with an earlier
-watermark is assumed to have missed events."""
+"""Maximum number of evicted topics that the hub remembers by name, to tell resuming subscribers that they may have
+missed events there. When an older one is dropped, every subscriber with an earlier watermark is assumed to have missed
+events."""
 EVICTED_RECORDS: Final = "ended"
 """Kind of the stored records that list evicted topics."""
 RESTART_INCREMENT: Final = 2**32
-"""Amount added to the newest stored watermark at each start. It exceeds the number of watermarks that the previous
-process can have sent without storing them."""
+"""Amount by which the hub advances its stored resume counter (watermark) at each start, so that no value is issued
+twice. It exceeds the number of watermarks that the previous process can have sent without storing them."""
 MAX_RULE_SETS: Final = 16
-"""Maximum number of past sets of retention rules that are remembered. Under an older set, no topic is assumed to have
-been stored."""
+"""Maximum number of past configurations of retention rules that the hub remembers, to tell resuming subscribers whether
+their topics were stored at the time. Under an older set, no topic is assumed to have been stored."""
 MAX_PENDING_TAGS: Final = 1_000
-"""Maximum number of one connection's tagged requests that wait for it to catch up. The oldest is dropped, since the
-spoke no longer waits for it."""
+"""Maximum number of one subscriber's requests, identified by tag, that wait for a notification that it has caught up.
+The oldest is dropped, since the spoke no longer waits for it."""
 
 
 class StartPosition(NamedTuple):
@@ -86,8 +89,8 @@ class StartPosition(NamedTuple):
 
 
 class Watermarks:
-    """Issues a hub's watermarks, builds the replies to subscribe requests, and tracks which history the hub has
-    forgotten.
+    """Issues the resume positions (watermarks) that a hub sends to subscribers, builds the replies to subscribe
+    requests, and tracks which past events the hub no longer knows of.
 
     ``max_frame_bytes`` limits each chunk of a reply.
     """
@@ -108,23 +111,26 @@ class Watermarks:
         self.incarnation, self._number, self._forgotten_through = rng.randbytes(8).hex(), 1, -1
         self._store = store
         self._rule_sets: list[tuple[dict[str, bool], int]] = []
-        """Sets of retention rules, the current one last. Each has the watermark up to which the topics that it did not
-        store are forgotten."""
+        """The hub's past and current configurations of retention rules, the current one last. Each has the watermark up
+        to which the topics that it did not store are forgotten."""
         self._evicted: dict[str, int] = {}
-        """For each evicted topic, the last watermark before its newest event."""
+        """For each evicted topic, the last resume position (watermark) before its newest event. A subscriber that
+        resumes from there or earlier may have missed events."""
         self.inherited = InheritedHistory()
         self._evicting: dict[TopicState, list[SequenceStart]] = {}
-        """Evicted topics whose deletion is not committed yet, with where their sequences end. A crash would bring their
-        events back, so a new subscriber is told that it begins after them."""
+        """The evicted topics whose deletion is not committed yet, each with its publishers' last sequence numbers. A
+        crash would bring their events back, so a new subscriber is told that it begins after them."""
         self.awaiting_catch_up: dict[int, dict[str, None]] = {}
-        """By connection, the request tags to answer with a watermark when it has caught up."""
+        """By connection, the tags of the subscriber's requests that the hub answers with a resume position (watermark)
+        once it has caught up."""
         self._sent_at = self._clock.monotonic()
         self._intervals = 0
         self._any_stale = False
-        """Whether some subscriber holds a watermark older than the current one."""
+        """Whether some subscriber has not yet been sent the hub's current resume position (watermark)."""
 
     def restart_without_store(self, last: tuple[str, int] | None) -> None:
-        """Continue after a restart without a persistent store, with all earlier events forgotten.
+        """Initialise the hub's resume counter (watermark) after a restart without a persistent store, marking all
+        earlier events as forgotten.
 
         ``last`` is the previous run's incarnation id and final watermark, or None if it crashed. Watermark 1 means that
         the hub has never received an event.
@@ -136,7 +142,8 @@ class Watermarks:
         self._forgotten_through = self._number - 1 if self._number > 1 else -1
 
     def restore(self, saved_state: HubState, newest: int, *, alone: bool) -> None:
-        """Continue from a persistent store whose events go up to the watermark ``newest``.
+        """Initialise the hub's resume counter (watermark) and its record of forgotten events from a persistent store,
+        whose events go up to the watermark ``newest``.
 
         If the hub is not ``alone``, other hubs of its cluster may have accepted events while it was down.
         """
@@ -159,8 +166,9 @@ class Watermarks:
         self._save()
 
     def _report_loss(self, saved_state: HubState, *, has_incarnation: bool, has_events: bool) -> None:
-        """Record a loss if a store that does not continue the hub's last run lacks something; a first store does not.
-        The record is committed together with the new incarnation id, so no restart can forget it."""
+        """Log and record a data loss if the store is not the one that the hub last ran with and may lack data, for
+        example a backup or an empty one. A hub's first store is no loss. The record is committed together with the new
+        incarnation id, so no restart can forget it."""
         has_groups = bool(self._store.records(GROUP_RECORDS))
         if not has_incarnation and (has_events or has_groups):
             cause = "was restored from a backup"
@@ -196,7 +204,8 @@ class Watermarks:
         )
 
     def inherit(self, unknown: UnknownHistory) -> bool:
-        """Take over another hub's unknown history. Return whether any of it is new."""
+        """Adopt another hub's report of the topics whose past events may be missing. Return whether any of
+        it is new."""
         if (is_new := self.inherited.add(unknown)) and self._store.persistent:
             self._save()
         return is_new
@@ -205,20 +214,20 @@ class Watermarks:
 
     @property
     def number(self) -> int:
-        """The newest watermark that any subscriber may have been sent."""
+        """The newest resume position (watermark) that any subscriber may have been sent."""
         return self._number
 
     def advance(self) -> int:
-        """Return the watermark for this moment, incrementing it if any topic has changed. Events that have not been
-        fanned out yet come after it."""
+        """Return the hub's current resume position (watermark), incrementing it first if any topic has had new events.
+        Events that have not been sent to subscribers yet come after it."""
         if self._registry.changed:
             self._number += 1
             self._registry.add_watermark(self._number)
         return self._number
 
     def on_topic_evicted(self, state: TopicState) -> None:
-        """Record that a topic's history is forgotten. The topic may have been evicted before, and have had no event
-        since."""
+        """Record that an evicted topic's events are gone, so that subscribers resuming from before them are told that
+        they may have missed some. The topic may have been evicted before, and have had no event since."""
         self.advance()
         self._forget(state.topic, state.ring.last_watermark - 1)
         if state.stored:
@@ -239,7 +248,8 @@ class Watermarks:
             self._lagging.send_now(peer, [encode("topic.begin", {"gap": "forgot"})])
 
     def _forget(self, name: str, watermark: int) -> None:
-        """Record that a topic's history is unknown to subscribers whose watermark is not newer than the given one."""
+        """Record that subscribers which resume from ``watermark`` or earlier may have missed events on a topic, which
+        the hub cannot list."""
         self._evicted[name] = max(self._evicted.pop(name, -1), watermark)
         changed = [name]
         if len(self._evicted) > MAX_EVICTED_TOPICS:
@@ -251,8 +261,9 @@ class Watermarks:
                 self._store.put(EVICTED_RECORDS, topic, self._evicted.get(topic))
 
     def watermark_of(self, since: Any) -> int | None:
-        """Return the watermark in a subscriber's ``since``: 0 if it has no watermarks and so asks for the whole
-        history, and None if it has none that this incarnation issued."""
+        """Extract this hub's resume position (watermark) from a subscriber's ``since``. Return 0 if it has no
+        watermarks and so asks for the whole history, and None if it has none from this hub's current unbroken history
+        (incarnation)."""
         if not isinstance(since, Mapping) or WATERMARKS_KEY not in since:
             return 0
         incarnation, number = since[WATERMARKS_KEY].get(self._node_id, ("", 0))
@@ -285,8 +296,8 @@ class Watermarks:
         patterns: Sequence[str],
         refused: bool,
     ) -> None:
-        """Queue the ``topic.begin`` that tells a subscriber where it begins in each sequence, and whether history is
-        unknown.
+        """Queue the reply to a subscribe request (``topic.begin``), which tells the subscriber its first sequence
+        number for each publisher, and whether it may have missed events that the hub cannot list.
 
         ``resubscribe`` means that it already knows the sequences that existed at its watermark. ``refused`` means that
         some of its patterns were refused.
@@ -319,8 +330,8 @@ class Watermarks:
     def _has_forgotten_since(
         self, peer: int, patterns: Sequence[str], states: Sequence[TopicState], watermark: int
     ) -> bool:
-        """Return whether a subscriber's patterns may have had events after a watermark that the hub no
-        longer knows of."""
+        """Return whether a subscriber that resumes from ``watermark`` may have missed events on its patterns that the
+        hub no longer knows of."""
         return (
             self._forgotten_through >= watermark
             or any(
@@ -336,15 +347,16 @@ class Watermarks:
         )
 
     def notify_when_caught_up(self, peer: int, tag: str = "") -> None:
-        """Arrange to send a subscriber a watermark when it has caught up. A ``tag`` identifies the request that this
-        answers."""
+        """Arrange to notify a subscriber, with a resume position (watermark), once it has been sent all past events
+        that it asked for. A ``tag`` identifies the request that this answers."""
         tags = self.awaiting_catch_up.setdefault(peer, {})
         tags[tag] = None
         if len(tags) > MAX_PENDING_TAGS:
             del tags[next(iter(tags))]
 
     def notify_caught_up(self) -> None:
-        """Send the awaited notifications to subscribers that have caught up.
+        """Notify each subscriber that was waiting to catch up on past events and now has, by sending it a resume
+        position (watermark).
 
         Each gets the watermark that it already holds, because the hub does not know what it has received by gossip
         since.
@@ -361,19 +373,21 @@ class Watermarks:
     # Periodic watermarks.
 
     def next_deadline(self) -> float | None:
-        """Return when the next periodic watermark is due, or None if all subscribers hold the current one."""
+        """Return when subscribers are next due to be sent a resume position (watermark), or None if all hold the
+        current one."""
         return self._sent_at + WATERMARK_INTERVAL if self._registry.changed or self._any_stale else None
 
     def tick(self, now: float) -> None:
-        """Broadcast a watermark if one is due. Gossip subscribers are included every `INTERVALS_PER_SWARM_WATERMARK`
-        times."""
+        """Send subscribers the hub's current resume position (watermark), if that is due. Gossip subscribers are
+        included every `INTERVALS_PER_SWARM_WATERMARK` times."""
         if (self._registry.changed or self._any_stale) and now >= self._sent_at + WATERMARK_INTERVAL:
             self._intervals += 1
             self.broadcast(swarms=self._intervals % INTERVALS_PER_SWARM_WATERMARK == 0)
             self._sent_at = now
 
     def broadcast(self, *, swarms: bool) -> tuple[str, int]:
-        """Send the current watermark to every subscriber that is caught up, and return it with the incarnation id.
+        """Send the current resume position (watermark) to every subscriber that is caught up, and return it with the id
+        of the hub's unbroken history.
 
         Gossip subscribers get it only if ``swarms`` is true.
         """
@@ -395,7 +409,8 @@ class Watermarks:
         return self.incarnation, number
 
     def checkpoint(self) -> tuple[str, int]:
-        """Return the incarnation id and the current watermark, for the next run to continue from."""
+        """Return the id of the hub's unbroken history and its current resume position (watermark), to be saved for the
+        hub's next start."""
         return self.incarnation, self.advance()
 
     def on_disconnected(self, peer: int) -> None:
