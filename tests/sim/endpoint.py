@@ -1,5 +1,4 @@
-"""The extension's Endpoint and Group, for the shells of one simulated process: what `broker/_gossip_ext.pyi` promises,
-over the simulated network and swarms. Not here: what is decided with them."""
+"""Simulates the extension's `Endpoint` and `Group` for one process, as specified in broker/_gossip_ext.pyi."""
 
 from __future__ import annotations
 
@@ -11,7 +10,7 @@ import orjson
 from broker import _gossip_ext as real
 from broker.protocol.wire import CloseCode
 from tests.sim.gossip import Gossip, SimSwarm, SwarmHandler
-from tests.sim.network import CALLS, TOPICS, Pipe, Wire
+from tests.sim.network import CALLS, TOPICS, Pipe, SimConnection
 from tests.sim.world import Process
 
 __all__ = ["SimEndpoint"]
@@ -22,31 +21,33 @@ LOST = b'{"type":"topic.lost"'
 
 
 class Stats:
-    """ext.ConnectionStats, as far as shells read it."""
+    """The fields of the extension's `ConnectionStats` that hubs and spokes read."""
 
     path, remote_addr = "none", ""
 
     def __init__(self, pipe: Pipe) -> None:
-        self.rtt = 2 * pipe.wire.weather.latency
+        self.rtt = 2 * pipe.connection.profile.latency
         self.bytes_sent, self.lost_packets = pipe.sent, pipe.lost
         self.queued_bytes = sum(map(len, pipe.lanes[TOPICS]))
 
 
 class SimEndpoint:
+    """Stands in for the extension's `Endpoint`, on top of the simulated network and swarms."""
+
     def __init__(self, process: Process, node_id: str, gossip: Gossip, *, released: bool = False) -> None:
         self.process, self.node_id, self.gossip = process, node_id, gossip
         self.released = released
-        """Whether it is of a released version, which knows no chunks."""
-        self.wires: dict[int, Wire] = {}
+        """Whether the endpoint belongs to a released version, which cannot receive events in chunks."""
+        self.connections: dict[int, SimConnection] = {}
         self.peers: dict[str, None] = {}
-        """Who may gossip with us."""
+        """NodeIds that may gossip with this endpoint."""
         self.swarms: list[SimSwarm] = []
-        self.handed = self.handed_lost = 0
-        """Events that connections took, and numbers that were named lost to them."""
-        self.of_swarms: SwarmHandler
+        self.sent_events = self.reported_lost_events = 0
+        """Number of events queued on connections, and number of events reported as lost on them."""
+        self.swarm_handler: SwarmHandler
         self.batch_done: Callable[[], None]
         self.dials: Callable[[int, str], None]
-        """Told the token and the NodeId of whom its process dials."""
+        """Callback that starts a dial, given its token and the peer's NodeId."""
 
     def trace(self, text: str) -> None:
         if (say := self.process.world.trace) is not None:
@@ -55,32 +56,32 @@ class SimEndpoint:
     # -- connections
 
     def send(self, conn: int, frames: bytes | Sequence[bytes], lane: int = real.CALLS) -> bool:
-        wire = self.wires.get(conn)
-        if wire is None:
+        connection = self.connections.get(conn)
+        if connection is None:
             return False
         payloads = [frames] if isinstance(frames, bytes) else list(frames)
-        took = wire.out(self.process).send(payloads, TOPICS if lane == real.TOPICS else CALLS)  # type: ignore[arg-type]
+        took = connection.out(self.process).send(payloads, TOPICS if lane == real.TOPICS else CALLS)  # type: ignore[arg-type]
         for payload in payloads if took and lane == real.TOPICS else ():
             if payload.startswith(LOST):
                 detail = orjson.loads(payload)["detail"]
-                self.handed_lost += detail["to"] - detail["from"] + 1
+                self.reported_lost_events += detail["to"] - detail["from"] + 1
             else:
-                self.handed += not payload.startswith(CONTROL)
+                self.sent_events += not payload.startswith(CONTROL)
         return took
 
     def pack(self, frames: Sequence[bytes]) -> tuple[bytes, ...]:
         return tuple(frames)
 
     def dial(self, token: int, node_id: str, addrs: Sequence[str], relay_urls: Sequence[str]) -> None:
-        """Everybody is found by its NodeId here."""
+        """Dial a peer. Addresses are ignored, because the simulator finds every peer by its NodeId."""
         self.dials(token, node_id)
 
     def close_connection(self, conn: int, code: int, reason: str) -> None:
-        if (wire := self.wires.get(conn)) is not None:
-            wire.close(self.process, code)  # type: ignore[arg-type]
+        if (connection := self.connections.get(conn)) is not None:
+            connection.close(self.process, code)  # type: ignore[arg-type]
 
     def stats(self, conn: int) -> Stats | None:
-        return Stats(self.wires[conn].out(self.process)) if conn in self.wires else None
+        return Stats(self.connections[conn].out(self.process)) if conn in self.connections else None
 
     def queued(self) -> list[tuple[int, int]]:
         return []
@@ -90,8 +91,8 @@ class SimEndpoint:
 
     def admit(self, *, open: bool, allow: Sequence[str], deny: Sequence[str], draining: bool = False) -> list[int]:
         ended: list[int] = []
-        for conn, wire in list(self.wires.items()):
-            node_id = getattr(wire.other(self.process), "node_id", "")  # type: ignore[arg-type]
+        for conn, connection in list(self.connections.items()):
+            node_id = getattr(connection.other(self.process), "node_id", "")  # type: ignore[arg-type]
             if node_id in deny or not (open or node_id in allow):
                 ended.append(conn)
                 code = CloseCode.BANNED if node_id in deny else CloseCode.NOT_ADMITTED
@@ -109,15 +110,15 @@ class SimEndpoint:
         return {}
 
     def write_at_once(self, conn: int) -> None:
-        """It writes in no other way."""
+        """Do nothing: simulated writes are never delayed for batching."""
 
     # -- gossip
 
     def learn(self, node_id: str, addrs: Sequence[str], relay_urls: Sequence[str] = ()) -> None:
-        """It is known anyway, as in `dial`."""
+        """Do nothing: the simulator needs no addresses."""
 
     def gossip_direct_only(self, direct_only: bool) -> None:
-        """Every path is direct here."""
+        """Do nothing: all simulated paths are direct."""
 
     def admit_peers(
         self, add: Sequence[str], remove: Sequence[str] = (), *, full: bool = False, framed: bool = False
@@ -145,7 +146,7 @@ class SimEndpoint:
         hub_fed: bool = False,
         candidates: Sequence[str] = (),
     ) -> SimSwarm:
-        self.swarms = [swarm for swarm in self.swarms if not swarm.over]
+        self.swarms = [swarm for swarm in self.swarms if not swarm.ended]
         swarm = SimSwarm(
             self.gossip, self, topic, id, peers, hubs, authors, events, chunks=chunks, candidates=candidates
         )
@@ -154,14 +155,14 @@ class SimEndpoint:
 
 
 class SimGroup:
-    """Connections that get the same bytes."""
+    """Stands in for the extension's `Group`, a fan-out set of connections that are sent the same frames."""
 
     def __init__(self, endpoint: SimEndpoint) -> None:
         self._endpoint = endpoint
         self._members: dict[int, None] = {}
 
     def add(self, conn: int) -> bool:
-        if conn not in self._endpoint.wires:
+        if conn not in self._endpoint.connections:
             return False
         self._members[conn] = None
         return True
@@ -175,7 +176,7 @@ class SimGroup:
         return list(self._here())
 
     def _here(self) -> dict[int, None]:
-        for conn in [conn for conn in self._members if conn not in self._endpoint.wires]:
+        for conn in [conn for conn in self._members if conn not in self._endpoint.connections]:
             del self._members[conn]
         return self._members
 

@@ -1,12 +1,16 @@
-"""A model of iroh-gossip: swarms of neighbours, with the traps of the real one, under the API of the extension's Swarm.
+"""A model of iroh-gossip behind the API of the extension's `Swarm`.
 
-What it has of the real one (measured, or read in its source): equal content within 90 s is one message; a program that
-does not read loses what is beyond 256 messages and is told only that it lagged; an active view of five neighbours; a
-joiner whose bootstrap is gone hears nothing; what was split stays split until somebody joins across; messages overtake
-each other, and arrive by more than one way. A batch is signed by naming its signer: who may sign is checked here, as
-the extension does; forged and replayed bytes are the extension's own tests. A hub has three neighbours. An event in
-chunks arrives whole, or as its size and hash if a chunk is lost or the spoke is of a released version. Not here:
-connections (network.py), relays, and the shape of the broadcast tree.
+It reproduces these properties of the real one, which were measured or read in its source:
+
+* Messages with equal content within 90 s are deduplicated.
+* A process that does not read loses what exceeds 256 messages, and learns only that it lagged.
+* A spoke has up to five neighbours, and a hub up to three.
+* A joiner whose bootstrap peers are gone receives nothing, and a split swarm stays split until a peer joins across.
+* Messages overtake each other and arrive by several paths.
+* An event sent in chunks arrives whole, or as its size and hash if a chunk is lost or the spoke is a released version.
+
+A batch names its signer instead of carrying a signature. Who may sign is checked as in the extension, whose own tests
+cover forged and replayed bytes. Relays and the shape of the broadcast tree are not modelled.
 """
 
 from __future__ import annotations
@@ -30,31 +34,34 @@ if TYPE_CHECKING:
 
 __all__ = ["Gossip", "SimSwarm", "SwarmHandler", "open_batch"]
 
-ACTIVE = 5
-HUB_ACTIVE = 3
+MAX_NEIGHBOURS = 5
+MAX_HUB_NEIGHBOURS = 3
 FIRST_NEIGHBOURS = 2
-"""Candidates that a newcomer asks."""
+"""Number of candidates that a new member dials."""
 MAX_EVENT_BYTES = 8 * 1024 * 1024
-PASSIVE = 30
-SAME_CONTENT = 90.0
-INBOX = 256
-"""Messages that wait for a program."""
-CLOSES = 0.005
-"""Seconds after which a batch is closed."""
+MAX_PASSIVE = 30
+DEDUPLICATION_WINDOW = 90.0
+INBOX_MESSAGES = 256
+"""Number of messages that can wait for a frozen process before it lags."""
+BATCH_DELAY = 0.005
+"""Seconds for which a batch collects events before it is sent."""
 BATCH_EVENTS = 15
-ROOM = 512
-"""Events that wait to be sent."""
-PACE = 0.0005
-"""Seconds a message of one sender."""
-KEPT = 400
-"""Batches kept for repairs."""
-SWEEP = 1.0
+MAX_QUEUED_EVENTS = 512
+"""Number of events that can wait to be sent."""
+SEND_INTERVAL = 0.0005
+"""Seconds between two batches of one sender."""
+CACHED_BATCHES = 400
+"""Number of batches in the repair cache."""
+SWEEP_INTERVAL = 1.0
 DEAD_AFTER = 3
-"""Sweeps after which a neighbour that does not answer is gone."""
+"""Number of sweeps after which an unresponsive neighbour is disconnected."""
 
 
 class Message(NamedTuple):
-    """``first`` of a head is the newest number, and ``frames`` what makes it differ from the one before."""
+    """A gossip message: a batch of events, or a head.
+
+    In a head, ``first`` is the newest sequence number, and ``salt`` keeps repeated heads from being deduplicated.
+    """
 
     head: bool
     signer: str
@@ -66,7 +73,7 @@ class Message(NamedTuple):
 
 
 class SwarmHandler(Protocol):
-    """broker.runtime.ffi.SwarmHandler."""
+    """The callbacks for swarm events, as in `broker.runtime.ffi.SwarmHandler`."""
 
     def neighbour(self, swarm: int, node_id: str, up: bool) -> None: ...
     def gossiped(self, swarm: int, author: str, epoch: str, first_seq: int, events: Any) -> None: ...
@@ -76,9 +83,9 @@ class SwarmHandler(Protocol):
 
 
 def open_batch(topic: str, data: bytes, hubs: Sequence[str] = ()) -> tuple[str, str, int, list[Frame]]:
-    """ext.open_batch, of what `SimSwarm.batches` gives."""
-    said, signer, author, epoch, first, frames = orjson.loads(data)
-    if said != topic:
+    """Decode and verify a batch from `SimSwarm.batches`, as the extension's `open_batch` does."""
+    signed_topic, signer, author, epoch, first, frames = orjson.loads(data)
+    if signed_topic != topic:
         raise ValueError("wrong_topic")
     if signer != author and signer not in hubs:
         raise ValueError("not_allowed")
@@ -87,18 +94,18 @@ def open_batch(topic: str, data: bytes, hubs: Sequence[str] = ()) -> tuple[str, 
 
 
 class Gossip:
-    """All swarms."""
+    """All swarms of a simulated run, and the neighbour connections between their members."""
 
     def __init__(self, world: World, net: Network) -> None:
-        self.world, self.net, self.weather = world, net, net.weather
+        self.world, self.net, self.profile = world, net, net.profile
         self.swarms: dict[bytes, dict[str, SimSwarm]] = {}
         self.ids = count(1)
         self.salt = count(1)
         self._sweeping = False
-        self.deaf: dict[str, float] = {}
+        self.blocked_until: dict[str, float] = {}
         self.counts: dict[str, int] = {}
-        self.given: dict[tuple[str, str, str], int] = {}
-        """The newest number of each sequence that a swarm took."""
+        self.published_up_to: dict[tuple[str, str, str], int] = {}
+        """The highest number of each sequence that was published to a swarm."""
 
     def count(self, what: str, more: int = 1) -> None:
         self.counts[what] = self.counts.get(what, 0) + more
@@ -107,21 +114,24 @@ class Gossip:
         self.swarms.setdefault(swarm.swarm_id, {})[swarm.endpoint.node_id] = swarm
         if not self._sweeping:
             self._sweeping = True
-            self.world.after(SWEEP, self._sweep)
+            self.world.after(SWEEP_INTERVAL, self._sweep)
 
     def reach(self, a: Process, b: Process) -> bool:
         return not a.frozen and not b.frozen and self.passes(a, b)
 
     def passes(self, a: Process, b: Process) -> bool:
-        """Whether packets of gossip get from one to the other. ``deaf``: those of gossip alone do not, by host."""
+        """Return whether gossip packets get from ``a`` to ``b``. ``blocked_until`` blocks only gossip, per host."""
         now = self.world.now
-        deaf = self.deaf.get(a.host, 0.0) > now or self.deaf.get(b.host, 0.0) > now
-        return a.alive and b.alive and not deaf and self.net.reach(a.host, b.host)
+        blocked_until = self.blocked_until.get(a.host, 0.0) > now or self.blocked_until.get(b.host, 0.0) > now
+        return a.alive and b.alive and not blocked_until and self.net.reach(a.host, b.host)
 
     def connect(self, one: SimSwarm, node_id: str, *, urgent: bool = True) -> bool:
-        """Dials a peer in a swarm. False when it cannot be had. Who has no neighbour is taken in place of another."""
+        """Make a peer a neighbour of ``one``, and return False if that is not possible.
+
+        An ``urgent`` request displaces another neighbour if the peer has no free slot.
+        """
         other = self.swarms.get(one.swarm_id, {}).get(node_id)
-        if other is None or other is one or other.over or one.over:
+        if other is None or other is one or other.ended or one.ended:
             return False
         admitted = node_id in one.endpoint.peers and one.endpoint.node_id in other.endpoint.peers
         if not admitted or not self.reach(one.process, other.process):
@@ -130,20 +140,20 @@ class Gossip:
             return False
         if other not in one.active:
             for a, b in ((one, other), (other, one)):
-                a.makes_room()
+                a.evict_if_full()
                 a.active[b] = 0
-                a.knows(b)
-                a.tell_neighbour(b, up=True)
+                a.learn_neighbours_of(b)
+                a.notify_neighbour(b, up=True)
         return True
 
-    def part(self, one: SimSwarm, other: SimSwarm) -> None:
+    def disconnect(self, one: SimSwarm, other: SimSwarm) -> None:
         for a, b in ((one, other), (other, one)):
             if a.active.pop(b, None) is not None:
-                a.tell_neighbour(b, up=False)
+                a.notify_neighbour(b, up=False)
                 a.refill()
 
     def _sweep(self) -> None:
-        """Neighbours that do not answer are noticed."""
+        """Disconnect unresponsive neighbours, and schedule the next sweep."""
         for members in self.swarms.values():
             for node_id, swarm in list(members.items()):
                 for other in list(swarm.active):
@@ -153,10 +163,10 @@ class Gossip:
                         swarm.active[other] += 1
                         if swarm.active[other] >= DEAD_AFTER:
                             swarm.passive.pop(other.endpoint.node_id, None)
-                            self.part(swarm, other)
+                            self.disconnect(swarm, other)
                 if not swarm.process.alive and not swarm.active:
                     del members[node_id]
-        self.world.after(SWEEP, self._sweep)
+        self.world.after(SWEEP_INTERVAL, self._sweep)
 
 
 def reference(frame: bytes) -> Frame:
@@ -164,7 +174,10 @@ def reference(frame: bytes) -> Frame:
 
 
 def in_parts(frames: Sequence[Frame]) -> Parts | list[Frame]:
-    """As the extension tells it, if it can: without what the batch says of each."""
+    """Return events in the extension's compact `Parts` form, which omits the metadata that the batch implies.
+
+    The frames are returned unchanged if any of them is only a reference.
+    """
     values: list[Any] = []
     for frame in frames:
         if isinstance(frame, tuple):
@@ -176,7 +189,7 @@ def in_parts(frames: Sequence[Frame]) -> Parts | list[Frame]:
 
 
 class SimSwarm:
-    """ext.Swarm."""
+    """Stands in for the extension's `Swarm`: one process's membership in the swarm of one topic."""
 
     def __init__(
         self,
@@ -193,104 +206,104 @@ class SimSwarm:
         candidates: Sequence[str],
     ) -> None:
         self._parts, self._chunks = events == "parts", chunks
-        self._most_active = HUB_ACTIVE if endpoint.node_id in hubs else ACTIVE
+        self._max_active = MAX_HUB_NEIGHBOURS if endpoint.node_id in hubs else MAX_NEIGHBOURS
         self._unfinished: dict[tuple[str, str, int], float] = {}
-        """Events of which a chunk is missing, and when the others came."""
+        """Events with a missing chunk, and the time at which their other chunks arrived."""
         self.gossip, self.endpoint, self.process = gossip, endpoint, endpoint.process
         self.topic, self.swarm_id, self.id = topic, swarm_id, next(gossip.ids)
         self.active: dict[SimSwarm, int] = {}
-        """Neighbours, and for how many sweeps each has not answered."""
+        """The neighbours, each with the number of consecutive sweeps in which it was unresponsive."""
         self.passive: dict[str, None] = {}
-        self.over = False
+        self.ended = False
         self._hubs, self._authors = frozenset(hubs), None if authors is None else frozenset(authors)
         self._seen: dict[Message, float] = {}
         self._open: deque[tuple[str, str, int, list[bytes]]] = deque()
         self._waiting = 0
         self._closing = self._refused = False
-        self._kept: deque[Message] = deque(maxlen=KEPT)
+        self._cache: deque[Message] = deque(maxlen=CACHED_BATCHES)
         self._inbox = 0
-        self._chance = gossip.world.chance("swarm", endpoint.process.name, topic)
+        self._rng = gossip.world.rng("swarm", endpoint.process.name, topic)
         gossip.enter(self)
         self.join_peers(peers)
         self.passive.update(dict.fromkeys(candidates))
-        for node_id in self._chance.sample(list(candidates), min(len(candidates), FIRST_NEIGHBOURS)):
+        for node_id in self._rng.sample(list(candidates), min(len(candidates), FIRST_NEIGHBOURS)):
             gossip.world.after(self._delay() * 3, partial(self._replace, node_id))
 
     # -- neighbours
 
     @property
     def full(self) -> bool:
-        return len(self.active) >= self._most_active
+        return len(self.active) >= self._max_active
 
     def join_peers(self, peers: Sequence[str]) -> None:
         for node_id in peers:
             self.gossip.world.after(self._delay() * 3, lambda node_id=node_id: self._join(node_id))  # type: ignore[misc]
 
     def _join(self, node_id: str) -> None:
-        """A joiner is passed on from neighbour to neighbour of whom it dialled, and nowhere else."""
-        if self.over or not self.process.alive or not self.gossip.connect(self, node_id):
+        """Join through a bootstrap peer, which passes the joiner on only to peers within two hops of itself."""
+        if self.ended or not self.process.alive or not self.gossip.connect(self, node_id):
             return
         contact = self.gossip.swarms[self.swarm_id][node_id]
         near = dict.fromkeys(far for one in [contact, *contact.active] for far in (one, *one.active))
         others = [one for one in near if one is not self and one not in self.active]
-        for other in self._chance.sample(others, min(len(others), 2)):
+        for other in self._rng.sample(others, min(len(others), 2)):
             self.gossip.connect(self, other.endpoint.node_id, urgent=False)
 
-    def makes_room(self) -> None:
+    def evict_if_full(self) -> None:
         if self.full:
-            victim = self._chance.choice(list(self.active))
-            self.gossip.part(self, victim)
+            victim = self._rng.choice(list(self.active))
+            self.gossip.disconnect(self, victim)
 
-    def knows(self, other: SimSwarm) -> None:
-        """Shuffles, in short: of whom it meets it learns the neighbours."""
+    def learn_neighbours_of(self, other: SimSwarm) -> None:
+        """Add a peer and its neighbours to the passive view. This stands in for HyParView's shuffles."""
         self.passive.update(dict.fromkeys(one.endpoint.node_id for one in (other, *other.active) if one is not self))
-        while len(self.passive) > PASSIVE:
+        while len(self.passive) > MAX_PASSIVE:
             del self.passive[next(iter(self.passive))]
 
     def refill(self) -> None:
-        """A neighbour was lost: one that was heard of takes its place, if it can be had."""
+        """Try to replace a lost neighbour with a peer from the passive view."""
         known = [node_id for node_id in self.passive if node_id not in self.neighbours()]
-        if known and not self.over:
-            node_id = self._chance.choice(known)
+        if known and not self.ended:
+            node_id = self._rng.choice(known)
             self.gossip.world.after(self._delay() * 3, lambda: self._replace(node_id))
 
     def _replace(self, node_id: str) -> None:
-        if self.over or not self.process.alive or self.full:
+        if self.ended or not self.process.alive or self.full:
             return
         if not self.gossip.connect(self, node_id, urgent=not self.active):
             self.passive.pop(node_id, None)
             self.refill()
 
-    def tell_neighbour(self, other: SimSwarm, *, up: bool) -> None:
-        self._tell(lambda to: to.neighbour(self.id, other.endpoint.node_id, up))
+    def notify_neighbour(self, other: SimSwarm, *, up: bool) -> None:
+        self._notify(lambda to: to.neighbour(self.id, other.endpoint.node_id, up))
 
-    def _tell(self, say: Callable[[SwarmHandler], None]) -> None:
-        """The program hears of it, as a batch of its inbox."""
+    def _notify(self, notify: Callable[[SwarmHandler], None]) -> None:
+        """Call the process's swarm handler as one inbox batch, as soon as the process is not frozen."""
 
         def inside() -> None:
-            if not self.over:
-                say(self.endpoint.of_swarms)
+            if not self.ended:
+                notify(self.endpoint.swarm_handler)
                 self.endpoint.batch_done()
 
         self.gossip.world.after(0.0, lambda: self.process.when_awake(inside))
 
-    # -- what goes out
+    # -- sending
 
     def publish(self, epoch: str, first_seq: int, frames: Sequence[bytes], *, author: str | None = None) -> bool:
-        if self._waiting and self._waiting + len(frames) > ROOM:
+        if self._waiting and self._waiting + len(frames) > MAX_QUEUED_EVENTS:
             self._refused = True
             return False
         self._open.append((author or self.endpoint.node_id, epoch, first_seq, list(frames)))
         key, last = (self.topic, author or self.endpoint.node_id, epoch), first_seq + len(frames) - 1
-        self.gossip.given[key] = max(last, self.gossip.given.get(key, 0))
+        self.gossip.published_up_to[key] = max(last, self.gossip.published_up_to.get(key, 0))
         self._waiting += len(frames)
         if not self._closing:
             self._closing = True
-            self.gossip.world.after(CLOSES, self._close)
+            self.gossip.world.after(BATCH_DELAY, self._send_batch)
         return True
 
-    def _close(self) -> None:
-        """The next batch goes out, and then the next."""
+    def _send_batch(self) -> None:
+        """Send the next batch of queued events, and schedule the one after it."""
         self._closing = False
         if not self._open or not self.process.alive:
             return
@@ -300,76 +313,76 @@ class SimSwarm:
             self._open.appendleft((author, epoch, first + len(batch), rest))
         self._waiting -= len(batch)
         named = tuple(one if len(one) <= self.max_event_bytes() else reference(one) for one in batch)
-        self._say(Message(False, self.endpoint.node_id, author, epoch, first, named))
-        if self._refused and self._waiting * 2 <= ROOM:
+        self._broadcast(Message(False, self.endpoint.node_id, author, epoch, first, named))
+        if self._refused and self._waiting * 2 <= MAX_QUEUED_EVENTS:
             self._refused = False
-            self._tell(lambda to: to.swarm_drained(self.id))
+            self._notify(lambda to: to.swarm_drained(self.id))
         if self._open:
             self._closing = True
-            self.gossip.world.after(PACE, self._close)
+            self.gossip.world.after(SEND_INTERVAL, self._send_batch)
 
     def head(self, epoch: str, seq: int, *, author: str | None = None) -> None:
         me = self.endpoint.node_id
-        self._say(Message(True, me, author or me, epoch, seq, (), next(self.gossip.salt)))
+        self._broadcast(Message(True, me, author or me, epoch, seq, (), next(self.gossip.salt)))
 
-    def _say(self, message: Message) -> None:
+    def _broadcast(self, message: Message) -> None:
         now = self.gossip.world.now
-        if self._seen.get(message, float("-inf")) > now - SAME_CONTENT:
+        if self._seen.get(message, float("-inf")) > now - DEDUPLICATION_WINDOW:
             self.gossip.count("same content")
             return
         self._seen[message] = now
         if not message.head:
-            self._keep(message)
+            self._cache_batch(message)
         self.gossip.count("heads" if message.head else "batches")
         self._forward(message, None)
 
     def _is_chunked(self, frame: Frame) -> TypeGuard[bytes]:
         return isinstance(frame, bytes) and len(frame) > self.message_bytes()
 
-    def _keep(self, message: Message) -> None:
-        """Keeps a batch for repairs, without its chunks."""
+    def _cache_batch(self, message: Message) -> None:
+        """Add a batch to the repair cache, with references in place of chunked events."""
         frames = tuple(reference(one) if self._is_chunked(one) else one for one in message.frames)
-        self._kept.append(message._replace(frames=frames))
+        self._cache.append(message._replace(frames=frames))
 
-    def _forward(self, message: Message, but: SimSwarm | None) -> None:
+    def _forward(self, message: Message, sender: SimSwarm | None) -> None:
         for other in self.active:
-            if other is not but:
-                self.gossip.world.after(self._delay(), lambda other=other: other.hear(message, self))  # type: ignore[misc]
+            if other is not sender:
+                self.gossip.world.after(self._delay(), lambda other=other: other.receive(message, self))  # type: ignore[misc]
 
     def _delay(self) -> float:
-        weather = self.gossip.weather
-        return weather.latency + self._chance.random() * max(weather.jitter, 0.0005)
+        profile = self.gossip.profile
+        return profile.latency + self._rng.random() * max(profile.jitter, 0.0005)
 
-    # -- what comes in
+    # -- receiving
 
-    def hear(self, message: Message, by: SimSwarm) -> None:
-        if self.over or not self.gossip.passes(by.process, self.process):
+    def receive(self, message: Message, by: SimSwarm) -> None:
+        if self.ended or not self.gossip.passes(by.process, self.process):
             return
-        weather, now = self.gossip.weather, self.gossip.world.now
-        if weather.gossip_loss and self._chance.random() < weather.gossip_loss:
+        profile, now = self.gossip.profile, self.gossip.world.now
+        if profile.gossip_loss and self._rng.random() < profile.gossip_loss:
             return
-        if self._seen.get(message, float("-inf")) > now - SAME_CONTENT:
+        if self._seen.get(message, float("-inf")) > now - DEDUPLICATION_WINDOW:
             return
         self._seen[message] = now
         if self.process.frozen:
             self._inbox += 1
-            if self._inbox > INBOX:
+            if self._inbox > INBOX_MESSAGES:
                 self._inbox = 0
                 self.gossip.count("lagged")
-                self._tell(lambda to: to.lagged(self.id))
+                self._notify(lambda to: to.lagged(self.id))
             if self._inbox == 0:
                 return
         else:
             self._inbox = 0
         if not message.head:
-            self._keep(message)
+            self._cache_batch(message)
         self._forward(message, by)
-        if weather.gossip_loss and self._chance.random() < weather.gossip_loss / 2:
+        if profile.gossip_loss and self._rng.random() < profile.gossip_loss / 2:
             self.gossip.count("lagged")
-            self._tell(lambda to: to.lagged(self.id))
+            self._notify(lambda to: to.lagged(self.id))
             return
         self._deliver(message)
-        if weather.gossip_copies and self._chance.random() < weather.gossip_copies:
+        if profile.gossip_copies and self._rng.random() < profile.gossip_copies:
             self._deliver(message)
 
     def _deliver(self, message: Message) -> None:
@@ -381,22 +394,22 @@ class SimSwarm:
             self.gossip.count("not allowed")
             return
         if message.head:
-            self._tell(lambda to: to.headed(self.id, author, epoch, first))
+            self._notify(lambda to: to.headed(self.id, author, epoch, first))
         else:
             self.endpoint.trace(
                 f"{self.topic}: batch {first}..{first + len(frames) - 1} of {author[-4:]} by {signer[-4:]}"
             )
             whole = [self._assemble((author, epoch, seq), one) for seq, one in enumerate(frames, first)]
             events = in_parts(whole) if self._parts else whole
-            self._tell(lambda to: to.gossiped(self.id, author, epoch, first, events))
+            self._notify(lambda to: to.gossiped(self.id, author, epoch, first, events))
 
     def _assemble(self, origin: tuple[str, str, int], frame: Frame) -> Frame:
-        """Returns what the program gets of an event."""
+        """Return what the process receives for an event: its frame, or a reference if its chunks are unusable."""
         if not self._is_chunked(frame):
             return frame
         if self.endpoint.released:
             return reference(frame)
-        if self._chance.random() < self.gossip.weather.gossip_loss:
+        if self._rng.random() < self.gossip.profile.gossip_loss:
             self.gossip.count("chunks lost")
             self._unfinished[origin] = self.gossip.world.now
             return reference(frame)
@@ -411,7 +424,7 @@ class SimSwarm:
 
     def batches(self, author: str, epoch: str, a: int, b: int, max_bytes: int = 262_144) -> list[bytes]:
         found: dict[int, bytes] = {}
-        for one in self._kept:
+        for one in self._cache:
             if (one.author, one.epoch) == (author, epoch) and one.first <= b and one.first + len(one.frames) > a:
                 frames = [it.decode() if isinstance(it, bytes) else (it[0], it[1].hex()) for it in one.frames]
                 found[one.first] = orjson.dumps([self.topic, one.signer, author, epoch, one.first, frames])
@@ -421,7 +434,7 @@ class SimSwarm:
         return [other.endpoint.node_id for other in self.active]
 
     def message_bytes(self) -> int:
-        return self.gossip.weather.message_bytes
+        return self.gossip.profile.message_bytes
 
     def max_event_bytes(self) -> int:
         return MAX_EVENT_BYTES if self._chunks else self.message_bytes()
@@ -433,17 +446,17 @@ class SimSwarm:
         return {"neighbours": len(self.active)}
 
     def leave(self) -> None:
-        if not self.over:
-            self.over = True
+        if not self.ended:
+            self.ended = True
             members: dict[str, Any] = self.gossip.swarms.get(self.swarm_id, {})
             if members.get(self.endpoint.node_id) is self:
                 del members[self.endpoint.node_id]
             for other in list(self.active):
-                self.gossip.part(self, other)
+                self.gossip.disconnect(self, other)
 
     def cut(self, node_ids: Iterable[str]) -> None:
-        """These must not gossip with us any more."""
+        """Disconnect the neighbours with these NodeIds, which are no longer admitted."""
         gone = set(node_ids)
         for other in [other for other in self.active if other.endpoint.node_id in gone]:
             self.passive.pop(other.endpoint.node_id, None)
-            self.gossip.part(self, other)
+            self.gossip.disconnect(self, other)

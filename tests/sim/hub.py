@@ -1,7 +1,7 @@
-"""A simulated hub: broker/hub's own router with all it has, and its dialling of other hubs, on a simulated endpoint.
+"""A simulated hub: the real `HubRouter` with all its components, on a simulated endpoint.
 
-Not here: its HTTP port, its files (broker/hub/hub.py), and the message by which a
-further hub asks for the realm's secret (broker/hub/cluster/joining.py), of which `admits` is the answer.
+The HTTP port and the data directory are not simulated. `SimHub.admit_hub` replaces the request with which a new hub
+asks for the cluster's secret (broker/hub/cluster/joining.py).
 """
 
 from __future__ import annotations
@@ -33,31 +33,31 @@ from broker.protocol.ticket import MESSAGE_BYTES, Ticket
 from broker.protocol.topics.positions import WATERMARKS_KEY
 from broker.protocol.topics.sequence_table import SequenceTableLimits
 from broker.protocol.wire import CloseCode
-from tests.sim.asks import Asks
+from tests.sim.call_checker import CallChecker
 from tests.sim.checker import Checker
 from tests.sim.endpoint import SimEndpoint
 from tests.sim.gossip import Gossip, open_batch
-from tests.sim.network import Wire
+from tests.sim.network import SimConnection
 from tests.sim.recorders import RecordedRing, recorders
-from tests.sim.scenario import Rings
+from tests.sim.scenario import HubSpec
 from tests.sim.store import Disk
 from tests.sim.world import Failure, Process
 
 __all__ = ["SimHub"]
 
-REPAIR = b'{"type":"topic.repair"'
+REPAIR_PREFIX = b'{"type":"topic.repair"'
 
 
-def config(rings: Rings, scopes: Mapping[str, ScopeConfig], nodes: Mapping[str, tuple[str, ...]]) -> HubConfig:
-    """Smaller than a file may ask for: what is at a bound is what is looked at here."""
+def config(hub_spec: HubSpec, scopes: Mapping[str, ScopeConfig], nodes: Mapping[str, tuple[str, ...]]) -> HubConfig:
+    """Build a hub's config without validation, so that limits can be small enough for a run to reach them."""
     values = {
-        "ring_events": rings.events,
-        "ring_bytes": rings.bytes,
-        "max_block": rings.patience,
-        "carrier": rings.carrier,
-        "uplink_bytes": rings.uplink,
-        "max_topics": rings.topics,
-        "retention": TopicsConfig(retention=dict(rings.disk.keep if rings.disk else ())).retention,
+        "ring_events": hub_spec.events,
+        "ring_bytes": hub_spec.bytes,
+        "max_block": hub_spec.max_block,
+        "carrier": hub_spec.carrier,
+        "uplink_bytes": hub_spec.uplink,
+        "max_topics": hub_spec.topics,
+        "retention": TopicsConfig(retention=dict(hub_spec.disk.retention if hub_spec.disk else ())).retention,
     }
     assert values.keys() <= TopicsConfig.model_fields.keys(), "model_construct silently ignores unknown keys"
     topics = TopicsConfig.model_construct(**TopicsConfig().model_dump() | values)
@@ -66,21 +66,25 @@ def config(rings: Rings, scopes: Mapping[str, ScopeConfig], nodes: Mapping[str, 
             **dict(HubConfig()),
             "open": True,
             "topics": topics,
-            # Copied past the check: the simulator's NodeIds are numbers, and no keys.
+            # Bypass validation: the simulator's NodeIds are plain numbers, not public keys.
             "access": AccessConfig(scopes=dict(scopes)).model_copy(update={"nodes": dict(nodes)}),
             "admission": AdmissionConfig(),
             "calls": CallsConfig(),
             "limits": LimitsConfig(),
             "metrics": MetricsConfig(),
-            "gossip": GossipConfig(enabled=rings.gossips, message_bytes=MESSAGE_BYTES),  # its spokes name none
+            # simulated spokes send no size
+            "gossip": GossipConfig(enabled=hub_spec.gossips, message_bytes=MESSAGE_BYTES),
         }
     )
 
 
 class SimHub(Process):
-    """``kept``: what the process before it had in its data directory; without that, ``realm`` is what the hub that it
-    joins has told (None: it is the first of its realm). ``dial`` tries to reach a hub for it: it calls `dialled` or
-    `not_reached`, with the token."""
+    """One hub process in a simulated run.
+
+    ``previous`` is the process that it replaces, whose saved state it inherits. Without one, ``cluster`` is the reply
+    of the hub that it joins, or None if it founds the cluster. ``dial`` connects it to another hub, and later calls
+    `on_dialled` or `on_dial_failed` with the token.
+    """
 
     def __init__(
         self,
@@ -88,120 +92,127 @@ class SimHub(Process):
         name: str,
         node_id: str,
         config: HubConfig,
-        asks: Asks,
-        kept: SimHub | None,
+        call_checker: CallChecker,
+        previous: SimHub | None,
         *,
         checker: Checker,
-        authors: SequenceTableLimits,
+        sequence_limits: SequenceTableLimits,
         dial: Callable[[SimHub, int, str], None],
-        realm: Mapping[str, Any] | None = None,
+        cluster: Mapping[str, Any] | None = None,
         disk: Disk | None = None,
     ) -> None:
-        super().__init__(gossip.world, name, offset=1_000.0 if kept is None else kept._offset + 1_000.0)
-        self.node_id, self._asks, self._checker, self._authors = node_id, asks, checker, authors
-        self.last_mark: tuple[str, int] | None = None
-        """What it kept when it ended in order."""
-        self.disk = disk if kept is None else kept.disk
+        super().__init__(gossip.world, name, offset=1_000.0 if previous is None else previous._offset + 1_000.0)
+        self.node_id, self._call_checker, self._checker, self._sequence_limits = (
+            node_id,
+            call_checker,
+            checker,
+            sequence_limits,
+        )
+        self.last_watermark: tuple[str, int] | None = None
+        """The watermark that the hub saved at a clean shutdown."""
+        self.disk = disk if previous is None else previous.disk
         self.repairs = 0
-        """Questions that came."""
+        """Number of repair requests received."""
         self.endpoint = SimEndpoint(self, node_id, gossip)
-        self.endpoint.dials = lambda token, whom: dial(self, token, whom)
-        self.place = Ticket(node_id, tuple(self.endpoint.addrs()))
-        self.realm: Cluster
+        self.endpoint.dials = lambda token, peer: dial(self, token, peer)
+        self.ticket = Ticket(node_id, tuple(self.endpoint.addrs()))
+        self.cluster: Cluster
         self.router: HubRouter
-        self.run(self._begin, config, kept, realm)
+        self.run(self._build, config, previous, cluster)
 
-    def _begin(self, config: HubConfig, kept: SimHub | None, realm: Mapping[str, Any] | None) -> None:
+    def _build(self, config: HubConfig, previous: SimHub | None, cluster: Mapping[str, Any] | None) -> None:
         endpoint = cast(Any, self.endpoint)
-        if kept is not None:
-            self.realm = _restored(kept.realm)
+        if previous is not None:
+            self.cluster = _restored(previous.cluster)
         else:
-            self.realm = (
-                Cluster.from_message(None, self.node_id, realm)
-                if realm
-                else Cluster.load(None, self.node_id, self.chance)
+            self.cluster = (
+                Cluster.from_message(None, self.node_id, cluster)
+                if cluster
+                else Cluster.load(None, self.node_id, self.rng)
             )
         recorded = recorders(self.world, self._checker)
-        machines = Factories(
-            partial(RecordedCalls, self._asks),
-            partial(recorded["Ring"], sequence_limits=self._authors),
+        factories = Factories(
+            partial(RecordedCalls, self._call_checker),
+            partial(recorded["Ring"], sequence_limits=self._sequence_limits),
             recorded["Sequences"],
             open_batch,
-            partial(RecordedMarks, self, self._checker),
+            partial(RecordedWatermarks, self, self._checker),
         )
         router = self.router = HubRouter(
             config,
             endpoint,
             endpoint,
             HubMetrics(),
-            self.realm,
+            self.cluster,
             clock=self.clock,
-            rng=self.chance,
+            rng=self.rng,
             sign=lambda _message: bytes(64),
-            ticket=lambda _secret: self.place,
-            admissions=None if kept is None else kept.admission._state,
-            factories=machines,
+            ticket=lambda _secret: self.ticket,
+            admissions=None if previous is None else previous.admission._state,
+            factories=factories,
             store=self.disk and self.disk.opened_by(self),
-            saved_state=HubState(port=7, mark=kept.last_mark, life=kept.router.topics.watermarks.incarnation)
-            if kept
+            saved_state=HubState(
+                port=7, mark=previous.last_watermark, life=previous.router.topics.watermarks.incarnation
+            )
+            if previous
             else HubState(),
         )
         self.admission = router.admission
-        if kept is not None:
-            router.topics.reservations.expect_reconnects(config.topics.patience)
-        self._checker.whole.begins(self.name, router.topics.watermarks.incarnation)
+        if previous is not None:
+            router.topics.reservations.expect_reconnects(config.topics.max_block)
+        self._checker.verdicts.on_hub_started(self.name, router.topics.watermarks.incarnation)
         if self.disk is not None:
-            self._checker.whole.of_hub[self.name].restored(self.disk.ever, router.topics.store.policy_for)
-        self.endpoint.of_swarms = router.swarms
+            self._checker.verdicts.by_process[self.name].on_restored(self.disk.ever, router.topics.store.policy_for)
+        self.endpoint.swarm_handler = router.swarms
         self.endpoint.batch_done = lambda: router.batch_done(1)
         router.links.start()
 
-    # -- tests.sim.network.End
+    # -- tests.sim.network.ConnectionEnd
 
-    def opened(self, wire: Wire, node_id: str) -> None:
-        self.endpoint.wires[wire.id] = wire
-        self.run(self.router.opened, wire.id, node_id, True, 0)
+    def on_opened(self, connection: SimConnection, node_id: str) -> None:
+        self.endpoint.connections[connection.id] = connection
+        self.run(self.router.opened, connection.id, node_id, True, 0)
         self.run(self.router.batch_done, 1)
 
-    def dialled(self, wire: Wire, node_id: str, token: int) -> None:
-        """Another hub is reached."""
-        self.endpoint.wires[wire.id] = wire
-        self.run(self.router.opened, wire.id, node_id, False, token)
+    def on_dialled(self, connection: SimConnection, node_id: str, token: int) -> None:
+        """Handle a connection that this hub has opened to another hub."""
+        self.endpoint.connections[connection.id] = connection
+        self.run(self.router.opened, connection.id, node_id, False, token)
         self.run(self.router.batch_done, 1)
 
-    def not_reached(self, token: int) -> None:
+    def on_dial_failed(self, token: int) -> None:
         self.run(self.router.dial_failed, token, "unreachable", None, "simulated")
         self.run(self.router.batch_done, 1)
 
-    def arrived(self, wire: Wire, frames: list[bytes]) -> None:
-        if wire.id in self.endpoint.wires:
-            self.repairs += sum(frame.startswith(REPAIR) for frame in frames)
-            self.run(self.router.frames, wire.id, frames)
+    def on_frames(self, connection: SimConnection, frames: list[bytes]) -> None:
+        if connection.id in self.endpoint.connections:
+            self.repairs += sum(frame.startswith(REPAIR_PREFIX) for frame in frames)
+            self.run(self.router.frames, connection.id, frames)
             self.run(self.router.batch_done, 1)
 
-    def has_room(self, wire: Wire) -> None:
-        self.run(self.router.drained, wire.id)
+    def on_writable(self, connection: SimConnection) -> None:
+        self.run(self.router.drained, connection.id)
         self.run(self.router.batch_done, 1)
 
-    def ended(self, wire: Wire, code: int | None) -> None:
-        if self.endpoint.wires.pop(wire.id, None) is None:
+    def on_closed(self, connection: SimConnection, code: int | None) -> None:
+        if self.endpoint.connections.pop(connection.id, None) is None:
             return
-        self.run(self.router.closed, wire.id, code, "simulated", code is not None)
-        if self.router.calls.in_flight(wire.id) or self.router.calls.outgoing_legs(wire.id):
+        self.run(self.router.closed, connection.id, code, "simulated", code is not None)
+        if self.router.calls.in_flight(connection.id) or self.router.calls.outgoing_legs(connection.id):
             raise Failure(f"{self.name} keeps calls of a connection that has ended")
         self.run(self.router.batch_done, 1)
 
-    # -- the script
+    # -- scenario actions
 
-    def say_mark(self) -> None:
-        """It is to stop: Hub._say_mark."""
+    def broadcast_watermark(self) -> None:
+        """Send subscribers a final watermark, as a real hub does before a clean shutdown."""
         self.run(self.router.flush_all)
         self.run(self.router.topics.watermarks.broadcast, swarms=True)
 
     def stop(self) -> None:
-        """Hub._keep_mark, and the end of its connections."""
-        self.last_mark = self.run(self.router.topics.watermarks.checkpoint)
-        for conn in list(self.endpoint.wires):
+        """Shut down cleanly: save the watermark and close all connections."""
+        self.last_watermark = self.run(self.router.topics.watermarks.checkpoint)
+        for conn in list(self.endpoint.connections):
             self.endpoint.close_connection(conn, CloseCode.GOING_AWAY, "stopped")
         self.alive = False
 
@@ -209,67 +220,66 @@ class SimHub(Process):
         self.run(self.admission.ban, node_id)
         self.run(self.router.flush_all)
 
-    def admits(self, place: Ticket) -> dict[str, Any]:
-        """Another hub comes into the realm by way of this one. What it is told."""
-        self.run(self.router.links._learn, place)
+    def admit_hub(self, ticket: Ticket) -> dict[str, Any]:
+        """Admit another hub to the cluster, and return the cluster state to send to it."""
+        self.run(self.router.links._learn, ticket)
         self.run(self.router.flush_all)
-        return self.realm.to_message(self.place, secret=True)
+        return self.cluster.to_message(self.ticket, secret=True)
 
-    # -- the judge
+    # -- checks
 
     @property
     def busy(self) -> str | None:
+        """Describe the work that the hub still has in progress, or return None if it is idle."""
         router = self.router
         if len(router.calls):
             return f"{self.name}: {len(router.calls)} calls"
-        here = {session.node_id for session in router.sessions.hubs()}
-        if away := [one[-4:] for one in self.realm.others if one not in here]:
-            return f"{self.name}: is without the hubs {away}"
-        if over := [conn for conn, wire in self.endpoint.wires.items() if wire.over]:
-            return f"{self.name}: has not heard that {over} ended"
+        connected = {session.node_id for session in router.sessions.hubs()}
+        if missing := [one[-4:] for one in self.cluster.others if one not in connected]:
+            return f"{self.name}: is not connected to the hubs {missing}"
+        if ended := [conn for conn, connection in self.endpoint.connections.items() if connection.ended]:
+            return f"{self.name}: has not noticed that the connections {ended} ended"
         if router.topics.store.waiting_bytes:
             return f"{self.name}: {router.topics.store.waiting_bytes} bytes wait for its store"
-        for topic, channel in router.topics.by_name.items():
-            if channel.ring.lagging_count or channel.pending or channel.unacked:
-                return (
-                    f"{self.name}: {topic} has {channel.ring.lagging_count} readers, {channel.unacked} unacknowledged"
-                )
+        for topic, state in router.topics.by_name.items():
+            if state.ring.lagging_count or state.pending or state.unacked:
+                return f"{self.name}: {topic} has {state.ring.lagging_count} lagging, {state.unacked} unacknowledged"
             if (swarm := router.swarms.by_topic.get(topic)) is not None and swarm.sequences.next_due() is not None:
-                return f"{self.name}: {topic} has holes"
+                return f"{self.name}: {topic} has gaps"
         return None
 
     @property
     def forgot(self) -> bool:
-        """Whether it does not know any more of all that ever came."""
+        """Return whether the hub has evicted any topic or sequence."""
         topics = self.router.topics
         return bool(topics.watermarks._evicted) or any(
             one.ring.sequences.evicted_count for one in topics.by_name.values()
         )
 
-    def counted(self, taken: int) -> None:
-        """What its metrics claim is what was seen to come in and to go out."""
+    def check_metrics(self, taken: int) -> None:
+        """Check the hub's event counters against the traffic that the simulator observed."""
         topics, totals = list(self.router.metrics._topics._counters.values()), self.router.swarms.totals
         published, delivered, lost = (
             sum(getattr(one, what) for one in topics) for what in ("published", "delivered", "lost")
         )
         if published != taken:
-            raise Failure(f"{self.name} counts {published} published, and took {taken}")
-        if delivered != self.endpoint.handed:
-            raise Failure(f"{self.name} counts {delivered} delivered, and handed over {self.endpoint.handed}")
-        # A reader behind what a store has removed is named all of that, and counted what it missed.
+            raise Failure(f"{self.name} counts {published} published, but accepted {taken}")
+        if delivered != self.endpoint.sent_events:
+            raise Failure(f"{self.name} counts {delivered} delivered, but sent {self.endpoint.sent_events}")
+        # A subscriber that lags behind retention is told the whole removed range, but only what it missed is counted.
         removed = self.disk is not None and any(self.router.topics.store.rules.values())
-        if lost < self.endpoint.handed_lost and not removed:
-            raise Failure(f"{self.name} counts {lost} lost, and named {self.endpoint.handed_lost}")
+        if lost < self.endpoint.reported_lost_events and not removed:
+            raise Failure(f"{self.name} counts {lost} lost, but reported {self.endpoint.reported_lost_events}")
         if not totals.repairs_served <= self.repairs:
-            raise Failure(f"{self.name} counts {totals.repairs_served} repairs, and was asked {self.repairs} times")
+            raise Failure(f"{self.name} counts {totals.repairs_served} repairs, but was asked {self.repairs} times")
 
     def check(self) -> None:
-        for channel in self.router.topics.by_name.values():
-            cast(RecordedRing, channel.ring).check()
+        for state in self.router.topics.by_name.values():
+            cast(RecordedRing, state.ring).check()
 
 
-class RecordedMarks(Watermarks):
-    """The judge is told what each mark stands for, and with which one a subscribe is answered."""
+class RecordedWatermarks(Watermarks):
+    """`Watermarks` that tell the checker what each watermark covers, and which one a subscribe reply carries."""
 
     def __init__(self, hub: SimHub, checker: Checker, *args: Any) -> None:
         super().__init__(*args)
@@ -277,38 +287,38 @@ class RecordedMarks(Watermarks):
 
     def advance(self) -> int:
         number = super().advance()
-        if (life := self._checker.whole.of_hub.get(self._hub.name)) is not None:  # else it is being restored
-            life.marked(number, waiting=any(channel.pending for channel in self._registry.by_name.values()))
+        if (history := self._checker.verdicts.by_process.get(self._hub.name)) is not None:  # None while restoring
+            history.on_watermark(number, waiting=any(state.pending for state in self._registry.by_name.values()))
         return number
 
     def queue_subscribe_reply(
-        self, peer: int, channels: Sequence[TopicState], since: Any, tag: str | None, **more: Any
+        self, peer: int, states: Sequence[TopicState], since: Any, tag: str | None, **more: Any
     ) -> None:
-        super().queue_subscribe_reply(peer, channels, since, tag, **more)
-        spoke = self._hub.endpoint.wires[peer].spoke.name
+        super().queue_subscribe_reply(peer, states, since, tag, **more)
+        spoke = self._hub.endpoint.connections[peer].spoke.name
         name = (tag or "").partition(":")[0]
         if (
             isinstance(since, dict)
             and since.get(WATERMARKS_KEY) == {}
             and (one := self._checker.by_tag.get((spoke, name)))
         ):
-            one.torn = True
-        self._checker.answered(spoke, name, self.incarnation, self.number, peer)
+            one.interrupted = True
+        self._checker.on_subscribe_reply(spoke, name, self.incarnation, self.number, peer)
 
 
 class RecordedCalls(CallTable):
-    """The router's table, whose ends are counted."""
+    """A `CallTable` that counts the calls that start and end at the hub."""
 
-    def __init__(self, asks: Asks, *args: Any, **more: Any) -> None:
+    def __init__(self, call_checker: CallChecker, *args: Any, **more: Any) -> None:
         super().__init__(*args, **more)
-        self._asks = asks
+        self._call_checker = call_checker
 
     def _counted(self, effects: list[Effect]) -> list[Effect]:
-        self._asks.hub_ended += sum(isinstance(effect, CallEnded) for effect in effects)
+        self._call_checker.hub_ended_calls += sum(isinstance(effect, CallEnded) for effect in effects)
         return effects
 
     def on_requested(self, *args: Any, **more: Any) -> list[Effect]:
-        self._asks.hub_began += 1
+        self._call_checker.hub_started_calls += 1
         return self._counted(super().on_requested(*args, **more))
 
     def on_responded(self, *args: Any) -> list[Effect]:
@@ -336,8 +346,12 @@ class RecordedCalls(CallTable):
         return self._counted(super().on_undeliverable(*args, **more))
 
 
-def _restored(realm: Cluster) -> Cluster:
-    """The same realm from its data directory."""
-    again = copy(realm)
-    again._overrides, again.others, again._restored = dict(realm._overrides), dict(realm.others), realm._base
-    return again
+def _restored(cluster: Cluster) -> Cluster:
+    """Return a copy of the cluster state as a restarted hub would load it from its data directory."""
+    restored = copy(cluster)
+    restored._overrides, restored.others, restored._restored = (
+        dict(cluster._overrides),
+        dict(cluster.others),
+        cluster._base,
+    )
+    return restored

@@ -1,6 +1,6 @@
-"""Bugs put into the machines on purpose, each as one changed method: what the simulator must find (test_mutations.py).
+"""Bugs that are planted in the real code on purpose, to prove that the simulator finds them.
 
-Not here: bugs of the simulator's own shells. Each function takes pytest's MonkeyPatch and changes one machine.
+Each function in `MUTATIONS` takes pytest's MonkeyPatch and plants one bug (test_mutations.py).
 """
 
 from __future__ import annotations
@@ -13,6 +13,9 @@ import pytest
 
 from broker.hub.gossip.forwarding import HeadTimers
 from broker.hub.gossip.messages import SwarmMessages
+from broker.hub.topics import watermarks
+from broker.hub.topics.backlog import Backlog
+from broker.hub.topics.lagging import LaggingSubscribers
 from broker.protocol.calls.answering import IncomingCalls
 from broker.protocol.calls.caller import OutgoingCalls
 from broker.protocol.calls.table import CallTable
@@ -23,7 +26,7 @@ from broker.protocol.topics.ring import Ring
 from broker.protocol.topics.sequence import Sequences
 from broker.protocol.topics.tracker import Tracker
 
-__all__ = ["MUTATIONS"]
+__all__ = ["MUTATIONS", "STORE_BUGS"]
 
 Patch = Callable[[pytest.MonkeyPatch], None]
 
@@ -31,20 +34,20 @@ Patch = Callable[[pytest.MonkeyPatch], None]
 def the_ring_forgets_a_number(patch: pytest.MonkeyPatch) -> None:
     append = Ring.append
 
-    def forgetful(self: Ring, author: str, epoch: str, seq: int, frame: bytes) -> AppendOutcome:
-        if seq % 7 == 3 and seq > self.newest(author, epoch):
-            (self.sequences.current.get((author, epoch)) or self.sequences.admit(author, epoch, seq)).newest = seq
+    def forgetful(self: Ring, publisher: str, epoch: str, seq: int, frame: bytes) -> AppendOutcome:
+        if seq % 7 == 3 and seq > self.newest(publisher, epoch):
+            (self.sequences.current.get((publisher, epoch)) or self.sequences.admit(publisher, epoch, seq)).newest = seq
             return AppendOutcome.DUPLICATE
-        return append(self, author, epoch, seq, frame)
+        return append(self, publisher, epoch, seq, frame)
 
     patch.setattr(Ring, "append", forgetful)
 
 
 def the_tracker_does_not_hold_back(patch: pytest.MonkeyPatch) -> None:
-    take = Tracker.on_event
+    on_event = Tracker.on_event
 
     def eager(self: Tracker, seq: int, item: Any, now: float) -> list[Any]:
-        out = take(self, seq, item, now)
+        out = on_event(self, seq, item, now)
         return out or ([self.held[seq]] if seq in self.held else [])
 
     patch.setattr(Tracker, "on_event", eager)
@@ -62,51 +65,51 @@ def acknowledged_before_the_ring_has_it(patch: pytest.MonkeyPatch) -> None:
 def duplicates_by_content(patch: pytest.MonkeyPatch) -> None:
     append = Ring.append
 
-    def by_content(self: Ring, author: str, epoch: str, seq: int, frame: bytes) -> AppendOutcome:
+    def by_content(self: Ring, publisher: str, epoch: str, seq: int, frame: bytes) -> AppendOutcome:
         if len(self):
             last = self.next_index - 1
             if orjson.loads(self._entries.frame(last))["detail"] == orjson.loads(frame)["detail"]:
                 source, _ = self._entries.origin_at(last)
                 source.newest = seq
                 return AppendOutcome.DUPLICATE
-        return append(self, author, epoch, seq, frame)
+        return append(self, publisher, epoch, seq, frame)
 
     patch.setattr(Ring, "append", by_content)
 
 
-def a_lost_range_is_not_told(patch: pytest.MonkeyPatch) -> None:
+def a_lost_range_is_not_reported(patch: pytest.MonkeyPatch) -> None:
     find = Ring.read_range
 
-    def silent(self: Ring, author: str, epoch: str, a: int, b: int, max_events: int = 10_000) -> RepairResult:
-        return RepairResult(find(self, author, epoch, a, b, max_events).frames, [])
+    def silent(self: Ring, publisher: str, epoch: str, a: int, b: int, max_events: int = 10_000) -> RepairResult:
+        return RepairResult(find(self, publisher, epoch, a, b, max_events).frames, [])
 
     patch.setattr(Ring, "read_range", silent)
 
 
-def what_is_still_there_is_named_lost(patch: pytest.MonkeyPatch) -> None:
+def a_buffered_event_is_reported_lost(patch: pytest.MonkeyPatch) -> None:
     find = Ring.read_range
 
-    def lazy(self: Ring, author: str, epoch: str, a: int, b: int, max_events: int = 10_000) -> RepairResult:
-        frames, missing = find(self, author, epoch, a, b, max_events)
+    def lazy(self: Ring, publisher: str, epoch: str, a: int, b: int, max_events: int = 10_000) -> RepairResult:
+        frames, missing = find(self, publisher, epoch, a, b, max_events)
         return RepairResult(frames[:-1], [*missing, (b, b)]) if frames else RepairResult(frames, missing)
 
     patch.setattr(Ring, "read_range", lazy)
 
 
-def heads_are_not_heard(patch: pytest.MonkeyPatch) -> None:
-    """A verdict would be complete though the last events are missing. What comes after a hole still shows it."""
+def heads_are_ignored(patch: pytest.MonkeyPatch) -> None:
+    """Ignore heads, so that a verdict is complete although the last events of a sequence are missing."""
     head = Sequences.on_head
 
-    def deaf(
-        self: Sequences[Any], topic: str, author: str, epoch: str, seq: int, now: float, *, baseline: bool = False
+    def ignoring(
+        self: Sequences[Any], topic: str, publisher: str, epoch: str, seq: int, now: float, *, baseline: bool = False
     ) -> None:
-        if baseline or (topic, author, epoch) not in self._trackers:
-            head(self, topic, author, epoch, seq, now, baseline=baseline)
+        if baseline or (topic, publisher, epoch) not in self._trackers:
+            head(self, topic, publisher, epoch, seq, now, baseline=baseline)
 
-    patch.setattr(Sequences, "on_head", deaf)
+    patch.setattr(Sequences, "on_head", ignoring)
 
 
-def a_hole_is_no_longer_missing(patch: pytest.MonkeyPatch) -> None:
+def gaps_are_not_listed_as_missing(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Tracker, "missing", lambda self: ())
 
 
@@ -132,10 +135,10 @@ def acknowledged_events_are_sent_again_as_new(patch: pytest.MonkeyPatch) -> None
 
 
 def duplicates_are_delivered(patch: pytest.MonkeyPatch) -> None:
-    take = Tracker.on_event
+    on_event = Tracker.on_event
 
     def again(self: Tracker, seq: int, item: Any, now: float) -> list[Any]:
-        return take(self, seq, item, now) or ([item] if seq < self.next else [])
+        return on_event(self, seq, item, now) or ([item] if seq < self.next else [])
 
     patch.setattr(Tracker, "on_event", again)
 
@@ -149,7 +152,7 @@ def a_call_is_answered_twice(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(OutgoingCalls, "_end", last)
 
 
-def who_is_gone_keeps_its_calls(patch: pytest.MonkeyPatch) -> None:
+def calls_to_a_disconnected_peer_stay_open(patch: pytest.MonkeyPatch) -> None:
     gone = CallTable.on_disconnected
 
     def lazy(self: CallTable, peer: int, now: float) -> Any:
@@ -170,8 +173,8 @@ def streams_send_without_credit(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(IncomingCalls, "__init__", uncredited)
 
 
-def anybody_may_answer(patch: pytest.MonkeyPatch) -> None:
-    """Answers are given to another call of the same caller."""
+def a_response_goes_to_the_wrong_call(patch: pytest.MonkeyPatch) -> None:
+    """Deliver a response to a different call of the same caller."""
     on = OutgoingCalls.on_message
 
     def crossed(self: OutgoingCalls, type: str, detail: Any, now: float) -> Any:
@@ -182,20 +185,28 @@ def anybody_may_answer(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(OutgoingCalls, "on_message", crossed)
 
 
-def nobody_tells_the_end_of_a_sequence(patch: pytest.MonkeyPatch) -> None:
-    """A last event that gossip lost is seen by nothing else."""
+def no_heads_are_sent(patch: pytest.MonkeyPatch) -> None:
+    """Send no heads, which are the only way to notice that gossip lost the last event of a sequence."""
     patch.setattr(HeadSchedule, "on_publish", lambda self, now: None)
     patch.setattr(HeadTimers, "on_event", lambda self, key, seq, now, *, in_swarm: [])
 
 
-def what_the_swarm_announces_is_not_heard(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Sequences, "on_swarm_head", lambda self, topic, author, epoch, seq, now: None)
+def swarm_heads_are_ignored(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Sequences, "on_swarm_head", lambda self, topic, publisher, epoch, seq, now: None)
 
 
-def another_hubs_ring_is_not_asked(patch: pytest.MonkeyPatch) -> None:
-    """Only where there are two hubs: what a hub missed while it was away stays missing there."""
+def events_relayed_by_another_hub_are_ignored(patch: pytest.MonkeyPatch) -> None:
+    """Ignore the events that another hub relays, so that a hub never recovers what it missed while disconnected."""
     patch.setattr(SwarmMessages, "relayed", lambda self, session, message, frame: None)
 
+
+STORE_BUGS = {
+    "acknowledged before the commit": (Ring, "_ack_limit", lambda _ring, source: source.newest),
+    "repairs ignore the store": (Backlog, "_repair", LaggingSubscribers._repair),
+    "watermarks are reused after a kill": (watermarks, "RESTART_INCREMENT", 0),
+    "history that is not durable counts as known": (watermarks, "all_durable", lambda _rules, _pattern: True),
+}
+"""Bugs in a hub with a store, as arguments for ``MonkeyPatch.setattr`` (test_disks.py)."""
 
 MUTATIONS: dict[str, Patch] = {
     one.__name__: one
@@ -204,20 +215,20 @@ MUTATIONS: dict[str, Patch] = {
         the_tracker_does_not_hold_back,
         acknowledged_before_the_ring_has_it,
         duplicates_by_content,
-        a_lost_range_is_not_told,
-        what_is_still_there_is_named_lost,
-        heads_are_not_heard,
-        a_hole_is_no_longer_missing,
+        a_lost_range_is_not_reported,
+        a_buffered_event_is_reported_lost,
+        heads_are_ignored,
+        gaps_are_not_listed_as_missing,
         duplicates_are_counted_as_received,
         the_ring_grows_without_bound,
         acknowledged_events_are_sent_again_as_new,
         duplicates_are_delivered,
         a_call_is_answered_twice,
-        who_is_gone_keeps_its_calls,
+        calls_to_a_disconnected_peer_stay_open,
         streams_send_without_credit,
-        anybody_may_answer,
-        nobody_tells_the_end_of_a_sequence,
-        what_the_swarm_announces_is_not_heard,
-        another_hubs_ring_is_not_asked,
+        a_response_goes_to_the_wrong_call,
+        no_heads_are_sent,
+        swarm_heads_are_ignored,
+        events_relayed_by_another_hub_are_ignored,
     )
 }

@@ -1,10 +1,9 @@
-"""Connections of the simulated network: in order and reliable until they break, bounded, slow, and cut at any point.
+"""The simulated network: reliable, ordered connections with bounded queues, which can stall or break at any point.
 
-A `Wire` stands for one QUIC connection with its stream and the two lanes of each writer (calls before topics), as
-`broker/_gossip_ext.pyi` promises them: `Pipe.send` takes all or nothing, says False when the lane is full, and its
-end is told when there is room again. What was taken and had not arrived when the wire broke is gone, and each end hears
-of the break at a time of its own. Lost packets are late frames here, since QUIC sends them again. Not here: gossip
-(swarm.py), which keeps no order.
+A `SimConnection` stands for one QUIC connection as specified in broker/_gossip_ext.pyi. Each direction has two send
+lanes, and calls go before topics. `Pipe.send` queues all frames or none, and a refused sender is notified when there is
+space again. Frames in transit when a connection breaks are lost, and each end notices the break at its own time. Packet
+loss appears as delay, because QUIC retransmits. Gossip, which is unordered, is in gossip.py.
 """
 
 from __future__ import annotations
@@ -16,19 +15,19 @@ from typing import NamedTuple, Protocol
 
 from tests.sim.world import Failure, World
 
-__all__ = ["CALLS", "TOPICS", "End", "Network", "Pipe", "Weather", "Wire"]
+__all__ = ["CALLS", "TOPICS", "ConnectionEnd", "Network", "NetworkProfile", "Pipe", "SimConnection"]
 
 CALLS, TOPICS = 0, 1
-CALLS_ROOM = 100_000
-"""Frames. The hub's bound is of bytes, and ends the connection; no scenario is to come near it."""
-FLYING = 64
-"""Frames on their way or not read yet, before the writer has to wait: QUIC's windows and the inbox."""
-IDLE = 15.0
-"""Seconds after which an end that hears nothing takes the other for dead (Endpoint.bind, idle_timeout)."""
+CALLS_CAPACITY = 100_000
+"""Capacity of the calls lane in frames. No scenario should come near it: the real limit closes the connection."""
+MAX_IN_FLIGHT = 64
+"""Frames that can be in transit or unread before the sender must wait. Models QUIC's windows and the inbox."""
+IDLE_TIMEOUT = 15.0
+"""Seconds after which a stalled connection breaks, like ``idle_timeout`` of `Endpoint.bind`."""
 
 
-class End(Protocol):
-    """A process at one end of wires."""
+class ConnectionEnd(Protocol):
+    """A process at one end of a simulated connection."""
 
     @property
     def name(self) -> str: ...
@@ -40,28 +39,29 @@ class End(Protocol):
     def frozen(self) -> bool: ...
     @property
     def frozen_until(self) -> float: ...
-    def arrived(self, wire: Wire, frames: list[bytes]) -> None: ...
-    def has_room(self, wire: Wire) -> None: ...
-    def ended(self, wire: Wire, code: int | None) -> None: ...
+    def on_frames(self, connection: SimConnection, frames: list[bytes]) -> None: ...
+    def on_writable(self, connection: SimConnection) -> None: ...
+    def on_closed(self, connection: SimConnection, code: int | None) -> None: ...
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Weather:
-    """How the network is in one run."""
+class NetworkProfile:
+    """The latency, loss and capacity of the network in one run. Times are in seconds."""
 
     latency: float = 0.001
     jitter: float = 0.0
     loss: float = 0.0
-    room: int = 64
+    capacity: int = 64
+    """Capacity of a connection's topics lane in frames."""
     burst: int = 64
-    """Frames a departure."""
+    """Maximum number of frames that depart together."""
     gossip_loss: float = 0.0
-    """The part of gossip's messages that a neighbour does not pass on, and half as often its program does not get."""
+    """Share of gossip messages lost between neighbours. Half as many again are forwarded but not delivered locally."""
     gossip_copies: float = 0.0
-    """The part that comes twice: signed by another, or after gossip has forgotten it."""
+    """Share of gossip messages delivered twice, as happens with another signer or after the deduplication window."""
     message_bytes: int = 4_000
-    line: float = 0.0
-    """Bytes a second that all wires from hubs carry together; 0: any. Who finds it busy loses a packet."""
+    uplink_rate: float = 0.0
+    """Bytes per second that all connections from hubs share, or 0 for no limit. A busy uplink counts a lost packet."""
 
 
 class Batch(NamedTuple):
@@ -70,229 +70,236 @@ class Batch(NamedTuple):
 
 
 class Pipe:
-    """One direction of a wire."""
+    """One direction of a simulated connection."""
 
     __slots__ = (
         "_burst",
-        "_chance",
         "_departing",
         "_landing",
         "_last",
-        "flying",
+        "_rng",
+        "capacity",
+        "connection",
+        "in_flight",
         "lanes",
         "lost",
         "refused",
-        "room",
         "sent",
         "to",
-        "wire",
     )
 
-    def __init__(self, wire: Wire, to: End, chance: random.Random, room: int, burst: int) -> None:
-        self.wire, self.to, self.room = wire, to, room
-        self._chance, self._burst = chance, burst
+    def __init__(
+        self, connection: SimConnection, to: ConnectionEnd, rng: random.Random, capacity: int, burst: int
+    ) -> None:
+        self.connection, self.to, self.capacity = connection, to, capacity
+        self._rng, self._burst = rng, burst
         self.lanes: tuple[deque[bytes], deque[bytes]] = (deque(), deque())
-        self.flying: deque[Batch] = deque()
+        self.in_flight: deque[Batch] = deque()
         self.refused = self._departing = self._landing = False
         self._last = 0.0
         self.sent = self.lost = 0
 
     def send(self, frames: list[bytes], lane: int) -> bool:
         queue = self.lanes[lane]
-        room = self.room if lane == TOPICS else CALLS_ROOM
-        if queue and len(queue) + len(frames) > room:
+        capacity = self.capacity if lane == TOPICS else CALLS_CAPACITY
+        if queue and len(queue) + len(frames) > capacity:
             self.refused = True
             return False
         queue.extend(frames)
-        if len(queue) > max(room, len(frames)):
-            raise Failure(f"a lane of {self.wire} holds {len(queue)} frames, its bound is {room}")
-        self._go()
+        if len(queue) > max(capacity, len(frames)):
+            raise Failure(f"a lane of {self.connection} holds {len(queue)} frames, its bound is {capacity}")
+        self._schedule_departure()
         return True
 
     @property
     def busy(self) -> bool:
-        return bool(self.flying or self.lanes[0] or self.lanes[1])
+        return bool(self.in_flight or self.lanes[0] or self.lanes[1])
 
-    def _go(self) -> None:
-        if not self._departing and not self.wire.over:
+    def _schedule_departure(self) -> None:
+        if not self._departing and not self.connection.ended:
             self._departing = True
-            self.wire.world.after(0.0, self._depart)
+            self.connection.world.after(0.0, self._depart)
 
     def _depart(self) -> None:
         self._departing = False
-        wire = self.wire
-        if wire.over or wire.stalled:
+        connection = self.connection
+        if connection.ended or connection.stalled:
             return
-        under_way = sum(len(batch.frames) for batch in self.flying)
+        outstanding = sum(len(batch.frames) for batch in self.in_flight)
         batch: list[bytes] = []
         for queue in self.lanes:
-            while queue and len(batch) < self._burst and under_way + len(batch) < FLYING:
+            while queue and len(batch) < self._burst and outstanding + len(batch) < MAX_IN_FLIGHT:
                 batch.append(queue.popleft())
-        crossing = self._cross(batch)
+        crossing = self._uplink_delay(batch)
         if batch:
-            self._last = max(self._last, wire.world.now + crossing + self._delay())
-            self.flying.append(Batch(batch, self._last))
+            self._last = max(self._last, connection.world.now + crossing + self._delay())
+            self.in_flight.append(Batch(batch, self._last))
             self._await_landing()
-        if self.refused and len(self.lanes[TOPICS]) * 2 <= self.room:
+        if self.refused and len(self.lanes[TOPICS]) * 2 <= self.capacity:
             self.refused = False
-            wire.world.after(0.0, self._room_again)
+            connection.world.after(0.0, self._notify_writable)
         if (self.lanes[0] or self.lanes[1] or crossing) and batch:
             self._departing = True
-            wire.world.after(crossing or 0.0005, self._depart)
+            connection.world.after(crossing or 0.0005, self._depart)
 
-    def _cross(self, batch: list[bytes]) -> float:
-        """Seconds until it is through the line."""
-        wire, size = self.wire, sum(map(len, batch))
+    def _uplink_delay(self, batch: list[bytes]) -> float:
+        """Reserve the hub's uplink for a batch, and return the seconds until the batch has passed through it."""
+        connection, size = self.connection, sum(map(len, batch))
         self.sent += size
-        if not (size and wire.weather.line and self is wire.down):
+        if not (size and connection.profile.uplink_rate and self is connection.down):
             return 0.0
-        self.lost += wire.net.line_free > wire.world.now
-        wire.net.line_free = max(wire.net.line_free, wire.world.now) + size / wire.weather.line
-        return wire.net.line_free - wire.world.now
+        self.lost += connection.net.uplink_free_at > connection.world.now
+        connection.net.uplink_free_at = (
+            max(connection.net.uplink_free_at, connection.world.now) + size / connection.profile.uplink_rate
+        )
+        return connection.net.uplink_free_at - connection.world.now
 
     def _delay(self) -> float:
-        weather, chance = self.wire.weather, self._chance
-        late = weather.latency + (chance.random() * weather.jitter if weather.jitter else 0.0)
-        if weather.loss and chance.random() < weather.loss:
-            late += 0.2 + chance.random()
+        profile, rng = self.connection.profile, self._rng
+        late = profile.latency + (rng.random() * profile.jitter if profile.jitter else 0.0)
+        if profile.loss and rng.random() < profile.loss:
+            late += 0.2 + rng.random()
         return late
 
-    def _room_again(self) -> None:
-        writer = self.wire.other(self.to)
-        if not self.wire.over and writer.alive:
+    def _notify_writable(self) -> None:
+        writer = self.connection.other(self.to)
+        if not self.connection.ended and writer.alive:
             if writer.frozen:
-                self.wire.world.after(writer.frozen_until - self.wire.world.now, self._room_again)
+                self.connection.world.after(writer.frozen_until - self.connection.world.now, self._notify_writable)
             else:
-                writer.has_room(self.wire)
+                writer.on_writable(self.connection)
 
     def _await_landing(self) -> None:
-        if not self._landing and self.flying:
+        if not self._landing and self.in_flight:
             self._landing = True
-            self.wire.world.after(self.flying[0].lands - self.wire.world.now, self._land)
+            self.connection.world.after(self.in_flight[0].lands - self.connection.world.now, self._land)
 
     def _land(self) -> None:
         self._landing = False
-        wire, now = self.wire, self.wire.world.now
-        if wire.over or wire.stalled or not self.to.alive:
+        connection, now = self.connection, self.connection.world.now
+        if connection.ended or connection.stalled or not self.to.alive:
             return
         if self.to.frozen:
             self._landing = True
-            wire.world.after(self.to.frozen_until - now, self._land)
+            connection.world.after(self.to.frozen_until - now, self._land)
             return
         frames: list[bytes] = []
-        while self.flying and self.flying[0].lands <= now:
-            frames += self.flying.popleft().frames
+        while self.in_flight and self.in_flight[0].lands <= now:
+            frames += self.in_flight.popleft().frames
         self._await_landing()
-        self._go()
+        self._schedule_departure()
         if frames:
-            if wire.world.trace is not None:
+            if connection.world.trace is not None:
+                sender = connection.other(self.to).name
                 for frame in frames:
-                    wire.world.trace(
-                        f"{now:9.4f}  {wire.id:3} {wire.other(self.to).name}>{self.to.name}  {frame.decode()}"
-                    )
-            self.to.arrived(wire, frames)
+                    connection.world.trace(f"{now:9.4f}  {connection.id:3} {sender}>{self.to.name}  {frame.decode()}")
+            self.to.on_frames(connection, frames)
 
-    def go_on(self) -> None:
-        """After a stall."""
+    def resume(self) -> None:
+        """Continue sending and delivering after a stall."""
         self._await_landing()
-        self._go()
+        self._schedule_departure()
 
 
-class Wire:
-    """One connection; ``id`` is what both ends call it. ``over``: it carries nothing any more, known or not. The one
-    who dialled is called ``spoke``, also where both are hubs."""
+class SimConnection:
+    """A simulated connection, with the same ``id`` at both ends.
 
-    def __init__(self, net: Network, id: int, spoke: End, hub: End) -> None:
-        self.net, self.world, self.weather, self.id = net, net.world, net.weather, id
+    ``spoke`` is the end that dialled, even if it is a hub. ``ended`` means that the connection carries no more frames,
+    whether or not its ends have noticed.
+    """
+
+    def __init__(self, net: Network, id: int, spoke: ConnectionEnd, hub: ConnectionEnd) -> None:
+        self.net, self.world, self.profile, self.id = net, net.world, net.profile, id
         self.spoke, self.hub = spoke, hub
-        chance = net.world.chance("wire", spoke.name, net.count(spoke.name))
-        room, burst = net.weather.room, net.weather.burst
-        self.up, self.down = Pipe(self, hub, chance, room, burst), Pipe(self, spoke, chance, room, burst)
-        self.over = False
+        rng = net.world.rng("wire", spoke.name, net.count(spoke.name))
+        capacity, burst = net.profile.capacity, net.profile.burst
+        self.up, self.down = Pipe(self, hub, rng, capacity, burst), Pipe(self, spoke, rng, capacity, burst)
+        self.ended = False
         self._stalled_at: float | None = None
-        self._told: list[End] = []
+        self._notified: list[ConnectionEnd] = []
 
     def __str__(self) -> str:
-        return f"the wire {self.id} of {self.spoke.name} to {self.hub.name}"
+        return f"connection {self.id} of {self.spoke.name} to {self.hub.name}"
 
-    def other(self, end: End) -> End:
+    def other(self, end: ConnectionEnd) -> ConnectionEnd:
         return self.hub if end is self.spoke else self.spoke
 
-    def out(self, end: End) -> Pipe:
-        """Where this end writes."""
+    def out(self, end: ConnectionEnd) -> Pipe:
+        """Return the pipe to which ``end`` writes."""
         return self.up if end is self.spoke else self.down
 
     @property
     def busy(self) -> bool:
-        return not self.over and (self.up.busy or self.down.busy)
+        return not self.ended and (self.up.busy or self.down.busy)
 
     @property
     def stalled(self) -> bool:
         return self._stalled_at is not None
 
     def stall(self) -> None:
-        """Nothing gets through until `clear`. When that takes longer than the idle timeout, it breaks."""
-        if not self.over and not self.stalled:
+        """Block all traffic until `clear` is called. The connection breaks if that takes longer than `IDLE_TIMEOUT`."""
+        if not self.ended and not self.stalled:
             since = self._stalled_at = self.world.now
-            self.world.after(IDLE, lambda: self.cut(0.0, 0.0) if self._stalled_at == since else None)
+            self.world.after(IDLE_TIMEOUT, lambda: self.cut(0.0, 0.0) if self._stalled_at == since else None)
 
     def clear(self) -> None:
-        if self.stalled and not self.over:
+        if self.stalled and not self.ended:
             self._stalled_at = None
-            self.up.go_on()
-            self.down.go_on()
+            self.up.resume()
+            self.down.resume()
 
-    def cut(self, spoke_hears: float, hub_hears: float) -> None:
-        """It breaks. What is under way is gone; each end hears of it after so many seconds."""
-        if not self.over:
-            self.over = True
-            self.world.after(spoke_hears, lambda: self._tell(self.spoke, None))
-            self.world.after(hub_hears, lambda: self._tell(self.hub, None))
+    def cut(self, spoke_delay: float, hub_delay: float) -> None:
+        """Break the connection and drop the frames in transit. Each end is notified after its delay in seconds."""
+        if not self.ended:
+            self.ended = True
+            self.world.after(spoke_delay, lambda: self._notify_closed(self.spoke, None))
+            self.world.after(hub_delay, lambda: self._notify_closed(self.hub, None))
 
-    def close(self, by: End, code: int) -> None:
-        """One end ends it: its calls and control messages still arrive, events do not."""
-        if self.over:
+    def close(self, by: ConnectionEnd, code: int) -> None:
+        """Close the connection from one end. Its frames in transit and queued calls still arrive; queued
+        events do not."""
+        if self.ended:
             return
         pipe = self.out(by)
-        last = [frame for batch in pipe.flying for frame in batch.frames] + list(pipe.lanes[CALLS])
-        self.over = True
+        last = [frame for batch in pipe.in_flight for frame in batch.frames] + list(pipe.lanes[CALLS])
+        self.ended = True
         other = self.other(by)
-        self.world.after(0.0, lambda: self._tell(by, code))
-        self.world.after(self.weather.latency, lambda: self._last_words(other, last, code))
+        self.world.after(0.0, lambda: self._notify_closed(by, code))
+        self.world.after(self.profile.latency, lambda: self._deliver_close(other, last, code))
 
-    def _last_words(self, other: End, frames: list[bytes], code: int) -> None:
+    def _deliver_close(self, other: ConnectionEnd, frames: list[bytes], code: int) -> None:
         if self.stalled:
-            self.world.after(IDLE, lambda: self._tell(other, None))
+            self.world.after(IDLE_TIMEOUT, lambda: self._notify_closed(other, None))
             return
         if other.frozen:
             wait = other.frozen_until - self.world.now
-            self.world.after(wait, lambda: self._last_words(other, frames, code))
+            self.world.after(wait, lambda: self._deliver_close(other, frames, code))
             return
-        if frames and other not in self._told:
-            other.arrived(self, frames)
-        self._tell(other, code)
+        if frames and other not in self._notified:
+            other.on_frames(self, frames)
+        self._notify_closed(other, code)
 
-    def _tell(self, end: End, code: int | None) -> None:
-        if not end.alive or end in self._told:
+    def _notify_closed(self, end: ConnectionEnd, code: int | None) -> None:
+        if not end.alive or end in self._notified:
             return
         if end.frozen:
-            self.world.after(end.frozen_until - self.world.now, lambda: self._tell(end, code))
+            self.world.after(end.frozen_until - self.world.now, lambda: self._notify_closed(end, code))
             return
-        self._told.append(end)
-        self.net.forget(self, len(self._told) == 2)
-        end.ended(self, code)
+        self._notified.append(end)
+        self.net.forget(self, len(self._notified) == 2)
+        end.on_closed(self, code)
 
 
 class Network:
-    """All wires, and who can reach whom."""
+    """All connections of a simulated run, and the current partition."""
 
-    def __init__(self, world: World, weather: Weather) -> None:
-        self.world, self.weather = world, weather
-        self.line_free = 0.0
-        self.wires: dict[int, Wire] = {}
+    def __init__(self, world: World, profile: NetworkProfile) -> None:
+        self.world, self.profile = world, profile
+        self.uplink_free_at = 0.0
+        self.connections: dict[int, SimConnection] = {}
         self._ids = 0
         self._opened: dict[str, int] = {}
-        self._apart: dict[str, int] = {}
+        self._sides: dict[str, int] = {}
         self._healed_at = 0.0
 
     def count(self, name: str) -> int:
@@ -300,39 +307,44 @@ class Network:
         return self._opened[name]
 
     def reach(self, a: str, b: str) -> bool:
-        """Whether packets get from one to the other."""
-        return self._apart.get(a, 0) == self._apart.get(b, 0)
+        """Return whether packets get from host ``a`` to host ``b``."""
+        return self._sides.get(a, 0) == self._sides.get(b, 0)
 
     @property
-    def whole(self) -> bool:
-        """Whether everybody reaches everybody, and no connection stands still."""
-        return not self._apart and not any(wire.stalled and not wire.over for wire in self.wires.values())
+    def healthy(self) -> bool:
+        """Return whether the network has no partition and no stalled connection."""
+        return not self._sides and not any(
+            connection.stalled and not connection.ended for connection in self.connections.values()
+        )
 
-    def open(self, spoke: End, hub: End) -> Wire:
+    def open(self, spoke: ConnectionEnd, hub: ConnectionEnd) -> SimConnection:
         self._ids += 1
-        wire = self.wires[self._ids] = Wire(self, self._ids, spoke, hub)
-        return wire
+        connection = self.connections[self._ids] = SimConnection(self, self._ids, spoke, hub)
+        return connection
 
-    def forget(self, wire: Wire, known_to_both: bool) -> None:
-        if known_to_both or not (wire.spoke.alive and wire.hub.alive):
-            self.wires.pop(wire.id, None)
+    def forget(self, connection: SimConnection, known_to_both: bool) -> None:
+        if known_to_both or not (connection.spoke.alive and connection.hub.alive):
+            self.connections.pop(connection.id, None)
 
-    def of(self, end: End) -> list[Wire]:
-        return [wire for wire in self.wires.values() if wire.spoke is end or wire.hub is end]
+    def of(self, end: ConnectionEnd) -> list[SimConnection]:
+        return [
+            connection for connection in self.connections.values() if connection.spoke is end or connection.hub is end
+        ]
 
-    def split(self, sides: dict[str, int], seconds: float) -> None:
-        """A partition: who is not named is on side 0. A second one takes the place of the first."""
-        self._apart = sides
+    def partition(self, sides: dict[str, int], seconds: float) -> None:
+        """Partition the network for ``seconds``, replacing any current partition. Hosts not in ``sides``
+        are on side 0."""
+        self._sides = sides
         self._healed_at = self.world.now + seconds
-        for wire in list(self.wires.values()):
-            if self.reach(wire.spoke.host, wire.hub.host):
-                wire.clear()
+        for connection in list(self.connections.values()):
+            if self.reach(connection.spoke.host, connection.hub.host):
+                connection.clear()
             else:
-                wire.stall()
+                connection.stall()
         self.world.after(seconds, self._heal)
 
     def _heal(self) -> None:
         if self.world.now >= self._healed_at:
-            self._apart = {}
-            for wire in list(self.wires.values()):
-                wire.clear()
+            self._sides = {}
+            for connection in list(self.connections.values()):
+                connection.clear()

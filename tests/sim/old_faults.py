@@ -43,7 +43,7 @@ def the_verdict_ignores_parked_sequences(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Handshake, "status", status)
 
 
-def who_was_away_is_told_of_the_newest_authors_alone(patch: pytest.MonkeyPatch) -> None:
+def a_returning_subscriber_hears_only_of_current_publishers(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(SequenceTable, "all", lambda self: list(self.current.values()))
 
 
@@ -132,7 +132,7 @@ def an_ended_subscription_resumes_after_its_pause(patch: pytest.MonkeyPatch) -> 
     patch.setattr(Subscription, "_resume_if_drained", resume)
 
 
-def the_end_of_a_sequence_is_told_of_few_authors(patch: pytest.MonkeyPatch) -> None:
+def heads_are_announced_for_too_few_publishers(patch: pytest.MonkeyPatch) -> None:
     on_event = HeadTimers.on_event
 
     def few(self: HeadTimers, key: Key, seq: int, now: float, *, in_swarm: bool) -> list[tuple[Key, int]]:
@@ -150,7 +150,7 @@ FOUND: dict[str, Patch] = {
     for one in (
         a_sequence_starts_at_its_first_gossiped_event,
         the_verdict_ignores_parked_sequences,
-        who_was_away_is_told_of_the_newest_authors_alone,
+        a_returning_subscriber_hears_only_of_current_publishers,
         the_verdict_is_complete_before_the_hub_has_replied,
         a_publisher_evicts_events_that_it_has_not_gossiped,
         acknowledgements_have_a_smaller_table,
@@ -160,6 +160,6 @@ FOUND: dict[str, Patch] = {
         an_unlisted_publisher_is_assumed_to_be_new,
         an_evicted_topic_leaves_no_trace,
         an_ended_subscription_resumes_after_its_pause,
-        the_end_of_a_sequence_is_told_of_few_authors,
+        heads_are_announced_for_too_few_publishers,
     )
 }

@@ -1,6 +1,6 @@
-"""Makes a failing run small: items of its scenario are left out as long as it still fails in the same way.
+"""Shrinks a failing scenario by removing items for as long as it still fails in the same way.
 
-Not here: what an item is (scenario.py). What comes out is a list of numbers that, with the seed, is the whole run.
+The result is a list of item numbers which, together with the seed, reproduces the failure.
 """
 
 from __future__ import annotations
@@ -11,23 +11,23 @@ from collections.abc import Callable
 from tests.sim.runner import Run
 from tests.sim.scenario import Scenario, draw
 
-__all__ = ["failure_of", "numbers", "ranges", "shrink"]
+__all__ = ["find_failure", "numbers", "ranges", "shrink"]
 
-MOST_RUNS = 600
-"""After so many tries it is small enough."""
+MAX_RUNS = 600
+"""Number of runs after which shrinking stops."""
 
 
-def failure_of(scenario: Scenario) -> str | None:
-    """What is wrong with a run, or None."""
+def find_failure(scenario: Scenario) -> str | None:
+    """Run a scenario, and return the text of its failure or None."""
     try:
         Run(scenario).run()
-    except Exception as error:  # a machine that raises is as wrong as one that lies
+    except Exception as error:  # any exception in the code under test is a failure too
         return f"{type(error).__name__}: {error}"
     return None
 
 
 def same(one: str, other: str) -> bool:
-    """Whether two failures are probably one: their words are, whatever their numbers."""
+    """Return whether two failure texts probably describe the same bug: their first words match, ignoring numbers."""
     return _words(one) == _words(other)
 
 
@@ -36,14 +36,14 @@ def _words(failure: str) -> list[str]:
 
 
 def shrink(
-    seed: int, failure: str, fails: Callable[[Scenario], str | None] = failure_of, most: int = MOST_RUNS
+    seed: int, failure: str, fails: Callable[[Scenario], str | None] = find_failure, max_runs: int = MAX_RUNS
 ) -> tuple[list[int], str]:
-    """The items to keep, and how the smaller run fails."""
+    """Return the item numbers of a smaller scenario that still fails, and the text of its failure."""
     whole = draw(seed)
     kept, size, runs = list(range(whole.items)), whole.items // 2, 0
-    while size and runs < most:
+    while size and runs < max_runs:
         at, found = 0, False
-        while at < len(kept) and runs < most:
+        while at < len(kept) and runs < max_runs:
             fewer = kept[:at] + kept[at + size :]
             runs += 1
             other = fails(whole.only(fewer)) if fewer else None
@@ -56,7 +56,7 @@ def shrink(
 
 
 def ranges(numbers: list[int]) -> str:
-    """``0,3-5``."""
+    """Format ascending numbers as ranges, such as ``0,3-5``."""
     found: list[list[int]] = []
     for number in numbers:
         if found and found[-1][-1] == number - 1:
@@ -67,7 +67,7 @@ def ranges(numbers: list[int]) -> str:
 
 
 def numbers(text: str) -> list[int]:
-    """What `ranges` wrote."""
+    """Parse ranges such as ``0,3-5`` into a list of numbers."""
     found: list[int] = []
     for part in text.split(","):
         first, _, last = part.partition("-")

@@ -1,6 +1,6 @@
-"""A simulated disk under a hub's store: slow, failing before or after a commit, and there for the hub's next process.
+"""A simulated disk for a hub's store. It is slow, can fail before or after a commit, and survives the hub process.
 
-What a kill takes is what was not committed: a process's timers end with it. Not here: the judge (checker.py).
+A crash loses exactly what was not committed, because a process's timers end with it.
 """
 
 from broker.hub.store import StoreError
@@ -12,13 +12,13 @@ __all__ = ["Disk"]
 
 
 class Disk(MemoryStore):
-    """Engine and worker in one. ``spec``: scenario.DiskSpec."""
+    """Acts as both store engine and store worker, with the delays and failure rate of a `DiskSpec`."""
 
-    def __init__(self, spec, chance, checker):
+    def __init__(self, spec, rng, checker):
         super().__init__(persistent=True)
-        self._spec, self._chance, self._checker = spec, chance, checker
+        self._spec, self._rng, self._checker = spec, rng, checker
         self.ever = set()
-        """(key, seq) of all that was committed."""
+        """The ``(key, seq)`` of every event that was ever committed."""
 
     def opened_by(self, process):
         self._process, self._free_at, self._steps = process, 0.0, []
@@ -30,7 +30,7 @@ class Disk(MemoryStore):
             name.split() for (kind, name), value in batch.records.items() if kind == EARLY_RECORDS and value
         ):
             self._checker.stored.setdefault(tuple(key), set()).add(int(seq))
-        self._checker.unlisted.update(key for key, row in batch.sequences.items() if row is None)
+        self._checker.forgotten_sequences.update(key for key, row in batch.sequences.items() if row is None)
         for run in batch.runs:
             key, numbers = (run.topic, run.publisher, run.epoch), range(run.first, run.last + 1)
             self.ever.update((key, seq) for seq in numbers)
@@ -46,15 +46,15 @@ class Disk(MemoryStore):
         return super().find(topic, publisher, epoch, first, min(max_bytes, 500))
 
     def submit(self, job, then):
-        chance, process = self._chance, self._process
-        fails, outcome = chance.random() < self._spec.fails, []
-        runs = not fails or chance.random() < 0.5
-        done = max(self._free_at, process.now) + chance.uniform(0.1, 1.0) * self._spec.seconds
-        self._free_at = done + chance.uniform(0.1, 1.0) * self._spec.seconds
+        rng, process = self._rng, self._process
+        fails, outcome = rng.random() < self._spec.fails, []
+        runs = not fails or rng.random() < 0.5
+        done = max(self._free_at, process.now) + rng.uniform(0.1, 1.0) * self._spec.seconds
+        self._free_at = done + rng.uniform(0.1, 1.0) * self._spec.seconds
         steps = self._steps
         steps += [
             lambda: outcome.append(job() if runs else None),
             lambda: then(StoreError("simulated") if fails else outcome[0]),
         ]
-        for at in (done, self._free_at):  # in order, also when a frozen process wakes
+        for at in (done, self._free_at):  # the shared list keeps the order when a frozen process wakes
             process.later(at - process.now, lambda: steps.pop(0)())

@@ -1,4 +1,4 @@
-"""Worlds in which ``auto`` moves a topic to a swarm that the hub feeds, and back, while things break."""
+"""Simulated runs with faults in which the delivery mode ``auto`` moves a topic to a hub-fed swarm and back."""
 
 import pytest
 
@@ -10,19 +10,19 @@ SEEDS = 40
 
 
 @pytest.mark.timeout(300)
-def test_every_promise_holds_with_bursts():
+def test_every_guarantee_holds_with_bursts():
     assert sim("--first", str(WITH_BURSTS), "--seeds", str(SEEDS)).endswith(": 0 failed\n")
 
 
 @pytest.mark.timeout(300)
-def test_the_seeds_reach_what_they_are_for():
+def test_the_burst_seeds_cover_mode_switches_and_chunks():
     wanted = {"moved to gossip", "moved back", "member demoted", "gossip events in chunks", "gossip chunks lost"}
     for seed in range(WITH_BURSTS, WITH_BURSTS + SEEDS):
-        made = run(seed)
-        totals = made.hubs["h1"].router.swarms.totals
+        result = run(seed)
+        totals = result.hubs["h1"].router.swarms.totals
         moves = {"moved to gossip": totals.switches["gossip"], "moved back": totals.switches["stream"]}
         wanted -= {
-            name for name, count in {**made.counts(), **moves, "member demoted": totals.demoted}.items() if count
+            name for name, count in {**result.counts(), **moves, "member demoted": totals.demoted}.items() if count
         }
         if not wanted:
             break

@@ -1,4 +1,4 @@
-"""The simulator finds bugs: each of those that are put in on purpose, within a few seeds, and makes the seed small."""
+"""The simulator finds each planted bug within a few seeds, and shrinks the failing scenario."""
 
 from __future__ import annotations
 
@@ -9,44 +9,44 @@ import pytest
 
 from tests.sim.mutations import MUTATIONS
 from tests.sim.scenario import Action, draw
-from tests.sim.shrink import failure_of, shrink
+from tests.sim.shrink import find_failure, shrink
 
 SEEDS = 150
-"""Within so many in which it can show the simulator finds each; most in two."""
-BETWEEN_HUBS = "another_hubs_ring_is_not_asked"
+"""Number of suitable seeds within which each bug must be found. Most are found within two."""
+BETWEEN_HUBS = "events_relayed_by_another_hub_are_ignored"
 
 
-def worlds(name: str) -> Iterator[int]:
-    """Seeds in which a bug can show."""
+def seeds_for(name: str) -> Iterator[int]:
+    """Return the seeds in which the named bug can have an effect."""
     drawn = (seed for seed in count() if name != BETWEEN_HUBS or any(map(is_join, draw(seed).actions)))
     return islice(drawn, SEEDS)
 
 
 def is_join(action: object) -> bool:
-    """Whether a second hub joins."""
+    """Return whether an item of a scenario adds a second hub."""
     return isinstance(action, Action) and action.kind == "join"
 
 
 @pytest.mark.parametrize("name", MUTATIONS)
 def test_a_bug_is_found(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     MUTATIONS[name](monkeypatch)
-    found = next((why for seed in worlds(name) if (why := failure_of(draw(seed)))), None)
+    found = next((failure_text for seed in seeds_for(name) if (failure_text := find_failure(draw(seed)))), None)
     assert found is not None
-    assert found.startswith("Failure: "), "a promise is named that is broken"
+    assert found.startswith("Failure: "), "the checker found it, not an unrelated exception"
 
 
-def test_a_bug_between_hubs_is_found_where_there_are_two(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_bug_between_hubs_is_found_only_with_two_hubs(monkeypatch: pytest.MonkeyPatch) -> None:
     MUTATIONS[BETWEEN_HUBS](monkeypatch)
-    seed = next(seed for seed in worlds(BETWEEN_HUBS) if failure_of(draw(seed)))
+    seed = next(seed for seed in seeds_for(BETWEEN_HUBS) if find_failure(draw(seed)))
     scenario = draw(seed)
     alone = [at for at, one in scenario.numbered() if not is_join(one)]
     assert len(alone) < scenario.items, "a second hub joins"
-    assert failure_of(scenario.only(alone)) is None, "without it nothing is wrong"
+    assert find_failure(scenario.only(alone)) is None, "the scenario passes with one hub"
 
 
-def test_a_failing_seed_is_made_small(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failing_scenario_is_shrunk(monkeypatch: pytest.MonkeyPatch) -> None:
     MUTATIONS["duplicates_are_delivered"](monkeypatch)
-    seed, failure = next((seed, why) for seed in range(SEEDS) if (why := failure_of(draw(seed))))
-    kept, smaller = shrink(seed, failure, most=200)
+    seed, failure = next((seed, failure_text) for seed in range(SEEDS) if (failure_text := find_failure(draw(seed))))
+    kept, smaller = shrink(seed, failure, max_runs=200)
     assert len(kept) < draw(seed).items / 2
-    assert failure_of(draw(seed).only(kept)) == smaller, "the printed command replays it"
+    assert find_failure(draw(seed).only(kept)) == smaller, "the printed command replays it"

@@ -1,53 +1,62 @@
-"""The simulator finds by itself what the core once had wrong, when it is put back."""
+"""The simulator finds each past bug of old_faults.py when it is reintroduced."""
 
 from __future__ import annotations
 
 import pytest
 
-from tests.sim.network import Weather
+from tests.sim.network import NetworkProfile
 from tests.sim.old_faults import FOUND
-from tests.sim.scenario import Action, Rings, Scenario, SpokeSpec, SubSpec, draw
-from tests.sim.shrink import failure_of
+from tests.sim.scenario import Action, HubSpec, Scenario, SpokeSpec, SubSpec, draw
+from tests.sim.shrink import find_failure
 
 SEEDS = range(300)
-"""Among so many it finds each; most in twenty."""
+"""Seeds within which each bug must be found. Most are found within twenty."""
 
 
-def five_authors_speak_once(seed: int, weather: Weather, rings: Rings, *faults: Action) -> Scenario:
-    """The reader is of a released version: one that reports its progress is served by stream when it falls behind."""
-    authors = [SpokeSpec(name=f"s{number}") for number in range(2, 7)]
-    reader = SpokeSpec(name="s1", subs=(SubSpec(patterns=("t",), patience=0.0),), gossips=rings.gossips, released=True)
+def five_publishers(seed: int, profile: NetworkProfile, hub_spec: HubSpec, *faults: Action) -> Scenario:
+    """Return a scenario in which five publishers each send one event at the same time.
+
+    The subscriber is a released version, because a current one reports its progress and is then served by stream.
+    """
+    publishers = [SpokeSpec(name=f"s{number}") for number in range(2, 7)]
+    subscriber = SpokeSpec(
+        name="s1", subs=(SubSpec(patterns=("t",), max_block=0.0),), gossips=hub_spec.gossips, released=True
+    )
     actions = (
         Action(0.5, "publish", "s2", ("t", 1, 0)),
         *faults,
-        *(Action(4.0, "publish", one.name, ("t", 1, 0)) for one in authors),
+        *(Action(4.0, "publish", one.name, ("t", 1, 0)) for one in publishers),
     )
     return Scenario(
         seed=seed,
-        gentle=not faults,
-        weather=weather,
-        rings=rings,
-        spokes=(reader, *authors),
+        lossless=not faults,
+        profile=profile,
+        hub_spec=hub_spec,
+        spokes=(subscriber, *publishers),
         actions=actions,
         length=30.0,
     )
 
 
 RARE = {
-    "who_was_away_is_told_of_the_newest_authors_alone": lambda seed: five_authors_speak_once(
-        seed, Weather(), Rings(events=1, authors=(1, 8, 1)), Action(3.0, "split", "net", (25.0, ("s1",)))
+    "a_returning_subscriber_hears_only_of_current_publishers": lambda seed: five_publishers(
+        seed,
+        NetworkProfile(),
+        HubSpec(events=1, sequence_limits=(1, 8, 1)),
+        Action(3.0, "partition", "net", (25.0, ("s1",))),
     ),
-    "the_end_of_a_sequence_is_told_of_few_authors": lambda seed: five_authors_speak_once(
-        seed, Weather(gossip_loss=0.2), Rings(carrier="gossip", gossips=True)
+    "heads_are_announced_for_too_few_publishers": lambda seed: five_publishers(
+        seed, NetworkProfile(gossip_loss=0.2), HubSpec(carrier="gossip", gossips=True)
     ),
 }
-"""Faults that show in one of some hundred worlds, and worlds of that kind."""
+"""Special scenarios for the bugs that only one in several hundred generated scenarios would show."""
 
 
 @pytest.mark.parametrize("name", FOUND)
 def test_an_old_fault_is_found(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     FOUND[name](monkeypatch)
-    world = next(filter(failure_of, map(RARE.get(name, draw), SEEDS)), None)
-    assert world is not None
+    scenarios = map(RARE.get(name, draw), SEEDS)
+    scenario, failure = next(((one, text) for one in scenarios if (text := find_failure(one))), (None, ""))
+    assert failure.startswith("Failure: "), "the checker found it, not an unrelated exception"
     monkeypatch.undo()
-    assert failure_of(world) is None, "it is this fault that was found"
+    assert find_failure(scenario) is None, "the scenario passes without the bug"

@@ -1,6 +1,6 @@
-"""Whatever breaks: each event is delivered once or named lost, each call ends once, and what is said of it is true.
+"""Under any simulated fault, each event is delivered once or reported lost, each call ends once, and verdicts are true.
 
-400 seeds here; `make sim SEEDS=10000` runs more. Not here: that the judge finds what is wrong (test_mutations.py).
+This runs 400 seeds; `make sim SEEDS=10000` runs more.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import pytest
 
 from tests.sim.runner import run
 from tests.sim.scenario import draw
-from tests.sim.shrink import failure_of, numbers, ranges
+from tests.sim.shrink import find_failure, numbers, ranges
 
 SEEDS = 400
 SEEDS_A_TEST = 100
@@ -22,7 +22,7 @@ ROOT = Path(__file__).resolve().parents[2]
 
 
 def sim(*options: str, check: bool = True) -> str:
-    """What the command prints; in a process of its own, where a seed is what it is for everybody."""
+    """Run the simulator's command in a new process with a fixed hash seed, and return its output."""
     done = subprocess.run(
         [sys.executable, "-m", "tests.sim", *options],
         cwd=ROOT,
@@ -38,7 +38,7 @@ def sim(*options: str, check: bool = True) -> str:
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("first", range(0, SEEDS, SEEDS_A_TEST))
-def test_every_promise_holds(first: int) -> None:
+def test_every_guarantee_holds(first: int) -> None:
     out = sim("--first", str(first), "--seeds", str(SEEDS_A_TEST))
     assert out.endswith(f"{SEEDS_A_TEST} seeds from {first}: 0 failed\n")
 
@@ -46,18 +46,18 @@ def test_every_promise_holds(first: int) -> None:
 @pytest.mark.parametrize(
     "seed",
     [
-        pytest.param(702, id="an author is forgotten and begins again before its readers have been told"),
-        pytest.param(2346, id="what waits behind a hole came by stream and by gossip"),
-        pytest.param(2719, id="who leaves one swarm asks about that topic alone"),
-        pytest.param(3168, id="gossip loses the last event of all, and each word of it"),
+        pytest.param(702, id="a forgotten publisher restarts before lagging subscribers are told"),
+        pytest.param(2346, id="events behind a gap came by stream and by gossip"),
+        pytest.param(2719, id="a spoke that leaves one swarm queries only that topic"),
+        pytest.param(3168, id="gossip loses the very last event and all its heads"),
     ],
 )
-def test_what_few_seeds_reach(seed: int) -> None:
-    assert failure_of(draw(seed)) is None
+def test_seeds_that_reach_rare_states(seed: int) -> None:
+    assert find_failure(draw(seed)) is None
 
 
-def test_the_seeds_reach_what_they_are_for() -> None:
-    """Runs in which nothing is repaired, lost or cut short would hold every promise."""
+def test_the_seeds_cover_repairs_losses_and_failed_calls() -> None:
+    """Without repairs, losses or failed calls, the guarantees would hold trivially."""
     reached: dict[str, int] = {}
     for seed in range(60):
         for name, count in run(seed).counts().items():
@@ -69,16 +69,16 @@ def test_the_seeds_reach_what_they_are_for() -> None:
     assert {name for name in wanted if not reached.get(name)} == set()
 
 
-def test_a_thousand_spokes_are_among_them() -> None:
+def test_some_seed_has_a_thousand_spokes() -> None:
     seed = next(seed for seed in range(10_000) if len(draw(seed).spokes) == 1_000)
-    made = run(seed)
-    assert len(made.spokes) == 1_000
-    assert made.counts()["delivered"] > 1_000
+    result = run(seed)
+    assert len(result.spokes) == 1_000
+    assert result.counts()["delivered"] > 1_000
 
 
 @pytest.mark.timeout(300)
 def test_seeds_replay_exactly_in_another_process() -> None:
-    """Where an object lies, and any chance that was not passed in, are another one there."""
+    """Memory addresses and unseeded generators differ between processes, so this detects any dependence on them."""
     digests = "from tests.sim.runner import run; print([run(seed).digest() for seed in range(60)])"
     env = {**os.environ, "PYTHONHASHSEED": "0"}
     command = [sys.executable, "-c", digests]
@@ -87,7 +87,7 @@ def test_seeds_replay_exactly_in_another_process() -> None:
     assert sim("--seed", "7").partition("digest ")[2].split()[0] in first
 
 
-def test_a_failing_seed_is_printed_with_what_replays_it(tmp_path: Path) -> None:
+def test_a_failing_seed_is_printed_with_its_replay_command(tmp_path: Path) -> None:
     broken = tmp_path / "broken.py"
     broken.write_text(
         "import os, sys\n"
@@ -95,16 +95,16 @@ def test_a_failing_seed_is_printed_with_what_replays_it(tmp_path: Path) -> None:
         "take = Tracker.on_event\n"
         "again = lambda self, seq, item: [item] if seq < self.next else []\n"
         "Tracker.on_event = lambda self, seq, item, now: take(self, seq, item, now) or again(self, seq, item)\n"
-        "from tests.sim.__main__ import many, once\n"
+        "from tests.sim.__main__ import run_many, run_one\n"
         "from tests.sim.shrink import numbers\n"
         "if len(sys.argv) > 1:\n"
-        "    once(int(sys.argv[1]), numbers(sys.argv[2]), trace=False)\n"
+        "    run_one(int(sys.argv[1]), numbers(sys.argv[2]), trace=False)\n"
         "else:\n"
-        "    many(0, 8, 1)\n"
+        "    run_many(0, 8, 1)\n"
     )
     env = {**os.environ, "PYTHONHASHSEED": "0", "PYTHONPATH": str(ROOT)}
     first = subprocess.run([sys.executable, broken], cwd=ROOT, env=env, capture_output=True, text=True, timeout=60)
-    command = first.stdout.partition("the same again: make sim SEED=")[2].splitlines()[0]
+    command = first.stdout.partition("replay with: make sim SEED=")[2].splitlines()[0]
     seed, _, kept = command.partition(" ONLY=")
     smaller = first.stdout.partition(" items: ")[2].splitlines()[0]
     again = [sys.executable, str(broken), seed, kept]

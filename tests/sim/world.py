@@ -1,9 +1,7 @@
-"""Virtual time: a heap of events, a source of chance for each who needs one, and the processes that live in it.
+"""The simulator's core: virtual time, an event queue, seeded random generators, and simulated processes.
 
-A run is the same each time it is made from the same seed: nothing here, or on top of it, reads a clock, draws from
-anything but `World.chance`, or depends on where an object lies in memory: what the shells walk are dicts, in the order
-of adding, and no sets of objects. Not here: what happens (network.py, gossip.py, hub.py, spoke.py) and whether it was
-right (checker.py).
+A seed must always produce the same run. Simulated code therefore reads no real clock, takes randomness only from
+`World.rng`, and never depends on memory addresses: it iterates over dicts, not over sets of objects.
 """
 
 from __future__ import annotations
@@ -16,25 +14,27 @@ from typing import Any
 __all__ = ["Alarm", "Failure", "Process", "World"]
 
 MAX_STEPS = 1_500_000
-"""Events of one run: a run of 1,000 spokes takes some 200,000."""
+"""Number of steps after which a run counts as a livelock. A run with 1,000 spokes takes about 200,000."""
 
 
 class Failure(Exception):
-    """A promise was broken. The text names it."""
+    """Raised when a run violates a guarantee. The message says which."""
 
 
 class World:
+    """The virtual clock and event queue of one run."""
+
     def __init__(self, seed: int) -> None:
         self.seed, self.now, self.steps = seed, 0.0, 0
         self.current: Process | None = None
-        """Whose code is running."""
+        """The process whose code is running."""
         self.trace: Callable[[str], None] | None = None
-        """Told each message as it arrives, for whoever looks at one run."""
+        """Optional callback that receives a line of text for each delivered message."""
         self._heap: list[tuple[float, int, Callable[[], None]]] = []
         self._added = 0
 
-    def chance(self, *of: object) -> random.Random:
-        """A generator of its own for each purpose, so that leaving out one thing changes few others."""
+    def rng(self, *of: object) -> random.Random:
+        """Return a separate generator for one purpose, so that removing an item from a scenario changes little else."""
         return random.Random(f"{self.seed}/{of!r}")
 
     def after(self, seconds: float, action: Callable[[], None]) -> None:
@@ -42,7 +42,7 @@ class World:
         heapq.heappush(self._heap, (self.now + max(0.0, seconds), self._added, action))
 
     def run(self, until: float) -> None:
-        """Everything up to ``until``, which is the time afterwards."""
+        """Run all steps that are due up to ``until``, and advance the time to it."""
         heap = self._heap
         while heap and heap[0][0] <= until:
             self.now, _, action = heapq.heappop(heap)
@@ -54,21 +54,21 @@ class World:
 
 
 class Process:
-    """One running program: it has a clock of its own, it may be frozen (SIGSTOP, a laptop's lid), and it ends once."""
+    """A simulated process. It has its own skewed clock, can be frozen (as by SIGSTOP), and ends once."""
 
     def __init__(self, world: World, name: str, *, offset: float = 0.0, rate: float = 1.0) -> None:
         self.world, self.name = world, name
         self.host = name.split("r")[0]
-        """Where it runs: a process that was started again has another name there."""
+        """The name that the process keeps across restarts: ``s1`` for both ``s1`` and ``s1r2``."""
         self._offset, self._rate = offset, rate
         self.alive = True
         self.frozen_until = 0.0
-        self.chance = world.chance("process", name)
+        self.rng = world.rng("process", name)
         self.clock = Clock(self)
 
     @property
     def now(self) -> float:
-        """What its monotonic clock says."""
+        """Return the time on the process's monotonic clock."""
         return self._offset + self.world.now * self._rate
 
     @property
@@ -76,7 +76,7 @@ class Process:
         return self.world.now < self.frozen_until
 
     def run(self, action: Callable[..., Any], *args: Any, **more: Any) -> Any:
-        """Its code runs: what the recorders see meanwhile is put down to it."""
+        """Call ``action`` as code of this process, so that the recorders attribute what they see to it."""
         world = self.world
         before, world.current = world.current, self
         try:
@@ -85,11 +85,11 @@ class Process:
             world.current = before
 
     def later(self, seconds: float, action: Callable[[], None]) -> None:
-        """A timer of the program: it does not outlive it, and waits while it is frozen."""
+        """Set a timer, which is delayed while the process is frozen and dropped if the process ends."""
         self.world.after(max(0.0, seconds) / self._rate, lambda: self.when_awake(action))
 
     def when_awake(self, action: Callable[[], None]) -> None:
-        """Now, or when it is not frozen any more; never if it has ended by then."""
+        """Run ``action`` as soon as the process is not frozen, unless it has ended by then."""
         if not self.alive:
             return
         if self.frozen:
@@ -99,7 +99,7 @@ class Process:
 
 
 class Clock:
-    """broker.runtime.clock.Clock, of one process."""
+    """Implements `broker.runtime.clock.Clock` for one simulated process."""
 
     def __init__(self, process: Process) -> None:
         self._process = process
@@ -133,7 +133,7 @@ class Timer:
 
 
 class Alarm:
-    """One timer that can be moved: what a shell does with ``loop.call_later`` and a handle."""
+    """A timer of a simulated process that can be moved to an earlier time."""
 
     __slots__ = ("_action", "_at", "_process")
 
@@ -142,7 +142,7 @@ class Alarm:
         self._at: float | None = None
 
     def by(self, due: float | None) -> None:
-        """It goes off at ``due`` (on the process's clock) or earlier; None: nothing new is due."""
+        """Make the alarm fire no later than ``due`` on the process's clock. None changes nothing."""
         if due is None or (self._at is not None and self._at <= due):
             return
         self._at = due

@@ -1,8 +1,8 @@
-"""A spoke's calls, made and answered: Caller and Answering put together as spoke/calls/client.py and answers.py do.
+"""The two sides of a simulated spoke's calls, built on the real `OutgoingCalls` and `IncomingCalls` state machines.
 
-What mirrors what: `start`, `receive`, `lost`, `give_up`, `_apply` and `_tick` of `Calls` are those of Calls there, and
-`_step` is the program that reads a stream. Of `Answers`, `receive`, `lost`, `_apply`, `_start` and the three ends of a
-handler are those of Answers; its handlers do what the input says. Left out: outputs that no frame takes.
+`SimCaller` mirrors broker/spoke/calls/client.py, plus an application that reads streams. `SimCallee` mirrors
+broker/spoke/calls/server.py, with handlers whose behaviour is given in the call's input. Outputs that exceed the frame
+limit are not simulated.
 """
 
 from __future__ import annotations
@@ -14,33 +14,35 @@ from typing import Any
 
 from broker.errors import ExecutionFailed
 from broker.protocol.calls import answering, caller
-from tests.sim.asks import Ask, Asks
+from tests.sim.call_checker import CallChecker, CallRecord
 from tests.sim.world import Alarm, Failure, Process
 
-__all__ = ["OPERATIONS", "Answers", "Calls"]
+__all__ = ["OPERATIONS", "SimCallee", "SimCaller"]
 
 OPERATIONS = {"echo": "query", "count": "subscription", "relay": "query"}
-"""What spokes may offer, and its kind. ``relay`` asks ``echo`` on behalf of its caller."""
+"""Operations that a spoke may offer, with their kinds. ``relay`` calls ``echo`` on behalf of its caller."""
 
 
 @dataclass(eq=False)
 class Stream:
     items: deque[caller.StreamItem] = field(default_factory=deque)
     window: int = 0
-    over: caller.StreamFinished | None = None
+    ended: caller.StreamFinished | None = None
     reading: bool = False
 
 
-class Calls:
+class SimCaller:
+    """Makes the calls of one simulated spoke and reports their outcomes to the call checker."""
+
     def __init__(
         self,
         process: Process,
         node_id: str,
-        asks: Asks,
+        call_checker: CallChecker,
         send: Callable[[str, Any], bool],
         control: Callable[[str, Any], None],
     ) -> None:
-        self._process, self._node_id, self._asks = process, node_id, asks
+        self._process, self._node_id, self._call_checker = process, node_id, call_checker
         self._send, self._control = send, control
         self._caller = caller.OutgoingCalls()
         self._streams: dict[str, Stream] = {}
@@ -61,14 +63,18 @@ class Calls:
         parent: str | None = None,
         then: Callable[[Any], None] | None = None,
     ) -> str:
-        """``pause``: seconds between two items that the program takes. ``then``: told the output, or None."""
+        """Start a call and return its id.
+
+        ``pause`` is the time in seconds that the application takes for each stream item. ``then`` is called with the
+        output when the call ends, or with None if there is no output.
+        """
         self._count += 1
         process = self._process
         id = f"{process.name}-{self._count}"
         limit = caller.DEFAULT_TIMEOUT if timeout is None and kind != "stream" else timeout
         deadline = None if limit is None else process.world.now + (limit + caller.DEADLINE_GRACE) * 1.01 + 0.01
         items = input.get("items", 0)
-        self._asks.began(Ask(id, process.name, self._node_id, kind, operation, items, deadline))
+        self._call_checker.on_start(CallRecord(id, process.name, self._node_id, kind, operation, items, deadline))
         input = {**input, "call": id}
         roll, stream = kind == "roll", kind == "stream"
         if kind != "call":
@@ -99,7 +105,7 @@ class Calls:
     def receive(self, type: str, detail: Any) -> None:
         self._apply(self._caller.on_message(type, detail, self._process.now))
 
-    def lost(self) -> None:
+    def on_connection_lost(self) -> None:
         self._apply(self._caller.on_connection_lost())
 
     def _apply(self, effects: Iterable[caller.Effect]) -> None:
@@ -111,7 +117,7 @@ class Calls:
                     self._streams[id].items.append(effect)
                     self._read(id)
                 case caller.StreamFinished(id):
-                    self._streams[id].over = effect
+                    self._streams[id].ended = effect
                     self._read(id)
                 case caller.CallFailed(id, code):
                     self._end(id, code)
@@ -125,7 +131,7 @@ class Calls:
             self._process.later(self._pause[id], lambda: self._step(id))
 
     def _step(self, id: str) -> None:
-        """The program takes one item, or learns of the end."""
+        """Let the application consume one stream item, or see the end of the stream."""
         stream = self._streams.get(id)
         if stream is None:
             return
@@ -133,16 +139,16 @@ class Calls:
         if stream.items:
             item = stream.items.popleft()
             if item.error is None:
-                self._asks.item(id, item.output)
+                self._call_checker.on_item(id, item.output)
             self._apply(self._caller.on_consumed(id))
             self._read(id)
-        elif stream.over is not None:
+        elif stream.ended is not None:
             self._end(id, "finished")
 
     def _end(self, id: str, outcome: str, output: Any = None) -> None:
         self._streams.pop(id, None)
         self._pause.pop(id, None)
-        self._asks.ended(id, outcome, output)
+        self._call_checker.on_end(id, outcome, output)
         if (then := self._then.pop(id, None)) is not None:
             then(output)
 
@@ -157,23 +163,25 @@ class Calls:
     def check(self) -> None:
         for id, stream in self._streams.items():
             if len(stream.items) > (window := stream.window):
-                raise Failure(f"call {id}: {len(stream.items)} items wait for its program, the window is {window}")
+                raise Failure(f"call {id}: {len(stream.items)} items are unread, but the window is {window}")
 
 
-class Answers:
+class SimCallee:
+    """Serves calls at one simulated spoke. The input of a call makes its handler work, fail or hang."""
+
     def __init__(
         self,
         process: Process,
-        asks: Asks,
-        calls: Calls,
+        call_checker: CallChecker,
+        calls: SimCaller,
         send: Callable[[str, Any], bool],
         control: Callable[[str, Any], None],
     ) -> None:
-        self._process, self._asks, self._calls = process, asks, calls
+        self._process, self._call_checker, self._calls = process, call_checker, calls
         self._send, self._control = send, control
         self._answering = answering.IncomingCalls()
         self._items: dict[str, int] = {}
-        """Streams that run: the next item."""
+        """Number of the next item of each running stream."""
         self._inputs: dict[str, Any] = {}
         self._children: dict[str, str] = {}
         self.ended: dict[str, int] = {}
@@ -181,7 +189,7 @@ class Answers:
     def receive(self, type: str, detail: Any) -> None:
         self._apply(self._answering.on_message(type, detail, self._process.now))
 
-    def lost(self) -> None:
+    def on_connection_lost(self) -> None:
         self._apply(self._answering.on_connection_lost())
 
     def _apply(self, effects: Iterable[answering.Effect]) -> None:
@@ -190,7 +198,7 @@ class Answers:
                 case answering.StartCall():
                     self._start(effect)
                 case answering.CancelCall(id):
-                    self._over(id)
+                    self._remove(id)
                     if (child := self._children.pop(id, None)) is not None:
                         self._calls.give_up(child)
                 case answering.CreditAdded(id):
@@ -199,21 +207,21 @@ class Answers:
                     self._control(type, detail)
 
     def _send_last(self, id: str, effects: list[answering.Effect]) -> None:
-        """What ends a call is sent; nothing when it had been cancelled."""
+        """Send the final message of a call. ``effects`` is empty if the call was cancelled."""
         if effects:
-            self._over(id)
+            self._remove(id)
             self._apply(effects)
 
-    def _over(self, id: str) -> None:
+    def _remove(self, id: str) -> None:
         if self._inputs.pop(id, None) is None:
-            raise Failure(f"{self._process.name}: the call {id} it answers ends twice")
+            raise Failure(f"{self._process.name}: the incoming call {id} ended twice")
         self._items.pop(id, None)
 
     def _start(self, start: answering.StartCall) -> None:
         id, input = start.request_id, start.input
         if id in self._inputs:
             raise Failure(f"{self._process.name}: the call {id} was started twice")
-        self._asks.handler(input["call"], self._process.name, start.identity)
+        self._call_checker.on_handler_run(input["call"], self._process.name, start.identity)
         self._inputs[id] = input
         if start.timeout is not None:
             self._process.later(start.timeout, lambda: self._fail(id, "TIMEOUT"))
@@ -230,10 +238,10 @@ class Answers:
             self._items[id] = 0
             self._next(id)
         elif operation == "relay":
-            asked = {"work": input["work"]}
+            child_input = {"work": input["work"]}
             done: Callable[[Any], None] = lambda output: self._relayed(id, output)  # noqa: E731
             self._children[id] = ""
-            child = self._calls.start("echo", asked, timeout=input.get("timeout"), parent=id, then=done)
+            child = self._calls.start("echo", child_input, timeout=input.get("timeout"), parent=id, then=done)
             if id in self._children:
                 self._children[id] = child
         else:
@@ -254,7 +262,7 @@ class Answers:
         self._send_last(id, self._answering.fail(id, code, "it was to fail"))
 
     def _next(self, id: str) -> None:
-        """A stream goes on while it has credit."""
+        """Send the items of a stream until it ends or runs out of credit."""
         while id in self._items:
             at, input = self._items[id], self._inputs[id]
             if at >= input["items"]:
@@ -272,4 +280,6 @@ class Answers:
 
     def check(self) -> None:
         if len(self._answering) > answering.MAX_RUNNING or set(self._inputs) != set(self._answering._credit):
-            raise Failure(f"{self._process.name} runs {list(self._inputs)}, Answering has {len(self._answering)}")
+            raise Failure(
+                f"{self._process.name} runs {list(self._inputs)}, but IncomingCalls has {len(self._answering)}"
+            )

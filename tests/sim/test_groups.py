@@ -1,0 +1,25 @@
+"""Simulated runs with consumer groups, and proof that the checker finds bugs in them."""
+
+import pytest
+
+from broker.protocol.groups.dispatcher import Dispatcher
+from broker.protocol.groups.progress import GroupProgress
+from tests.sim.scenario import WITH_GROUPS, draw
+from tests.sim.shrink import find_failure
+from tests.sim.test_sim import sim
+
+BUGS = {
+    "unmarked": (Dispatcher, "expect", lambda *_: None),
+    "never handled": (GroupProgress, "fail", lambda self, track, index, _: self.settle(track, index)),
+}
+
+
+@pytest.mark.timeout(300)
+def test_every_guarantee_holds_with_consumer_groups():
+    assert sim("--first", str(WITH_GROUPS), "--seeds", "30").endswith(": 0 failed\n")
+
+
+@pytest.mark.parametrize("words", BUGS)
+def test_a_planted_group_bug_is_found(words, monkeypatch):
+    monkeypatch.setattr(*BUGS[words])
+    assert any(words in str(find_failure(draw(seed))) for seed in range(WITH_GROUPS, WITH_GROUPS + 100))

@@ -1,0 +1,153 @@
+"""Checks a subscription's overall verdict (`Subscription.verdict`) and its starting point in a simulated run.
+
+It logs the events that each hub accepted, in order, and how much of that log each watermark covers. A subscription that
+has received a watermark and reports ``complete`` must have every event that was due up to it. A hub that restarts
+cleanly continues its watermarks and its log. A hub that is killed without a disk gets a new incarnation id, and its
+subscriptions must report an unknown history. The verdicts of single sequences are checked in checker.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, NamedTuple
+
+from broker.protocol.topics.positions import WATERMARKS_KEY
+from tests.sim.world import Failure, World
+
+if TYPE_CHECKING:
+    from tests.sim.checker import Key, SubscriptionRecord
+
+__all__ = ["HubHistory", "SubscribeReply", "VerdictChecker"]
+
+
+class SentBounds(NamedTuple):
+    """Lower and upper bound on how many entries of a hub's log had been fanned out at some moment."""
+
+    min: int
+    max: int
+
+
+class SubscribeReply(NamedTuple):
+    """The state of a hub when it replied to a subscribe request."""
+
+    incarnation: str
+    sent: SentBounds
+    at: float
+    known: int
+    """Index of the first log entry that the replying hub process accepted itself."""
+
+
+class HubHistory:
+    """The log of events that one incarnation of a hub accepted, and what each of its watermarks covers."""
+
+    def __init__(self) -> None:
+        self.log: list[tuple[Key, int]] = []
+        self.index: dict[tuple[Key, int], int] = {}
+        self.watermarks: dict[int, SentBounds] = {}
+        self.accepted_twice: set[tuple[Key, int]] = set()
+        """Events that the hub accepted a second time, because it had forgotten them."""
+        self.unstored: set[int] = set()
+        """Indexes of the log entries that a crash lost before they were stored, and thus before they were
+        acknowledged."""
+        self._sent = 0
+        self.known = 0
+        """Index of the first log entry that the current hub process accepted itself."""
+
+    def on_accepted(self, key: Key, seq: int) -> None:
+        if (key, seq) in self.index:
+            self.accepted_twice.add((key, seq))
+        if (key, seq) not in self.index or self.index[key, seq] in self.unstored:
+            self.index[key, seq] = len(self.log)
+            self.log.append((key, seq))
+
+    def on_restored(self, stored: set[tuple[Key, int]], is_durable: Callable[[str], object]) -> None:
+        self.unstored |= {at for at, event in enumerate(self.log) if is_durable(event[0][0]) and event not in stored}
+
+    def on_watermark(self, number: int, *, waiting: bool) -> SentBounds:
+        """Record what a new watermark covers. ``waiting`` means that some accepted events are not fanned out yet."""
+        if not waiting:
+            self._sent = len(self.log)
+        found = self.watermarks[number] = SentBounds(self._sent, len(self.log))
+        return found
+
+
+class VerdictChecker:
+    """Derives from the hubs' histories which events are due to a subscription, and checks its overall verdict."""
+
+    def __init__(
+        self, world: World, published_at: dict[tuple[Key, int], float], accepted: dict[Key, dict[int, float]]
+    ) -> None:
+        self.world, self._published_at, self._accepted = world, published_at, accepted
+        self.histories: dict[str, HubHistory] = {}
+        self.by_process: dict[str, HubHistory] = {}
+        """The history that each hub process continues, by process name."""
+
+    def on_hub_started(self, hub: str, incarnation: str) -> None:
+        found = self.by_process[hub] = self.histories.setdefault(incarnation, HubHistory())
+        found.known = len(found.log)
+
+    def reply(self, incarnation: str, number: int) -> SubscribeReply:
+        found = self.histories[incarnation]
+        return SubscribeReply(incarnation, found.watermarks[number], self.world.now, found.known)
+
+    # -- what is due
+
+    def is_due(self, record: SubscriptionRecord, history: HubHistory, at: int) -> bool:
+        """Return whether entry ``at`` of a hub's log is due to a subscription that started at this hub."""
+        key, seq = history.log[at]
+        if not record.covers(key[0]) or record.reply is None or at in history.unstored:
+            return False
+        if record.before is not None:
+            clean = bool(record.before.sub.why) and at < self._resumed_from(record, history)
+            return not clean and not record.before.settled(key, seq) and self.is_due(record.before, history, at)
+        if record.since == "start":
+            return True
+        if isinstance(record.since, int):
+            return seq >= record.since or (at >= record.reply.sent.max and self._began_later(record.reply, key))
+        # Also compare times: a hub that was killed since may have accepted the event before the subscription started.
+        return at >= record.reply.sent.max and self._accepted[key][seq] >= record.reply.at
+
+    def _resumed_from(self, record: SubscriptionRecord, history: HubHistory) -> int:
+        """Return the log index that a subscription's saved watermark covers.
+
+        A resumed subscription starts with a clean verdict for earlier events, even if its predecessor reported an
+        unknown history.
+        """
+        marks = record.since.get(WATERMARKS_KEY, {}) if isinstance(record.since, Mapping) else {}
+        return max(
+            (history.watermarks[number].min for name, number in marks.values() if self.histories.get(name) is history),
+            default=0,
+        )
+
+    def _began_later(self, reply: SubscribeReply, key: Key) -> bool:
+        """Return whether a sequence started after the reply. A numeric ``since`` applies only to older sequences."""
+        return self._published_at[key, 1] > reply.at
+
+    def is_history(self, record: SubscriptionRecord, key: Key, seq: int) -> bool:
+        """Return whether the hub fanned out an event before it confirmed a subscription that asked only for
+        new events."""
+        if record.since is not None or record.first_reply is None or record.sub.why:
+            return False
+        history = self.histories[record.first_reply.incarnation]
+        index = -1 if (key, seq) in history.accepted_twice else history.index.get((key, seq), -1)
+        return record.first_reply.known <= index < record.first_reply.sent.min
+
+    # -- the overall verdict
+
+    def check(self, record: SubscriptionRecord, *, end: bool = False) -> None:
+        """Check that a complete or repaired subscription has all its due events. ``end`` means that the run has
+        settled."""
+        if record.reply is None or not record.sub.placed:
+            return
+        history = self.histories[record.reply.incarnation]
+        known = max(
+            (number for name, number in record.sub.marks.values() if name == record.reply.incarnation), default=0
+        )
+        sent = len(history.log) if end else history.watermarks[known].min if known else 0
+        if sent <= record.checked_up_to or not (status := record.sub.verdict).startswith(("complete", "repaired")):
+            return
+        for at in range(record.checked_up_to, sent):
+            key, seq = history.log[at]
+            if seq not in record.arrived.get(key, ()) and self.is_due(record, history, at):
+                raise Failure(f"{record.name}: is {status}, but {key[0]} {seq} of s{int(key[1], 16)} never arrived")
+        record.checked_up_to = sent
