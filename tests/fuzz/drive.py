@@ -1,6 +1,6 @@
-"""One target under atheris: ``python -m tests.fuzz.drive TARGET [libFuzzer's flags and folders]``.
+"""Run one fuzz target under atheris: ``python -m tests.fuzz.drive TARGET [libFuzzer's flags and folders]``.
 
-The only file here that needs atheris (the dependency group ``fuzz``). ``python -m tests.fuzz`` starts it.
+``python -m tests.fuzz`` starts this module, the only one that needs atheris (dependency group ``fuzz``).
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ from typing import Any
 def main() -> None:
     atheris: Any = importlib.import_module("atheris")
     name, *flags = sys.argv[1:]
-    # Coverage of what is tested, and not of the tests.
+    # Measure coverage of the code under test only.
     with atheris.instrument_imports(include=["broker.protocol", "broker.hub"]):
         targets = importlib.import_module("tests.fuzz.targets").TARGETS
-    # To merge, libFuzzer starts this again, by what stands first here.
+    # When merging, libFuzzer starts new processes with the first argument as their command.
     atheris.Setup([f"{sys.executable} -m tests.fuzz.drive {name}", *flags], targets[name])
     atheris.Fuzz()
 

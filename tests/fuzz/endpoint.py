@@ -1,6 +1,6 @@
-"""The extension's Endpoint, Group and Swarm without a network: who is connected, whose lane is full, and what was sent.
+"""Fakes of the extension's `Endpoint`, `Group` and `Swarm` that need no network and record what a hub sends.
 
-As far as broker/_gossip_ext.pyi promises it to a hub's router. Not here: what was sent being right (hub.py).
+They implement the part of broker/_gossip_ext.pyi that a hub's router uses.
 """
 
 from __future__ import annotations
@@ -18,7 +18,11 @@ class Sent(NamedTuple):
 
 
 class FakeEndpoint:
-    """Connections are numbers. A full one takes nothing; an ended one is still to be told to the hub."""
+    """An endpoint whose connections are plain numbers.
+
+    Connections in ``full`` refuse all frames. ``ended`` lists those that the hub has closed, which the test must still
+    report back to it.
+    """
 
     node_id = "0" * 64
 
@@ -44,7 +48,7 @@ class FakeEndpoint:
     def takes(self, conn: int) -> bool:
         return conn in self.live and conn not in self.full
 
-    # What a hub uses.
+    # The extension's API.
 
     def send(self, conn: int, frames: bytes | Sequence[bytes], lane: int = 0) -> bool:
         if not self.takes(conn):
@@ -109,6 +113,8 @@ class FakeEndpoint:
 
 
 class FakeGroup:
+    """A fan-out set on a `FakeEndpoint`. Like the real one, it drops the members that refuse a send."""
+
     def __init__(self, endpoint: FakeEndpoint) -> None:
         self.endpoint = endpoint
         self.conns: dict[int, None] = {}
@@ -143,6 +149,8 @@ class FakeGroup:
 
 
 class FakeSwarm:
+    """A swarm that records published frames and heads, and refuses frames while ``full`` is set."""
+
     def __init__(self, endpoint: FakeEndpoint, id: int, topic: str) -> None:
         self.endpoint, self.id, self.topic = endpoint, id, topic
         self.full = False

@@ -1,7 +1,7 @@
-"""Scripts for the state machines of tests/protocol: each move reads its arguments and calls the machine's rule.
+"""Fuzz targets that drive the Hypothesis state machines of tests/protocol with a script.
 
-What must hold is the machine's own business: its assertions, its invariants, and its teardown, in which everything has
-to come to an end. Not here: the other targets (targets.py).
+Each move reads its arguments from the script and calls one rule. The checks are those of the machine itself: its
+assertions, its invariants and its teardown.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection
 from typing import Any, Final
 
 from broker.protocol.calls.table import HUB
-from tests.fuzz.script import Drawn, Script, act
+from tests.fuzz.script import Drawn, Script, run_script
 from tests.protocol.calls.rig import ANN, BOB, CARL, NOW_MS
 from tests.protocol.calls.test_caller_through_a_hub import Streams
 from tests.protocol.calls.test_calls_model import VERBS, CallTableMachine
@@ -19,7 +19,7 @@ from tests.protocol.topics.test_ring_model import BLOCK, CUT, DROP
 from tests.protocol.topics.test_ring_model import Against as RingMachine
 from tests.protocol.topics.test_sequence_model import Against as SequenceMachine
 
-__all__ = ["again", "calls", "ring", "sequence", "streams"]
+__all__ = ["calls", "resumption", "ring", "sequence", "streams"]
 
 Move = Callable[[Any, Script], None]
 
@@ -65,8 +65,8 @@ CALLS: Final[tuple[Move, ...]] = (
 
 
 def calls(data: bytes) -> None:
-    """A call that was accepted ends exactly once, nothing outlives it, and every bound holds."""
-    act(
+    """Check that an accepted call ends exactly once, leaves no state behind, and respects every limit."""
+    run_script(
         CallTableMachine(),
         CALLS,
         (CallTableMachine.agree, CallTableMachine.no_child_of_an_aborted_call_lives),
@@ -74,7 +74,7 @@ def calls(data: bytes) -> None:
     )
 
 
-# A spoke that asks, the hub between, and a spoke that answers.
+# Streaming calls from a caller through the hub to a callee.
 
 STREAMS: Final[tuple[Move, ...]] = (
     lambda m, s: m.deliver(which=s.number(0, 9), times=s.number(1, 5)),
@@ -85,65 +85,65 @@ STREAMS: Final[tuple[Move, ...]] = (
 
 
 def streams(data: bytes) -> None:
-    """Every item once, in order, and never more than the window on its way."""
+    """Check that a stream delivers every item once and in order, with at most a window of items in flight."""
     script, machine = Script(data), Streams()
     windows = [script.number(1, 9) for _ in range(script.number(1, 3))]
     machine.open(windows=windows, length=script.number(0, 60))
-    act(machine, STREAMS, (Streams.in_order_once_and_within_the_window,), script)
+    run_script(machine, STREAMS, (Streams.in_order_once_and_within_the_window,), script)
 
 
-# What a spoke remembers of calls and streams that came over a connection that ends.
+# A callee's cache of results, for calls that are resumed after their connection broke.
 
 
-def _of_those(rule: Callable[..., None], those: Callable[[Calling], Collection[str]]) -> Move:
-    """A rule that draws one of some calls."""
+def _on_one_call(rule: Callable[..., None], candidates: Callable[[Calling], Collection[str]]) -> Move:
+    """Return a move that applies ``rule`` to one of the calls that ``candidates`` lists."""
 
     def move(machine: Calling, script: Script) -> None:
-        if some := sorted(those(machine)):
+        if some := sorted(candidates(machine)):
             rule(machine, data=Drawn(script.one(some)))
 
     return move
 
 
-def _gives_credit(machine: Calling, script: Script) -> None:
+def _give_credit(machine: Calling, script: Script) -> None:
     if not machine.over and (some := sorted(one for one, owed in machine.owed.items() if owed)):
         one = script.one(some)
         machine.give_credit(data=Drawn(one, script.number(1, machine.owed[one])))
 
 
-def _makes(machine: Calling, script: Script) -> None:
+def _produce(machine: Calling, script: Script) -> None:
     if some := sorted(machine.making()):
         machine.items(data=Drawn(script.one(some)), n=script.number(1, 4))
 
 
-def _asks(machine: Calling, script: Script) -> None:
+def _request_call(machine: Calling, script: Script) -> None:
     if not machine.over and machine.may_ask():
         machine.ask(stream=script.flag())
 
 
-AGAIN: Final[tuple[Move, ...]] = (
-    _asks,
+RESUMPTION: Final[tuple[Move, ...]] = (
+    _request_call,
     lambda m, s: m.arrive() if not m.over and m.asked else None,
-    _makes,
-    _of_those(Calling.end, lambda m: m.running),
+    _produce,
+    _on_one_call(Calling.end, lambda m: m.running),
     lambda m, s: m.denied() if not m.over else None,
     lambda m, s: m.hear(n=s.number(1, 4)) if not m.over and m.answers else None,
-    _gives_credit,
+    _give_credit,
     lambda m, s: m.cut() if not m.over else None,
-    _of_those(Calling.ask_again, lambda m: m.open - set(m.following) if m.over else ()),
-    _of_those(Calling.follow, lambda m: m.following),
+    _on_one_call(Calling.ask_again, lambda m: m.open - set(m.following) if m.over else ()),
+    _on_one_call(Calling.follow, lambda m: m.following),
     lambda m, s: m.arrive_late() if m.over and m.asked else None,
 )
 
 
-def again(data: bytes) -> None:
-    """A call runs once and a stream has every item once, in order, wherever its connection was cut."""
+def resumption(data: bytes) -> None:
+    """Check that a call runs once and a stream delivers each item once and in order, wherever its connection broke."""
     machine = Calling()
     machine.begin()
-    act(machine, AGAIN, (Calling.nothing_runs_twice_and_little_is_kept,), Script(data))
+    run_script(machine, RESUMPTION, (Calling.nothing_runs_twice_and_little_is_kept,), Script(data))
 
 
-# A topic in the hub.
+# The ring of one topic at the hub.
 
 POLICIES: Final = (BLOCK, DROP, CUT)
 
@@ -154,7 +154,7 @@ def _seek(machine: RingMachine, script: Script) -> None:
     if form := script.number(0, 2):
         since = script.number(0, 12)
         if form == 2:
-            since = {author: (script.one("1234"), script.number(0, 12)) for author in script.some("abc")}
+            since = {publisher: (script.one("1234"), script.number(0, 12)) for publisher in script.some("abc")}
     machine.seek(reader=reader, options=options, data=Drawn(since))
 
 
@@ -171,9 +171,9 @@ def _pause(machine: RingMachine, script: Script) -> None:
 
 
 def _append(machine: RingMachine, script: Script) -> None:
-    author, epoch, skip = script.one("ab"), script.one("123"), script.one((0, 0, 0, 0, 1, 2, -1, 30))
+    publisher, epoch, skip = script.one("ab"), script.one("123"), script.one((0, 0, 0, 0, 1, 2, -1, 30))
     machine.append(
-        publisher=author, epoch=epoch, skip=skip, size=script.one((10, 10, 10, 50, 200)), count=script.number(1, 4)
+        publisher=publisher, epoch=epoch, skip=skip, size=script.one((10, 10, 10, 50, 200)), count=script.number(1, 4)
     )
 
 
@@ -192,10 +192,11 @@ RING: Final[tuple[Move, ...]] = (
 
 
 def ring(data: bytes) -> None:
-    """Whatever a reader is to get it gets once and in order, or it is named lost; the ring keeps to its size."""
+    """Check that a subscriber gets each due event once and in order or is told it is lost, and that the ring is
+    bounded."""
     script, machine = Script(data), RingMachine()
     machine.begin(events=script.number(1, 8), size=script.one((60, 300, 10**6)))
-    act(machine, RING, (RingMachine.bounded,), script)
+    run_script(machine, RING, (RingMachine.bounded,), script)
 
 
 # A subscriber's sequence.
@@ -220,7 +221,7 @@ SEQUENCE: Final[tuple[Move, ...]] = (
 
 
 def sequence(data: bytes) -> None:
-    """In order, no doubles, and the verdict is ``complete`` only when nothing is missing and nothing was lost."""
+    """Check that events are delivered in order and once, and that ``complete`` means that none is missing or lost."""
     script, machine = Script(data), SequenceMachine()
     machine.begin(held=script.one((1, 3, 50)), ranges=script.one((1, 2, 50)), start=script.number(0, 3))
-    act(machine, SEQUENCE, (SequenceMachine.holds,), script)
+    run_script(machine, SEQUENCE, (SequenceMachine.holds,), script)

@@ -1,6 +1,6 @@
-"""What peers of a hub say in a script: mostly what makes sense, with values that do not, and sometimes any bytes.
+"""Generates the messages that peers send to the hub in the fuzz target ``hub``.
 
-Not here: the hub that hears it, and what must hold (hub.py).
+Most are well-formed messages with boundary or invalid values, and some are arbitrary bytes.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from tests.fuzz.script import Script
 __all__ = ["EPOCHS", "NODES", "SEQS", "TOPICS", "Peers", "event"]
 
 NODES: Final = tuple(letter * 64 for letter in "abcd")
-"""The first administers."""
+"""NodeIds of the peers. The first is the hub's administrator."""
 IDS: Final = ("1", "2", "3", "", "x" * 128, "x" * 129)
 OPERATIONS: Final = ("get", "watch", "put", "hub.spokes", "hub.topics", "hub.operations", "hub.kick", "hub.ban")
 TOPICS: Final = ("a.x", "a.y", "b", "c.d.e", "a.>", "*", ">", "a.*", "hub.x", "a..b", "__x", "x" * 256)
@@ -97,8 +97,8 @@ TYPES: Final[dict[str, tuple[str, ...]]] = {
     "hub.error": ("code", "message"),
     "topic.x": (),
 }
-NEEDED: Final = {"requestId", "operationId", "topic", "epoch", "seq", "from", "to", "generation", "joined", "data"}
-PLACES: Final = (
+REQUIRED: Final = {"requestId", "operationId", "topic", "epoch", "seq", "from", "to", "generation", "joined", "data"}
+GOSSIP_ADDRESSES: Final = (
     {"addrs": ["127.0.0.1:1"], "relays": [], "max": 4_096},
     {"addrs": [], "max": 512},
     {"addrs": ["no address"]},
@@ -106,14 +106,14 @@ PLACES: Final = (
 
 
 class Peers:
-    """Writes what peers say, and remembers what of the hub's they may answer."""
+    """Builds peers' messages from a script. ``legs`` holds the ids of the calls that each connection may answer."""
 
     def __init__(self, script: Script) -> None:
         self.script = script
         self.legs: dict[int, list[str]] = {}
 
     def message(self, conn: int, node_id: str) -> bytes:
-        """Mostly one that makes sense, sometimes any bytes."""
+        """Return the next frame that a peer sends: usually a well-formed message, and sometimes arbitrary bytes."""
         script, kind = self.script, self.script.byte()
         if kind < 8:
             return script.take(64)
@@ -135,15 +135,15 @@ class Peers:
                 for id in script.some(OPERATIONS[:4])
             ]
             if script.flag():
-                detail |= {"capabilities": [GOSSIP], "gossip": PLACES[max(0, script.byte() - 253)]}
+                detail |= {"capabilities": [GOSSIP], "gossip": GOSSIP_ADDRESSES[max(0, script.byte() - 253)]}
         return orjson.dumps({"type": type, "detail": detail if kind < 250 else script.one(ANY)})
 
     def _event(self, node_id: str) -> bytes:
         script, topic = self.script, self.script.one(TOPICS)
         detail = {"by": node_id} if script.flag() else script.one(ANY)
         if script.flag():
-            author = node_id if script.byte() < 240 else script.one(NODES)
-            return event(topic, detail, author, script.one(EPOCHS), script.one(SEQS))
+            publisher = node_id if script.byte() < 240 else script.one(NODES)
+            return event(topic, detail, publisher, script.one(EPOCHS), script.one(SEQS))
         return orjson.dumps({"type": topic, "detail": detail})
 
     def _fields(self, names: tuple[str, ...]) -> dict[str, Any]:
@@ -152,7 +152,7 @@ class Peers:
             choice = script.byte()
             if choice < 8:
                 detail[name] = script.one(ANY)
-            elif choice < 96 or name in NEEDED:
+            elif choice < 96 or name in REQUIRED:
                 detail[name] = KEYS[name][choice % len(KEYS[name])]
         return detail
 
@@ -165,6 +165,6 @@ class Peers:
                 for topic in script.some(TOPICS[:4])}  # fmt: skip
 
 
-def event(topic: str, detail: Any, author: str, epoch: str, seq: int) -> bytes:
-    """One with its place in a sequence."""
-    return orjson.dumps({"type": topic, "detail": detail, "meta": {"author": author, "epoch": epoch, "seq": seq}})
+def event(topic: str, detail: Any, publisher: str, epoch: str, seq: int) -> bytes:
+    """Encode an event with its publisher, epoch and sequence number."""
+    return orjson.dumps({"type": topic, "detail": detail, "meta": {"author": publisher, "epoch": epoch, "seq": seq}})

@@ -1,7 +1,6 @@
-"""Bytes as a script: what a fuzzer wrote, read as choices; and machines of the model tests that act it out.
+"""Interprets a fuzzer's bytes as a script of choices, and runs Hypothesis state machines with it.
 
-A byte that is not there any more is zero, so every input is a script, and a shorter one the beginning of a longer one.
-Not here: which choices there are (machines.py, targets.py), and the models: they are in tests/protocol.
+Bytes past the end read as zero, so every input is a valid script, and a prefix of an input is a prefix of its script.
 """
 
 from __future__ import annotations
@@ -12,23 +11,23 @@ from typing import Any, TypeVar
 
 from hypothesis.stateful import RuleBasedStateMachine
 
-__all__ = ["MAX_STEPS", "Drawn", "Script", "act"]
+__all__ = ["MAX_STEPS", "Drawn", "Script", "run_script"]
 
 MAX_STEPS = 200
-"""Steps of one script: models look at everything after each of them, so a long script is slower than two short ones."""
+"""Maximum steps of one script. Models check everything after each step, so long scripts are disproportionately slow."""
 
 T = TypeVar("T")
 M = TypeVar("M", bound=RuleBasedStateMachine)
 
 
 class Script:
-    """Reads an input from its beginning to its end."""
+    """Reads a fuzzer's input from start to end as a series of choices."""
 
     def __init__(self, data: bytes) -> None:
         self._data, self._at = data, 0
 
     def __bool__(self) -> bool:
-        """Whether there is more."""
+        """Return whether any input is left."""
         return self._at < len(self._data)
 
     def byte(self) -> int:
@@ -36,10 +35,10 @@ class Script:
         return self._data[self._at - 1] if self._at <= len(self._data) else 0
 
     def number(self, low: int, high: int) -> int:
-        """From ``low`` to ``high``, both included: one byte where that is enough."""
-        span, value, room = high - low + 1, self.byte(), 256
-        while room < span:
-            value, room = value * 256 + self.byte(), room * 256
+        """Choose a number from ``low`` to ``high`` inclusive, consuming as few bytes as the range needs."""
+        span, value, capacity = high - low + 1, self.byte(), 256
+        while capacity < span:
+            value, capacity = value * 256 + self.byte(), capacity * 256
         return low + value % span
 
     def flag(self) -> bool:
@@ -49,17 +48,17 @@ class Script:
         return options[self.byte() % len(options)]
 
     def some(self, options: Sequence[T]) -> list[T]:
-        """Any of at most eight, in their order."""
+        """Choose a subset of up to eight options, keeping their order."""
         bits = self.byte()
-        return [option for place, option in enumerate(options) if bits >> place & 1]
+        return [option for index, option in enumerate(options) if bits >> index & 1]
 
-    def many(self, most: int, make: Callable[[], T]) -> list[T]:
-        """Up to ``most``."""
-        return [make() for _ in range(self.byte() % (most + 1))]
+    def many(self, limit: int, make: Callable[[], T]) -> list[T]:
+        """Call ``make`` between 0 and ``limit`` times, and return the results."""
+        return [make() for _ in range(self.byte() % (limit + 1))]
 
-    def take(self, most: int) -> bytes:
-        """Up to ``most`` bytes as they are."""
-        size = min(self.number(0, most), len(self._data) - self._at)
+    def take(self, limit: int) -> bytes:
+        """Return up to ``limit`` raw bytes of the input."""
+        size = min(self.number(0, limit), len(self._data) - self._at)
         return self._cut(max(size, 0))
 
     def rest(self) -> bytes:
@@ -72,7 +71,7 @@ class Script:
 
 
 class Drawn:
-    """In place of Hypothesis's ``data()``: what a rule draws, in its order, whichever strategy it names."""
+    """Stands in for Hypothesis's ``data()``: each draw returns the next given value, whatever the strategy."""
 
     def __init__(self, *values: Any) -> None:
         self._values = iter(values)
@@ -81,10 +80,10 @@ class Drawn:
         return next(self._values)
 
 
-def act(
+def run_script(
     machine: M, moves: Sequence[Callable[[M, Script], None]], invariants: Sequence[Callable[[M], None]], script: Script
 ) -> None:
-    """Has the machine of a model test do what the script says, and looks at its invariants after every step."""
+    """Apply the moves that a script chooses to a state machine, checking the invariants after each."""
     try:
         for _ in range(MAX_STEPS):
             if not script:
@@ -93,7 +92,7 @@ def act(
             for invariant in invariants:
                 invariant(machine)
     except BaseException:
-        with suppress(Exception):  # what was wrong first is what is told
+        with suppress(Exception):  # report the original error
             machine.teardown()
         raise
     machine.teardown()

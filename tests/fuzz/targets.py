@@ -1,10 +1,8 @@
-"""What is fuzzed: functions of bytes that return nothing and raise when something does not hold.
+"""The table of fuzz targets. A target is a function of bytes that raises when an invariant is violated.
 
-Those of raw bytes are here: what a peer may send, read by everything that reads it. Those that act out a script with a
-machine are in machines.py, the hub as a whole in hub.py. Where a test of tests/protocol already says what must hold,
-its own body is run (``body``), or, for strategies of any JSON, Hypothesis reads the bytes (``fuzz_one_input``).
-
-Not here: who makes the bytes (drive.py under atheris, test_corpora.py in CI).
+This module defines the targets for parsers and small tables; the others are in machines.py, hub.py and groups.py. Where
+tests/protocol already states a property, the target runs that test's body, or lets Hypothesis turn the bytes into
+arguments (``fuzz_one_input``). Inputs come from atheris (drive.py) or the committed corpus (test_corpora.py).
 """
 
 from __future__ import annotations
@@ -22,19 +20,18 @@ from broker.protocol.calls.balancing import MAX_SCANNED, LoadBalancer, Provider
 from broker.protocol.codec import FrameReader, decode, encode, encode_again
 from broker.protocol.registration import Operation, Registration
 from broker.protocol.ticket import Ticket
-from broker.protocol.topics import patterns as routing
-from broker.protocol.topics import positions as place
+from broker.protocol.topics import patterns, positions
 from broker.protocol.topics.patterns import PatternRefCounts, check_pattern, check_topic, is_reserved, matches
 from broker.protocol.wire import CloseCode
 from tests.ext.test_batches import AUTHOR, EPOCH, MAX_SEQ, signed, u
 from tests.fuzz import machines
+from tests.fuzz.groups import groups
 from tests.fuzz.hub import hub
-from tests.fuzz.lasting import lasting
 from tests.fuzz.script import Script
 from tests.protocol import test_codec, test_registration, test_ticket
-from tests.protocol.access import test_policy as test_access
+from tests.protocol.access import test_policy
 from tests.protocol.calls import test_answering, test_caller, test_calls_model
-from tests.protocol.topics import test_patterns as test_topic_names
+from tests.protocol.topics import test_patterns
 
 __all__ = ["TARGETS", "Target"]
 
@@ -42,7 +39,7 @@ Target = Callable[[bytes], None]
 
 
 def body(test: Any) -> Callable[..., None]:
-    """A property's own function, for arguments that we choose."""
+    """Return the undecorated function of a Hypothesis test, so that it can be called with chosen arguments."""
     return cast("Callable[..., None]", test.hypothesis.inner_test)
 
 
@@ -50,32 +47,34 @@ def body(test: Any) -> Callable[..., None]:
 
 
 def messages(data: bytes) -> None:
-    """One frame's payload: a message or one FrameError; and all that is read from a message is right or refused."""
+    """Check that a frame's payload decodes or raises FrameError, and that each field is parsed correctly or refused."""
     body(test_codec.test_any_bytes_give_a_message_or_one_frame_error)(data)
     with suppress(FrameError):
         message = decode(data)
         assert decode(encode(*message)) == message
         encode_again("listing", {"output": [[message.detail]]})
-        _read(message.type, message.detail, message.meta)
+        _check_fields(message.type, message.detail, message.meta)
 
 
-def _read(type: str, detail: Any, meta: dict[str, Any] | None) -> None:
+def _check_fields(type: str, detail: Any, meta: dict[str, Any] | None) -> None:
     fields = detail if isinstance(detail, dict) else {}
-    if (id := _or_refused(codec.request_id_of, detail, type)) is not None:
+    if (id := _parse_or_none(codec.request_id_of, detail, type)) is not None:
         assert 0 < len(id) <= codec.MAX_REQUEST_ID
-    if (origin := _or_refused(place.parse_origin, meta)) is not None:
-        place.check_seq(origin.seq, 1)
+    if (origin := _parse_or_none(positions.parse_origin, meta)) is not None:
+        positions.check_seq(origin.seq, 1)
     for since in (detail, fields.get("since")):
-        if isinstance(parsed := _or_refused(place.parse_since, since), dict):
-            assert {topic: {a: list(at) for a, at in authors.items()} for topic, authors in parsed.items()} == since
-    for name in (type, fields.get("operationId"), *_listed(fields.get("topics"))):
-        _named(name)
-    registered = _or_refused(registration.parse, detail, close_code=CloseCode.BAD_REGISTRATION)
+        if isinstance(parsed := _parse_or_none(positions.parse_since, since), dict):
+            assert {
+                topic: {a: list(at) for a, at in publishers.items()} for topic, publishers in parsed.items()
+            } == since
+    for name in (type, fields.get("operationId"), *_as_list(fields.get("topics"))):
+        _check_name(name)
+    registered = _parse_or_none(registration.parse, detail, close_code=CloseCode.BAD_REGISTRATION)
     if registered is not None:
         assert registration.parse(registration.to_detail(registered)) == registered
 
 
-def _or_refused(read: Callable[..., Any], *given: Any, close_code: int = CloseCode.BAD_MESSAGE) -> Any:
+def _parse_or_none(read: Callable[..., Any], *given: Any, close_code: int = CloseCode.BAD_MESSAGE) -> Any:
     try:
         return read(*given)
     except FrameError as error:
@@ -84,7 +83,7 @@ def _or_refused(read: Callable[..., Any], *given: Any, close_code: int = CloseCo
     return None
 
 
-def _listed(value: Any) -> list[Any]:
+def _as_list(value: Any) -> list[Any]:
     return value if isinstance(value, list) else []
 
 
@@ -92,8 +91,10 @@ def _listed(value: Any) -> list[Any]:
 
 
 def frames(data: bytes) -> None:
-    """A stream in any chunks: the same frames and the same fault, and less than a frame held. The layout of an input
-    is that of gossip_ext/fuzz: a byte for the limit, a count of cuts, a byte for each cut, the stream."""
+    """Check that a stream gives the same frames and error however it is split, buffering less than one frame.
+
+    As in gossip_ext/fuzz, an input is a byte for the limit, a count of cuts, a byte for each cut, and the stream.
+    """
     script = Script(data)
     limit, cuts = script.number(1, 64), script.many(15, script.byte)
     stream = script.rest()
@@ -108,7 +109,7 @@ def frames(data: bytes) -> None:
 
 
 def _split(stream: bytes, limit: int) -> tuple[list[bytes], int | None]:
-    """The rules, once more and all at once."""
+    """Split a whole stream into frames and a close code. This is the reference implementation for `frames`."""
     found: list[bytes] = []
     while stream:
         size = int.from_bytes(stream[:4], "big")
@@ -123,7 +124,7 @@ def _split(stream: bytes, limit: int) -> tuple[list[bytes], int | None]:
     return found, None
 
 
-# Any JSON, as the strategies of tests/protocol make it
+# Arbitrary JSON, from the strategies of tests/protocol
 
 DETAILS: Final[tuple[Callable[..., Any], ...]] = (
     test_calls_model.test_any_json_gives_effects_or_one_frame_error,
@@ -135,42 +136,42 @@ DETAILS: Final[tuple[Callable[..., Any], ...]] = (
 
 
 def details(data: bytes) -> None:
-    """Any JSON as the detail of a message: to the call table, to a registration, to a spoke's two sides of calls."""
+    """Pass arbitrary JSON as a message's detail to the call table, the registration parser, a caller or a callee."""
     if data:
         test: Any = DETAILS[data[0] % len(DETAILS)]
         test.hypothesis.fuzz_one_input(data[1:])
 
 
-# Who offers what
+# Load balancing
 
 IDS: Final = ("get", "put", "watch", "a.b", "hub.ls", "x" * 255)
 
 
 def offers(data: bytes) -> None:
-    """Peers register, again and again: what is on offer is what they said last, and the least busy is picked."""
+    """Check that the load balancer reflects each peer's latest registration and picks the least busy provider."""
     script = Script(data)
     table: LoadBalancer[Provider] = LoadBalancer()
     peers = [Provider(f"id-{n}", None) for n in range(script.number(1, 40))]
-    said: dict[int, list[str]] = {}
+    registered: dict[int, list[str]] = {}
     for _ in range(100):
         if not script:
             break
         at = script.number(0, len(peers) - 1)
         if script.flag():
-            said[at] = script.some(IDS)
-            detail = registration.to_detail(Registration(tuple(map(Operation, said[at]))))
+            registered[at] = script.some(IDS)
+            detail = registration.to_detail(Registration(tuple(map(Operation, registered[at]))))
             table.replace(peers[at], registration.parse(detail, from_hub=True).operations)
         else:
             peers[at].legs = dict.fromkeys(map(str, range(script.number(0, 3))))
-        _agree(table, peers, said)
+        _check_balancer(table, peers, registered)
     for peer in peers:
         table.replace(peer, ())
     assert list(table.rows()) == []
 
 
-def _agree(table: LoadBalancer[Provider], peers: list[Provider], said: dict[int, list[str]]) -> None:
+def _check_balancer(table: LoadBalancer[Provider], peers: list[Provider], registered: dict[int, list[str]]) -> None:
     for id in IDS:
-        offering = {peers[at].node_id: peers[at] for at, ids in said.items() if id in ids}
+        offering = {peers[at].node_id: peers[at] for at, ids in registered.items() if id in ids}
         assert {peer.node_id for peer in table.providers_of(id)} == offering.keys()
         assert (id in table) == bool(offering)
         picked = table.pick(id)
@@ -183,7 +184,7 @@ def _agree(table: LoadBalancer[Provider], peers: list[Provider], said: dict[int,
     assert listed == {id: {peer.node_id for peer in table.providers_of(id)} for id in IDS if id in table}
 
 
-# Topics, patterns, and what they let through
+# Topics, patterns and access control
 
 TOKENS: Final = ("a", "b", "c", "*")
 
@@ -197,11 +198,11 @@ def _topic(script: Script) -> str:
 
 
 def subscriptions(data: bytes) -> None:
-    """The table of patterns against a set of them, and a spoke's count of its listeners against their number."""
+    """Compare the subscription trie and the reference counts of patterns with simple models."""
     script = Script(data)
     topic = _topic(script)
     steps = [(script.flag(), script.number(1, 4), _pattern(script)) for _ in range(min(40, len(data) // 4))]
-    body(test_topic_names.test_the_trie_finds_what_matches)(steps, topic)
+    body(test_patterns.test_the_trie_finds_what_matches)(steps, topic)
     references, model = PatternRefCounts(), dict[str, int]()
     for add, _, pattern in steps:
         count = model.get(pattern, 0)
@@ -211,33 +212,33 @@ def subscriptions(data: bytes) -> None:
 
 
 def access(data: bytes) -> None:
-    """A pattern is let through only when all that it can ever match is. The other half of the input is any text."""
+    """Check that a pattern is allowed only if every topic that it matches is, or check arbitrary text as a name."""
     script = Script(data)
     if script.flag():
-        allowed = script.many(6, lambda: _of_two(script))
-        pattern = _of_two(script)
-        body(test_access.test_containment_agrees_with_enumerating_all_topics)(allowed, pattern)
-        body(test_access.test_containment_at_full_depth_lets_nothing_through)(allowed, pattern)
+        allowed = script.many(6, lambda: _two_token_pattern(script))
+        pattern = _two_token_pattern(script)
+        body(test_policy.test_containment_agrees_with_enumerating_all_topics)(allowed, pattern)
+        body(test_policy.test_containment_at_full_depth_lets_nothing_through)(allowed, pattern)
     else:
-        _named(script.rest().decode(errors="replace"))
+        _check_name(script.rest().decode(errors="replace"))
 
 
-def _of_two(script: Script) -> str:
-    """As test_access has them: c is what nobody has listed."""
+def _two_token_pattern(script: Script) -> str:
+    """Choose a pattern without the token ``c``, which test_policy.py reserves for topics that no scope lists."""
     return _pattern(script).replace("c", "b")
 
 
 SCOPE: Final = Scope(**dict.fromkeys(get_args(Action), ("a.>", "*.b")))
 
 
-def _named(name: Any) -> None:
-    """Any value as a topic, as a pattern and as an operation."""
+def _check_name(name: Any) -> None:
+    """Check how an arbitrary value is treated as a topic, a pattern and an operation id."""
     for check, bad in ((check_topic, "BAD_TOPIC"), (check_pattern, "BAD_PATTERN")):
         code = _refusal(check, name)
         assert code in (None, bad, "RESERVED_TOPIC")
         if code != bad:
             assert is_reserved(name) == (code is not None)
-            assert len(name.encode()) <= routing.MAX_TOPIC_BYTES
+            assert len(name.encode()) <= patterns.MAX_TOPIC_BYTES
             assert matches(name, name)
             assert check is check_pattern or matches(">", name)
     if isinstance(name, str):
@@ -246,7 +247,7 @@ def _named(name: Any) -> None:
         nobody, some = (
             Permissions((), ()),
             Permissions(("some",), [SCOPE]),
-        )  # new ones, for they remember what they decided
+        )  # fresh objects, because they cache their decisions
         for action in get_args(Action):
             assert not nobody.may(action, name)
             assert not some.may(action, name) or name.startswith("a.") or name.split(".")[1] == "b"
@@ -264,8 +265,8 @@ def _refusal(check: Callable[[object], None], name: object) -> str | None:
 
 
 def tickets(data: bytes) -> None:
-    """Any text, and any content under a right checksum: a ticket that has this one spelling, or a TicketError."""
-    for text in (data.decode(errors="replace"), test_ticket.made(b"\x01" + data), _digits(data)):
+    """Check that any text, also with a valid checksum, raises TicketError or is the only spelling of a ticket."""
+    for text in (data.decode(errors="replace"), test_ticket.encode_payload(b"\x01" + data), _digits(data)):
         try:
             ticket = Ticket.decode(text)
         except TicketError:
@@ -287,8 +288,10 @@ RAW, HEAD, LATE = 1, 2, 4
 
 
 def batches(data: bytes) -> None:
-    """What a member of a swarm signed: refused by name, or events that say what their batch says. The fuzzer of it is
-    gossip_ext/fuzz/batches.rs; the layout of an input is told there."""
+    """Check that a signed gossip batch is refused with a known reason, or has events that agree with its header.
+
+    gossip_ext/fuzz/batches.rs generates the inputs and describes their layout.
+    """
     flags, number, *_ = (*data[:2], 0, 0)
     first = MAX_SEQ - number if flags & LATE else number
     keys = bytes.fromhex(ext.node_id(AUTHOR)) * 2
@@ -306,7 +309,7 @@ def batches(data: bytes) -> None:
             with suppress(FrameError):
                 if isinstance(message, bytes):
                     type, _, meta = decode(message)
-                    assert (type, place.parse_origin(meta)) == (BATCH_TOPIC, place.Origin(author, epoch, seq))
+                    assert (type, positions.parse_origin(meta)) == (BATCH_TOPIC, positions.Origin(author, epoch, seq))
     assert not fault or fault.partition(":")[0] in {"malformed", "wrong_topic", "bad_signature"}
 
 
@@ -319,14 +322,14 @@ TARGETS: Final[dict[str, Target]] = {
         offers,
         machines.calls,
         machines.streams,
-        machines.again,
+        machines.resumption,
         subscriptions,
         machines.ring,
         machines.sequence,
         access,
         tickets,
         hub,
-        lasting,
+        groups,
         batches,
     )
 }

@@ -1,5 +1,8 @@
-"""The hub of hub.py with peers that keep to the rules long enough to get deep: members of names who report on what they
-were dealt, wills, last values, shortcuts and watchers. Now and then one field is anything."""
+"""The fuzz target ``groups``: the hub of hub.py with peers that mostly follow the protocol, so as to reach deep states.
+
+They join consumer groups and report on their events, and use wills, last values, automatic direct connections and
+``hub.watch``. Occasionally one field gets an arbitrary value.
+"""
 
 from __future__ import annotations
 
@@ -14,33 +17,35 @@ from broker.protocol.groups.messages import GroupJoin, MemberReport
 from broker.protocol.reconnect import RECONNECT_TIME
 from broker.protocol.shortcuts import SHORTCUT
 from broker.protocol.wire import BEGIN, DIRECT, HUB_TOPIC_PREFIXES
-from tests.fuzz.hub import FEW, OPEN, RINGS, SCOPED, Play, Watch
+from tests.fuzz.hub import LOW_LIMITS, OPEN, SCOPED, SMALL_TOPICS, HubDriver, OutputChecker
 from tests.fuzz.peers import ANY, EPOCHS, NODES, NUMBERS, Peers
 from tests.fuzz.script import Script
 from tests.unlogged import unlogged
 
-__all__ = ["lasting"]
+__all__ = ["groups"]
 
 TOPICS: Final = ("a.x", "a.y", "b", "c")
 PATTERNS: Final = (["a.*"], ["a.x", "b"], [">"], ["hub.dead.*"], ["hub.presence.*"], ["c"], ["a..b"])
-NAMES: Final = ("w", "w", "w", "w", "v", "v", "u", "no name")
+GROUPS: Final = ("w", "w", "w", "w", "v", "v", "u", "no name")
 MEMBERS: Final = ("1", "1", "1", "2")
 KEYS: Final = (None, "k", "l", "x" * 255)
 LISTS: Final = ("names", "topics", "spokes", "operations", "hub", "departures", "x")
 CHANGES: Final = ({"retryDead": True}, {"forget": True}, *({"rewind": to} for to in ("start", "now", 0, 1e308)))
-USUAL: Final = LimitsConfig(subscriptions_per_node=FEW.subscriptions_per_node)
-"""With lower limits on calls a hub gives no shortcuts."""
+DEFAULT_CALL_LIMITS: Final = LimitsConfig(subscriptions_per_node=LOW_LIMITS.subscriptions_per_node)
+"""Limits that leave calls at their defaults. With lower ones, a hub sets up no automatic direct connections."""
 SETTINGS: Final = {
     "groups": GroupsConfig(max_groups=2, max_attempts=2, delay=0.005, grace=1),
-    "topics": RINGS.model_copy(update={"retention": {"a.y": RetentionConfig(age=20, events=2), "c": None}}),
+    "topics": SMALL_TOPICS.model_copy(update={"retention": {"a.y": RetentionConfig(age=20, events=2), "c": None}}),
 }
 
 
 class Members(Peers):
+    """Generates mostly valid messages of consumer group members and other well-behaved peers."""
+
     def __init__(self, script: Script) -> None:
         super().__init__(script)
-        self.dealt: list[tuple[Any, int]] = [(["a.x", 0, 0], 0)]
-        """Events, to whomever, with their failed tries."""
+        self.dispatched: list[tuple[Any, int]] = [(["a.x", 0, 0], 0)]
+        """The id and number of failed attempts of each event that the hub dispatched to any member."""
         self.introductions: dict[int, str] = {}
         self._numbers = Counter[Any]()
 
@@ -64,24 +69,24 @@ class Members(Peers):
     def _event(self, node_id: str) -> bytes:
         one = self.script.one
         topic, detail = one(TOPICS), one(({"by": node_id}, None, '"' * 1_800))
-        place = {"author": node_id, "epoch": EPOCHS[0], "seq": self._next(node_id, topic)}
-        return encode(topic, detail, place | {"key": one((*KEYS, [])), "ttl": one((None, None, 60, 1, 0, 1e308, "x"))})
+        origin = {"author": node_id, "epoch": EPOCHS[0], "seq": self._next(node_id, topic)}
+        return encode(topic, detail, origin | {"key": one((*KEYS, [])), "ttl": one((None, None, 60, 1, 0, 1e308, "x"))})
 
     def _join(self) -> tuple[str, dict[str, Any]]:
         one = self.script.one
-        how = {"since": one(("start", "last", None)), "inOrder": self.script.byte() > 200, "atOnce": one((1, 3))}
-        name = one(NAMES)
+        options = {"since": one(("start", "last", None)), "inOrder": self.script.byte() > 200, "atOnce": one((1, 3))}
+        name = one(GROUPS)
         topics = PATTERNS[0] if name == "w" else one(PATTERNS)
-        return "topic.join", {"member": one(MEMBERS), "name": name, "topics": topics, **how}
+        return "topic.join", {"member": one(MEMBERS), "name": name, "topics": topics, **options}
 
     def _report(self) -> tuple[str, dict[str, Any]]:
-        one, many, dealt = self.script.one, self.script.many, self.dealt[-6:]
+        one, many, dispatched = self.script.one, self.script.many, self.dispatched[-6:]
         return "topic.handled", {
             "member": one(MEMBERS),
             "ref": self._next(),
-            "done": many(1, lambda: one(dealt)[0]),
-            "failed": many(2, lambda: [*one(dealt), one(("why", "\0" * 200)), one((None, 0, 60))]),
-            "holds": many(1, lambda: [one(dealt)[0], one(KEYS)]),
+            "done": many(1, lambda: one(dispatched)[0]),
+            "failed": many(2, lambda: [*one(dispatched), one(("why", "\0" * 200)), one((None, 0, 60))]),
+            "holds": many(1, lambda: [one(dispatched)[0], one(KEYS)]),
             "ahead": one((0, 4)),
             "only": self.script.flag(),
             **{flag: self.script.byte() > 232 for flag in ("drains", "leaves", "more")},
@@ -89,12 +94,12 @@ class Members(Peers):
 
     def _call(self) -> tuple[str, dict[str, Any]]:
         one = self.script.one
-        asked: Any = (
-            {"operationId": "hub.name", "input": {"name": one(NAMES), **one(CHANGES)}},
+        requests: Any = (
+            {"operationId": "hub.name", "input": {"name": one(GROUPS), **one(CHANGES)}},
             {"operationId": "hub.watch", "input": {"list": one(LISTS)}, "stream": True, "credit": one((1, 8))},
             {"operationId": "hub.names", "input": None},
         )
-        return "call.requested", {"requestId": str(self._next("calls")), **one(asked)}
+        return "call.requested", {"requestId": str(self._next("calls")), **one(requests)}
 
     def _other(self) -> tuple[str, dict[str, Any]]:
         one, last = self.script.one, str(self._numbers["calls",])
@@ -111,57 +116,61 @@ class Members(Peers):
         ))  # fmt: skip
 
 
-class WatchMembers(Watch):
-    """What a member is dealt is looked at like what a subscriber hears."""
+class GroupOutputChecker(OutputChecker):
+    """Applies the checks for published events also to dispatched events, wills and the hub's own topics."""
 
     peers: Members
 
-    def heard(self, conn: int, message: Message) -> None:
+    def on_sent(self, conn: int, message: Message) -> None:
         type, detail, meta = message
         if type == "topic.work":
             for id, tries, _, text in detail.get("events", ()):
-                self.peers.dealt.append((id, tries))
-                if text.startswith('{"type"'):  # else the last of its parts
-                    self.heard(conn, decode(text.encode()))
+                self.peers.dispatched.append((id, tries))
+                if text.startswith('{"type"'):  # otherwise it is the last chunk of a long event
+                    self.on_sent(conn, decode(text.encode()))
         elif type == "hub.introduce":
             self.peers.introductions[conn] = detail["ref"]
         elif type.startswith(HUB_TOPIC_PREFIXES):
             assert meta is not None
-            assert meta["author"] == self.endpoint.node_id, "a forged author"
+            assert meta["author"] == self.endpoint.node_id, "a forged publisher"
             assert not self.scoped or self.node_of[conn] == NODES[0], "it has no scope for the hub's topics"
         elif meta is not None and meta.get("author") == self.endpoint.node_id:
-            super().heard(conn, Message(type, detail, {"author": meta["will"]}))
+            super().on_sent(conn, Message(type, detail, {"author": meta["will"]}))
         else:
-            super().heard(conn, message)
+            super().on_sent(conn, message)
 
 
-class Lasting(Play):
+class GroupDriver(HubDriver):
+    """A `HubDriver` whose peers register and may join a consumer group as soon as they connect."""
+
     CONFIGS: tuple[HubConfig, ...] = tuple(
-        config.model_copy(update={**SETTINGS, "limits": limits}) for config in (OPEN, SCOPED) for limits in (FEW, USUAL)
+        config.model_copy(update={**SETTINGS, "limits": limits})
+        for config in (OPEN, SCOPED)
+        for limits in (LOW_LIMITS, DEFAULT_CALL_LIMITS)
     )
-    PEERS, WATCH = Members, WatchMembers
+    PEERS, CHECKER = Members, GroupOutputChecker
 
     def connect(self, conn: int, node_id: str) -> None:
         super().connect(conn, node_id)
         offers = [{"id": "get", "kind": "query"}] if node_id == NODES[1] else []
-        self.says(conn, encode("hub.register", {"operations": offers, "capabilities": [BEGIN, DIRECT, SHORTCUT]}))
+        self.send(conn, encode("hub.register", {"operations": offers, "capabilities": [BEGIN, DIRECT, SHORTCUT]}))
         if self.script.flag():
-            join = GroupJoin(MEMBERS[0], NAMES[0], PATTERNS[0]).frame()
-            self.says(conn, join, *MemberReport(MEMBERS[0], 1, only=True).frames(FEW.max_frame_bytes))
+            join = GroupJoin(MEMBERS[0], GROUPS[0], PATTERNS[0]).frame()
+            self.send(conn, join, *MemberReport(MEMBERS[0], 1, only=True).frames(LOW_LIMITS.max_frame_bytes))
 
-    def settle(self) -> None:
-        super().settle()
+    def finish_batch(self) -> None:
+        super().finish_batch()
         self.clock.advance(self.script.one((0.002, 0.002, 0.0)))  # the time of a commit
-        super().settle()
+        super().finish_batch()
         for served in self.router.groups._groups.values():
             progress = served.group.progress
             assert progress.waiting == sum(one.settled.count_missing(0, one.end) for one in progress.tracks.values())
 
-    def _ends(self) -> None:
-        super()._ends()
-        for _ in range(int(RECONNECT_TIME) + 5):  # the leaps of the clock were pauses, after which the hub waits
+    def _disconnect_all(self) -> None:
+        super()._disconnect_all()
+        for _ in range(int(RECONNECT_TIME) + 5):  # after a jump of the clock, the hub waits for reconnects
             self.clock.advance(1.0)
-            self.settle()
+            self.finish_batch()
         hub = self.router
         assert not any(
             served.group.dispatcher.members or served.group.dispatcher._open for served in hub.groups._groups.values()
@@ -175,7 +184,7 @@ class Lasting(Play):
         assert not any(left), left
 
 
-def lasting(data: bytes) -> None:
-    """All that holds of `hub`, of dealt events and wills too; and a name counts what waits."""
+def groups(data: bytes) -> None:
+    """Check the invariants of `hub` also for dispatched events and wills, and each group's count of waiting events."""
     with unlogged():
-        Lasting(Script(data)).run()
+        GroupDriver(Script(data)).run()
