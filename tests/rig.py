@@ -1,6 +1,7 @@
-"""What the tests of the hub and the spoke stand on: a hub on loopback, spokes, a peer that may say anything, a lookup
-service, and the hub's numbers. Waiting is for events; what has none (a gauge, a table) is polled. Not here: any
-expectation."""
+"""Helpers shared by the hub and spoke tests: a hub on loopback, spokes, a raw peer, a pkarr server and metrics.
+
+Helpers wait for events where there are any, and poll other state such as gauges and tables.
+"""
 
 from __future__ import annotations
 
@@ -20,20 +21,20 @@ from broker.runtime.ffi import attach
 from broker.spoke import Subscription
 
 PATIENCE = 20.0
-"""A busy machine is slow; a test that needs this long has failed."""
+"""Seconds after which a waiting test fails. The value is generous, because the machine may be busy."""
 
 POLL = 0.005
 
 NO_KEY = "02" + "0" * 62
-"""Looks like a NodeId and is nobody's."""
+"""A string that has the format of a NodeId but is not a valid public key."""
 
 FAST = SpokeOptions(backoff_first=0.01, backoff_most=0.05)
-"""Comes back at once."""
+"""Spoke options with a short backoff, so that spokes reconnect almost immediately."""
 
 
 @asynccontextmanager
 async def a_hub(**config: Any) -> AsyncIterator[Hub]:
-    """Open to everybody, without HTTP, unless the config says otherwise."""
+    """Run a hub with the given config values. By default it admits everyone and has no HTTP port."""
     async with Hub(HubConfig.model_validate({"open": True, "http": ""} | config)) as hub:
         yield hub
 
@@ -42,7 +43,7 @@ async def a_hub(**config: Any) -> AsyncIterator[Hub]:
 async def serving(
     ticket: str, name: str, *, options: SpokeOptions = FAST, secret: bytes | None = None, **operations: Any
 ) -> AsyncIterator[Spoke]:
-    """A connected spoke that offers functions: ``a__b`` is the operation ``a.b``."""
+    """Run a connected spoke that serves functions as operations. The keyword ``a__b`` names the operation ``a.b``."""
     app = Spoke(name, secret=secret, options=options)
     for id, function in operations.items():
         app.operation(id.replace("__", "."))(function)
@@ -56,6 +57,7 @@ async def serving(
 
 @asynccontextmanager
 async def spokes(ticket: str, *names: str, options: SpokeOptions = FAST) -> AsyncIterator[list[Spoke]]:
+    """Connect one spoke for each name, and close them all on exit."""
     async with AsyncExitStack() as stack:
         yield [
             await stack.enter_async_context(connect(ticket, name=name, options=options, timeout=PATIENCE))
@@ -64,26 +66,26 @@ async def spokes(ticket: str, *names: str, options: SpokeOptions = FAST) -> Asyn
 
 
 async def until(true: Callable[[], Any], patience: float = PATIENCE) -> None:
-    """Polls what no event tells."""
+    """Poll until a condition holds. Raise TimeoutError if it does not within the given number of seconds."""
     async with asyncio.timeout(patience):
         while not true():  # noqa: ASYNC110 - there is no event for it
             await asyncio.sleep(POLL)
 
 
 def conn_of(hub: Hub, name: str) -> int:
-    """The connection of the spoke that goes by this name."""
+    """Return the hub's connection id for the spoke with this name."""
     (conn,) = [session.peer for session in hub.router.sessions.values() if session.name == name]
     return conn
 
 
 def cut(hub: Hub, name: str) -> None:
-    """Breaks a spoke's connection from the hub's side, as if something had gone wrong."""
+    """Close a spoke's connection from the hub's side, with the code for an internal error."""
     hub.router.sessions.close(conn_of(hub, name), CloseCode.INTERNAL, "cut by a test")
 
 
 @contextmanager
 def not_reading(spoke: Spoke) -> Iterator[None]:
-    """What comes to a spoke meanwhile is read afterwards."""
+    """Suspend a spoke's reading of its connections. Whatever arrives meanwhile is processed on exit."""
     link = spoke._link
     assert link.endpoint is not None
     link._bound.detach()
@@ -94,13 +96,13 @@ def not_reading(spoke: Spoke) -> Iterator[None]:
 
 
 class Numbers:
-    """A hub's metrics at one moment."""
+    """A snapshot of a hub's metrics. Call it with a metric's name, without ``broker_``, to read a value."""
 
     def __init__(self, hub: Hub) -> None:
         self._samples = [sample for family in hub.router.metrics.registry.collect() for sample in family.samples]
 
     def __call__(self, name: str, **labels: str) -> float:
-        """The sum over all samples of that name that have these labels."""
+        """Return the sum of the metric's samples that have these labels."""
         return sum(
             sample.value
             for sample in self._samples
@@ -109,7 +111,7 @@ class Numbers:
 
 
 class Peer:
-    """A connection to a hub with nothing above frames: it sends what it is told, keeps what comes."""
+    """A raw connection to a hub, which sends arbitrary messages and collects the replies in ``received``."""
 
     def __init__(self, *, drains: bool = True, secret: bytes | None = None, **options: Any) -> None:
         self.endpoint = ext.Endpoint.bind(secret or ext.generate_secret(), **options)
@@ -129,6 +131,7 @@ class Peer:
     async def hello(
         self, ticket: str, *, name: str = "raw", operations: tuple[str, ...] = (), kind: str = "query"
     ) -> None:
+        """Dial the hub, register, and wait for the hub's registration."""
         await self.dial(ticket)
         rows = [{"id": id, "kind": kind} for id in operations]
         self.say("hub.register", {"name": name, "operations": rows, "protocol": 1})
@@ -144,7 +147,8 @@ class Peer:
         return self.endpoint.send(self.conn, list(payloads), lane)
 
     async def hears(self, type: str, **fields: Any) -> dict[str, Any]:
-        """The detail of the first message of that type whose detail has these fields. It is taken off."""
+        """Wait for a message of this type whose detail has these fields, remove it from ``received``, and return its
+        detail."""
         found: list[dict[str, Any]] = []
 
         def look() -> bool:
@@ -162,13 +166,13 @@ class Peer:
         return detail
 
     async def end(self) -> tuple[int | None, str]:
-        """How the connection ended: close code and reason."""
+        """Wait until the connection is closed, and return the close code and reason."""
         await self._until(lambda: self.ended is not None)
         assert self.ended is not None
         return self.ended
 
     def stop_reading(self) -> None:
-        """What comes from now on stays where it is, until the hub feels it."""
+        """Stop reading, so that frames pile up until the hub's queue for this connection is full."""
         self._detach()
 
     def resume(self) -> None:
@@ -208,11 +212,12 @@ class Peer:
 
 @asynccontextmanager
 async def a_peer(ticket: str, *, hello: bool = True, drains: bool = True, **options: Any) -> AsyncIterator[Peer]:
-    said = {key: options.pop(key) for key in ("name", "operations", "kind") if key in options}
+    """Connect a raw `Peer` to a hub, register it unless ``hello`` is false, and close it on exit."""
+    registration = {key: options.pop(key) for key in ("name", "operations", "kind") if key in options}
     peer = Peer(drains=drains, **options)
     try:
         if hello:
-            await peer.hello(ticket, **said)
+            await peer.hello(ticket, **registration)
         else:
             await peer.dial(ticket)
         yield peer
@@ -221,7 +226,7 @@ async def a_peer(ticket: str, *, hello: bool = True, drains: bool = True, **opti
 
 
 async def take(events: Subscription, count: int) -> list[Event]:
-    """The next events, in time."""
+    """Return the next ``count`` events of a subscription, or raise TimeoutError."""
     async with asyncio.timeout(PATIENCE):
         return [await anext(events) for _ in range(count)]
 
@@ -231,7 +236,7 @@ def details(events: list[Event]) -> list[Any]:
 
 
 class Pkarr:
-    """A pkarr service on loopback: keeps what is put, gives it back."""
+    """An in-memory pkarr server that stores address records and logs the keys that are looked up."""
 
     def __init__(self) -> None:
         self.records: dict[str, bytes] = {}
@@ -251,16 +256,16 @@ class Pkarr:
     @classmethod
     @asynccontextmanager
     async def on_loopback(cls) -> AsyncIterator[tuple[Pkarr, str]]:
-        """With its URL."""
-        made = cls()
+        """Run a server on loopback, and yield it with its URL."""
+        server = cls()
         app = web.Application()
-        app.router.add_put("/pkarr/{key}", made.put)
-        app.router.add_get("/pkarr/{key}", made.get)
+        app.router.add_put("/pkarr/{key}", server.put)
+        app.router.add_get("/pkarr/{key}", server.get)
         runner = web.AppRunner(app)
         await runner.setup()
         try:
             site = web.TCPSite(runner, "127.0.0.1", 0)
             await site.start()
-            yield made, f"http://127.0.0.1:{runner.addresses[0][1]}/pkarr"
+            yield server, f"http://127.0.0.1:{runner.addresses[0][1]}/pkarr"
         finally:
             await runner.cleanup()

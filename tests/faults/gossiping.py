@@ -1,5 +1,7 @@
-"""Hubs, authors and subscribers of topics over gossip, each a process of its own, on loopback or on a host of a network
-that can be broken; and what is true of a verdict whatever happened. Not here: what breaks."""
+"""Runs hubs, publishers and subscribers of gossip topics as separate processes, and checks their verdicts.
+
+The processes run on loopback, or on the hosts of a virtual network that a test can degrade or partition.
+"""
 
 from __future__ import annotations
 
@@ -23,10 +25,11 @@ __all__ = ["TOPIC", "Place", "Program", "Subscriber", "a_network", "metric", "pu
 
 TOPIC = "flood.one"
 START = 60.0
-"""Seconds that a process may take until it says that it is there: the machine may be busy."""
+"""Seconds that a process may take to report that it is ready, on a busy machine."""
 
 
 def until(true: Callable[[], Any], within: float, why: Callable[[], object] = lambda: "it did not come true") -> None:
+    """Poll until a condition holds, and fail with the text of ``why()`` after ``within`` seconds."""
     deadline = time.monotonic() + within
     while not true():
         assert time.monotonic() < deadline, f"after {within:g} s: {why()}"
@@ -35,7 +38,7 @@ def until(true: Callable[[], Any], within: float, why: Callable[[], object] = la
 
 @contextmanager
 def a_network(letter: str, *hosts: str) -> Iterator[Network]:
-    """Hosts that see each other; nothing is left of them."""
+    """Create a virtual network with these hosts, and remove it on exit."""
     check_privileges()
     network = Network(f"{letter}{os.getpid() % 4096:03x}", f"10.93.{ord(letter)}")
     try:
@@ -48,12 +51,12 @@ def a_network(letter: str, *hosts: str) -> Iterator[Network]:
 
 
 class Program:
-    """A process of the command. What it writes goes to files, so that it never waits for its reader."""
+    """A running ``broker`` command. Its output goes to files, so that it never blocks on a pipe."""
 
     def __init__(self, command: list[str], folder: Path, name: str, input: str, env: Mapping[str, str]) -> None:
-        self.out, self._err, told = folder / f"{name}.out", folder / f"{name}.err", folder / f"{name}.in"
-        told.write_text(input)
-        with told.open("rb") as stdin, self.out.open("wb") as stdout, self._err.open("wb") as stderr:
+        self.out, self._err, stdin_file = folder / f"{name}.out", folder / f"{name}.err", folder / f"{name}.in"
+        stdin_file.write_text(input)
+        with stdin_file.open("rb") as stdin, self.out.open("wb") as stdout, self._err.open("wb") as stderr:
             self.process = subprocess.Popen(
                 command, stdin=stdin, stdout=stdout, stderr=stderr, env=environment(**env), start_new_session=True
             )
@@ -67,7 +70,7 @@ class Program:
         return self.process.poll() is None
 
     def rows(self) -> list[Any]:
-        """Whole lines so far."""
+        """Return the complete lines of standard output so far, parsed as JSON."""
         text = self.out.read_text()
         return [json.loads(line) for line in text[: text.rfind("\n") + 1].splitlines()]
 
@@ -75,6 +78,7 @@ class Program:
         return self.out.read_bytes().count(b"\n")
 
     def says(self, words: str) -> None:
+        """Wait until the process has written this text to standard error."""
         until(lambda: words in self.errors or not self.running, START, lambda: self.errors)
         assert words in self.errors, self.errors
 
@@ -86,47 +90,49 @@ class Program:
         self.process.wait()
 
     def status(self, within: float) -> int:
-        """Its exit status, when it ends by itself."""
+        """Wait up to ``within`` seconds for the process to exit, and return its exit status."""
         until(lambda: not self.running, within, lambda: (self.lines(), self.errors))
         return self.process.wait()
 
 
 class Subscriber:
-    """``broker sub --check``, until as many have come, or are lost, as are published."""
+    """A ``broker sub --check`` process that exits once ``count`` events have arrived or are reported lost."""
 
     def __init__(self, program: Program, count: int) -> None:
         self.program, self.count = program, count
 
-    def verdict(self, authors: Mapping[tuple[str, str], int], within: float) -> list[int]:
-        """All is true that it says: (author, epoch) has published 1, 2, 3 and so on, up to that number. Returns how
-        many are lost of each."""
+    def verdict(self, publishers: Mapping[tuple[str, str], int], within: float) -> list[int]:
+        """Wait for the subscriber to exit, check its verdicts, and return the number of lost events of each sequence.
+
+        ``publishers`` maps each ``(NodeId, epoch)`` to its number of events, whose details count up from 1.
+        """
         status = self.program.status(within)
         rows = self.program.rows()
         verdicts = {(row["author"], row["epoch"]): row for row in rows if row.get("event") == "verdict"}
-        got: dict[tuple[str, str], list[int]] = {key: [] for key in authors}
+        got: dict[tuple[str, str], list[int]] = {key: [] for key in publishers}
         for row in rows:
             if "meta" in row:
                 assert row["detail"] == row["meta"]["seq"]
                 got[row["meta"]["author"], row["meta"]["epoch"]].append(row["detail"])
-        assert set(verdicts) == set(authors), self.program.errors
-        lost_of = [_agrees(verdicts[key], got[key], count) for key, count in authors.items()]
+        assert set(verdicts) == set(publishers), self.program.errors
+        lost_of = [_check_verdict(verdicts[key], got[key], count) for key, count in publishers.items()]
         unsure = {row["subscription"] for row in verdicts.values()} == {"unknown"}  # a hub was killed
         assert status == (1 if any(lost_of) or unsure else 0), self.program.errors
         return lost_of
 
 
-def _agrees(verdict: Mapping[str, Any], got: list[int], count: int) -> int:
+def _check_verdict(verdict: Mapping[str, Any], got: list[int], count: int) -> int:
     lost = [n for first, last in verdict["lost"] for n in range(first, last + 1)]
     assert got == sorted(set(got)), "in order, nothing twice"
-    assert sorted(got + lost) == list(range(1, count + 1)), f"each came or is named: {verdict}"
+    assert sorted(got + lost) == list(range(1, count + 1)), f"each arrived or is reported lost: {verdict}"
     assert (verdict["received"], verdict["missing"]) == (len(got), [])
-    word = verdict["verdict"].partition("(")[0]
-    assert word == "lost" if lost else word in ("complete", "repaired"), verdict
+    status = verdict["verdict"].partition("(")[0]
+    assert status == "lost" if lost else status in ("complete", "repaired"), verdict
     return len(lost)
 
 
 class Place:
-    """Where the processes of one test run, and how they are started. They are ended with it."""
+    """Starts the processes of one test, on loopback or in a virtual network, and kills them on exit."""
 
     def __init__(self, folder: Path, network: Network | None = None) -> None:
         self.folder, self.network = folder, network
@@ -144,7 +150,10 @@ class Place:
     def start(
         self, host: str, *args: object, input: str = "", script: Iterable[str] | None = None, **env: str
     ) -> Program:
-        """A command on a host (a name alone, on loopback). ``script``: in place of the command, Python that runs it."""
+        """Start a ``broker`` command on a host, which on loopback is only a label.
+
+        If ``script`` is given, Python is run with those arguments instead of the command.
+        """
         command = [*(COMMAND if script is None else (sys.executable, *script)), *map(str, args)]
         if self.network is not None:
             command = self.network.command(host, *command)
@@ -155,7 +164,7 @@ class Place:
     def hub(
         self, host: str, *options: object, script: Iterable[str] | None = None, **env: str
     ) -> tuple[Program, dict[str, Any]]:
-        """A hub whose topics go by gossip, and its ready line. The same host again: the same data and address."""
+        """Start a hub that delivers by gossip, and return it with its ready line. A host keeps its data and address."""
         config = self.folder / "hub.toml"
         config.write_text('[topics]\ncarrier = "gossip"\n')
         where: list[object] = ["--http", "127.0.0.1:0"]
@@ -171,7 +180,7 @@ class Place:
         return hub, hub.rows()[0]
 
     def sub(self, host: str, ticket: str, count: int, *options: object, topics: Iterable[str] = (TOPIC,)) -> Subscriber:
-        """A subscriber that has told the hub so."""
+        """Start a subscriber to ``count`` events, and wait until it has subscribed."""
         program = self.start(
             host, "sub", ticket, *topics, "--carrier", "gossip", "--check", "--json", "--count", count,
             "--log-level", "info", *options,
@@ -180,7 +189,7 @@ class Place:
         return Subscriber(program, count)
 
     def pub(self, host: str, ticket: str, count: int, *options: object, topic: str = TOPIC, **env: str) -> Program:
-        """An author of the events 1 to count."""
+        """Start a publisher of the numbers 1 to ``count``."""
         lines = "".join(f"{number}\n" for number in range(1, count + 1))
         return self.start(
             host, "pub", ticket, topic, "--file", "-", "--carrier", "gossip", "--json", "--timeout", 150,
@@ -188,16 +197,16 @@ class Place:
         )  # fmt: skip
 
 
-def published(author: Program, count: int, within: float) -> tuple[tuple[str, str], int]:
-    """What an author says when the hub has acknowledged all of it: whose, which epoch, how many."""
-    assert author.status(within) == 0, author.errors
-    (row,) = author.rows()
+def published(publisher: Program, count: int, within: float) -> tuple[tuple[str, str], int]:
+    """Wait until a publisher has exited with all events acknowledged, and return ``((NodeId, epoch), count)``."""
+    assert publisher.status(within) == 0, publisher.errors
+    (row,) = publisher.rows()
     assert (row["count"], row["first_seq"], row["last_seq"]) == (count, 1, count)
     return (row["author"], row["epoch"]), count
 
 
 def metric(ready: Mapping[str, Any], name: str) -> float:
-    """The sum over a hub's samples of that name."""
+    """Scrape a hub, given its ready line, and return the sum of a metric's samples."""
     with urllib.request.urlopen(f"http://{ready['http']}/metrics", timeout=START) as response:
         lines = response.read().decode().splitlines()
     return sum(float(line.rpartition(" ")[2]) for line in lines if line.startswith((f"{name}{{", f"{name} ")))

@@ -1,4 +1,4 @@
-"""A hub as a process of its own, to be killed, stopped and measured. Not here: any expectation."""
+"""Runs a hub as a separate process, so that a test can kill, stop or measure it."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ __all__ = ["hub_process"]
 async def hub_process(
     data: Path, *, http: str = "off", env: Mapping[str, str] | None = None, **config: Any
 ) -> AsyncIterator[tuple[asyncio.subprocess.Process, dict[str, Any]]]:
-    """The process, and what it says when it is ready. ``limits__inbox_bytes=1`` is that key of its config."""
+    """Start a hub and yield the process with its ready line. ``limits__inbox_bytes=1`` sets ``limits.inbox_bytes``."""
     settings = {f"BROKER_{key.upper().replace('__', '_')}": str(value) for key, value in config.items()}
     environment = {**os.environ, **(env or {}), **settings}
     command = [sys.executable, "-m", "broker", "hub", "--data", str(data), "--open", "--http", http, "--json"]

@@ -1,5 +1,7 @@
-"""A hub, and peers that fall silent one after the other in the middle of their first words, all in this process:
-``python -m tests.faults.silent_peers`` ends well, or the process ends badly. Not here: any expectation."""
+"""Runs a hub and peers that go silent just after their handshake, all in one process (test_silent_peers.py).
+
+``python -m tests.faults.silent_peers`` exits normally unless that crashes the QUIC implementation.
+"""
 
 from __future__ import annotations
 
@@ -15,17 +17,17 @@ from broker.errors import BrokerError
 from broker.protocol.ticket import Ticket
 from tests.rig import a_hub
 
-IDLE: Final = 3.0
-"""Seconds for which QUIC goes on asking whoever is silent."""
+IDLE_TIMEOUT: Final = 3.0
+"""Seconds for which QUIC keeps probing a silent peer."""
 PACKETS: Final = range(4, 9)
-"""After so many, both ways counted, a peer is silent: as soon as the handshake is over."""
+"""Numbers of packets, in both directions together, after which a peer goes silent: just after the handshake."""
 PEERS: Final = 240
-APART: Final = 0.02
-"""Seconds between two of them: at once they would hold each other up, and take other turns."""
+PEER_INTERVAL: Final = 0.02
+"""Seconds between two peers. Simultaneous peers would delay each other, which changes the packets exchanged."""
 
 
-class Wire(asyncio.DatagramProtocol):
-    """Passes on the first packets between a hub and one peer. Whoever speaks first is the peer."""
+class TruncatingProxy(asyncio.DatagramProtocol):
+    """Forwards only the first packets between a hub and one peer. The first sender is taken to be the peer."""
 
     transport: asyncio.DatagramTransport
 
@@ -42,13 +44,13 @@ class Wire(asyncio.DatagramProtocol):
 
 
 @asynccontextmanager
-async def wire(ticket: str, packets: int) -> AsyncIterator[str]:
-    """The ticket of a hub at the other end."""
+async def proxy(ticket: str, packets: int) -> AsyncIterator[str]:
+    """Run a `TruncatingProxy` to a hub, and yield a ticket that leads through it."""
     target = Ticket.decode(ticket)
-    transport, made = await asyncio.get_running_loop().create_datagram_endpoint(
-        lambda: Wire(split_address(target.addrs[0]), packets), local_addr=("127.0.0.1", 0)
+    transport, protocol = await asyncio.get_running_loop().create_datagram_endpoint(
+        lambda: TruncatingProxy(split_address(target.addrs[0]), packets), local_addr=("127.0.0.1", 0)
     )
-    made.transport = transport
+    protocol.transport = transport
     host, port = transport.get_extra_info("sockname")
     try:
         yield replace(target, addrs=(f"{host}:{port}",)).encode()
@@ -57,18 +59,18 @@ async def wire(ticket: str, packets: int) -> AsyncIterator[str]:
 
 
 async def peer(ticket: str, number: int) -> None:
-    await asyncio.sleep(number * APART)
-    options = SpokeOptions(dial_timeout=IDLE, idle_timeout=IDLE)
-    async with wire(ticket, PACKETS[number % len(PACKETS)]) as by_wire:
+    await asyncio.sleep(number * PEER_INTERVAL)
+    options = SpokeOptions(dial_timeout=IDLE_TIMEOUT, idle_timeout=IDLE_TIMEOUT)
+    async with proxy(ticket, PACKETS[number % len(PACKETS)]) as proxied:
         try:
-            async with connect(by_wire, options=options, timeout=IDLE):
-                await asyncio.sleep(IDLE)
+            async with connect(proxied, options=options, timeout=IDLE_TIMEOUT):
+                await asyncio.sleep(IDLE_TIMEOUT)
         except BrokerError:
-            pass  # it was silent before that
+            pass  # the peer went silent before it had connected
 
 
 async def main() -> None:
-    async with a_hub(limits={"idle_timeout": IDLE}) as hub:
+    async with a_hub(limits={"idle_timeout": IDLE_TIMEOUT}) as hub:
         await asyncio.gather(*(peer(hub.ticket, number) for number in range(PEERS)))
 
 

@@ -1,6 +1,8 @@
-"""Every queue of a hub that others fill is flooded: each keeps its bound, counts that it was met, and whoever it
-concerns is told. docs/guarantees.md lists them, with those that are flooded where they are at home; those of spokes are
-in test_floods_at_spokes.py."""
+"""Floods each queue of a hub that peers can fill: it must stay within its limit, count that, and tell the affected
+peer.
+
+docs/guarantees.md lists all limits with their tests. The queues of spokes are in test_floods_at_spokes.py.
+"""
 
 from __future__ import annotations
 
@@ -16,33 +18,33 @@ from broker import Hub
 from broker import _gossip_ext as ext
 from broker.errors import CallTimeout, ExecutionFailed
 from broker.hub import sessions
-from broker.hub.topics import lagging as readers
-from broker.hub.topics import reservations
-from broker.protocol.topics import sequence_table as authors
+from broker.hub.topics import lagging, reservations
+from broker.protocol.topics import sequence_table
 from broker.protocol.topics.publication import MAX_UNACKED_EVENTS
 from broker.protocol.wire import CloseCode
 from tests.ext.pair import connect, node
 from tests.ext.pair import hub as ext_hub
+from tests.faults.rig import queued_repairs
 from tests.rig import PATIENCE, Numbers, Peer, a_hub, a_peer, conn_of, cut, serving, spokes, until
 
 KIB = 1024
 
 
 def spans(peer: Peer, topic: str) -> tuple[list[int], list[tuple[int, int]]]:
-    """The numbers that a peer got of the one author of a topic, and the ranges that were named lost to it."""
+    """Return the sequence numbers that a peer received on a topic with one publisher, and the ranges reported lost."""
     got = [message["meta"]["seq"] for message in peer.received if message["type"] == topic]
     lost = [message["detail"] for message in peer.received if message["type"] == "topic.lost"]
     return got, [(one["from"], one["to"]) for one in lost if one["topic"] == topic]
 
 
 def accounted(peer: Peer, topic: str) -> list[int]:
-    """Everything that came or is named, in order: each number once, if all is right."""
+    """Return all sequence numbers that a peer received or was told are lost, sorted and with any duplicates."""
     got, lost = spans(peer, topic)
     return sorted([*got, *(number for a, b in lost for number in range(a, b + 1))])
 
 
 async def refusal(publishing: Awaitable[object]) -> str | None:
-    """Why there was no room for an event in time."""
+    """Await a publish, and return the text of its timeout error, or None if it succeeded."""
     try:
         await publishing
     except CallTimeout as error:
@@ -51,7 +53,7 @@ async def refusal(publishing: Awaitable[object]) -> str | None:
 
 
 async def stuck_subscriber(hub: Hub, peer: Peer, topic: str, **options: Any) -> None:
-    """It subscribes, and takes nothing any more."""
+    """Subscribe a raw peer to a topic, and make it stop reading."""
     before = len(hub.router.topics.subscriptions)
     peer.say("__subscribe", {"topics": [topic], **options})
     await until(lambda: len(hub.router.topics.subscriptions) > before)
@@ -62,7 +64,7 @@ async def stuck_subscriber(hub: Hub, peer: Peer, topic: str, **options: Any) -> 
 
 
 async def test_a_connections_queue_of_events() -> None:
-    bound, size, count, most = 256 * KIB, 2 * KIB, 3_000, 0
+    bound, size, count, peak = 256 * KIB, 2 * KIB, 3_000, 0
     async with (
         a_hub(limits={"topics_queue_bytes": bound}, topics={"ring_events": 100}) as hub,
         spokes(hub.ticket, "pub") as (pub,),
@@ -73,21 +75,21 @@ async def test_a_connections_queue_of_events() -> None:
             for _ in range(10):
                 await pub.publish("a", "x" * size)
             await pub.flush(PATIENCE)
-            most = max([most, *(queued for _, queued in hub.router.endpoint.queued())])
-        assert bound // 2 < most <= bound
+            peak = max([peak, *(queued for _, queued in hub.router.endpoint.queued())])
+        assert bound // 2 < peak <= bound
         numbers = Numbers(hub)
         assert numbers("full_queues_total") >= 1
         assert numbers("slow_consumers") == 1
         assert 0 < numbers("queue_bytes") <= bound
         stuck.resume()
         await until(lambda: len(accounted(stuck, "a")) >= count)
-        assert accounted(stuck, "a") == list(range(1, count + 1)), "each came, or is named lost, once"
+        assert accounted(stuck, "a") == list(range(1, count + 1)), "each arrived or is reported lost, once"
         got, _ = spans(stuck, "a")
         assert Numbers(hub)("events_lost_total", topic="a") == count - len(got) > 0
 
 
 async def test_the_ring_of_a_topic_and_the_publishers_that_wait_for_it() -> None:
-    capacity = MAX_UNACKED_EVENTS + 1_000  # a smaller one could not wait for anybody
+    capacity = MAX_UNACKED_EVENTS + 1_000  # a smaller ring could not apply backpressure
     async with (
         a_hub(topics={"ring_events": capacity}, limits={"topics_queue_bytes": 64 * KIB}) as hub,
         spokes(hub.ticket, "one", "two", "three") as publishers,
@@ -99,23 +101,23 @@ async def test_the_ring_of_a_topic_and_the_publishers_that_wait_for_it() -> None
             full = await refusal(publishers[0].publish("a", "x" * 500, timeout=0.2))
             published += full is None
         assert f"no room for another event on a within 0.2 s: {MAX_UNACKED_EVENTS} events wait" in full
-        assert "a slow subscriber holds publishers back" in full
-        assert capacity < Numbers(hub)("ring_events") <= 2 * capacity, "it grows for who blocks and has patience"
+        assert "a slow subscriber is delaying publishers" in full
+        assert capacity < Numbers(hub)("ring_events") <= 2 * capacity, "it grows for a blocking subscriber"
         assert Numbers(hub)("events_lost_total") == 0
 
-        for other in publishers[1:]:  # what they send before they are acknowledged is more than it grows by
+        for other in publishers[1:]:  # their unacknowledged events exceed the ring's growth
             for _ in range(MAX_UNACKED_EVENTS):
                 await other.publish("a", "x" * 500)
                 published += 1
-        ring, most = hub.router.topics.by_name["a"].ring, 0
+        ring, peak = hub.router.topics.by_name["a"].ring, 0
 
         def overtaken() -> bool:
-            nonlocal most
-            most = max(most, len(ring))
+            nonlocal peak
+            peak = max(peak, len(ring))
             return hub.router.topics.by_name["a"].published == published
 
         await until(overtaken)
-        assert most <= 2 * capacity, "and no further"
+        assert peak <= 2 * capacity, "and no further"
         await asyncio.gather(*(one.flush(PATIENCE) for one in publishers))
         assert Numbers(hub)("ring_events") <= capacity
         stuck.resume()
@@ -124,8 +126,8 @@ async def test_the_ring_of_a_topic_and_the_publishers_that_wait_for_it() -> None
         assert Numbers(hub)("events_lost_total", topic="a") == published - len(spans(stuck, "a")[0]) > 0
 
 
-async def test_a_subscriber_that_has_used_its_patience_has_no_more_of_it_for_going_away() -> None:
-    """A process that stops dead is slow first, and gone when its connection has died of silence."""
+async def test_a_subscriber_with_no_backpressure_budget_left_gets_no_reservation() -> None:
+    """A frozen process first looks slow, and is disconnected only after the idle timeout."""
     async with (
         a_hub(topics={"ring_events": MAX_UNACKED_EVENTS + 1_000}, limits={"topics_queue_bytes": 64 * KIB}) as hub,
         spokes(hub.ticket, "pub") as (pub,),
@@ -143,10 +145,10 @@ async def test_a_subscriber_that_has_used_its_patience_has_no_more_of_it_for_goi
             await pub.publish("a", "x" * 500)
         cut(hub, "stuck")
         await until(lambda: len(hub.router.sessions) == 2)
-        assert not len(hub.router.topics.reservations), "no place is kept for it"
+        assert not len(hub.router.topics.reservations), "no reservation is made for it"
         cut(hub, "quick")
         await until(lambda: len(hub.router.sessions) == 1)
-        assert len(hub.router.topics.reservations) == 1, "who keeps up has all of its patience"
+        assert len(hub.router.topics.reservations) == 1, "a fast subscriber keeps its budget"
 
 
 async def test_the_rings_of_all_topics() -> None:
@@ -159,7 +161,7 @@ async def test_the_rings_of_all_topics() -> None:
         await stuck_subscriber(hub, stuck, "t.0", policy="block", patience=60)
         for number in range(1_600):
             await pub.publish(f"t.{number % 4}", "x" * 10_000)
-            assert Numbers(hub)("ring_bytes") <= bound + 512 * 10_200, "one batch at most before it is looked at"
+            assert Numbers(hub)("ring_bytes") <= bound + 512 * 10_200, "the limit is enforced after each batch"
         await pub.flush(PATIENCE)
         assert Numbers(hub)("ring_bytes") <= bound
         assert Numbers(hub)("limited_total", limit="log_bytes") >= 1
@@ -171,44 +173,44 @@ async def test_the_rings_of_all_topics() -> None:
 
 async def test_topics() -> None:
     async with (
-        a_hub(topics={"most_topics": 10}) as hub,
+        a_hub(topics={"max_topics": 10}) as hub,
         spokes(hub.ticket, "pub") as (pub,),
         a_peer(hub.ticket) as peer,
     ):
         for number in range(30):
             await pub.publish(f"t.{number}", number)
-        await pub.flush(PATIENCE)  # whoever is ended is acknowledged first
+        await pub.flush(PATIENCE)  # a topic's events are acknowledged before it is evicted
         assert Numbers(hub)("topics") == 10
         assert Numbers(hub)("limited_total", limit="topics") == 20
         peer.say("__subscribe", {"topics": ["t.*"], "since": "start"})
         await until(lambda: sum(message["type"].startswith("t.") for message in peer.received) == 10)
 
 
-async def test_authors_of_a_topic_that_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(authors, "MAX_CURRENT_SEQUENCES", 10)
-    monkeypatch.setattr(authors, "MAX_IDLE_SEQUENCES", 10)
-    monkeypatch.setattr(authors, "EVICTION_BATCH", 1)
+async def test_remembered_publishers_of_a_topic(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sequence_table, "MAX_CURRENT_SEQUENCES", 10)
+    monkeypatch.setattr(sequence_table, "MAX_IDLE_SEQUENCES", 10)
+    monkeypatch.setattr(sequence_table, "EVICTION_BATCH", 1)
 
     def event(epoch: int, seq: int) -> None:
-        author.say("a", epoch, meta={"author": author.endpoint.node_id, "epoch": f"{epoch:016}", "seq": seq})
+        publisher.say("a", epoch, meta={"author": publisher.endpoint.node_id, "epoch": f"{epoch:016}", "seq": seq})
 
-    async with a_hub(topics={"ring_events": 16}) as hub, a_peer(hub.ticket) as author, a_peer(hub.ticket) as peer:
+    async with a_hub(topics={"ring_events": 16}) as hub, a_peer(hub.ticket) as publisher, a_peer(hub.ticket) as peer:
         for epoch in range(30):
             event(epoch, 1)
             event(epoch, 2)
         await until(lambda: Numbers(hub)("events_published_total") == 60)
         assert Numbers(hub)("limited_total", limit="authors") >= 1
         for epoch in (12, 9):
-            had = {"a": {author.endpoint.node_id: [f"{epoch:016}", 1]}}
+            had = {"a": {publisher.endpoint.node_id: [f"{epoch:016}", 1]}}
             peer.say("__subscribe", {"topics": ["a"], "since": had, "tag": str(epoch)})
             await peer.hears("topic.head", epoch=f"{29:016}", tag=str(epoch))
         lost = [message["detail"] for message in peer.received if message["type"] == "topic.lost"]
         assert [(one["from"], one["to"]) for one in lost if one["epoch"] == f"{12:016}"] == [(2, 2)]
-        assert f"{9:016}" not in {one["epoch"] for one in lost}, "nobody knows of it any more"
+        assert f"{9:016}" not in {one["epoch"] for one in lost}, "the hub has forgotten this sequence"
 
 
-async def test_repairs_that_wait_for_room(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(readers, "MAX_QUEUED_REPAIRS", 4)
+async def test_queued_repair_requests(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lagging, "MAX_QUEUED_REPAIRS", 4)
     count = 60
     async with (
         a_hub(limits={"topics_queue_bytes": 64 * KIB}) as hub,
@@ -218,17 +220,17 @@ async def test_repairs_that_wait_for_room(monkeypatch: pytest.MonkeyPatch) -> No
         for _ in range(count):
             await pub.publish("a", "x" * 50_000)
         await pub.flush(PATIENCE)
-        ((author, epoch, _),) = hub.router.topics.by_name["a"].ring.heads()
-        place = {"topic": "a", "author": author, "epoch": epoch}
+        ((publisher, epoch, _),) = hub.router.topics.by_name["a"].ring.heads()
+        sequence = {"topic": "a", "author": publisher, "epoch": epoch}
         stuck.stop_reading()
         for number in range(1, count + 1):
-            stuck.say("topic.repair", {**place, "from": number, "to": number})
-        conn, waiting = conn_of(hub, "stuck"), hub.router.topics.lagging._repairs
+            stuck.say("topic.repair", {**sequence, "from": number, "to": number})
+        conn = conn_of(hub, "stuck")
 
         def handled() -> float:
             numbers = Numbers(hub)
-            assert len(waiting.get(conn, ())) <= 4
-            return numbers("events_repaired_total") + numbers("limited_total") + len(waiting.get(conn, ()))
+            assert queued_repairs(hub, conn) <= 4
+            return numbers("events_repaired_total") + numbers("limited_total") + queued_repairs(hub, conn)
 
         await until(lambda: handled() == count)
         assert Numbers(hub)("limited_total", limit="repairs") > 0
@@ -236,12 +238,12 @@ async def test_repairs_that_wait_for_room(monkeypatch: pytest.MonkeyPatch) -> No
         stuck.resume()
         await until(lambda: len(spans(stuck, "a")[0]) == count - left_out)
         for number in set(range(1, count + 1)).difference(spans(stuck, "a")[0]):  # as subscribers do, after a pause
-            stuck.say("topic.repair", {**place, "from": number, "to": number})
+            stuck.say("topic.repair", {**sequence, "from": number, "to": number})
             await until(lambda number=number: number in spans(stuck, "a")[0])  # type: ignore[misc]
         assert accounted(stuck, "a") == list(range(1, count + 1))
 
 
-async def test_places_of_those_whose_connection_broke(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_reservations_for_disconnected_subscribers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reservations, "MAX_RESERVATIONS", 2)
     async with a_hub() as hub, spokes(hub.ticket, "pub") as (pub,), AsyncExitStack() as stack:
         peers = [await stack.enter_async_context(a_peer(hub.ticket, name=f"p{number}")) for number in range(5)]
@@ -265,10 +267,10 @@ async def echo(text: str) -> str:
     return text
 
 
-async def test_a_connections_queue_of_calls_and_what_waits_behind_it(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_connections_queue_of_calls_and_its_backlog(monkeypatch: pytest.MonkeyPatch) -> None:
     lane, held, big = 64 * KIB, 128 * KIB, "x" * 30_000
     monkeypatch.setattr(sessions, "MAX_BACKLOG_BYTES", held)
-    most = [0, 0]
+    peak = [0, 0]
     async with (
         a_hub(limits={"calls_queue_bytes": lane}) as hub,
         serving(hub.ticket, "s", t__echo=echo),
@@ -278,8 +280,8 @@ async def test_a_connections_queue_of_calls_and_what_waits_behind_it(monkeypatch
         stuck.stop_reading()
 
         def look() -> bool:
-            most[0] = max([most[0], *(size for one, size in hub.router.endpoint.queued() if one == conn)])
-            most[1] = max(most[1], sum(map(len, hub.router.sessions.backlog.get(conn, []))))
+            peak[0] = max([peak[0], *(size for one, size in hub.router.endpoint.queued() if one == conn)])
+            peak[1] = max(peak[1], sum(map(len, hub.router.sessions.backlog.get(conn, []))))
             return conn not in hub.router.sessions
 
         for number in range(1_000):
@@ -288,8 +290,8 @@ async def test_a_connections_queue_of_calls_and_what_waits_behind_it(monkeypatch
             asked = Numbers(hub)("calls_total", operation="t.echo")
             stuck.say("call.requested", {"requestId": str(number), "operationId": "t.echo", "input": {"text": big}})
             await until(lambda asked=asked: look() or Numbers(hub)("calls_total", operation="t.echo") > asked)  # type: ignore[misc]
-        assert 0 < most[0] <= lane
-        assert 0 < most[1] <= held + 31_000, "the answer that was one too many is not kept for long"
+        assert 0 < peak[0] <= lane
+        assert 0 < peak[1] <= held + 31_000, "the answer that was one too many is not kept for long"
         assert Numbers(hub)("full_queues_total") >= 1
         assert Numbers(hub)("disconnects_total", reason="slow_consumer") == 1
         stuck.resume()
@@ -298,34 +300,34 @@ async def test_a_connections_queue_of_calls_and_what_waits_behind_it(monkeypatch
 
 
 async def test_calls_to_a_spoke_whose_queue_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Who answers many is not disconnected for what others ask of it: they are told to try again."""
-    most = 1_024 * KIB
-    monkeypatch.setattr(sessions, "MAX_BACKLOG_BYTES", most)
+    """A busy callee is not disconnected. Its callers get a retryable error instead."""
+    limit = 1_024 * KIB
+    monkeypatch.setattr(sessions, "MAX_BACKLOG_BYTES", limit)
     async with (
         a_hub(limits={"calls_queue_bytes": 64 * KIB}) as hub,
-        spokes(hub.ticket, "asks") as (asks,),
+        spokes(hub.ticket, "asks") as (caller,),
         a_peer(hub.ticket, name="stuck", operations=("t.slow",), inbox_bytes=64 * KIB) as stuck,
     ):
         stuck.stop_reading()
-        conn, most_held = conn_of(hub, "stuck"), 0
+        conn, peak_held = conn_of(hub, "stuck"), 0
 
         async def watch() -> None:
-            """What is held goes when the connection takes some more, which may be at any time."""
-            nonlocal most_held
+            """Track the peak of the backlog, which can shrink at any time."""
+            nonlocal peak_held
             while True:
-                most_held = max(most_held, sum(map(len, hub.router.sessions.backlog.get(conn, ()))))
+                peak_held = max(peak_held, sum(map(len, hub.router.sessions.backlog.get(conn, ()))))
                 await asyncio.sleep(0)
 
         watching = asyncio.create_task(watch())
         asking = [
-            asyncio.create_task(asks.call("t.slow", {"text": "x" * 30_000}, timeout=PATIENCE)) for _ in range(150)
+            asyncio.create_task(caller.call("t.slow", {"text": "x" * 30_000}, timeout=PATIENCE)) for _ in range(150)
         ]
         done, waiting = await asyncio.wait(asking, return_when=asyncio.FIRST_EXCEPTION)
         error = next(task.exception() for task in done)
         assert isinstance(error, ExecutionFailed)
         assert (error.retryable, "full queue" in error.message) == (True, True)
         watching.cancel()
-        assert 0 < most_held <= most // 2 + sessions.FLUSH_BYTES + 31_000
+        assert 0 < peak_held <= limit // 2 + sessions.FLUSH_BYTES + 31_000
         assert Numbers(hub)("calls_total", operation="t.slow", code="EXECUTION_ERROR") >= 1
         assert Numbers(hub)("disconnects_total") == 0
         for task in waiting:
@@ -342,12 +344,12 @@ async def test_calls_in_flight(key: str) -> None:
     async with (
         a_hub(limits={key: 3}) as hub,
         serving(hub.ticket, "s", t__wait=wait),
-        spokes(hub.ticket, "asks") as (asks,),
+        spokes(hub.ticket, "asks") as (caller,),
     ):
-        asking = [asyncio.create_task(asks.call("t.wait", timeout=PATIENCE)) for _ in range(3)]
+        asking = [asyncio.create_task(caller.call("t.wait", timeout=PATIENCE)) for _ in range(3)]
         await until(lambda: len(hub.router.calls) == 3)
         with pytest.raises(ExecutionFailed, match="in flight") as error:
-            await asks.call("t.wait")
+            await caller.call("t.wait")
         assert error.value.retryable
         assert Numbers(hub)("calls_in_flight") == 3
         assert Numbers(hub)("calls_total", operation="t.wait", code="EXECUTION_ERROR") == 1
@@ -358,10 +360,10 @@ async def test_calls_in_flight(key: str) -> None:
 async def test_a_stream_whose_spoke_ignores_its_credit() -> None:
     async with (
         a_hub() as hub,
-        spokes(hub.ticket, "asks") as (asks,),
+        spokes(hub.ticket, "asks") as (caller,),
         a_peer(hub.ticket, operations=("t.flood",), kind="subscription") as flood,
     ):
-        stream = asks.stream("t.flood", window=8)
+        stream = caller.stream("t.flood", window=8)
         first = asyncio.ensure_future(anext(stream))
         asked = await flood.hears("call.requested")
         for number in range(8 + 256 + 1):
@@ -393,14 +395,14 @@ async def test_connections_of_the_hub() -> None:
 
 @pytest.mark.system
 @pytest.mark.timeout(300)
-def test_connections_that_have_not_said_anything() -> None:
-    """A thousand handshakes, some at a time: of all at once a busy machine answers many too late."""
-    limit, more, at_once = 1_024, 6, 64
+def test_connections_that_have_sent_nothing() -> None:
+    """The 1,030 handshakes run a few at a time, because a busy machine would answer many of them too late."""
+    limit, more, concurrency = 1_024, 6, 64
     with ext_hub(open_timeout=280.0) as h, node() as s:
         assert h.endpoint.addrs()
         for token in range(limit + more):
             s.endpoint.dial(token, h.endpoint.node_id, h.endpoint.addrs(), timeout=200.0)
-            while token - s.kinds().count(ext.OPENED) >= at_once:
+            while token - s.kinds().count(ext.OPENED) >= concurrency:
                 s.collect(PATIENCE)
         deadline = time.monotonic() + 200.0
         while h.endpoint.counters()["stream_timeouts"] < more and time.monotonic() < deadline:

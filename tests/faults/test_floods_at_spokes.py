@@ -1,4 +1,4 @@
-"""The same as test_floods.py, for what a spoke holds."""
+"""Floods each queue of a spoke: it must stay within its limit and tell the application (hubs: test_floods.py)."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from broker import Event, SpokeOptions
 from broker.errors import CallTimeout, ExecutionFailed
 from broker.protocol.topics.publication import MAX_UNACKED_EVENTS
 from broker.spoke.gossip import swarm
-from broker.spoke.topics import outbox
-from broker.spoke.topics import subscription as of_spoke
+from broker.spoke.topics import outbox, subscription
 from broker.spoke.topics.subscription import Subscription
+from tests.faults.rig import inject_head, open_outboxes, swarm_sequences
 from tests.rig import FAST, PATIENCE, a_hub, details, serving, spokes, take, until
 from tests.spoke.gossip.rig import TOPIC, publish, reading, swarm_of
 
 KIB = 1024
 
 
-class Deaf:
-    """The owner of a subscription whose hub does not heed pauses."""
+class PauseIgnoringOwner:
+    """A subscription owner that records requests to pause and resume, like a hub that ignores them."""
 
     @property
     def connected(self) -> bool:
@@ -41,10 +41,10 @@ class Deaf:
         self.asked.append("again" if again else "resume")
 
 
-async def test_a_subscription_whose_hub_does_not_heed_its_pause(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(of_spoke, "MAX_IN_TRANSIT_EVENTS", 100)
+async def test_a_subscription_whose_hub_ignores_its_pause(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(subscription, "MAX_IN_TRANSIT_EVENTS", 100)
     bound, count = 10, 500
-    owner = Deaf()
+    owner = PauseIgnoringOwner()
     events = Subscription(("a",), since=None, policy="block", patience=2.0, bound=bound, owner=owner, gap_patience={})
     events.without_marks()
     for seq in range(1, count + 1):
@@ -54,7 +54,7 @@ async def test_a_subscription_whose_hub_does_not_heed_its_pause(monkeypatch: pyt
     assert (owner.asked, events.verdict) == (["pause"], "pending")
     got = [(await anext(events)).seq for _ in range(bound + 100)]
     assert got == list(range(1, bound + 101))
-    assert owner.asked == ["pause", "again"], "what was left out is asked for"
+    assert owner.asked == ["pause", "again"], "the dropped events are requested again"
     assert events.verdict == "pending"
 
 
@@ -76,7 +76,7 @@ async def test_events_that_the_hub_has_not_acknowledged() -> None:
 
 
 async def test_topics_of_one_publisher(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One that the hub has all of makes room. While it has no topic's newest event, the next topic waits."""
+    """A fully acknowledged topic is evicted for a new one. If there is none, the new topic waits."""
     monkeypatch.setattr(outbox, "MAX_TOPICS", 3)
     async with a_hub() as hub, spokes(hub.ticket, "pub", "sub", options=FAST) as (pub, sub):
         async with sub.subscribe("t.*") as events:
@@ -85,8 +85,8 @@ async def test_topics_of_one_publisher(monkeypatch: pytest.MonkeyPatch) -> None:
             assert sorted(details(await take(events, 100))) == list(range(100))
             assert len(set(epochs)) == 100
             await pub.flush()
-            assert len(pub._publisher._boxes) == 3
-            assert {verdict.word for verdict in events.verdicts} == {"complete"}
+            assert open_outboxes(pub) == 3
+            assert {verdict.status for verdict in events.verdicts} == {"complete"}
 
         hub.router.endpoint.admit(open=False, allow=[], deny=[])
         await until(lambda: not pub.connected)
@@ -98,21 +98,20 @@ async def test_topics_of_one_publisher(monkeypatch: pytest.MonkeyPatch) -> None:
         await asyncio.sleep(0)
         hub.router.endpoint.admit(open=True, allow=[], deny=[])
         async with asyncio.timeout(PATIENCE):
-            places = await asyncio.gather(*waiting)
-        assert [place.seq for place in places] == [1, 2], "both have waited for one topic"
+            results = await asyncio.gather(*waiting)
+        assert [place.seq for place in results] == [1, 2], "both have waited for one topic"
         await pub.flush()
 
 
 async def test_sequences_of_one_swarm(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Those that spoke last are remembered; of the others nothing is passed over when they speak again."""
+    """The most recently active sequences are remembered, and a forgotten one resumes without skipping events."""
     monkeypatch.setattr(swarm, "MAX_SEQUENCES", 4)
     async with swarm_of(2) as (_, (a, b)), reading(b) as rb:
         await publish(a, range(5))
         await rb.expect(range(5))
-        (handle,) = b._swarms._handles
         for number in range(50):
-            b._swarms.headed(handle, f"{number:064x}", "0" * 16, 1)
-        assert len(b._swarms._topics[TOPIC].sequences) == 4
+            inject_head(b, f"{number:064x}", "0" * 16, 1)
+        assert swarm_sequences(b, TOPIC) == 4
         assert b.gossip_counts()["sources_forgotten"] >= 46
         await publish(a, range(5, 200))
         await rb.expect(range(200))
@@ -121,32 +120,32 @@ async def test_sequences_of_one_swarm(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def test_calls_that_find_the_queue_to_the_hub_full() -> None:
-    """All begun in one turn of the loop, in which nobody reads."""
-    big, most = "x" * 900_000, list[int]()
+    """All calls start in one iteration of the event loop, before anything is sent."""
+    big, queued = "x" * 900_000, list[int]()
 
     async with (
         a_hub() as hub,
         serving(hub.ticket, "s", t__size=size_of),
-        spokes(hub.ticket, "asks") as (asks,),
+        spokes(hub.ticket, "asks") as (caller,),
     ):
 
         async def ask() -> Any:
             try:
-                return await asks.call("t.size", {"text": big}, timeout=PATIENCE)
+                return await caller.call("t.size", {"text": big}, timeout=PATIENCE)
             except ExecutionFailed as error:
-                stats = asks.stats()
-                most.append(stats.queued_bytes if stats else 0)
+                stats = caller.stats()
+                queued.append(stats.queued_bytes if stats else 0)
                 return error
 
         ends = await asyncio.gather(*(ask() for _ in range(40)))
         refused = [end for end in ends if isinstance(end, ExecutionFailed)]
         assert refused
         assert all(one.retryable for one in refused)
-        assert "t.size was not asked: the queue to the hub is full" in {one.message for one in refused}
+        assert "t.size was not sent: the queue to the hub is full" in {one.message for one in refused}
         answered = [end for end in ends if end not in refused]
         assert answered == [len(big)] * (40 - len(refused))
-        assert 4_096 * KIB < max(most) <= 8_192 * KIB
-        assert asks.counts()["connects"] == 1
+        assert 4_096 * KIB < max(queued) <= 8_192 * KIB
+        assert caller.counts()["connects"] == 1
 
 
 async def size_of(text: str) -> int:

@@ -1,5 +1,4 @@
-"""Processes that die, hang, come late or come back while a topic travels by gossip, all on loopback: what each
-subscriber says at the end is true."""
+"""Verdicts stay true when processes on loopback crash, freeze, join late or restart while a topic uses gossip."""
 
 from __future__ import annotations
 
@@ -16,10 +15,10 @@ from tests.faults.gossiping import Place, metric, published, until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(240)]
 
-DONE = 90.0
+TIMEOUT = 90.0
 SLEEP = 20.0
 
-DYING = """
+SELF_KILLING_HUB = """
 import importlib, os, signal, sys
 module, owner, name, when, left = sys.argv.pop(1).split(":")
 left = [int(left)]
@@ -37,16 +36,17 @@ setattr(owner, name, step)
 from broker.cli import main
 sys.exit(main())
 """
-"""A hub that kills itself at one step, the so-manieth time that it comes there."""
+"""A program that runs a hub and kills it at one call of a method. Its argument is one of the values of `STEPS`."""
 
 STEPS = {
-    "the batch has come": "broker.hub.gossip.swarm:TopicSwarm:on_gossip:before:20",
-    "the event is in order": "broker.hub.topics.topics:Topics:accept:before:20",
-    "it is in the history": "broker.hub.topics.topics:Topics:accept:after:20",
-    "it is passed on": "broker.hub.topics.lagging:LaggingSubscribers:flush_topic:after:20",
+    "batch received": "broker.hub.gossip.swarm:TopicSwarm:on_gossip:before:20",
+    "event in order": "broker.hub.topics.topics:Topics:accept:before:20",
+    "event in the ring": "broker.hub.topics.topics:Topics:accept:after:20",
+    "event fanned out": "broker.hub.topics.lagging:LaggingSubscribers:flush_topic:after:20",
     "about to acknowledge": "broker.hub.topics.fan_out:FanOut:ack:before:4",
     "acknowledged": "broker.hub.topics.fan_out:FanOut:ack:after:4",
 }
+"""Points at which the hub is killed, as ``module:class:method:before|after:number of the call``."""
 
 
 @pytest.fixture
@@ -55,112 +55,112 @@ def place(tmp_path: Path) -> Iterator[Place]:
         yield place
 
 
-def in_the_swarm(ready: dict[str, object], members: int) -> None:
-    until(lambda: metric(ready, "broker_swarm_members") >= members, DONE)
+def wait_for_members(ready: dict[str, object], members: int) -> None:
+    until(lambda: metric(ready, "broker_swarm_members") >= members, TIMEOUT)
 
 
 @pytest.mark.parametrize("step", STEPS)
 def test_a_hub_killed_at_a_step_of_a_publish(place: Place, step: str) -> None:
     count = 400
-    hub, ready = place.hub("hub", script=("-c", DYING, STEPS[step]))
+    hub, ready = place.hub("hub", script=("-c", SELF_KILLING_HUB, STEPS[step]))
     subs = [place.sub(f"s{n}", ready["ticket"], count) for n in range(2)]
-    in_the_swarm(ready, 2)
-    author = place.pub("author", ready["ticket"], count, "--rate", 100)
-    assert hub.status(DONE) == -signal.SIGKILL
-    assert author.running
+    wait_for_members(ready, 2)
+    publisher = place.pub("author", ready["ticket"], count, "--rate", 100)
+    assert hub.status(TIMEOUT) == -signal.SIGKILL
+    assert publisher.running
     place.hub("hub")
-    authors = dict([published(author, count, DONE)])
+    publishers = dict([published(publisher, count, TIMEOUT)])
     for sub in subs:
-        assert sub.verdict(authors, DONE) == [0], "the author still had all that the hub took with it"
+        assert sub.verdict(publishers, TIMEOUT) == [0], "the publisher still had every event that the hub lost"
 
 
-def test_an_author_restarted_with_its_key_and_a_clock_that_is_a_day_off(place: Place) -> None:
-    """Once more on the day before, when its epoch looks older than the one that all know."""
+def test_a_publisher_restarted_with_its_key_and_a_clock_that_is_a_day_off(place: Place) -> None:
+    """The last restart sets the clock back, so that the new epoch looks older than the known ones."""
     count, key = 300, place.folder / "author.key"
-    subprocess.run([*COMMAND, "key", "new", str(key)], check=True, env=environment(), timeout=DONE)
+    subprocess.run([*COMMAND, "key", "new", str(key)], check=True, env=environment(), timeout=TIMEOUT)
     _, ready = place.hub("hub")
     subs = [place.sub(f"s{n}", ready["ticket"], 4 * count) for n in range(2)]
-    in_the_swarm(ready, 2)
-    authors = {}
+    wait_for_members(ready, 2)
+    publishers = {}
     for clock in ("", "", "+1d", "-1d"):
-        author = place.pub("author", ready["ticket"], count, "--key", key, **faked(clock))
-        of, number = published(author, count, DONE)
-        authors[of] = number
-    assert len({epoch for _, epoch in authors}) == 4
-    assert len({author for author, _ in authors}) == 1
+        publisher = place.pub("author", ready["ticket"], count, "--key", key, **faked(clock))
+        of, number = published(publisher, count, TIMEOUT)
+        publishers[of] = number
+    assert len({epoch for _, epoch in publishers}) == 4
+    assert len({publisher for publisher, _ in publishers}) == 1
     for sub in subs:
-        assert sub.verdict(authors, DONE) == [0, 0, 0, 0], "no false gap"
+        assert sub.verdict(publishers, TIMEOUT) == [0, 0, 0, 0], "no false gap"
         stamps = [row["meta"]["ts"] / 1000 - time.time() for row in sub.program.rows() if "meta" in row]
         assert (min(stamps) < -80_000, max(stamps) > 80_000) == (True, True), "the clocks were off"
 
 
 def faked(clock: str) -> dict[str, str]:
-    """What makes the time of day another to a process, and leaves its timers alone."""
+    """Return environment variables that shift a process's wall clock and leave its monotonic clock unchanged."""
     if not clock:
         return {}
     (library,) = Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1")
     return {"LD_PRELOAD": str(library), "FAKETIME": clock, "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
 
 
-def test_a_subscriber_that_sleeps_is_a_neighbour_that_stops_reading(place: Place) -> None:
-    """The others do not wait for it, and it is told the truth when it is back."""
+def test_a_frozen_subscriber_does_not_delay_its_neighbours(place: Place) -> None:
+    """The other subscribers do not wait for it, and its own verdict is true after it resumes."""
     count = 12_000
     _, ready = place.hub("hub")
     sleeper, *others = [place.sub(f"s{n}", ready["ticket"], count) for n in range(4)]
-    in_the_swarm(ready, 4)
-    author = place.pub("author", ready["ticket"], count)
-    until(lambda: sleeper.program.lines() > 100, DONE)
+    wait_for_members(ready, 4)
+    publisher = place.pub("author", ready["ticket"], count)
+    until(lambda: sleeper.program.lines() > 100, TIMEOUT)
     sleeper.program.send(signal.SIGSTOP)
     slept = time.monotonic()
     try:
-        authors = dict([published(author, count, DONE)])
+        publishers = dict([published(publisher, count, TIMEOUT)])
         for sub in others:
-            assert sub.verdict(authors, DONE) == [0]
+            assert sub.verdict(publishers, TIMEOUT) == [0]
         until(lambda: time.monotonic() - slept > SLEEP, SLEEP + 1)
     finally:
         sleeper.program.send(signal.SIGCONT)
-    sleeper.verdict(authors, DONE)
+    sleeper.verdict(publishers, TIMEOUT)
 
 
 def test_a_joiner_in_mid_flood_whose_bootstrap_peers_are_gone(place: Place) -> None:
     count = 4_000
     hub, ready = place.hub("hub")
     first, second = (place.sub(f"s{n}", ready["ticket"], count) for n in range(2))
-    in_the_swarm(ready, 2)
-    author = place.pub("author", ready["ticket"], count, "--rate", 500)
-    until(lambda: second.program.lines() > 200, DONE)
+    wait_for_members(ready, 2)
+    publisher = place.pub("author", ready["ticket"], count, "--rate", 500)
+    until(lambda: second.program.lines() > 200, TIMEOUT)
     first.program.kill()
     joiner = place.sub("joiner", ready["ticket"], count, "--since", "start")
-    assert author.running, "in mid-flood"
+    assert publisher.running, "in mid-flood"
     hub.kill()
     place.hub("hub")
     last = place.sub("last", ready["ticket"], count, "--since", "start")
-    authors = dict([published(author, count, DONE)])
+    publishers = dict([published(publisher, count, TIMEOUT)])
     for sub in (second, joiner, last):
-        assert sub.verdict(authors, DONE) == [0]
+        assert sub.verdict(publishers, TIMEOUT) == [0]
 
 
 def test_two_hubs_one_of_them_killed(place: Place) -> None:
     count = 2_000
     one, ready = place.hub("one")
-    _, other = place.hub("two", "--join", realm_invite(place, ready["ticket"]))
+    _, other = place.hub("two", "--join", cluster_invite(place, ready["ticket"]))
     subs = [place.sub(f"s{n}", at["ticket"], 2 * count) for n, at in enumerate((ready, ready, other))]
-    in_the_swarm(other, 1)
+    wait_for_members(other, 1)
     pubs = [place.pub(f"author{n}", at["ticket"], count, "--rate", 200) for n, at in enumerate((ready, other))]
-    until(lambda: all(sub.program.lines() > 200 for sub in subs), DONE)
+    until(lambda: all(sub.program.lines() > 200 for sub in subs), TIMEOUT)
     assert all(pub.running for pub in pubs)
     one.kill()
-    authors = dict(published(pub, count, DONE) for pub in pubs)
+    publishers = dict(published(pub, count, TIMEOUT) for pub in pubs)
     for sub in subs:
-        assert sub.verdict(authors, DONE) == [0, 0]
+        assert sub.verdict(publishers, TIMEOUT) == [0, 0]
 
 
-def realm_invite(place: Place, ticket: str) -> str:
-    """What lets a further hub into the realm."""
+def cluster_invite(place: Place, ticket: str) -> str:
+    """Create an invite with which another hub can join the cluster."""
     invite = place.start(
         "admin", "invite", ticket, "--key", place.folder / "data-one" / "admin.key", "--scopes", "realm", "--json"
     )
-    assert invite.status(DONE) == 0, invite.errors
+    assert invite.status(TIMEOUT) == 0, invite.errors
     return str(invite.rows()[0]["ticket"])
 
 
@@ -183,11 +183,11 @@ def test_two_hundred_topics_at_once(place: Place) -> None:
     _, ready = place.hub("hub")
     names = [f"many.{number}" for number in range(topics)]
     subs = [place.sub(f"s{n}", ready["ticket"], topics * each, topics=names) for n in range(2)]
-    in_the_swarm(ready, 2 * topics)
-    author = place.start("author", ready["ticket"], topics, each, script=("-c", MANY))
-    assert author.status(DONE) == 0, author.errors
+    wait_for_members(ready, 2 * topics)
+    publisher = place.start("author", ready["ticket"], topics, each, script=("-c", MANY))
+    assert publisher.status(TIMEOUT) == 0, publisher.errors
     for sub in subs:
-        assert sub.program.status(DONE) == 0, sub.program.errors
+        assert sub.program.status(TIMEOUT) == 0, sub.program.errors
         rows = sub.program.rows()
         verdicts = {row["topic"]: (row["received"], row["lost"]) for row in rows if row.get("event") == "verdict"}
         assert verdicts == dict.fromkeys(names, (each, []))

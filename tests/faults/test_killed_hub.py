@@ -1,5 +1,4 @@
-"""A hub killed with -9 in the middle of a flood and started again on the same data directory: the ticket still works,
-everybody comes back, and the verdicts are true."""
+"""A hub is killed during a flood and restarted on its data: the ticket works, spokes reconnect, verdicts are true."""
 
 from __future__ import annotations
 
@@ -14,12 +13,12 @@ from broker.spoke import Subscription
 from tests.faults.hub_process import hub_process
 from tests.rig import FAST, PATIENCE, serving, spokes, until
 
-NOTICE = 15.0
-"""Seconds that a spoke may take to notice at the very most; idle_timeout is 6 s."""
+MAX_DETECTION_TIME = 15.0
+"""Maximum seconds that a spoke may take to notice the kill and reconnect. The idle timeout is 6 s."""
 
 
 class Reader:
-    """Reads a subscription for as long as the test lasts."""
+    """Collects the details of a subscription's events in a background task."""
 
     def __init__(self, events: Subscription) -> None:
         self.events, self.got = events, list[int]()
@@ -30,7 +29,7 @@ class Reader:
             self.got.append(event.detail)
 
     def settled(self, published: int) -> bool:
-        """Every number has come, or is named lost, and the verdict says so."""
+        """Return whether all ``published`` events have arrived or are reported lost, and the verdict is final."""
         verdicts = self.events.verdicts
         known = sum(verdict.received + sum(b - a + 1 for a, b in verdict.lost) for verdict in verdicts)
         open = any(verdict.missing for verdict in verdicts) or self.events.verdict == "pending"
@@ -63,12 +62,14 @@ async def test_a_killed_hub_comes_back_and_the_verdicts_are_true(tmp_path: Path,
             await first.wait()
             killed = time.monotonic()
             assert not publishing.done()
-            async with hub_process(tmp_path, store__engine=engine) as (_, again):
-                assert again["node_id"] == ready["node_id"]
-                assert again["ticket"] == ticket
+            async with hub_process(tmp_path, store__engine=engine) as (_, restarted):
+                assert restarted["node_id"] == ready["node_id"]
+                assert restarted["ticket"] == ticket
                 everybody = (pub, *subs)
-                await until(lambda: all(one.counts()["connects"] == 2 for one in everybody), NOTICE + PATIENCE)
-                assert time.monotonic() - killed < NOTICE
+                await until(
+                    lambda: all(one.counts()["connects"] == 2 for one in everybody), MAX_DETECTION_TIME + PATIENCE
+                )
+                assert time.monotonic() - killed < MAX_DETECTION_TIME
                 async with asyncio.timeout(2 * PATIENCE):
                     await publishing
                     await pub.flush(PATIENCE)
@@ -78,13 +79,13 @@ async def test_a_killed_hub_comes_back_and_the_verdicts_are_true(tmp_path: Path,
                     await until(lambda reader=reader: reader.events.queued == 0)  # type: ignore[misc]
                     got, lost = reader.got, [n for a, b in verdict.lost for n in range(a, b + 1)]
                     assert got == sorted(set(got)), "in order, nothing twice"
-                    assert sorted(got + lost) == list(range(1, count + 1)), "all came or are named"
+                    assert sorted(got + lost) == list(range(1, count + 1)), "all arrived or are reported lost"
                     assert verdict.received == len(got)
-                    assert verdict.word.partition("(")[0] in (("lost",) if lost else ("complete", "repaired"))
-                    word = reader.events.verdict
-                    # Without a disk another may have spoken and left.
-                    whole = "unknown" if engine == "memory" else ("complete", "repaired")
-                    assert word.startswith("lost(" if lost else whole)
+                    assert verdict.status.partition("(")[0] in (("lost",) if lost else ("complete", "repaired"))
+                    status = reader.events.verdict
+                    # Without a disk, the hub cannot rule out that another publisher came and went.
+                    expected = "unknown" if engine == "memory" else ("complete", "repaired")
+                    assert status.startswith("lost(" if lost else expected)
                     assert not lost or engine == "memory" or reader.events is e3
                 for reader in readers:
                     reader.task.cancel()

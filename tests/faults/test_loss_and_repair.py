@@ -1,4 +1,4 @@
-"""Connections that break and readers that do not read: what is lost is named, nothing comes twice, others go on."""
+"""Broken connections and stalled subscribers: losses are reported, nothing is duplicated, and others are unaffected."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.rig import FAST, PATIENCE, Numbers, a_hub, a_peer, cut, spokes, until
 
 
 async def read_to(events: Subscription, last: int, got: list[int]) -> None:
-    """Collects details until ``last`` has come, or is known to be lost."""
+    """Append the details of events to ``got`` until ``last`` has arrived."""
     while not got or got[-1] != last:
         got.append((await anext(events)).detail)
 
@@ -25,7 +25,7 @@ async def flood(pub: Spoke, count: int, topic: str = "a", pad: str = "") -> None
 
 
 def accounted(events: Subscription, published: int) -> int:
-    """How many are lost; received and lost together are all, and nothing was delivered twice."""
+    """Check that received and lost events add up to ``published``, and return the number of lost ones."""
     (verdict,) = events.verdicts
     assert verdict.missing == ()
     lost = sum(b - a + 1 for a, b in verdict.lost) - verdict.merged
@@ -33,7 +33,7 @@ def accounted(events: Subscription, published: int) -> int:
     return lost
 
 
-async def test_a_subscriber_that_is_cut_off_again_and_again_gets_everything_once() -> None:
+async def test_a_subscriber_that_is_cut_off_repeatedly_gets_everything_once() -> None:
     count, got = 20_000, list[int]()
     async with (
         a_hub(topics={"ring_events": 40_000}) as hub,
@@ -53,7 +53,7 @@ async def test_a_subscriber_that_is_cut_off_again_and_again_gets_everything_once
             await reading
         assert got == list(range(1, count + 1))
         assert accounted(events, count) == 0
-        await until(lambda: events.verdict != "pending")  # the hub has a moment to say what else was missed
+        await until(lambda: events.verdict != "pending")  # give the hub time to report other missed events
         assert events.verdict == "complete" or events.verdict.startswith("repaired(")
         numbers = Numbers(hub)
         assert numbers("events_published_total", topic="a") == count
@@ -62,7 +62,7 @@ async def test_a_subscriber_that_is_cut_off_again_and_again_gets_everything_once
         assert numbers("disconnects_total", reason="internal") == 4
 
 
-async def test_a_publisher_that_is_cut_off_in_a_flood_loses_nothing_and_doubles_nothing() -> None:
+async def test_a_publisher_that_is_cut_off_in_a_flood_causes_no_loss_or_duplicates() -> None:
     count, got = 20_000, list[int]()
     async with (
         a_hub() as hub,
@@ -85,7 +85,7 @@ async def test_a_publisher_that_is_cut_off_in_a_flood_loses_nothing_and_doubles_
         assert Numbers(hub)("events_published_total", topic="a") == count
 
 
-async def test_an_outage_longer_than_the_ring_is_named_to_the_number() -> None:
+async def test_an_outage_longer_than_the_ring_reports_the_exact_lost_range() -> None:
     async with (
         a_hub(topics={"ring_events": 100}) as hub,
         spokes(hub.ticket, "pub", "sub", options=FAST) as (pub, sub),
@@ -100,7 +100,7 @@ async def test_an_outage_longer_than_the_ring_is_named_to_the_number() -> None:
         for number in range(11, 511):
             await pub.publish("a", number)
         await pub.flush()
-        assert events.verdict == "pending", "while the hub is away nobody knows"
+        assert events.verdict == "pending", "the verdict is open while disconnected"
         hub.router.endpoint.admit(open=True, allow=[], deny=[])
         async with asyncio.timeout(PATIENCE):
             got = [(await anext(events)).detail for _ in range(100)]
@@ -114,7 +114,7 @@ async def test_an_outage_longer_than_the_ring_is_named_to_the_number() -> None:
 
 @pytest.mark.parametrize("policy", ["block", "drop_oldest", "disconnect"])
 async def test_a_spoke_that_stops_reading_its_connection(policy: str) -> None:
-    """The hub's memory stays bounded, the spoke is shown by name, and another subscriber gets everything."""
+    """The hub's memory stays bounded, it lists the spoke as slow, and another subscriber gets everything."""
     count, pad, got = 30_000, "x" * 700, list[int]()
     async with (
         a_hub(topics={"ring_events": 10_000}) as hub,
@@ -160,18 +160,18 @@ async def test_a_spoke_that_stops_reading_its_connection(policy: str) -> None:
         await until(lambda: any(m["type"] == "a" and m["detail"]["n"] == count for m in stuck.received))
         seen = [m["detail"]["n"] for m in stuck.received if m["type"] == "a"]
         lost = [m["detail"] for m in stuck.received if m["type"] == "topic.lost"]
-        named = [number for one in lost for number in range(one["from"], one["to"] + 1)]
-        assert sorted(seen + named) == list(range(1, count + 1)), "each came once or is named once"
+        reported = [number for one in lost for number in range(one["from"], one["to"] + 1)]
+        assert sorted(seen + reported) == list(range(1, count + 1)), "each arrived once or is reported lost once"
         assert seen == sorted(seen)
-        assert named
+        assert reported
         numbers = Numbers(hub)
-        assert numbers("events_lost_total", topic="a") == len(named)
+        assert numbers("events_lost_total", topic="a") == len(reported)
         assert numbers("events_delivered_total", topic="a") == count + len(seen)
         await until(lambda: Numbers(hub)("slow_consumers") == 0)
 
 
-async def test_publishers_wait_for_a_blocking_reader_no_longer_than_its_patience() -> None:
-    """The reader comes back within its patience: nothing is lost. The ring alone would have been overwritten."""
+async def test_publishers_wait_for_a_blocking_subscriber_within_its_budget() -> None:
+    """The subscriber resumes within ``max_block`` and loses nothing, although the flood exceeds the ring."""
     count, pad = 20_000, "x" * 1_000
     async with (
         a_hub(topics={"ring_events": 10_000}) as hub,
@@ -192,7 +192,7 @@ async def test_publishers_wait_for_a_blocking_reader_no_longer_than_its_patience
 
 
 class RefusingOnce:
-    """A group that finds the queue of every member full, once."""
+    """Wraps a fan-out set so that its first send finds every member's queue full."""
 
     def __init__(self, inner: Any) -> None:
         self._inner, self.refused = inner, list[int]()
@@ -212,33 +212,33 @@ class RefusingOnce:
         return getattr(self._inner, name)
 
 
-async def test_an_announcement_that_finds_a_queue_full_does_not_cost_the_subscriber_its_place() -> None:
+async def test_a_head_that_finds_a_full_queue_does_not_stop_delivery() -> None:
     epoch = "0123456789abcdef"
     async with (
         a_hub() as hub,
         spokes(hub.ticket, "sub", options=FAST) as (sub,),
-        a_peer(hub.ticket, name="author") as author,
+        a_peer(hub.ticket, name="author") as publisher,
         sub.subscribe("a") as events,
     ):
         await sub.call("hub.topics")
-        meta = {"author": author.endpoint.node_id, "epoch": epoch}
-        author.say("a", 1, meta={**meta, "seq": 1})
+        meta = {"author": publisher.endpoint.node_id, "epoch": epoch}
+        publisher.say("a", 1, meta={**meta, "seq": 1})
         assert (await anext(events)).detail == 1
-        channel = hub.router.topics.by_name["a"]
-        group = RefusingOnce(channel.fan_out_set)
-        channel.fan_out_set = group  # type: ignore[assignment]
-        author.say("topic.head", {"topic": "a", "epoch": epoch, "seq": 3, "acked": 1})
-        assert (await author.hears("topic.ack", seq=1))["epoch"] == epoch
+        state = hub.router.topics.by_name["a"]
+        group = RefusingOnce(state.fan_out_set)
+        state.fan_out_set = group  # type: ignore[assignment]
+        publisher.say("topic.head", {"topic": "a", "epoch": epoch, "seq": 3, "acked": 1})
+        assert (await publisher.hears("topic.ack", seq=1))["epoch"] == epoch
         await until(lambda: group.refused)
         for seq in (2, 3, 4):
-            author.say("a", seq, meta={**meta, "seq": seq})
+            publisher.say("a", seq, meta={**meta, "seq": seq})
         async with asyncio.timeout(PATIENCE):
             assert [(await anext(events)).detail for _ in range(3)] == [2, 3, 4]
         assert "lost" not in events.verdict
 
 
-async def test_a_storm_of_cuts_with_several_authors_and_subscribers() -> None:
-    """Whoever is cut, whenever: each subscriber ends with each author's numbers, each once and in order."""
+async def test_random_cuts_with_several_publishers_and_subscribers() -> None:
+    """Whichever spoke is cut off, each subscriber gets each publisher's events once and in order."""
     count, rng = 3_000, random.Random(7)
     async with (
         a_hub() as hub,

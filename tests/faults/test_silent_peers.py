@@ -1,4 +1,4 @@
-"""Peers that fall silent early end nobody but themselves."""
+"""Peers that go silent just after the handshake do not crash the hub."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ import sys
 from tests.cli.processes import ROOT, environment
 
 
-def test_a_hub_outlives_peers_that_fall_silent_in_the_middle_of_their_first_words() -> None:
-    """QUIC asks whoever is silent with packets of a few bytes, and says in them again what was not acknowledged. With
-    ACK_FREQUENCY among that, noq-proto 1.4.0 writes past their end, and the process aborts (docs/decisions/0005)."""
+def test_a_hub_survives_peers_that_go_silent_after_the_handshake() -> None:
+    """QUIC probes a silent peer with tiny packets that repeat unacknowledged frames. If those include ACK_FREQUENCY,
+    noq-proto 1.4.0 writes past the end of the packet and the process aborts (docs/decisions/0005)."""
     ended = subprocess.run(
         [sys.executable, "-m", "tests.faults.silent_peers"],
         capture_output=True, text=True, timeout=55, check=False, cwd=ROOT, env=environment(),

@@ -1,5 +1,4 @@
-"""Hubs, authors and subscribers are killed, stopped and cut off for a minute, as one seed draws it (storm/ has how),
-and no subscriber is told anything that is not so."""
+"""A chaos test (storm/): processes are killed, frozen and cut off for a minute, and every verdict must stay true."""
 
 from __future__ import annotations
 
@@ -7,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.faults.storm.judge import judge
+from tests.faults.storm.checker import check_records
 from tests.faults.storm.plan import draw
-from tests.faults.storm.weather import storm
+from tests.faults.storm.runner import storm
 
 SEED = 12
 
@@ -18,6 +17,6 @@ SEED = 12
 @pytest.mark.timeout(300)
 async def test_no_verdict_is_false_in_a_storm(tmp_path: Path) -> None:
     plan = draw(SEED, 60.0)
-    findings = judge(await storm(plan, tmp_path))
-    print(findings)  # noqa: T201 - how often each word came
-    assert not findings.faults, f"{findings}\nagain: {plan.command}"
+    findings = check_records(await storm(plan, tmp_path))
+    print(findings)  # noqa: T201 - the counts of the verdicts
+    assert not findings.faults, f"{findings}\nreplay with: {plan.command}"

@@ -1,4 +1,7 @@
-"""``python -m tests.faults.storm --seed 7 --seconds 60``: one storm, what came of it, which promises it broke."""
+"""Run one storm, a chaos test with real processes, and print its statistics and the guarantees that it violated.
+
+Usage: ``python -m tests.faults.storm --seed 7 --seconds 60``.
+"""
 
 from __future__ import annotations
 
@@ -8,23 +11,23 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.faults.storm.judge import judge
+from tests.faults.storm.checker import check_records
 from tests.faults.storm.plan import draw
-from tests.faults.storm.weather import storm
+from tests.faults.storm.runner import storm
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--seconds", type=float, default=60.0)
-    parser.add_argument("--dir", type=Path, help="keeps here what the processes wrote; empty or new")
+    parser.add_argument("--dir", type=Path, help="empty or new folder in which to keep the records")
     chosen = parser.parse_args()
     plan = draw(chosen.seed, chosen.seconds)
     with tempfile.TemporaryDirectory() as folder:
         path = chosen.dir or Path(folder)
         path.mkdir(parents=True, exist_ok=True)
-        findings = judge(asyncio.run(storm(plan, path)))
-    sys.stdout.write(f"{findings}\n{'again: ' + plan.command if findings.faults else 'no fault'}\n")
+        findings = check_records(asyncio.run(storm(plan, path)))
+    sys.stdout.write(f"{findings}\n{'replay with: ' + plan.command if findings.faults else 'no fault'}\n")
     return bool(findings.faults)
 
 

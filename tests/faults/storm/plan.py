@@ -1,5 +1,7 @@
-"""What happens in a storm, drawn from its seed: the hubs, the programs, and what becomes of them when. The same seed
-draws the same; what the processes make of it depends on the machine. Not here: how it is done (weather.py)."""
+"""Generates the plan of a storm from its seed: the hubs, the client processes and the faults.
+
+The same seed gives the same plan, but the outcome depends on the machine's timing.
+"""
 
 from __future__ import annotations
 
@@ -7,33 +9,33 @@ import random
 from dataclasses import dataclass
 from typing import Any, Final, Literal
 
-__all__ = ["Gust", "Plan", "Program", "draw"]
+__all__ = ["Fault", "Plan", "Program", "draw"]
 
 TOPICS: Final = [f"storm.{letter}" for letter in "abcdefgh"]
-IDLE: Final = 2.0
-"""Seconds: the idle timeout of hubs and spokes."""
-CALM: Final = 0.6
-"""The part of the time in which hubs are killed: who begins after it can be told that everything came."""
-HUB_KILLS_APART: Final = 12.0
+IDLE_TIMEOUT: Final = 2.0
+"""Idle timeout of hubs and spokes, in seconds."""
+HUB_KILL_PHASE: Final = 0.6
+"""Share of the run during which hubs are killed. Subscriptions that start later can end as complete."""
+HUB_KILL_INTERVAL: Final = 12.0
 
-What = Literal["kill", "freeze", "cut"]
+FaultKind = Literal["kill", "freeze", "cut"]
 
 
 @dataclass(frozen=True)
 class Program:
     name: str
-    module: Literal["author", "subscriber"]
+    module: Literal["publisher", "subscriber"]
     hub: int
     arguments: dict[str, Any]
 
 
 @dataclass(frozen=True)
-class Gust:
-    """What happens to one process: it is killed and started again, stands still, or its wire is cut."""
+class Fault:
+    """One fault: at time ``at``, a process is killed, frozen or cut off from its hub for ``seconds``."""
 
     at: float
-    what: What
-    whom: str
+    what: FaultKind
+    target: str
     seconds: float
 
 
@@ -42,23 +44,23 @@ class Plan:
     seed: int
     seconds: float
     hubs: list[dict[str, Any]]
-    """The config of each, by the variable's name without ``BROKER_``."""
+    """The config of each hub, keyed by the name of the environment variable without ``BROKER_``."""
     programs: list[Program]
-    gusts: list[Gust]
+    faults: list[Fault]
 
     @property
     def command(self) -> str:
-        """Runs it again."""
+        """Return the command that runs this plan again."""
         return f".venv/bin/python -m tests.faults.storm --seed {self.seed} --seconds {self.seconds:g}"
 
     @property
-    def forgets(self) -> bool:
-        """Whether there are more topics than a hub keeps."""
-        return bool(self.hubs[0]["topics_most_topics"] < len(TOPICS))
+    def evicts_topics(self) -> bool:
+        """Return whether the storm uses more topics than a hub's limit."""
+        return bool(self.hubs[0]["topics_max_topics"] < len(TOPICS))
 
     @property
-    def room(self) -> int:
-        """Events that a hub keeps of each topic."""
+    def ring_events(self) -> int:
+        """Return the capacity of a hub's ring for each topic, in events."""
         return int(self.hubs[0]["topics_ring_events"])
 
 
@@ -66,39 +68,39 @@ def draw(seed: int, seconds: float) -> Plan:
     rng = random.Random(seed)
     hubs = [_hub(rng)] * rng.choice((1, 1, 2))
     programs = [
-        *(_authors(rng, f"authors{n}", rng.randrange(len(hubs)), passing=0) for n in (1, 2)),
-        _authors(rng, "passing", rng.randrange(len(hubs)), passing=3),
+        *(_publishers(rng, f"authors{n}", rng.randrange(len(hubs)), passing=0) for n in (1, 2)),
+        _publishers(rng, "passing", rng.randrange(len(hubs)), passing=3),
         *(_subscribers(rng, f"readers{n}", rng.randrange(len(hubs))) for n in (1, 2, 3, 4)),
     ]
-    gusts = _gusts(rng, seconds, [f"hub{n}" for n in range(len(hubs))], [one.name for one in programs])
+    faults = _draw_faults(rng, seconds, [f"hub{n}" for n in range(len(hubs))], [one.name for one in programs])
     hubs = [{**hub, "store_engine": "memory" if seed % 2 else "sqlite"} for hub in hubs]
-    return Plan(seed, seconds, hubs, programs, gusts)
+    return Plan(seed, seconds, hubs, programs, faults)
 
 
 def _hub(rng: random.Random) -> dict[str, Any]:
     return {
-        "limits_idle_timeout": IDLE,
+        "limits_idle_timeout": IDLE_TIMEOUT,
         "topics_ring_events": rng.choice((300, 5_000, 50_000)),
-        "topics_patience": rng.choice((0.2, 2.0)),
+        "topics_max_block": rng.choice((0.2, 2.0)),
         "topics_cpu_deliveries": rng.choice((300, 3_000, 1_500_000)),
-        "topics_most_topics": rng.choice((len(TOPICS) - 3, 1_000, 1_000, 1_000)),
+        "topics_max_topics": rng.choice((len(TOPICS) - 3, 1_000, 1_000, 1_000)),
     }
 
 
-def _authors(rng: random.Random, name: str, hub: int, *, passing: int) -> Program:
+def _publishers(rng: random.Random, name: str, hub: int, *, passing: int) -> Program:
     keys = [] if passing else [rng.randbytes(32).hex() for _ in range(2)]
     arguments = {"topics": TOPICS[: rng.choice((2, 4, 8))], "keys": keys, "passing": passing, "rate": 100}
-    return Program(name, "author", hub, arguments)
+    return Program(name, "publisher", hub, arguments)
 
 
 def _subscribers(rng: random.Random, name: str, hub: int) -> Program:
-    """Spokes with one to three readers each, whose patterns overlap."""
+    """Plan a process with two spokes, each with one to three subscriptions whose patterns overlap."""
     letters = iter("abcdefghij")
     spokes = []
     for _ in range(2):
-        gossip, room = rng.random() < 0.8, rng.choice((32, 4_096))
+        gossip, capacity = rng.random() < 0.8, rng.choice((32, 4_096))
         readers = [_reader(rng, next(letters), gossip=gossip) for _ in range(rng.randint(1, 3))]
-        spokes.append(({"subscription_events": room, "gossip": gossip}, readers))
+        spokes.append(({"subscription_events": capacity, "gossip": gossip}, readers))
     return Program(name, "subscriber", hub, {"spokes": spokes})
 
 
@@ -107,7 +109,7 @@ def _reader(rng: random.Random, name: str, *, gossip: bool) -> dict[str, Any]:
     return {
         "name": name,
         "patterns": rng.choice(([one], [one, other], ["storm.*"], [">"])),
-        "topics": [one],  # for a swarm, which has no patterns
+        "topics": [one],  # used with gossip, which allows no wildcards
         "start": rng.choice(("start", None)),
         "policy": rng.choice(("block", "block", "block", "drop_oldest", "disconnect")),
         "carrier": rng.choice(("auto", "auto", "auto", "stream", "gossip" if gossip else "auto")),
@@ -117,22 +119,27 @@ def _reader(rng: random.Random, name: str, *, gossip: bool) -> dict[str, Any]:
     }
 
 
-def _gusts(rng: random.Random, seconds: float, hubs: list[str], programs: list[str]) -> list[Gust]:
-    """One after the other begins; nobody has two at once."""
+def _draw_faults(rng: random.Random, seconds: float, hubs: list[str], programs: list[str]) -> list[Fault]:
+    """Plan about one fault a second, and never two at once for the same process."""
     free = dict.fromkeys([*hubs, *programs], 4.0)
-    gusts: list[Gust] = []
+    faults: list[Fault] = []
     at, next_kill = 4.0, 4.0
     while (at := at + rng.expovariate(1.0)) < seconds:
-        kinds: list[tuple[What, float]] = [("kill", 0.5), ("freeze", 0.5), ("freeze", 1.6 * IDLE), ("cut", 1.6 * IDLE)]
+        kinds: list[tuple[FaultKind, float]] = [
+            ("kill", 0.5),
+            ("freeze", 0.5),
+            ("freeze", 1.6 * IDLE_TIMEOUT),
+            ("cut", 1.6 * IDLE_TIMEOUT),
+        ]
         what, length = rng.choice(kinds)
-        whom = rng.choice([*hubs, *programs])
+        target = rng.choice([*hubs, *programs])
         length *= rng.uniform(0.5, 1.5)
-        if free[whom] > at or (whom in hubs and what == "cut"):
+        if free[target] > at or (target in hubs and what == "cut"):
             continue
-        if whom in hubs and what == "kill":
-            if at < next_kill or at > seconds * CALM:
+        if target in hubs and what == "kill":
+            if at < next_kill or at > seconds * HUB_KILL_PHASE:
                 continue
-            next_kill = at + HUB_KILLS_APART
-        free[whom] = at + length + 2.0
-        gusts.append(Gust(at, what, whom, length))
-    return gusts
+            next_kill = at + HUB_KILL_INTERVAL
+        free[target] = at + length + 2.0
+        faults.append(Fault(at, what, target, length))
+    return faults

@@ -1,16 +1,17 @@
-"""What each process of a storm writes down: a file of its own, a JSON object a line, each line in one write, so that what
-was said before a SIGKILL is there after it.
+"""The record files of a storm. Each process appends JSON rows to its own file, one write each, so they survive SIGKILL.
 
-Every row has ``what``, ``by`` (a process, in one of its lives) and ``at`` (seconds of the machine's monotonic clock). A *run* is
-``[topic, author, epoch, first, last, count]``: events that follow each other in a sequence, ``count`` being the author's
-own number of the first, which it put into the event. Not here: what the rows mean (judge.py).
+Every row has ``what`` (its kind), ``by`` (the process and its incarnation) and ``at`` (seconds on the machine's
+monotonic clock). A *run* is ``[topic, author, epoch, first, last, count]``: consecutive events of one sequence, where
+``count`` is the number that the publisher put into the payload of the first.
 
-| by | rows |
-|---|---|
-| author.py | ``publishing {author, topic, events, bytes}``, ``published {author, since, runs}``, ``acknowledged {author}``, ``unheard {author, error}`` |
-| subscriber.py | ``subscribe {reader, patterns, policy, start, after}``, ``told {reader}``, ``got {reader, runs}``, ``word {reader, word, lost, merged}``, ``place {reader, positions}``, ``ended {reader, word, calm, verdicts, why, error}`` |
-| weather.py | ``storm {hubs, forgets, room}``, ``killed {process}``, ``died {process, error}`` |
-"""  # noqa: E501 - a table
+* publisher.py writes ``publishing {author, topic, events, bytes}``, ``published {author, since, runs}``,
+  ``acknowledged {author}`` and ``unacknowledged {author, error}``.
+* subscriber.py writes ``subscribe {reader, patterns, policy, start, after}``, ``confirmed {reader}``,
+  ``got {reader, runs}``, ``status {reader, status, lost, merged}``, ``positions {reader, positions}`` and
+  ``ended {reader, status, calm, verdicts, why, error}``.
+* runner.py writes ``storm {hubs, evicts_topics, ring_events}``, ``fault {fault, process, seconds}``,
+  ``killed {process}`` and ``died {process, error}``.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +29,7 @@ Row = dict[str, Any]
 
 
 class Record:
-    """Writes a file of rows."""
+    """Appends a row to a record file each time it is called."""
 
     def __init__(self, path: Path) -> None:
         self._by = path.stem
@@ -39,19 +40,19 @@ class Record:
 
 
 def read(path: Path) -> list[Row]:
-    """The rows of a file; without the last one if a SIGKILL cut it."""
+    """Return the rows of a file, without a last line that SIGKILL cut short."""
     return [orjson.loads(line) for line in path.read_bytes().split(b"\n")[:-1]]
 
 
 def fold(events: Iterable[tuple[str, str, str, int, int]]) -> list[list[Any]]:
-    """Runs of events (topic, author, epoch, seq, count), in their order."""
+    """Combine consecutive events, given as ``(topic, publisher, epoch, seq, count)``, into runs."""
     runs: list[list[Any]] = []
-    for topic, author, epoch, seq, count in events:
+    for topic, publisher, epoch, seq, count in events:
         if runs:
             run = runs[-1]
             past = seq - run[3]
-            if run[:3] == [topic, author, epoch] and past == run[4] + 1 - run[3] and count == run[5] + past:
+            if run[:3] == [topic, publisher, epoch] and past == run[4] + 1 - run[3] and count == run[5] + past:
                 run[4] = seq
                 continue
-        runs.append([topic, author, epoch, seq, seq, count])
+        runs.append([topic, publisher, epoch, seq, seq, count])
     return runs

@@ -1,5 +1,7 @@
-"""A hub that takes smaller frames than its spokes may send: they are told, so that nobody connects again for ever. What
-was numbered before is given up, and said so to its author and to its subscribers."""
+"""A hub whose frame limit is below its spokes' default: spokes adopt it instead of reconnecting forever.
+
+Oversized events that were published earlier are discarded, and both publisher and subscribers are told.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,7 @@ LIMIT = 16_384
 SMALL = {"max_frame_bytes": LIMIT}
 
 
-async def test_a_spoke_refuses_what_its_hub_does_not_take() -> None:
+async def test_a_spoke_refuses_messages_above_the_hubs_limit() -> None:
     async def echo(text: str) -> str:
         return text * 2
 
@@ -43,44 +45,44 @@ async def test_a_spoke_refuses_what_its_hub_does_not_take() -> None:
             await one.call("t.fail", {"text": "é" * 100})
         assert await one.publish("a", 1)
         await one.flush(PATIENCE)
-        assert (await anext(events)).seq == 1, "what was refused took no number"
+        assert (await anext(events)).seq == 1, "a refused event uses no sequence number"
         assert [spoke.counts()["connects"] for spoke in (one, two, server)] == [1, 1, 1]
 
 
 @pytest.mark.parametrize("smallest", [4_096])
-async def test_a_hub_with_the_smallest_limit_greets_and_answers(smallest: int) -> None:
+async def test_a_hub_with_the_smallest_limit_registers_and_serves_calls(smallest: int) -> None:
     async with a_hub(limits={"max_frame_bytes": smallest}) as hub, spokes(hub.ticket, "one") as (one,):
         assert (await one.call("hub.spokes"))[0]["name"] == "one"
 
 
-async def test_what_was_numbered_before_the_hub_became_smaller_ends_with_a_word_to_everybody(tmp_path: Path) -> None:
+async def test_events_above_a_lowered_limit_are_reported_to_publisher_and_subscriber(tmp_path: Path) -> None:
     async with (
         hub_process(tmp_path) as (first, ready),
-        spokes(ready["ticket"], "author", "reader") as (author, reader),
-        reader.subscribe("a") as events,
+        spokes(ready["ticket"], "publisher", "subscriber") as (publisher, subscriber),
+        subscriber.subscribe("a") as events,
     ):
-        await reader.call("hub.topics")
-        await author.publish("a", 1)
+        await subscriber.call("hub.topics")
+        await publisher.publish("a", 1)
         assert details(await take(events, 1)) == [1]
         first.terminate()
         await first.wait()
-        await until(lambda: not author.connected and not reader.connected)
+        await until(lambda: not publisher.connected and not subscriber.connected)
         for number in (2, 3, 4, 5):
-            await author.publish("a", number if number % 2 else [number, "x" * LIMIT])
-        flushing = asyncio.create_task(author.flush(PATIENCE))
+            await publisher.publish("a", number if number % 2 else [number, "x" * LIMIT])
+        flushing = asyncio.create_task(publisher.flush(PATIENCE))
         async with hub_process(tmp_path, limits__max_frame_bytes=LIMIT) as (_, again):
             assert again["ticket"] == ready["ticket"]
-            with pytest.raises(EventTooLarge, match=rf"event 2 \(and 1 more\).*takes {LIMIT}.*given up"):
+            with pytest.raises(EventTooLarge, match=rf"event 2 \(and 1 more\).*limit is {LIMIT}.*discarded"):
                 await flushing
-            assert author.counts()["given_up"] == 2
-            await author.flush(PATIENCE)  # the rest is acknowledged, and it is told once
+            assert publisher.counts()["given_up"] == 2
+            await publisher.flush(PATIENCE)  # the rest is acknowledged, and the error is raised only once
             assert details(await take(events, 2)) == [3, 5]
             assert events.verdict == "lost([2, 2], [4, 4])"
             with pytest.raises(EventTooLarge):
-                await author.publish("a", "x" * LIMIT)
-            await author.publish("a", 6)
+                await publisher.publish("a", "x" * LIMIT)
+            await publisher.publish("a", 6)
             assert details(await take(events, 1)) == [6]
-            assert author.counts()["connects"] == reader.counts()["connects"] == 2
+            assert publisher.counts()["connects"] == subscriber.counts()["connects"] == 2
 
 
 async def test_a_larger_hub_does_not_raise_a_spokes_own_limit() -> None:

@@ -74,7 +74,7 @@ async def test_a_spoke_with_a_limit_of_its_own_keeps_its_connection_when_a_large
         a_hub(data=tmp_path, **CONFIG) as hub,
         serving(hub.ticket, "server", options=replace(FAST, max_frame_bytes=65_536), t__length=length) as server,
         spokes(hub.ticket, "client") as (client,),
-        server.subscribe("jobs", name="workers", since="start") as jobs,
+        server.subscribe("jobs", group="workers", since="start") as jobs,
     ):
         assert await client.call("t.length", {"text": LARGE}) == len(LARGE)
         await client.publish("jobs", LARGE)
