@@ -42,7 +42,7 @@ FAULTS: Final[dict[tuple[str, str], tuple[object, str, Any]]] = {
     ("ring", "pauses-forgotten"): (ring.Ring, "pause", lambda *_: None),
     ("sequence", "losses-forgotten"): (tracker, "add_range", lambda *_: None),
     ("access", "all-match"): (patterns, "matches", lambda _one, _pattern: True),
-    ("tickets", "unchecked"): (ticket, "_fault", lambda *_: None),
+    ("tickets", "unchecked"): (ticket, "_find_problem", lambda *_: None),
     ("hub", "left-in-the-rings"): (LaggingSubscribers, "on_disconnected", lambda *_: None),
     ("hub", "unlimited"): (NodeLimits, "filter_subscriptions", lambda _limits, _session, requested: requested),
     ("groups", "always-online"): (PresenceTracker, "on_disconnected", lambda *_: None),
