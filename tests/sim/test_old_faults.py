@@ -50,6 +50,8 @@ RARE = {
     ),
 }
 """Special scenarios for the bugs that only one in several hundred generated scenarios would show."""
+CRASHES = {"an_ended_subscription_resumes_after_its_pause": "KeyError: "}
+"""Bugs whose symptom is an exception in the spoke, rather than a `Failure` from the checker."""
 
 
 @pytest.mark.parametrize("name", FOUND)
@@ -57,6 +59,6 @@ def test_an_old_fault_is_found(name: str, monkeypatch: pytest.MonkeyPatch) -> No
     FOUND[name](monkeypatch)
     scenarios = map(RARE.get(name, draw), SEEDS)
     scenario, failure = next(((one, text) for one in scenarios if (text := find_failure(one))), (None, ""))
-    assert failure.startswith("Failure: "), "the checker found it, not an unrelated exception"
+    assert failure.startswith(CRASHES.get(name, "Failure: ")), "the bug was found, not an unrelated exception"
     monkeypatch.undo()
     assert find_failure(scenario) is None, "the scenario passes without the bug"
