@@ -140,7 +140,7 @@ class RedisChannels:
             await asyncio.sleep(PING_INTERVAL)
             silent, received = received == self._received, self._received
             if silent and pinged:
-                raise TimeoutError(f"it has said nothing for {PING_INTERVAL:g} s after a PING")
+                raise TimeoutError(f"it has not responded for {PING_INTERVAL:g} s after a PING")
             if pinged := silent:
                 await self._server.send(self._subscriber, [("PING",)])
 

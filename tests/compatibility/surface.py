@@ -179,8 +179,8 @@ async def metrics(address):
 
 def _declared_labels(family):
     """Return the label names of a family from prometheus_client or from broker.monitoring.exposition."""
-    if hasattr(family, "_label"):
-        return [family._label]
+    if label := getattr(family, "_label", None):
+        return [label]
     return getattr(family, "_labelnames", getattr(family, "_names", ()))
 
 

@@ -117,9 +117,9 @@ async def _refused(ticket: str, options: SpokeOptions) -> None:
 async def test_an_unusable_relay_fails_the_connect_with_a_reason(rig: RelayRig, tmp_path: Path) -> None:
     other = RelayRig(tmp_path / "other")
     async with rig.relay() as relay, rig.hub(relay.url) as hub:
-        with pytest.raises(ConnectError, match="certificate is signed by nobody who is believed here"):
+        with pytest.raises(ConnectError, match="certificate is not signed by a trusted authority"):
             await _refused(relay_only_ticket(hub), other.relay_only_options)
-        with pytest.raises(ConnectError, match="certificate is signed by nobody who is believed here"):
+        with pytest.raises(ConnectError, match="certificate is not signed by a trusted authority"):
             await _refused(relay_only_ticket(hub), replace(FAST, bind="[::1]:0"))
         ticket = Ticket.decode(hub.ticket)
         with socket.socket() as not_listening:

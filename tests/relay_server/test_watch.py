@@ -196,7 +196,7 @@ async def test_an_untrusted_relay_certificate_is_reported_in_the_log_and_by_read
         )
         status, body = await get_readyz(hub)
         assert status == 503
-        assert "its certificate is signed by nobody who is believed here" in body["reason"]
+        assert "its certificate is not signed by a trusted authority" in body["reason"]
         assert "not reachable through the relay" in caplog.text
 
 

@@ -201,7 +201,7 @@ class TestTargetsOfOneServer:
                     target.dispatch_event(Event("t"))
                 [close] = await closes.wait_for()
                 assert (
-                    "no answer within 0.2 s" if publishes else "it has said nothing for 0.2 s"
+                    "no answer within 0.2 s" if publishes else "it has not responded for 0.2 s"
                 ) in close.detail.reason
             finally:
                 os.kill(process, signal.SIGCONT)

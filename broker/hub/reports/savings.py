@@ -151,7 +151,9 @@ class GossipSavings(Component, Collector):
             row[0] += len(state.fan_out_set) + lagging - sum(hub in state.fan_out_set for hub in hubs)
             row[1] += len(state.gossip_subscribers) - len(hubs & state.gossip_subscribers)
         family = GaugeMetricFamily(
-            "broker_topic_subscribers", "Connected subscribers, by what serves them.", labels=("topic", "carrier")
+            "broker_topic_subscribers",
+            "Connected subscribers of each topic, by delivery mode (the label carrier).",
+            labels=("topic", "carrier"),
         )
         for label, (by_stream, by_gossip) in counts.items():
             family.add_metric((label, "stream"), by_stream)

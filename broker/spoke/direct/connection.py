@@ -322,7 +322,7 @@ class DirectLink:
 
     def _on_peer_error(self, detail: Any) -> None:
         message = HubError.read_leniently(detail).message[:300]
-        log.warning("%s says: %s", self.node_id[:10], message)
+        log.warning("%s reported an error: %s", self.node_id[:10], message)
         self._owner.on_peer_error(self.node_id, message)
 
     # The connection.

@@ -28,8 +28,7 @@ use crate::wire::token;
 /// The time allowed for diagnosing a relay after a failed probe.
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(2);
 
-const UNTRUSTED_CERTIFICATE: &str =
-    "its certificate is signed by nobody who is believed here; relay_ca (--relay-ca) names who is";
+const UNTRUSTED_CERTIFICATE: &str = "its certificate is not signed by a trusted authority; give the authority's PEM file as relay_ca (--relay-ca)";
 
 /// How long the probed endpoint waits for the prober to close the connection.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -177,7 +176,7 @@ impl Prober {
             Err(_) => (
                 "unreachable",
                 format!(
-                    "it takes the connection and says nothing for {} s",
+                    "it accepts the connection but does not respond for {} s",
                     DIAGNOSIS_TIMEOUT.as_secs()
                 ),
             ),
@@ -192,7 +191,7 @@ fn describe_error(error: &str) -> String {
         ("BadSignature", UNTRUSTED_CERTIFICATE), // signed by a different authority with the same name
         (
             "NotValidForName",
-            "its certificate is for another name than its URL's",
+            "its certificate does not match the host name in its URL",
         ),
         ("Expired", "its certificate has expired"),
         (
