@@ -29,9 +29,9 @@ from broker import _gossip_ext as ext
 from broker.config import Table, split_address
 from broker.config.values import HttpAddress, NodeId, UdpAddress
 from broker.errors import ConfigError
-from broker.keys import Watched
 from broker.monitoring.http import serve_http
 from broker.protocol.values import as_utf8
+from broker.runtime.files import FileWatcher
 from broker.runtime.loop import run_network
 from broker.version import VERSION
 
@@ -203,7 +203,7 @@ def _start_relay(config: RelayConfig, certificate: _CertificateFiles, allow_list
         raise ConfigError(f"{getattr(config, name)}: {text}", key=name) from None
 
 
-class _CertificateFiles(Watched):
+class _CertificateFiles(FileWatcher):
     """The relay's certificate and key files, watched for changes."""
 
     def __init__(self, config: RelayConfig) -> None:
@@ -217,7 +217,7 @@ class _CertificateFiles(Watched):
         return _read_file(self._cert, "tls_cert"), _read_file(self._key, "tls_key")
 
 
-class _AllowList(Watched):
+class _AllowList(FileWatcher):
     """The NodeIds that may use the relay: those in the configuration, plus those in the watched allow file."""
 
     def __init__(self, config: RelayConfig) -> None:

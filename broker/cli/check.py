@@ -13,7 +13,7 @@ from broker.cli.output import dumps, table
 from broker.config import ENVIRONMENT_PREFIX, HubConfig, KeyDescription, Table, describe_keys, load
 from broker.discovery.relays import read_authorities
 from broker.errors import UsageError
-from broker.keys import load as read_identity
+from broker.runtime.identity import load as read_identity
 
 __all__ = ["check"]
 

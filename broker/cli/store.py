@@ -18,7 +18,8 @@ from rich.console import Console
 from broker.cli.options import Json
 from broker.cli.output import dumps, print_stderr, table
 from broker.errors import ConfigError, StoreError, UsageError
-from broker.keys import claim_data_dir, read_state, sync_directory
+from broker.hub.data_dir import claim_data_dir, read_state
+from broker.runtime.files import sync_directory
 
 if TYPE_CHECKING:
     from broker.hub.store import StoreState, TopicRow

@@ -18,8 +18,8 @@ from typing import Any, Final
 import orjson
 
 from broker.errors import TicketError
-from broker.keys import write_atomically
 from broker.protocol.ticket import Ticket
+from broker.runtime.files import write_atomically
 
 __all__ = ["MOST_ADDRS", "MOST_PEERS", "AddressBook"]
 

@@ -18,9 +18,10 @@ import orjson
 
 from broker import _gossip_ext as ext
 from broker.errors import ConfigError, TicketError
-from broker.keys import check_node_ids, load_or_create, save, write_atomically
 from broker.protocol.access.bans import MAX_VERSION
 from broker.protocol.ticket import Ticket
+from broker.runtime.files import write_atomically
+from broker.runtime.identity import check_node_ids, load_or_create, save
 
 __all__ = ["Cluster", "parse_address"]
 

@@ -27,6 +27,15 @@ from broker.errors import BindError, ConfigError, TicketError, Unreachable
 from broker.hub.addresses import resolve_addresses, watch_addresses
 from broker.hub.cluster.joining import join_cluster
 from broker.hub.cluster_state import Cluster
+from broker.hub.data_dir import (
+    HubState,
+    admin_key_path,
+    claim_data_dir,
+    claim_node_id,
+    key_path,
+    read_state,
+    write_state,
+)
 from broker.hub.metrics.metrics import HubGauges, HubMetrics
 from broker.hub.relay_watch import RelayWatch
 from broker.hub.replication.coordination import replicating
@@ -37,18 +46,6 @@ from broker.hub.store.opening import open_store, wait_until_stored
 from broker.hub.store.redis import GROUP_RECORDS, RedisStore
 from broker.hub.web import Web
 from broker.hub.wiring import HubRouter
-from broker.keys import (
-    HubState,
-    admin_key_path,
-    claim_data_dir,
-    claim_node_id,
-    key_path,
-    load,
-    load_or_create,
-    read_state,
-    write_atomically,
-    write_state,
-)
 from broker.monitoring.extension import RTT_BUCKETS
 from broker.monitoring.http import serve_http
 from broker.monitoring.process import watch_loop_lag
@@ -57,6 +54,8 @@ from broker.protocol.ticket import MESSAGE_BYTES, Ticket
 from broker.protocol.url import HubUrl
 from broker.runtime.clock import SystemClock
 from broker.runtime.ffi import attach
+from broker.runtime.files import write_atomically
+from broker.runtime.identity import load, load_or_create
 from broker.transport.both import Both
 from broker.version import VERSION
 

@@ -27,6 +27,7 @@ from broker.hub.cluster_state import Cluster
 from broker.hub.component import Component, Scheduler
 from broker.hub.console.health import Health
 from broker.hub.console.watch import ConsoleWatch
+from broker.hub.data_dir import HubState
 from broker.hub.gossip.messages import OpenBatch, SwarmMessages
 from broker.hub.gossip.swarms import SwarmManager
 from broker.hub.gossip.throttle import IngressThrottle
@@ -54,7 +55,6 @@ from broker.hub.topics.datagrams import DatagramForwarder
 from broker.hub.topics.messages import TopicMessages
 from broker.hub.topics.topics import Topics
 from broker.hub.topics.watermarks import Watermarks
-from broker.keys import HubState
 from broker.protocol.calls.table import CallLimits, CallTable
 from broker.protocol.ticket import Ticket
 from broker.protocol.topics.patterns import SubscriptionTable

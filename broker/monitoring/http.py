@@ -21,8 +21,8 @@ from prometheus_client import CollectorRegistry
 
 from broker.config.values import join_address, split_address
 from broker.errors import BindError, ConfigError
-from broker.keys import Watched
 from broker.monitoring.exposition import content_type, encode
+from broker.runtime.files import FileWatcher
 
 __all__ = ["Certificate", "serve_http"]
 
@@ -54,7 +54,7 @@ Above it, blocking the event loop costs more than a thread does. A typical scrap
 NO_STORE: Final = {"Cache-Control": "no-store"}
 
 
-class Certificate(Watched):
+class Certificate(FileWatcher):
     """A TLS certificate and its key, reloaded when their files change. New connections use the renewed certificate."""
 
     def __init__(self, cert: Path, key: Path) -> None:

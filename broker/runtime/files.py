@@ -1,13 +1,17 @@
-"""Reads files that a user names, with a size limit: a wrong path to something huge must not exhaust memory."""
+"""File helpers: reading with a size limit, atomic and durable writes, and noticing that a file was replaced."""
 
 from __future__ import annotations
 
+import contextlib
 import errno
+import os
+import secrets
+from pathlib import Path
 from typing import IO, Final
 
 from broker.protocol.wire import MAX_HUB_FRAME_BYTES
 
-__all__ = ["MAX_FILE_BYTES", "read_whole"]
+__all__ = ["MAX_FILE_BYTES", "FileWatcher", "read_whole", "sync_directory", "write_atomically"]
 
 MAX_FILE_BYTES: Final = 2 * MAX_HUB_FRAME_BYTES
 """Twice the largest frame that a hub can be configured to accept, which leaves room for indentation."""
@@ -28,3 +32,77 @@ def read_whole(file: IO[bytes]) -> bytes:
             raise OSError(errno.EFBIG, f"it is larger than {MAX_FILE_BYTES >> 20} MiB")
         chunks.append(chunk)
     return b"".join(chunks)
+
+
+def write_atomically(path: Path, content: bytes, *, mode: int = 0o644, overwrite: bool = True) -> None:
+    """Replace a file so that readers see the old content or the new, never a part, even after a power cut.
+
+    Args:
+        path: The file to write.
+        content: Its new content.
+        mode: The file's permissions, before the umask is applied.
+        overwrite: Whether an existing file may be replaced.
+
+    Raises:
+        FileExistsError: The file exists and ``overwrite`` is False.
+        OSError: The file cannot be written.
+    """
+    temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
+    fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
+    try:
+        with open(fd, "wb") as file:
+            _write_through(file.fileno(), content)
+        if overwrite:
+            temporary.replace(path)
+        else:
+            path.hardlink_to(temporary)
+        sync_directory(path.parent)
+    finally:
+        with contextlib.suppress(OSError):
+            temporary.unlink()
+
+
+def sync_directory(directory: Path) -> None:
+    """Flush a directory to disk, so that files created or renamed in it survive a power cut.
+
+    Network shares and some disks do not support this and answer EINVAL, which is ignored.
+    """
+    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        os.fsync(fd)
+    except OSError as error:
+        if error.errno != errno.EINVAL:
+            raise
+    finally:
+        os.close(fd)
+
+
+def _write_through(fd: int, content: bytes) -> None:
+    rest = memoryview(content)
+    while rest:
+        rest = rest[os.write(fd, rest) :]
+    os.fsync(fd)
+
+
+class FileWatcher:
+    """Detects that any of some files was modified, replaced or removed, by polling their metadata."""
+
+    def __init__(self, *paths: Path | None) -> None:
+        self._paths = [path for path in paths if path is not None]
+        self._seen = self._stamps()
+
+    def changed(self) -> bool:
+        """Return whether any of the watched files has changed since the previous call."""
+        before, self._seen = self._seen, self._stamps()
+        return before != self._seen
+
+    def _stamps(self) -> list[tuple[int, int, int] | None]:
+        return [_stamp(path) for path in self._paths]
+
+
+def _stamp(path: Path) -> tuple[int, int, int] | None:
+    try:
+        status = path.stat()
+    except OSError:
+        return None
+    return status.st_mtime_ns, status.st_size, status.st_ino

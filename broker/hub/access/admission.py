@@ -25,12 +25,14 @@ import orjson
 from broker.config import HubConfig, scope_name
 from broker.errors import ConfigError, ExecutionFailed, ValidationFailed
 from broker.hub.component import Component
-from broker.keys import admin_key_path, check_node_ids, write_atomically
+from broker.hub.data_dir import admin_key_path
 from broker.protocol.access import bans
 from broker.protocol.access.bans import Bans
 from broker.protocol.access.policy import ADMIN, MAX_ENTRIES, Permissions, Policy, Scope
 from broker.protocol.wire import CLUSTER_SCOPE
 from broker.runtime.clock import Alarm, Clock
+from broker.runtime.files import write_atomically
+from broker.runtime.identity import check_node_ids
 from broker.transport import Transport
 
 __all__ = ["Admission", "AdmissionState", "Invite", "read_admissions"]

@@ -15,9 +15,9 @@ import orjson
 from pydantic import ValidationError
 
 from broker.errors import TopicError
-from broker.keys import write_atomically
 from broker.protocol.topics.patterns import check_pattern
 from broker.protocol.values import describe_validation_error, type_adapter
+from broker.runtime.files import write_atomically
 
 __all__ = ["ROSTER_FILE", "Roster", "RosterFile", "Subscriber"]
 

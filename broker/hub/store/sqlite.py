@@ -21,7 +21,7 @@ import orjson
 from broker.hub.store import SequenceRow, StoredRun, StoreError, StoreState, TopicRow, WriteBatch, pack, unpack
 from broker.hub.store.damage import copy_intact_rows, intact_runs, is_corrupt, is_damage
 from broker.hub.store.memory import take_bytes
-from broker.keys import sync_directory
+from broker.runtime.files import sync_directory
 
 __all__ = ["FILE", "FORMAT", "SqliteStore"]
 

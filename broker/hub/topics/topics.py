@@ -15,6 +15,7 @@ from broker.config import HubConfig
 from broker.errors import TopicError
 from broker.hub.cluster_state import Cluster
 from broker.hub.component import Component, Scheduler
+from broker.hub.data_dir import HubState
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
@@ -31,7 +32,6 @@ from broker.hub.topics.resends import Resends
 from broker.hub.topics.reservations import Reservations
 from broker.hub.topics.state import IngressHandler, TopicState, head_frames, lost_frame
 from broker.hub.topics.watermarks import StartPosition, Watermarks
-from broker.keys import HubState
 from broker.protocol.calls.table import HUB
 from broker.protocol.codec import encode
 from broker.protocol.messages import ProgressMessage

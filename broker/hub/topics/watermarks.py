@@ -19,13 +19,13 @@ from collections.abc import Mapping, Sequence
 from random import Random
 from typing import Any, Final, NamedTuple
 
+from broker.hub.data_dir import HubState
 from broker.hub.store import INCARNATION_RECORD
 from broker.hub.store.topic_store import TopicStore
 from broker.hub.topics.inherited import InheritedHistory, UnknownHistory
 from broker.hub.topics.lagging import LaggingSubscribers
 from broker.hub.topics.registry import TopicRegistry
 from broker.hub.topics.state import TopicState
-from broker.keys import HubState
 from broker.protocol.chunks import MORE, split_message
 from broker.protocol.codec import encode
 from broker.protocol.groups.group import KIND as GROUP_RECORDS

@@ -1,0 +1,143 @@
+"""Reads and writes key files, each of which holds the private key of one NodeId. `broker.keys` exports these functions.
+
+A key file that other users can read is refused, because whoever reads it can act as that NodeId.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import secrets
+import stat
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
+
+from broker import _gossip_ext as ext
+from broker.errors import KeyFileError
+from broker.protocol.access.login import secret_of
+from broker.protocol.values import as_utf8
+from broker.runtime.files import write_atomically
+
+__all__ = ["check_node_ids", "create", "load", "load_or_create", "save"]
+
+SECRET_BYTES: Final = 32
+MAX_FILE_BYTES: Final = 1_024
+"""The most bytes read from a key file. A valid one has 65, so a wrong path to a large file is detected quickly."""
+
+
+def load(path: Path) -> bytes:
+    """Read the private key from a key file.
+
+    Args:
+        path: A file written by `create` or ``broker key new``, or one that contains a token.
+
+    Returns:
+        The 32 secret bytes, for the ``secret`` argument of a spoke.
+
+    Raises:
+        KeyFileError: The file is missing, malformed, or accessible to other users.
+    """
+    try:
+        # O_NONBLOCK: a FIFO would block here before it can be refused.
+        fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
+    except FileNotFoundError:
+        raise KeyFileError(f"no identity file at {path}\nmake one with `broker key new {path}`") from None
+    except OSError as error:
+        raise KeyFileError(f"the identity file {path} cannot be read: {error.strerror}") from None
+    try:
+        _check_mode(path, os.fstat(fd).st_mode)
+        return _parse(path, os.read(fd, MAX_FILE_BYTES))
+    finally:
+        os.close(fd)
+
+
+def _check_mode(path: Path, mode: int) -> None:
+    if not stat.S_ISREG(mode):
+        raise KeyFileError(f"the identity file {path} is not a regular file")
+    if mode & 0o077:
+        raise KeyFileError(
+            f"other users can access the identity file {path} (mode {stat.S_IMODE(mode):04o}), so it is refused\n"
+            f"restrict it with `chmod 600 {path}`; if anyone else may have read it, create a new one"
+        )
+
+
+def _parse(path: Path, content: bytes) -> bytes:
+    text = as_utf8(content).strip()
+    if not text:
+        raise KeyFileError(f"the identity file {path} is empty\nmake a new one with `broker key new --force {path}`")
+    with contextlib.suppress(ValueError):
+        return secret_of(text.split()[0].decode())  # `broker key token` prints the NodeId after it
+    if not re.fullmatch(rb"[0-9a-fA-F]{64}", text):
+        raise KeyFileError(f"{path} is not an identity file: it must be one line of 64 hex digits, or a token")
+    return bytes.fromhex(text.decode())
+
+
+def create(path: Path, overwrite: bool = False) -> bytes:
+    """Generate a private key and write it to a new key file with mode 0600.
+
+    Args:
+        path: The file to create.
+        overwrite: Whether to replace an existing file, whose NodeId is then lost.
+
+    Returns:
+        The 32 secret bytes.
+
+    Raises:
+        KeyFileError: The file exists and ``overwrite`` is not set, or it cannot be written.
+    """
+    secret = secrets.token_bytes(SECRET_BYTES)
+    try:
+        write_atomically(path, _encode(secret), mode=0o600, overwrite=overwrite)
+    except FileExistsError:
+        raise KeyFileError(f"{path} already exists\nuse --force to replace it, which loses its NodeId") from None
+    except OSError as error:
+        raise KeyFileError(f"the identity file {path} cannot be made: {error.strerror}") from None
+    return secret
+
+
+def load_or_create(path: Path) -> bytes:
+    """Read the private key from a key file, creating the file first if it does not exist.
+
+    Returns:
+        The 32 secret bytes.
+
+    Raises:
+        KeyFileError: The file is invalid or cannot be created.
+    """
+    if not path.exists():
+        try:
+            return create(path)
+        except KeyFileError:
+            if not path.exists():  # otherwise another process has just created it
+                raise
+    return load(path)
+
+
+def save(path: Path, secret: bytes) -> None:
+    """Write an existing private key to a key file with mode 0600, replacing the file's content.
+
+    Raises:
+        KeyFileError: The file cannot be written.
+    """
+    try:
+        write_atomically(path, _encode(secret), mode=0o600)
+    except OSError as error:
+        raise KeyFileError(f"the identity file {path} cannot be made: {error.strerror}") from None
+
+
+def _encode(secret: bytes) -> bytes:
+    return secret.hex().encode() + b"\n"
+
+
+def check_node_ids(node_ids: Iterable[str]) -> None:
+    """Check that strings read from a file are valid NodeIds. About half of all 64-digit hex strings are not Ed25519
+    keys.
+
+    Raises:
+        ValueError: One of them is not a valid NodeId.
+    """
+    for node_id in node_ids:
+        if not ext.is_node_id(node_id):
+            raise ValueError(f"{node_id} is not a NodeId: no key has these digits")
