@@ -21,7 +21,7 @@ import psutil
 
 from broker.errors import UsageError
 from broker.lab.deployment import Deployment
-from broker.lab.fleet import Fleet, FleetError, SubscriberReport
+from broker.lab.fleet import Fleet, FleetError, FleetSubscriberReport
 from broker.lab.wan import HUB, PUBLISHER, Firewall, address, check_requirements, spoke_hosts
 
 __all__ = ["ERRORS", "ROWS", "SYSTEMS", "Case", "Plan", "check", "count_errors", "measure", "summarise"]
@@ -147,7 +147,7 @@ async def _run(case: Case, row: Scenario, parent: Path, seed: int) -> list[Figur
             return bursts
 
 
-async def _reports(fleets: Sequence[Fleet]) -> list[SubscriberReport]:
+async def _reports(fleets: Sequence[Fleet]) -> list[FleetSubscriberReport]:
     return [report for fleet in fleets for report in (await fleet.report()).values()]
 
 
@@ -193,7 +193,7 @@ async def _burst(lab: Deployment, publisher: Fleet, fleets: Sequence[Fleet], row
     }
 
 
-def count_errors(reports: Sequence[SubscriberReport], numbers: Sequence[int]) -> dict[str, int]:
+def count_errors(reports: Sequence[FleetSubscriberReport], numbers: Sequence[int]) -> dict[str, int]:
     """Count the deviations from exactly once and in order. A fault is an event that is out of order or unexpected."""
     expected = set(numbers)
     return {

@@ -18,7 +18,7 @@ from broker.runtime.ffi import Handler, SwarmHandler
 from broker.spoke import Spoke, SpokeOptions
 from broker.spoke.link.network import BoundTransport
 from broker.spoke.options import transport_frame_limit
-from broker.transport.memory import Network
+from broker.transport.memory import MemoryNetwork
 
 __all__ = ["in_memory"]
 
@@ -50,7 +50,7 @@ async def in_memory(*services: Spoke) -> AsyncIterator[Spoke]:
     Yields:
         One more connected spoke, with which the test calls operations, publishes and subscribes.
     """
-    network, rng, key = Network(), SystemRandom(), ext.generate_secret()
+    network, rng, key = MemoryNetwork(), SystemRandom(), ext.generate_secret()
     hub = network.transport(ext.node_id(key), open=True)
 
     def bind(

@@ -20,12 +20,12 @@ from broker.protocol.wire import CloseCode
 from broker.runtime.ffi import attach
 from broker.spoke import Subscription
 
-PATIENCE = 20.0
+TIMEOUT = 20.0
 """Seconds after which a waiting test fails. The value is generous, because the machine may be busy."""
 
-POLL = 0.005
+POLL_INTERVAL = 0.005
 
-NO_KEY = "02" + "0" * 62
+INVALID_NODE_ID = "02" + "0" * 62
 """A string that has the format of a NodeId but is not a valid public key."""
 
 FAST = SpokeOptions(backoff_first=0.01, backoff_most=0.05)
@@ -49,7 +49,7 @@ async def serving(
         app.operation(id.replace("__", "."))(function)
     app.start(ticket)
     try:
-        await app.wait_connected(PATIENCE)
+        await app.wait_connected(TIMEOUT)
         yield app
     finally:
         await app.close()
@@ -60,16 +60,16 @@ async def spokes(ticket: str, *names: str, options: SpokeOptions = FAST) -> Asyn
     """Connect one spoke for each name, and close them all on exit."""
     async with AsyncExitStack() as stack:
         yield [
-            await stack.enter_async_context(connect(ticket, name=name, options=options, timeout=PATIENCE))
+            await stack.enter_async_context(connect(ticket, name=name, options=options, timeout=TIMEOUT))
             for name in names
         ]
 
 
-async def until(true: Callable[[], Any], patience: float = PATIENCE) -> None:
+async def until(condition: Callable[[], Any], timeout: float = TIMEOUT) -> None:
     """Poll until a condition holds. Raise TimeoutError if it does not within the given number of seconds."""
-    async with asyncio.timeout(patience):
-        while not true():  # noqa: ASYNC110 - there is no event for it
-            await asyncio.sleep(POLL)
+    async with asyncio.timeout(timeout):
+        while not condition():  # noqa: ASYNC110 - there is no event for it
+            await asyncio.sleep(POLL_INTERVAL)
 
 
 def conn_of(hub: Hub, name: str) -> int:
@@ -95,7 +95,7 @@ def not_reading(spoke: Spoke) -> Iterator[None]:
         attach(link.endpoint, link, spoke._swarms)
 
 
-class Numbers:
+class MetricValues:
     """A snapshot of a hub's metrics. Call it with a metric's name, without ``broker_``, to read a value."""
 
     def __init__(self, hub: Hub) -> None:
@@ -134,19 +134,19 @@ class Peer:
         """Dial the hub, register, and wait for the hub's registration."""
         await self.dial(ticket)
         rows = [{"id": id, "kind": kind} for id in operations]
-        self.say("hub.register", {"name": name, "operations": rows, "protocol": 1})
-        await self.hears("hub.register")
+        self.send("hub.register", {"name": name, "operations": rows, "protocol": 1})
+        await self.receive("hub.register")
         if not self._drains:
             self._detach()
 
-    def say(self, type: str, detail: Any, **others: Any) -> None:
-        self.raw(orjson.dumps({"type": type, "detail": detail, **others}))
+    def send(self, type: str, detail: Any, **others: Any) -> None:
+        self.send_frames(orjson.dumps({"type": type, "detail": detail, **others}))
 
-    def raw(self, *payloads: bytes, lane: int = ext.CALLS) -> bool:
+    def send_frames(self, *payloads: bytes, lane: int = ext.CALLS) -> bool:
         assert self.conn is not None
         return self.endpoint.send(self.conn, list(payloads), lane)
 
-    async def hears(self, type: str, **fields: Any) -> dict[str, Any]:
+    async def receive(self, type: str, **fields: Any) -> dict[str, Any]:
         """Wait for a message of this type whose detail has these fields, remove it from ``received``, and return its
         detail."""
         found: list[dict[str, Any]] = []
@@ -165,7 +165,7 @@ class Peer:
         detail: dict[str, Any] = found[0]["detail"]
         return detail
 
-    async def end(self) -> tuple[int | None, str]:
+    async def wait_closed(self) -> tuple[int | None, str]:
         """Wait until the connection is closed, and return the close code and reason."""
         await self._until(lambda: self.ended is not None)
         assert self.ended is not None
@@ -183,7 +183,7 @@ class Peer:
         self.endpoint.close()
 
     async def _until(self, true: Callable[[], bool]) -> None:
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             while not true():
                 await self._change.wait()
 
@@ -227,7 +227,7 @@ async def a_peer(ticket: str, *, hello: bool = True, drains: bool = True, **opti
 
 async def take(events: Subscription, count: int) -> list[Event]:
     """Return the next ``count`` events of a subscription, or raise TimeoutError."""
-    async with asyncio.timeout(PATIENCE):
+    async with asyncio.timeout(TIMEOUT):
         return [await anext(events) for _ in range(count)]
 
 

@@ -74,7 +74,7 @@ def invite(
     """Create a single-use invite: a ticket that admits the first NodeId that connects with it."""
     names = [name.strip() for text in scopes or () for name in text.split(",") if name.strip()]
     try:
-        page = None if web is None else HubUrl.read(web)
+        page = None if web is None else HubUrl.parse(web)
     except ValueError as error:
         raise UsageError(f"--web must be a hub's URL, such as https://hub.example.org: {error}") from None
     return run(_invite(common, ticket, page, {"scopes": names} | ({} if ttl is None else {"ttl": ttl})))
@@ -88,7 +88,7 @@ async def _invite(common: ClientOptions, ticket: str, page: HubUrl | None, input
         print_stderr(logging.WARNING, [f"warning: {warning}"])
     shown = answer["ticket"]
     if page is not None:
-        shown = answer["link"] = page.link(Ticket.decode(shown).secret or "")
+        shown = answer["link"] = page.invite_link(Ticket.decode(shown).secret or "")
     if common.json:
         await writer.json(answer)
     elif not writer.terminal:

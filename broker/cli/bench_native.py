@@ -13,7 +13,7 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from broker import _gossip_ext as ext
-from broker.discovery.relays import read_authorities, way
+from broker.discovery.relays import plan_endpoint, read_authorities
 from broker.errors import ConnectionLost, Unreachable
 from broker.protocol.codec import decode, encode
 from broker.protocol.ticket import Ticket
@@ -104,7 +104,7 @@ async def native_reader(
     """Connect a benchmark subscriber that counts events in Rust, with an endpoint of its own, and yield it once it is
     subscribed to ``topic``."""
     hub = Ticket.decode(ticket)
-    address, relays = way(hub, options.relays)
+    address, relays = plan_endpoint(hub, options.relays)
     endpoint = ext.Endpoint.bind(
         ext.generate_secret(), bind=address, relay_urls=relays, relay_ca=read_authorities(options.relay_ca)
     )

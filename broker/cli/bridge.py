@@ -20,7 +20,7 @@ from broker.errors import UsageError
 from broker.protocol.topics.patterns import check_pattern
 from broker.redis.server import Server
 from broker.redis.stream import KEY
-from broker.targets.redis_bridge import Bridge
+from broker.targets.redis_bridge import RedisBridge
 
 __all__ = ["bridge"]
 
@@ -100,7 +100,9 @@ def bridge(
 
         async with aclosing(server), common.connect(ticket, name) as spoke:
             await server.execute(("PING",))  # fail now for a wrong address; later outages are retried
-            one = Bridge(spoke, server, name=name, outward=outs, inward=ins, history=history, stream=stream, tell=tell)
+            one = RedisBridge(
+                spoke, server, name=name, outward=outs, inward=ins, history=history, stream=stream, on_status=tell
+            )
             with stop_signal() as stop:
                 work = asyncio.create_task(one.run())
                 try:

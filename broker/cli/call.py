@@ -19,7 +19,7 @@ from broker.cli.options import (
 )
 from broker.cli.output import LineWriter, table
 from broker.cli.running import run
-from broker.discovery.ticket_file import LOOK_INTERVAL, is_awaited
+from broker.discovery.ticket_file import POLL_INTERVAL, is_ticket_pending
 from broker.errors import CallError, ConnectionLost, HubAway, OperationNotFound, UsageError
 
 if TYPE_CHECKING:
@@ -90,7 +90,7 @@ async def _connect_for_call(common: ClientOptions, ticket: str, operation: str) 
 async def _call(common: ClientOptions, ticket: str, operation: str, value: Any, seconds: float) -> int:
     writer = LineWriter()
     # If the ticket file does not exist yet, the provider is probably starting with the hub, so wait for it too.
-    provider_wait = common.connect_timeout if is_awaited(ticket) else 0.0
+    provider_wait = common.connect_timeout if is_ticket_pending(ticket) else 0.0
     async with _connect_for_call(common, ticket, operation) as spoke:
         until = time.monotonic() + provider_wait
         while True:
@@ -99,7 +99,7 @@ async def _call(common: ClientOptions, ticket: str, operation: str, value: Any, 
             except OperationNotFound:
                 if time.monotonic() >= until:
                     raise
-                await asyncio.sleep(LOOK_INTERVAL)
+                await asyncio.sleep(POLL_INTERVAL)
             else:
                 await _show(common, writer, output)
                 return 0

@@ -17,7 +17,7 @@ from typer.core import TyperCommand
 
 from broker import keys
 from broker.cli.output import LineWriter, LogFormat, LogLevel, note, start_logging
-from broker.discovery.ticket_file import is_awaited, read_ticket
+from broker.discovery.ticket_file import is_ticket_pending, read_ticket
 from broker.errors import UsageError
 from broker.protocol.ticket import Ticket
 from broker.protocol.values import loads
@@ -240,7 +240,7 @@ def check_invite_has_key(ticket: str, key: Path | None) -> str:
     Without ``key`` an invite raises UsageError on a terminal, and prints a warning otherwise.
     """
     # A ticket file that does not exist yet is a starting hub's, and not an invite.
-    if not is_awaited(ticket) and key is None and Ticket.read(read_ticket(ticket)).secret is not None:
+    if not is_ticket_pending(ticket) and key is None and Ticket.read(read_ticket(ticket)).secret is not None:
         what = (
             "this ticket is an invite: it admits one identity, once; without --key that is lost when this command ends"
         )

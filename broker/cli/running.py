@@ -14,7 +14,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
 
-from broker.runtime.signals import Stopped, hear, told
+from broker.runtime.signals import Stopped, install_handlers, listening
 
 __all__ = ["INTERRUPTED", "in_thread", "run", "stop_signal", "wait_for_either"]
 
@@ -34,7 +34,7 @@ def run(main: Coroutine[Any, Any, int]) -> int:
         nonlocal status
         status = await main
 
-    hear(anyway=True)  # even if ignored, as SIGINT is for a script's background jobs
+    install_handlers(force=True)  # even if ignored, as SIGINT is for a script's background jobs
     atexit.register(_ignore_signals)
     with suppress(Stopped, asyncio.CancelledError):
         run_loop(command())
@@ -59,7 +59,7 @@ def stop_signal() -> Iterator[asyncio.Future[signal.Signals]]:
         elif task is not None:
             task.cancel()
 
-    with told(lambda number: loop.call_soon_threadsafe(handle, number)):
+    with listening(lambda number: loop.call_soon_threadsafe(handle, number)):
         yield stop
 
 

@@ -196,7 +196,7 @@ def _pkarr_url(text: str) -> str:
 
 def _origin(text: str) -> str:
     try:
-        url = HubUrl.read(text)
+        url = HubUrl.parse(text)
         if url.path != "/" or url.invite:
             raise ValueError("it must not have a path")
     except ValueError as error:

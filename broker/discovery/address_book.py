@@ -21,13 +21,13 @@ from broker.errors import TicketError
 from broker.protocol.ticket import Ticket
 from broker.runtime.files import write_atomically
 
-__all__ = ["MOST_ADDRS", "MOST_PEERS", "AddressBook"]
+__all__ = ["MAX_ADDRESSES", "MAX_PEERS", "AddressBook"]
 
 log = logging.getLogger("broker.addresses")
 
-MOST_PEERS: Final = 1_000
+MAX_PEERS: Final = 1_000
 """Maximum number of address book entries. Beyond it, the least recently updated one is evicted."""
-MOST_ADDRS: Final = 8
+MAX_ADDRESSES: Final = 8
 """Maximum number of addresses that the address book stores for one peer, current and former ones together."""
 MAX_FILE_BYTES: Final = 4 * 1024 * 1024
 """Largest address book file that is read. A full address book is smaller."""
@@ -37,8 +37,8 @@ SAVE_DELAY: Final = 1.0
 
 @dataclass(frozen=True, slots=True)
 class _Entry:
-    place: Ticket
-    kept: bool = False
+    address: Ticket
+    pinned: bool = False
     """Whether an administrator has pinned this peer, so that the hub dials it after a restart too."""
 
 
@@ -54,7 +54,7 @@ class AddressBook:
             self._read(path)
 
     @property
-    def durable(self) -> bool:
+    def persistent(self) -> bool:
         return self._path is not None
 
     def __len__(self) -> int:
@@ -63,34 +63,34 @@ class AddressBook:
     def find(self, node_id: str) -> Ticket | None:
         """Return the peer's last known addresses, or None if it is unknown."""
         entry = self._entries.get(node_id)
-        return None if entry is None else entry.place
+        return None if entry is None else entry.address
 
-    def learn(self, place: Ticket) -> Ticket:
+    def record(self, address: Ticket) -> Ticket:
         """Record a peer's current addresses, and return them merged with the ones known before."""
-        before = self._entries.pop(place.node_id, None)
+        before = self._entries.pop(address.node_id, None)
         if before is None:
-            while len(self._entries) >= MOST_PEERS:
+            while len(self._entries) >= MAX_PEERS:
                 del self._entries[self._eviction_candidate()]
-            entry = _Entry(_merged(place, Ticket(place.node_id)))
+            entry = _Entry(_merged(address, Ticket(address.node_id)))
         else:
-            entry = replace(before, place=_merged(place, before.place))
-        self._entries[place.node_id] = entry
+            entry = replace(before, address=_merged(address, before.address))
+        self._entries[address.node_id] = entry
         if entry != before:
             self._schedule_save()
-        return entry.place
+        return entry.address
 
-    def keep(self, node_id: str, kept: bool) -> bool:
+    def set_pinned(self, node_id: str, pinned: bool) -> bool:
         """Pin or unpin an address book entry, which sets whether the hub dials this peer after a restart too. Returns
         whether that changed anything."""
         entry = self._entries.get(node_id)
-        if entry is None or entry.kept is kept:
+        if entry is None or entry.pinned is pinned:
             return False
-        self._entries[node_id] = replace(entry, kept=kept)
+        self._entries[node_id] = replace(entry, pinned=pinned)
         self._schedule_save()
         return True
 
-    def kept(self) -> list[Ticket]:
-        return [entry.place for entry in self._entries.values() if entry.kept]
+    def pinned_peers(self) -> list[Ticket]:
+        return [entry.address for entry in self._entries.values() if entry.pinned]
 
     def save(self) -> None:
         """Write the address book's unsaved changes to its file now. A failure is logged."""
@@ -110,7 +110,7 @@ class AddressBook:
     def _eviction_candidate(self) -> str:
         """Return the NodeId of the address book entry to evict: the oldest that no administrator has pinned, or the
         oldest of all if every entry is pinned."""
-        return next((one for one, entry in self._entries.items() if not entry.kept), next(iter(self._entries)))
+        return next((one for one, entry in self._entries.items() if not entry.pinned), next(iter(self._entries)))
 
     def _schedule_save(self) -> None:
         self._changed = True
@@ -126,7 +126,7 @@ class AddressBook:
                 raise ValueError(f"it is longer than {MAX_FILE_BYTES} bytes")
             for row in _rows(orjson.loads(content)):
                 place = replace(Ticket.at(row), secret=_secret(row))
-                self._entries[place.node_id] = _Entry(place, kept=row.get("kept") is True)
+                self._entries[place.node_id] = _Entry(place, pinned=row.get("kept") is True)
             if mode & 0o077:
                 log.warning("others could read the address book %s (mode %04o), and the secrets in it", path, mode)
                 self._schedule_save()  # saving again restricts the file to its owner
@@ -140,27 +140,27 @@ class AddressBook:
 def _merged(new: Ticket, old: Ticket) -> Ticket:
     return Ticket(
         new.node_id,
-        tuple(dict.fromkeys((*new.addrs, *old.addrs)))[:MOST_ADDRS],
+        tuple(dict.fromkeys((*new.addrs, *old.addrs)))[:MAX_ADDRESSES],
         new.relays or old.relays,
         new.secret or old.secret,
     )
 
 
 def _row(entry: _Entry) -> dict[str, Any]:
-    row = entry.place.place()
-    if entry.place.secret is not None:
-        row["secret"] = entry.place.secret
-    return {**row, "kept": True} if entry.kept else row
+    row = entry.address.place()
+    if entry.address.secret is not None:
+        row["secret"] = entry.address.secret
+    return {**row, "kept": True} if entry.pinned else row
 
 
 def _rows(content: Any) -> list[dict[str, Any]]:
     match content:
-        case {"version": 1, "peers": list(rows)} if len(rows) <= MOST_PEERS and all(type(row) is dict for row in rows):
+        case {"version": 1, "peers": list(rows)} if len(rows) <= MAX_PEERS and all(type(row) is dict for row in rows):
             return rows
         case {"version": int(version)} if version != 1:
             raise ValueError(f"it has format version {version}, but this program reads only version 1")
         case _:
-            raise ValueError(f"it is not an object with at most {MOST_PEERS} peers")
+            raise ValueError(f"it is not an object with at most {MAX_PEERS} peers")
 
 
 def _secret(row: dict[str, Any]) -> str | None:

@@ -11,7 +11,7 @@ from broker.errors import ConfigError
 from broker.protocol.ticket import Ticket
 from broker.runtime.files import read_whole
 
-__all__ = ["on_this_machine", "read_authorities", "way"]
+__all__ = ["all_on_loopback", "plan_endpoint", "read_authorities"]
 
 
 def read_authorities(path: Path | str | None, *, key: str = "relay_ca") -> bytes | None:
@@ -34,19 +34,19 @@ def read_authorities(path: Path | str | None, *, key: str = "relay_ca") -> bytes
     return content
 
 
-def way(ticket: Ticket | None, own: Iterable[str]) -> tuple[list[str], list[str]]:
+def plan_endpoint(ticket: Ticket | None, own_relays: Iterable[str]) -> tuple[list[str], list[str]]:
     """Return the local addresses to bind and the relays to use in order to reach the hubs of a ticket.
 
     ``own_relays`` are the spoke's own relays. An IPv6 socket is bound only if a hub has an IPv6 address.
     """
     hubs = (ticket, *ticket.others) if ticket is not None else ()
     addrs = [address for hub in hubs for address in hub.addrs]
-    relays = list(dict.fromkeys([*own, *(url for hub in hubs for url in hub.relays)]))
-    v4, v6 = ("127.0.0.1:0", "[::1]:0") if on_this_machine(addrs, relays) else ("0.0.0.0:0", "[::]:0")
+    relays = list(dict.fromkeys([*own_relays, *(url for hub in hubs for url in hub.relays)]))
+    v4, v6 = ("127.0.0.1:0", "[::1]:0") if all_on_loopback(addrs, relays) else ("0.0.0.0:0", "[::]:0")
     return [v4, v6] if any(address.startswith("[") for address in addrs) else [v4], relays
 
 
-def on_this_machine(addrs: Iterable[str], relays: Iterable[str]) -> bool:
+def all_on_loopback(addrs: Iterable[str], relays: Iterable[str]) -> bool:
     """Return whether all these addresses and relays are on loopback, so that no other interface is needed."""
     hosts = [
         *(address.rpartition(":")[0].strip("[]") for address in addrs),

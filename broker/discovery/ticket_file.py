@@ -14,18 +14,18 @@ from broker.errors import TicketError
 from broker.protocol.ticket import Ticket
 from broker.protocol.values import as_utf8
 
-__all__ = ["LOOK_INTERVAL", "NotYet", "TicketFile", "is_awaited", "read_ticket"]
+__all__ = ["POLL_INTERVAL", "TicketFile", "TicketNotWritten", "is_ticket_pending", "read_ticket"]
 
 log = logging.getLogger("broker.spoke")
 
 MAX_FILE_BYTES: Final = 65_536
 """Maximum size of a ticket file in bytes, so that a wrong path to a large file is detected without reading
 all of it."""
-LOOK_INTERVAL: Final = 0.25
+POLL_INTERVAL: Final = 0.25
 """Seconds between checks for a ticket file that does not exist yet."""
 
 
-class NotYet(TicketError):
+class TicketNotWritten(TicketError):
     """The ticket file is missing or empty. A hub may still write it."""
 
 
@@ -39,13 +39,13 @@ def read_ticket(argument: str) -> str:
         with open(path, "rb") as file:
             content = file.read(MAX_FILE_BYTES + 1)
     except OSError as error:
-        kind = NotYet if isinstance(error, FileNotFoundError) else TicketError
+        kind = TicketNotWritten if isinstance(error, FileNotFoundError) else TicketError
         raise kind(
             f"the ticket file {path} cannot be read: {error.strerror}\n"
             "a hub writes it with `broker hub --ticket-file FILE` once it accepts connections"
         ) from None
     if not content.strip():
-        raise NotYet(f"{path} is not a ticket file: it is empty")
+        raise TicketNotWritten(f"{path} is not a ticket file: it is empty")
     if len(content) > MAX_FILE_BYTES:
         raise TicketError(f"{path} is not a ticket file: too long")
     return as_utf8(content).decode("utf-8", "replace").strip()
@@ -62,11 +62,11 @@ def _check_not_a_path(argument: str) -> None:
             ) from None
 
 
-def is_awaited(argument: str) -> bool:
+def is_ticket_pending(argument: str) -> bool:
     """Return whether a ticket argument is a ``@FILE`` that is still missing or empty."""
     try:
         read_ticket(argument)
-    except NotYet:
+    except TicketNotWritten:
         return True
     return False
 
@@ -78,7 +78,7 @@ class TicketFile:
     argument: str
 
     @staticmethod
-    def named(ticket: str | Ticket) -> TicketFile | None:
+    def from_argument(ticket: str | Ticket) -> TicketFile | None:
         """Return a TicketFile if ``ticket`` is ``@FILE``, otherwise None."""
         return TicketFile(ticket) if isinstance(ticket, str) and ticket.startswith("@") else None
 
@@ -86,25 +86,25 @@ class TicketFile:
         """Read and parse the file's current ticket. Raises TicketError if there is none."""
         return Ticket.read(read_ticket(self.argument))
 
-    async def wait(self, timeout: float | None, over: asyncio.Event | None = None) -> None:
+    async def wait(self, timeout: float | None, stop: asyncio.Event | None = None) -> None:
         """Wait until the file contains a ticket or the event ``stop`` is set.
 
         Raises:
             TicketError: The file contains something else, or has no ticket after ``timeout`` seconds.
         """
-        over = over or asyncio.Event()
+        stop = stop or asyncio.Event()
         warned = False
         try:
             async with asyncio.timeout(timeout):
-                while not over.is_set():
+                while not stop.is_set():
                     try:
                         self.read()
                         return
-                    except NotYet as error:
+                    except TicketNotWritten as error:
                         if not warned:
                             log.warning("waiting for a ticket: %s", str(error).partition("\n")[0])
                         warned = True
                     with contextlib.suppress(TimeoutError):
-                        await asyncio.wait_for(over.wait(), LOOK_INTERVAL)
+                        await asyncio.wait_for(stop.wait(), POLL_INTERVAL)
         except TimeoutError:
             self.read()

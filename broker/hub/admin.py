@@ -111,11 +111,11 @@ def add_admin_operations(
             dialling.add_target(target)
         except TicketError as error:
             raise ValidationFailed(str(error)) from None
-        dialling.book.keep(target.node_id, True)
-        return {"node_id": target.node_id, "durable": dialling.book.durable}
+        dialling.book.set_pinned(target.node_id, True)
+        return {"node_id": target.node_id, "durable": dialling.book.persistent}
 
     def undial(node_id: str, _: str) -> dict[str, Any]:
-        return {"node_id": node_id, "changed": dialling.remove_target(node_id), "durable": dialling.book.durable}
+        return {"node_id": node_id, "changed": dialling.remove_target(node_id), "durable": dialling.book.persistent}
 
     def dials(input: Any, _: str) -> Any:
         return listings.answer(rows_from_dict({row["node_id"]: row for row in dialling.rows()}), input)

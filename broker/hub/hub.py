@@ -56,7 +56,7 @@ from broker.runtime.clock import SystemClock
 from broker.runtime.ffi import attach
 from broker.runtime.files import write_atomically
 from broker.runtime.identity import load, load_or_create
-from broker.transport.both import Both
+from broker.transport.combined import CombinedTransport
 from broker.version import VERSION
 
 __all__ = ["Hub"]
@@ -174,7 +174,7 @@ class Hub:
             return None
         web = self.config.web
         where = web.origins[0] if web.origins and (web.cert or web.proxies) else self.url
-        return HubUrl.read(where).link(self.router.admission.create_invite((ADMIN,), CONSOLE_INVITE_TTL)[0])
+        return HubUrl.parse(where).invite_link(self.router.admission.create_invite((ADMIN,), CONSOLE_INVITE_TTL)[0])
 
     def dial(self, whom: str | Ticket) -> str:
         """Connect to a listening spoke, and reconnect whenever the connection ends, until :meth:`undial`.
@@ -193,7 +193,7 @@ class Hub:
         dialling = self._dials
         target = dialling.resolve(whom)
         dialling.add_target(target)
-        dialling.book.keep(target.node_id, True)
+        dialling.book.set_pinned(target.node_id, True)
         return target.node_id
 
     def undial(self, node_id: str) -> bool:
@@ -280,7 +280,7 @@ class Hub:
         cluster.shares_store = shares_store
         router = self._router = HubRouter(
             config,
-            Both(endpoint, web.transport) if config.http else endpoint,
+            CombinedTransport(endpoint, web.transport) if config.http else endpoint,
             endpoint,
             metrics,
             cluster,
@@ -378,7 +378,7 @@ class Hub:
         """Dial the spokes listed in the config, and those pinned in the address book by :meth:`dial`."""
         dialling = self.router.dialling
         try:
-            for target in (*map(dialling.resolve, self.config.dial), *dialling.book.kept()):
+            for target in (*map(dialling.resolve, self.config.dial), *dialling.book.pinned_peers()):
                 dialling.add_target(target)
         except (TicketError, Unreachable) as error:
             raise ConfigError(str(error), key="dial") from None

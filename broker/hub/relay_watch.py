@@ -18,7 +18,7 @@ from prometheus_client.registry import Collector
 
 from broker import _gossip_ext as ext
 from broker.config.values import relay_url
-from broker.discovery.relays import on_this_machine
+from broker.discovery.relays import all_on_loopback
 from broker.errors import Closed
 from broker.protocol.reachability import (
     Effect,
@@ -62,7 +62,7 @@ class RelayWatch(Collector):
 
     def not_ready_reason(self) -> str | None:
         """Return why spokes cannot reach the hub, or None if a relay works or the hub has a non-loopback address."""
-        if not on_this_machine(self._endpoint.addrs(), ()):
+        if not all_on_loopback(self._endpoint.addrs(), ()):
             return None
         if self._machine.reachable is False:
             return f"not reachable through its relays: {self._describe_failures()}"

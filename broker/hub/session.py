@@ -20,13 +20,13 @@ class Session:
     """The transport's id for the connection."""
     node_id: str
     incoming: bool
-    grant: Permissions
+    permissions: Permissions
     """The connection's permissions."""
     dial_token: int = 0
     """The token of the hub's dial attempt that made this connection; 0 for an incoming connection."""
     registration: Registration = field(default_factory=Registration)
     registered: bool = False
-    hello_received: bool = False
+    registration_sent: bool = False
     identity: dict[str, Any] = field(default_factory=dict)
     """The caller's identity, which the hub attaches to each RPC call from this connection for the serving
     spoke to see."""
@@ -61,7 +61,7 @@ class Session:
     def update_identity(self) -> None:
         """Rebuild the caller identity that is attached to this connection's RPC calls, from its current permission
         scopes. Calls in flight keep the previous object."""
-        self.identity = {"id": self.node_id, "scopes": list(self.grant.scopes), "resources": {}}
+        self.identity = {"id": self.node_id, "scopes": list(self.permissions.scopes), "resources": {}}
 
     @property
     def name(self) -> str:

@@ -151,7 +151,7 @@ class Sessions(dict[int, Session]):
 
     def deny(self, session: Session, action: Action, name: str) -> None:
         """Send an ``ACCESS_DENIED`` error for an action on a topic, pattern or operation."""
-        self.send_error(session.peer, "ACCESS_DENIED", session.grant.denial(action, name), name, action)
+        self.send_error(session.peer, "ACCESS_DENIED", session.permissions.denial(action, name), name, action)
 
     def is_congested(self, peer: int, extra_bytes: int) -> bool:
         """Return whether ``extra_bytes`` more would use over half of the overflow buffer (`MAX_BACKLOG_BYTES`) behind a

@@ -21,7 +21,7 @@ from broker.hub.metrics.metrics import HubMetrics
 from broker.monitoring.http import Certificate
 from broker.protocol.url import HubUrl
 from broker.runtime.clock import Clock
-from broker.transport.base import Bounds
+from broker.transport.base import ConnectionLimits
 from broker.transport.websocket.server import Address, WebSocketServer
 
 __all__ = ["Web"]
@@ -42,7 +42,7 @@ class Web(Collector):
 
     def __init__(self, config: HubConfig, node_id: str, metrics: HubMetrics, clock: Clock) -> None:
         limits, self._config, self._metrics = config.limits, config.web, metrics
-        bounds = Bounds(
+        bounds = ConnectionLimits(
             limits.max_frame_bytes, limits.calls_queue_bytes, min(limits.topics_queue_bytes, MAX_QUEUED_EVENT_BYTES)
         )
         self.transport = WebSocketServer(
@@ -68,15 +68,17 @@ class Web(Collector):
             address = _parse_address("127.0.0.1" if address.version == 4 else "::1")
         names = [str(address), "localhost"] if address.is_loopback else [str(address)]
         scheme = "http" if self.tls is None else "https"
-        return [*self._config.origins, *(HubUrl.read(f"{scheme}://{join_address(one, port)}").origin for one in names)]
+        return [*self._config.origins, *(HubUrl.parse(f"{scheme}://{join_address(one, port)}").origin for one in names)]
 
     def url(self, bound: str) -> str | None:
         """Return the WebSocket URL for clients on this machine, or None if ``web.enabled`` is false."""
-        return HubUrl.read(self.origins(bound)[len(self._config.origins)]).socket if self._config.enabled else None
+        return (
+            HubUrl.parse(self.origins(bound)[len(self._config.origins)]).websocket_url if self._config.enabled else None
+        )
 
     def collect(self) -> Iterator[Metric]:
         text = "WebSockets that have not logged in yet."
-        yield GaugeMetricFamily("broker_websocket_logins_pending", text, value=len(self.transport.strangers))
+        yield GaugeMetricFamily("broker_websocket_logins_pending", text, value=len(self.transport.pending_logins))
 
     async def _on_websocket_request(self, request: web.Request) -> web.Response:
         if request.remote is None or (here := request.get_extra_info("sockname")) is None:

@@ -20,7 +20,7 @@ from broker.errors import BrokerError
 from broker.lab.fleet_worker import MAX_MESSAGE_BYTES
 from broker.lab.wan import Wan, address
 
-__all__ = ["Burst", "Delivery", "Fleet", "FleetError", "SubscriberReport"]
+__all__ = ["Burst", "Fleet", "FleetDelivery", "FleetError", "FleetSubscriberReport"]
 
 LOG: Final = "fleet"
 LOG_TAIL_CHARS: Final = 2_000
@@ -37,7 +37,7 @@ class Burst(NamedTuple):
     started_at: float
 
 
-class Delivery(NamedTuple):
+class FleetDelivery(NamedTuple):
     """One test event that a subscriber on the emulated network received, with the times of sending and arrival. Times
     are from ``time.monotonic()``, which all processes share."""
 
@@ -49,11 +49,11 @@ class Delivery(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class SubscriberReport:
+class FleetSubscriberReport:
     """The test events that one subscriber on the emulated network has received since the last reset, and its current
     state."""
 
-    deliveries: list[Delivery]
+    deliveries: list[FleetDelivery]
     """The received events in order of arrival, without duplicates."""
     duplicates: int
     out_of_order: int
@@ -190,11 +190,13 @@ class Fleet:
         distinct events since :meth:`report` last reset the counts. Returns False after ``timeout`` seconds."""
         return bool(await self._call("wait", count=count, timeout=timeout, hosts=hosts))
 
-    async def report(self, *, reset: bool = True) -> dict[int, SubscriberReport]:
+    async def report(self, *, reset: bool = True) -> dict[int, FleetSubscriberReport]:
         """Return what each subscriber has received, by host number. With ``reset``, the next report and :meth:`wait`
         count from here."""
         return {
-            host: SubscriberReport(**{**fields, "deliveries": [Delivery(*values) for values in fields["deliveries"]]})
+            host: FleetSubscriberReport(
+                **{**fields, "deliveries": [FleetDelivery(*values) for values in fields["deliveries"]]}
+            )
             for host, fields in (await self._call_by_host("report", reset=reset)).items()
         }
 

@@ -106,10 +106,10 @@ class Ticket:
         if not is_url(text):
             return Ticket.decode(text)
         try:
-            url = HubUrl.read(text)
+            url = HubUrl.parse(text)
         except ValueError as error:
             raise TicketError(f"not a hub's URL, such as wss://hub.example.org/ws: {error}") from None
-        return Ticket(ANYBODY, (url.socket,), secret=url.invite)
+        return Ticket(ANYBODY, (url.websocket_url,), secret=url.invite)
 
     @property
     def url(self) -> str | None:

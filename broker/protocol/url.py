@@ -24,7 +24,7 @@ class HubUrl(NamedTuple):
     invite: str | None
 
     @staticmethod
-    def read(text: str) -> HubUrl:
+    def parse(text: str) -> HubUrl:
         """Parse a WebSocket URL (``wss://hub.example.org/ws``) or a console link
         (``https://hub.example.org/#invite=...``). Raise ValueError if it is invalid."""
         url = urlsplit(text.strip())
@@ -55,11 +55,11 @@ class HubUrl(NamedTuple):
         return self.path.rstrip("/").removesuffix("/ws")
 
     @property
-    def socket(self) -> str:
+    def websocket_url(self) -> str:
         """The URL of the hub's WebSocket endpoint, which clients connect to."""
         return f"{'wss' if self.secure else 'ws'}://{self.host}{self._base_path}/ws"
 
-    def link(self, invite: str) -> str:
+    def invite_link(self, invite: str) -> str:
         """Return a link to the hub's console that carries an invite's secret. The secret is in the fragment, which
         browsers do not send to servers."""
         return f"{self.origin}{self._base_path}/#invite={invite}"

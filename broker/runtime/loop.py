@@ -18,7 +18,7 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from broker import _gossip_ext as ext
-from broker.runtime.signals import ended_by, hear, told, unhear
+from broker.runtime.signals import exit_exception, install_handlers, listening, restore_handlers
 
 if TYPE_CHECKING:
     from _typeshed import FileDescriptorLike
@@ -28,12 +28,12 @@ __all__ = ["new_event_loop", "push", "run", "run_network", "watch"]
 T = TypeVar("T")
 
 DEFAULT_GC_THRESHOLD = 700
-GC_OBJECTS = 50_000
+GC_THRESHOLD = 50_000
 """The garbage collector threshold that `run` sets. One batch from the inbox creates about ten thousand objects that
 live until they are read, and at Python's default the collector scans them repeatedly: measured in batches of 512, 4.1
 us per event instead of 1.5 us."""
 
-WAKE_SECONDS = 0.001
+MAX_DISPATCH_SECONDS = 0.001
 """Longest time spent emptying inboxes before consumers get a turn. With many spokes in a process, the events decoded
 for the first would otherwise have left the processor's cache by the time the last is done."""
 
@@ -90,7 +90,7 @@ class DrivingSelector(selectors.BaseSelector):
         return readable
 
     def _dispatch_inboxes(self) -> None:
-        arrived, until = self._arrived, monotonic() + WAKE_SECONDS
+        arrived, until = self._arrived, monotonic() + MAX_DISPATCH_SECONDS
         try:
             while arrived:
                 endpoint, _ = arrived.popitem(last=False)
@@ -184,13 +184,13 @@ def run(main: Coroutine[Any, Any, T], *, debug: bool | None = None) -> T:
             printed. For Ctrl-C the exception is also a KeyboardInterrupt.
     """
     if gc.get_threshold()[0] == DEFAULT_GC_THRESHOLD:  # otherwise the program has set its own
-        gc.set_threshold(GC_OBJECTS, *gc.get_threshold()[1:])
-    handled = hear()
+        gc.set_threshold(GC_THRESHOLD, *gc.get_threshold()[1:])
+    handled = install_handlers()
     try:
         with asyncio.Runner(debug=debug, loop_factory=new_event_loop) as runner:
             return runner.run(_run_until_signal(main))
     finally:
-        unhear(handled)
+        restore_handlers(handled)
 
 
 async def _run_until_signal(main: Coroutine[Any, Any, T]) -> T:
@@ -202,7 +202,7 @@ async def _run_until_signal(main: Coroutine[Any, Any, T]) -> T:
     def stop(number: Signals) -> None:
         nonlocal first, cancel_pending
         if cancel_pending:
-            raise ended_by(number)  # interrupt the code that blocks the loop
+            raise exit_exception(number)  # interrupt the code that blocks the loop
         first, cancel_pending = first or number, True
         loop.call_soon_threadsafe(cancel)
 
@@ -211,10 +211,10 @@ async def _run_until_signal(main: Coroutine[Any, Any, T]) -> T:
         cancel_pending = False
         task.cancel()
 
-    with told(stop):
+    with listening(stop):
         try:
             return await main
         except asyncio.CancelledError:
             if first is None:
                 raise
-            raise ended_by(first) from None
+            raise exit_exception(first) from None

@@ -16,9 +16,9 @@ from contextlib import contextmanager
 from types import FrameType
 from typing import Any, Final
 
-__all__ = ["Interrupted", "Stopped", "ended_by", "hear", "told", "unhear"]
+__all__ = ["Interrupted", "Stopped", "exit_exception", "install_handlers", "listening", "restore_handlers"]
 
-ECHO: Final = 0.1
+REPEAT_WINDOW: Final = 0.1
 """Seconds within which a repeated signal counts as one. `timeout` and other wrappers signal the program and then its
 process group."""
 DEFAULT_HANDLERS: Final[dict[signal.Signals, Any]] = {
@@ -45,7 +45,7 @@ class Interrupted(KeyboardInterrupt, Stopped):
     __init__ = Stopped.__init__
 
 
-def ended_by(number: signal.Signals) -> BaseException:
+def exit_exception(number: signal.Signals) -> BaseException:
     """Return the exception that ends the program for this signal."""
     if number != signal.SIGINT:
         return Stopped(number)
@@ -53,7 +53,7 @@ def ended_by(number: signal.Signals) -> BaseException:
     return KeyboardInterrupt() if interactive else Interrupted(number)
 
 
-def hear(*, anyway: bool = False) -> list[signal.Signals]:
+def install_handlers(*, force: bool = False) -> list[signal.Signals]:
     """Install handlers for SIGINT and SIGTERM, and return the signals that are now handled.
 
     A signal that the program or its parent has already set a handler for, or ignores, is left alone unless ``anyway``
@@ -61,13 +61,13 @@ def hear(*, anyway: bool = False) -> list[signal.Signals]:
     """
     if threading.current_thread() is not threading.main_thread():
         return []
-    free = [number for number, default in DEFAULT_HANDLERS.items() if anyway or signal.getsignal(number) == default]
+    free = [number for number, default in DEFAULT_HANDLERS.items() if force or signal.getsignal(number) == default]
     for number in free:
         signal.signal(number, _on_signal)
     return free
 
 
-def unhear(numbers: list[signal.Signals]) -> None:
+def restore_handlers(numbers: list[signal.Signals]) -> None:
     """Restore the default handlers of these signals, unless the program has replaced ours."""
     for number in numbers:
         if signal.getsignal(number) == _on_signal:
@@ -75,7 +75,7 @@ def unhear(numbers: list[signal.Signals]) -> None:
 
 
 @contextmanager
-def told(listener: Listener) -> Iterator[None]:
+def listening(listener: Listener) -> Iterator[None]:
     """Send signals to ``listener`` within the block. It interrupts the main thread at any point, and may
     raise there."""
     _listeners.append(listener)
@@ -88,11 +88,11 @@ def told(listener: Listener) -> Iterator[None]:
 def _on_signal(number: int, _frame: FrameType | None) -> None:
     global _last
     (before, at), _last = _last, (number, time.monotonic())
-    if number == before and _last[1] - at < ECHO:
+    if number == before and _last[1] - at < REPEAT_WINDOW:
         return
     if not _listeners:  # during start-up or shutdown
-        raise ended_by(signal.Signals(number))
+        raise exit_exception(signal.Signals(number))
     _listeners[-1](signal.Signals(number))
 
 
-os.register_at_fork(after_in_child=lambda: unhear(list(DEFAULT_HANDLERS)))  # SIGTERM must end a forked child
+os.register_at_fork(after_in_child=lambda: restore_handlers(list(DEFAULT_HANDLERS)))  # SIGTERM must end a forked child

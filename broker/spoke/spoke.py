@@ -257,7 +257,7 @@ class Spoke(Offering):
             DeclarationError: The spoke's name or operations are invalid.
             RuntimeError: The spoke is running with another hub, or is being closed.
         """
-        file = TicketFile.named(ticket)
+        file = TicketFile.from_argument(ticket)
         parsed = file.read() if file else ticket if isinstance(ticket, Ticket) else Ticket.read(read_ticket(ticket))
         self._rebuild_if_closed()
         hub = self._link.hubs.primary
@@ -312,7 +312,7 @@ class Spoke(Offering):
         if self._owner.is_foreign():
             return await self._owner.run(partial(self._run, ticket, insist))
         runtime = self._runtime
-        if file := TicketFile.named(ticket):
+        if file := TicketFile.from_argument(ticket):
             await file.wait(None, runtime.closed)
         if runtime.closed.is_set():
             return  # it was closed meanwhile
@@ -883,7 +883,7 @@ async def connect(
     succeeded = True
     try:
         begun = time.monotonic()
-        if file := TicketFile.named(ticket):
+        if file := TicketFile.from_argument(ticket):
             await file.wait(timeout)
         spoke.start(ticket)
         await spoke.wait_connected(timeout and max(timeout - (time.monotonic() - begun), 0.1))

@@ -33,7 +33,7 @@ from broker.targets.redis import event_of
 if TYPE_CHECKING:
     from broker.spoke import Spoke, Subscription
 
-__all__ = ["Bridge"]
+__all__ = ["RedisBridge"]
 
 log = logging.getLogger("broker.bridge")
 
@@ -69,7 +69,7 @@ class _LeaseLost(Exception):
     offsets at which it resumes forwarding."""
 
 
-class Bridge:
+class RedisBridge:
     """Forwards events that match the ``outward`` patterns from a hub to Redis, and those that match ``inward`` from
     Redis to the hub.
 
@@ -87,9 +87,9 @@ class Bridge:
         inward: Sequence[str],
         history: int = 0,
         stream: str = KEY,
-        tell: Callable[[str], Awaitable[None]],
+        on_status: Callable[[str], Awaitable[None]],
     ) -> None:
-        self._spoke, self._server, self._on_status = spoke, server, tell
+        self._spoke, self._server, self._on_status = spoke, server, on_status
         self._outward, self._inward, self._history, self._stream = outward, inward, history, stream
         self._key, self._id_prefix = f"broker:bridge:{name}", f"redis:{name}:"
         self._lease = Lease(server, f"{self._key}:lease", secrets.token_hex(8))

@@ -14,7 +14,7 @@ from broker.runtime.clock import SystemClock
 from broker.targets.connections import Connections
 from broker.targets.event_target import Event
 from broker.targets.remote import RemoteEventTarget
-from broker.transport.base import Bounds
+from broker.transport.base import ConnectionLimits
 
 __all__ = ["create_websocket_client_event_target"]
 
@@ -59,7 +59,7 @@ async def create_websocket_client_event_target(
     if (hub := Ticket.read(url)).url is None:
         raise TicketError("url must be a URL, but this is a ticket; use create_spoke_iroh_event_target for tickets")
     secret = secret_of(token) if token is not None else ext.generate_secret() if key is None else key
-    client = WebSocketClient(secret, SystemClock(), Bounds(max_frame_bytes), ca=ca)
+    client = WebSocketClient(secret, SystemClock(), ConnectionLimits(max_frame_bytes), ca=ca)
     connections = Connections(client, client.attach, max_frame_bytes=max_frame_bytes)
     try:
         connection = await connections.connect(hub.node_id, hub.addrs, dial_timeout=dial_timeout)

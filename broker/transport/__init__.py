@@ -13,7 +13,7 @@ from typing import Any, Final, Protocol
 from broker import _gossip_ext as ext
 from broker.runtime.ffi import Handler
 
-__all__ = ["CALLS", "TOPICS", "Group", "Handler", "Stats", "Transport"]
+__all__ = ["CALLS", "TOPICS", "FanOutSet", "Handler", "Stats", "Transport"]
 
 CALLS: Final = ext.CALLS
 """The lane (a connection's send queue) for calls and control messages. It has priority over the TOPICS lane."""
@@ -37,7 +37,7 @@ class Stats(Protocol):
     inbox_bytes: int
 
 
-class Group(Protocol):
+class FanOutSet(Protocol):
     """A set of connections that are all sent the same frames. A connection is removed automatically when it closes."""
 
     def add(self, conn: int) -> bool: ...
@@ -85,7 +85,7 @@ class Transport(Protocol):
     def pack(self, frames: Sequence[bytes]) -> Any:
         """Encode frames once, so that :meth:`send` can queue the result on many connections."""
 
-    def group(self) -> Group:
+    def group(self) -> FanOutSet:
         """Create an empty set of connections that are all sent the same frames (a fan-out set)."""
 
     def close_connection(self, conn: int, code: int, reason: str) -> None:

@@ -21,12 +21,12 @@ from broker.protocol.wire import CloseCode
 from broker.runtime.clock import Clock
 from broker.transport import CALLS, TOPICS, Handler
 
-__all__ = ["BaseConnection", "BaseTransport", "Bounds", "PackedFrames", "StatsSnapshot"]
+__all__ = ["BaseConnection", "BaseTransport", "ConnectionLimits", "PackedFrames", "StatsSnapshot"]
 
 log = logging.getLogger("broker.transport")
 
 
-class Bounds(NamedTuple):
+class ConnectionLimits(NamedTuple):
     """The size limits of one connection, in bytes: the largest frame, and the capacity of each of its two
     send queues."""
 
@@ -214,7 +214,7 @@ class BaseTransport(ABC):
     """Base class for implementations of :class:`~broker.transport.Transport` in Python. It admits no peer until
     :meth:`admit` has been called."""
 
-    def __init__(self, node_id: str, clock: Clock, bounds: Bounds, *, first_number: int = 1) -> None:
+    def __init__(self, node_id: str, clock: Clock, bounds: ConnectionLimits, *, first_number: int = 1) -> None:
         self.node_id, self.clock, self.max_frame_bytes = node_id, clock, bounds.max_frame_bytes
         self.lane_bytes = {CALLS: bounds.calls_queue_bytes, TOPICS: bounds.topics_queue_bytes}
         self.connections: dict[int, BaseConnection] = {}

@@ -7,12 +7,12 @@ from collections.abc import Sequence
 
 from broker.protocol.wire import CloseCode
 from broker.runtime.clock import Clock, SystemClock
-from broker.transport.base import BaseConnection, BaseTransport, Bounds, StatsSnapshot
+from broker.transport.base import BaseConnection, BaseTransport, ConnectionLimits, StatsSnapshot
 
-__all__ = ["MemoryTransport", "Network"]
+__all__ = ["MemoryNetwork", "MemoryTransport"]
 
 
-class Network:
+class MemoryNetwork:
     """A set of in-memory transports that can connect to each other."""
 
     def __init__(self, clock: Clock | None = None) -> None:
@@ -22,7 +22,7 @@ class Network:
     def transport(self, node_id: str, *, open: bool = False, **bounds: int) -> MemoryTransport:
         """Create a transport in this network. With ``open``, it admits every peer. ``bounds`` overrides its
         connections' size limits, such as ``max_frame_bytes``."""
-        transport = self.transports[node_id] = MemoryTransport(self, node_id, Bounds(**bounds))
+        transport = self.transports[node_id] = MemoryTransport(self, node_id, ConnectionLimits(**bounds))
         transport.admit(open=open, allow=(), deny=())
         return transport
 
@@ -50,7 +50,7 @@ class _MemoryConnection(BaseConnection):
 class MemoryTransport(BaseTransport):
     """A transport that passes frames to other transports in the same process, and can simulate network faults."""
 
-    def __init__(self, network: Network, node_id: str, bounds: Bounds) -> None:
+    def __init__(self, network: MemoryNetwork, node_id: str, bounds: ConnectionLimits) -> None:
         super().__init__(node_id, network.clock, bounds)
         self._network = network
 

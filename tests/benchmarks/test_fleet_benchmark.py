@@ -7,14 +7,16 @@ from pathlib import Path
 import pytest
 
 from benchmarks import fleet, fleet_report
-from broker.lab.fleet import Delivery, SubscriberReport
-from broker.runtime.loop import GC_OBJECTS
+from broker.lab.fleet import FleetDelivery, FleetSubscriberReport
+from broker.runtime.loop import GC_THRESHOLD
 
 ROOT = Path(__file__).resolve().parents[2]
 
 
 def report(numbers, duplicates=0, out_of_order=0):
-    return SubscriberReport([Delivery("topic", 3, number, 0.0, 1.0) for number in numbers], duplicates, out_of_order)
+    return FleetSubscriberReport(
+        [FleetDelivery("topic", 3, number, 0.0, 1.0) for number in numbers], duplicates, out_of_order
+    )
 
 
 def result(system, *seconds, hub_bytes=100_000_000):
@@ -66,4 +68,4 @@ worker.main()
 """
     job = f'{{"system": "{system}"}}\n'
     output = subprocess.check_output([sys.executable, "-c", program], input=job, text=True, cwd=ROOT)
-    assert int(output) == GC_OBJECTS
+    assert int(output) == GC_THRESHOLD

@@ -7,9 +7,9 @@ from playwright.async_api import expect
 
 from broker.hub.console.files import routes
 from scripts.chromium import chromium
-from tests.rig import PATIENCE
+from tests.rig import TIMEOUT
 
-expect.set_options(timeout=PATIENCE * 1000)
+expect.set_options(timeout=TIMEOUT * 1000)
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")

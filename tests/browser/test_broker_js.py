@@ -13,7 +13,7 @@ from playwright.async_api import Error
 from broker.errors import CallError
 from tests.browser.pages import IN_A_BROWSER, run, wait_for_value
 from tests.docs.blocks import parse
-from tests.rig import Numbers, a_hub, conn_of, cut, details, serving, spokes, take, until
+from tests.rig import MetricValues, a_hub, conn_of, cut, details, serving, spokes, take, until
 
 pytestmark = IN_A_BROWSER
 
@@ -179,7 +179,7 @@ async def test_listeners_subscribe_by_reference(page, site):
         await python.publish("t.a", 2, carrier="datagram")
         await wait_for_value(page, "got", [2])
         await run(page, "stopping.abort();")
-        await until(lambda: not Numbers(hub)("patterns"))
+        await until(lambda: not MetricValues(hub)("patterns"))
 
 
 async def test_an_invite_admits_all_tabs_until_a_ban(page, site):
@@ -307,7 +307,7 @@ async def test_the_back_button(page, site):
         await until(lambda: len(hub.router.sessions) == 1)
         await publish(python, [1, 2])
         await run(page, "history.back();")
-        await until(lambda: Numbers(hub)("events_delivered_total") >= 2)
+        await until(lambda: MetricValues(hub)("events_delivered_total") >= 2)
         async with python.subscribe("state", since="start") as state:  # playwright loses sight of a restored page
             await publish(python, [None], "ask")
             assert details(await take(state, 1)) == [[[1, 2], "repaired(2)"]]

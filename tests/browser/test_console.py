@@ -15,7 +15,7 @@ from playwright.async_api import expect
 from benchmarks.console import CROWDED, crowd
 from tests.browser.pages import IN_A_BROWSER, run
 from tests.cli.processes import COMMAND, environment
-from tests.rig import Numbers, a_hub, a_peer, serving, spokes, until
+from tests.rig import MetricValues, a_hub, a_peer, serving, spokes, until
 
 pytestmark = IN_A_BROWSER
 
@@ -124,20 +124,20 @@ async def test_html_in_every_string_stays_text_and_within_the_screen(page, width
         odd = {"a": None, "b": {"enum": 1, "description": {"innerHTML": HTML}}, "c": {"enum": [{"innerHTML": 1}]}}
         schema = {"properties": {HTML: {"enum": [HTML], "description": HTML}, **odd}, "required": 7}
         offer = {"id": "odd", "kind": "subscription", "description": HTML, "inputSchema": schema}
-        peer.say("hub.register", {"name": HTML + "w" * 80, "operations": [offer]})
+        peer.send("hub.register", {"name": HTML + "w" * 80, "operations": [offer]})
         await go(page, "spokes")
         await harmless(1)
         await go(page, "operations/odd")
         await press(page, "Call")
-        call = {"requestId": (await peer.hears("call.requested"))["requestId"]}
-        peer.say("call.responded", {**call, "output": HTML})
-        peer.say("call.error", {**call, "code": HTML, "message": HTML})
+        call = {"requestId": (await peer.receive("call.requested"))["requestId"]}
+        peer.send("call.responded", {**call, "output": HTML})
+        peer.send("call.error", {**call, "code": HTML, "message": HTML})
         await harmless(8)
         await go(page, "tail/t")
         await shows(page, "complete")
-        peer.say("__subscribe", {"topics": ["t"]})
-        peer.say("topic.pause", {"topics": ["t"]})
-        peer.say("t", {HTML: HTML + "w" * 500}, meta={"id": HTML})
+        peer.send("__subscribe", {"topics": ["t"]})
+        peer.send("topic.pause", {"topics": ["t"]})
+        peer.send("t", {HTML: HTML + "w" * 500}, meta={"id": HTML})
         await page.locator("summary").click()
         await harmless(5)
         for place in ("topics", f"operations/{quote(HTML)}%", f"tail/{quote(HTML)}"):
@@ -160,11 +160,11 @@ async def test_the_browser_itself_refuses_html(browser):
 
 async def test_a_loss_alert_links_to_the_affected_spoke(page):
     async with console(page, topics={"ring_events": 16}) as hub, a_peer(hub.ticket, name="sleepy") as peer:
-        peer.say("__subscribe", {"topics": ["t"], "policy": "drop_oldest"})
-        peer.say("topic.pause", {"topics": ["t"]})
+        peer.send("__subscribe", {"topics": ["t"], "policy": "drop_oldest"})
+        peer.send("topic.pause", {"topics": ["t"]})
         for number in range(56):
-            peer.say("t", number)
-        peer.say("topic.resume", {"topics": ["t"]})
+            peer.send("t", number)
+        peer.send("topic.resume", {"topics": ["t"]})
         await shows(page, "Urgent: 40 events lost")
         await expect(page.get_by_text("Healthy: the hub is ready")).to_be_hidden()
         await page.get_by_role("link", name="See spokes").click()
@@ -185,7 +185,7 @@ async def test_the_tail_counts_a_flood_and_filters(page):
         await shows(page, "3,003 events")
         await expect(page.locator("summary")).to_have_text([re.compile("needle")])
         await go(page, "now")
-        await until(lambda: not Numbers(hub)("patterns"))
+        await until(lambda: not MetricValues(hub)("patterns"))
 
 
 async def test_the_console_shows_a_disconnect_and_reconnects(page, tmp_path):

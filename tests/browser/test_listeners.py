@@ -2,7 +2,7 @@
 
 from tests.browser.pages import IN_A_BROWSER, run, wait_for_value
 from tests.browser.test_broker_js import hub_for, join, joined, publish
-from tests.rig import Numbers, until
+from tests.rig import MetricValues, until
 
 pytestmark = IN_A_BROWSER
 
@@ -24,7 +24,7 @@ async def test_a_listener_that_is_replaced_in_one_task_loses_nothing(page, site)
         await publish(python, range(200))
         await wait_for_value(page, "got", list(range(200)))
         await run(page, "hub.removeEventListener('t.a', listener);")
-        await until(lambda: not Numbers(hub)("patterns"))
+        await until(lambda: not MetricValues(hub)("patterns"))
 
 
 async def test_a_new_listener_subscribes_again_after_a_refusal(page, site):

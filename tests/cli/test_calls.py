@@ -12,7 +12,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from broker.runtime.signals import ECHO
+from broker.runtime.signals import REPEAT_WINDOW
 from tests.cli.conftest import Start
 from tests.cli.processes import TIMEOUT, Running, broker, rows
 
@@ -180,7 +180,7 @@ def test_a_second_signal_ends_a_hub_at_once(start: Start, tmp_path: Path) -> Non
     hub.process.send_signal(signal.SIGTERM)
     while "draining" not in hub.errors:
         time.sleep(0.01)
-    time.sleep(ECHO)  # an earlier signal would count as a duplicate of the first
+    time.sleep(REPEAT_WINDOW)  # an earlier signal would count as a duplicate of the first
     assert hub.end(signal.SIGTERM) == 130
     assert "Traceback" not in hub.errors
 

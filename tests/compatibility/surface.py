@@ -26,7 +26,7 @@ from broker.config import ENVIRONMENT_PREFIX, HubConfig, describe_keys, load
 from broker.errors import ConfigError
 from broker.lab.observer import VerdictCollector
 from broker.relay_server import RELAY_PREFIX, RelayConfig, RelayServer
-from tests.rig import PATIENCE, a_hub, serving, take
+from tests.rig import TIMEOUT, a_hub, serving, take
 
 HERE = Path(__file__).parent
 
@@ -146,7 +146,7 @@ async def servers():
         await enter(spoke.subscribe("t", group="group"))
         events = await enter(spoke.subscribe("t", since="start"))
         address = await enter(spoke_http("127.0.0.1:0", spoke, collectors=[VerdictCollector(events)]))
-        await spoke.call("echo", timeout=PATIENCE)
+        await spoke.call("echo", timeout=TIMEOUT)
         await spoke.publish("t")
         await take(events, 1)
         yield {"hub": hub.http_address, "relay": relay.http_address, "spoke": address}

@@ -7,7 +7,7 @@ import pytest
 
 import broker.spoke
 from broker import Event, Spoke
-from tests.rig import FAST, PATIENCE, a_hub, a_peer, spokes, take, until
+from tests.rig import FAST, TIMEOUT, a_hub, a_peer, spokes, take, until
 
 pytestmark = pytest.mark.filterwarnings("error::DeprecationWarning")
 
@@ -53,7 +53,7 @@ async def test_group_and_concurrency(options, declared_by):
 @pytest.mark.parametrize("options", [{"max_block": 7}, {"patience": 7}, {"max_block": 7, "patience": 7.0}])
 async def test_max_block_reaches_the_hub(options):
     async with a_hub() as hub, spokes(hub.ticket, "sub") as (spoke,), spoke.subscribe("t", **options) as events:
-        await events.settle(PATIENCE)
+        await events.settle(TIMEOUT)
         assert [one.max_block for one in hub.router.topics.subscriptions.match("t").values()] == [7]
 
 
@@ -93,7 +93,7 @@ async def test_ack_and_redelivered(ack, redelivered):
         assert [getattr(event, redelivered) for event in (first, second, copy)] == [False, True, False]
         await getattr(copy, ack)()
         assert await events.settle(0.05) == "pending"
-        await getattr(second, ack)(timeout=PATIENCE)
+        await getattr(second, ack)(timeout=TIMEOUT)
         assert events.verdict == "complete"
 
 
@@ -117,9 +117,9 @@ async def test_metadata_of_a_foreign_publisher_may_have_any_type(value):
         spoke.subscribe("t") as events,
         a_peer(hub.ticket) as peer,
     ):
-        await events.settle(PATIENCE)
+        await events.settle(TIMEOUT)
         sequence = {"author": peer.endpoint.node_id, "epoch": "0" * 16, "seq": 1}
-        peer.say("t", 1, meta={**sequence, "key": value, "id": value, "ts": value})
+        peer.send("t", 1, meta={**sequence, "key": value, "id": value, "ts": value})
         (event,) = await take(events, 1)
         assert (event.meta["ts"], event.key, event.id, event.timestamp) == (value, None, None, None)
 

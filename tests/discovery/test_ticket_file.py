@@ -9,7 +9,7 @@ import pytest
 
 from broker import Spoke, connect
 from broker.errors import TicketError
-from tests.rig import FAST, PATIENCE, a_hub, until
+from tests.rig import FAST, TIMEOUT, a_hub, until
 
 
 async def test_a_file_is_waited_for_and_followed_to_another_hub(
@@ -35,7 +35,7 @@ async def test_closing_a_spoke_ends_its_wait_for_a_ticket(tmp_path: Path) -> Non
     serving = asyncio.create_task(app.run(f"@{tmp_path / 'none'}"))
     await asyncio.sleep(0)
     await app.close()
-    async with asyncio.timeout(PATIENCE):
+    async with asyncio.timeout(TIMEOUT):
         await serving
 
 

@@ -13,7 +13,7 @@ from typing import Any
 
 import orjson
 
-from tests.rig import PATIENCE
+from tests.rig import TIMEOUT
 
 __all__ = ["hub_process"]
 
@@ -31,7 +31,7 @@ async def hub_process(
     )
     assert process.stdout is not None
     try:
-        ready = orjson.loads(await asyncio.wait_for(process.stdout.readline(), PATIENCE))
+        ready = orjson.loads(await asyncio.wait_for(process.stdout.readline(), TIMEOUT))
         assert ready["event"] == "ready"
         yield process, ready
     finally:

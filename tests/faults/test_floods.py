@@ -25,7 +25,7 @@ from broker.protocol.wire import CloseCode
 from tests.ext.pair import connect, node
 from tests.ext.pair import hub as ext_hub
 from tests.faults.rig import queued_repairs
-from tests.rig import PATIENCE, Numbers, Peer, a_hub, a_peer, conn_of, cut, serving, spokes, until
+from tests.rig import TIMEOUT, MetricValues, Peer, a_hub, a_peer, conn_of, cut, serving, spokes, until
 
 KIB = 1024
 
@@ -55,7 +55,7 @@ async def refusal(publishing: Awaitable[object]) -> str | None:
 async def stuck_subscriber(hub: Hub, peer: Peer, topic: str, **options: Any) -> None:
     """Subscribe a raw peer to a topic, and make it stop reading."""
     before = len(hub.router.topics.subscriptions)
-    peer.say("__subscribe", {"topics": [topic], **options})
+    peer.send("__subscribe", {"topics": [topic], **options})
     await until(lambda: len(hub.router.topics.subscriptions) > before)
     peer.stop_reading()
 
@@ -74,10 +74,10 @@ async def test_a_connections_queue_of_events() -> None:
         for _ in range(count // 10):
             for _ in range(10):
                 await pub.publish("a", "x" * size)
-            await pub.flush(PATIENCE)
+            await pub.flush(TIMEOUT)
             peak = max([peak, *(queued for _, queued in hub.router.endpoint.queued())])
         assert bound // 2 < peak <= bound
-        numbers = Numbers(hub)
+        numbers = MetricValues(hub)
         assert numbers("full_queues_total") >= 1
         assert numbers("slow_consumers") == 1
         assert 0 < numbers("queue_bytes") <= bound
@@ -85,7 +85,7 @@ async def test_a_connections_queue_of_events() -> None:
         await until(lambda: len(accounted(stuck, "a")) >= count)
         assert accounted(stuck, "a") == list(range(1, count + 1)), "each arrived or is reported lost, once"
         got, _ = spans(stuck, "a")
-        assert Numbers(hub)("events_lost_total", topic="a") == count - len(got) > 0
+        assert MetricValues(hub)("events_lost_total", topic="a") == count - len(got) > 0
 
 
 async def test_the_ring_of_a_topic_and_the_publishers_that_wait_for_it() -> None:
@@ -100,10 +100,13 @@ async def test_the_ring_of_a_topic_and_the_publishers_that_wait_for_it() -> None
         while full is None:
             full = await refusal(publishers[0].publish("a", "x" * 500, timeout=0.2))
             published += full is None
-        assert f"no room for another event on a within 0.2 s: {MAX_UNACKED_EVENTS} events wait" in full
+        assert (
+            f"the send buffer has no capacity for another event on a within 0.2 s: {MAX_UNACKED_EVENTS} events wait"
+            in full
+        )
         assert "a slow subscriber is delaying publishers" in full
-        assert capacity < Numbers(hub)("ring_events") <= 2 * capacity, "it grows for a blocking subscriber"
-        assert Numbers(hub)("events_lost_total") == 0
+        assert capacity < MetricValues(hub)("ring_events") <= 2 * capacity, "it grows for a blocking subscriber"
+        assert MetricValues(hub)("events_lost_total") == 0
 
         for other in publishers[1:]:  # their unacknowledged events exceed the ring's growth
             for _ in range(MAX_UNACKED_EVENTS):
@@ -118,12 +121,12 @@ async def test_the_ring_of_a_topic_and_the_publishers_that_wait_for_it() -> None
 
         await until(overtaken)
         assert peak <= 2 * capacity, "and no further"
-        await asyncio.gather(*(one.flush(PATIENCE) for one in publishers))
-        assert Numbers(hub)("ring_events") <= capacity
+        await asyncio.gather(*(one.flush(TIMEOUT) for one in publishers))
+        assert MetricValues(hub)("ring_events") <= capacity
         stuck.resume()
         await until(lambda: len(accounted(stuck, "a")) >= published)
         assert len(accounted(stuck, "a")) == published
-        assert Numbers(hub)("events_lost_total", topic="a") == published - len(spans(stuck, "a")[0]) > 0
+        assert MetricValues(hub)("events_lost_total", topic="a") == published - len(spans(stuck, "a")[0]) > 0
 
 
 async def test_a_subscriber_with_no_backpressure_budget_left_gets_no_reservation() -> None:
@@ -135,10 +138,10 @@ async def test_a_subscriber_with_no_backpressure_budget_left_gets_no_reservation
         a_peer(hub.ticket, name="quick") as quick,
     ):
         await stuck_subscriber(hub, stuck, "a", policy="block", patience=0.3)
-        quick.say("__subscribe", {"topics": ["a"], "policy": "block", "patience": 5})
+        quick.send("__subscribe", {"topics": ["a"], "policy": "block", "patience": 5})
         await until(lambda: len(hub.router.topics.subscriptions) == 2)
         await pub.publish("a", 0)
-        await pub.flush(PATIENCE)
+        await pub.flush(TIMEOUT)
         ring = hub.router.topics.by_name["a"].ring
         (slow,) = (one.peer for one in hub.router.sessions.values() if one.name == "stuck")
         while ring.budget_left(slow, 1.0):
@@ -161,14 +164,14 @@ async def test_the_rings_of_all_topics() -> None:
         await stuck_subscriber(hub, stuck, "t.0", policy="block", patience=60)
         for number in range(1_600):
             await pub.publish(f"t.{number % 4}", "x" * 10_000)
-            assert Numbers(hub)("ring_bytes") <= bound + 512 * 10_200, "the limit is enforced after each batch"
-        await pub.flush(PATIENCE)
-        assert Numbers(hub)("ring_bytes") <= bound
-        assert Numbers(hub)("limited_total", limit="log_bytes") >= 1
+            assert MetricValues(hub)("ring_bytes") <= bound + 512 * 10_200, "the limit is enforced after each batch"
+        await pub.flush(TIMEOUT)
+        assert MetricValues(hub)("ring_bytes") <= bound
+        assert MetricValues(hub)("limited_total", limit="log_bytes") >= 1
         stuck.resume()
         await until(lambda: len(accounted(stuck, "t.0")) >= 400)
         assert accounted(stuck, "t.0") == list(range(1, 401))
-        assert Numbers(hub)("events_lost_total", topic="t.0") > 0, "also of one that would have blocked"
+        assert MetricValues(hub)("events_lost_total", topic="t.0") > 0, "also of one that would have blocked"
 
 
 async def test_topics() -> None:
@@ -179,10 +182,10 @@ async def test_topics() -> None:
     ):
         for number in range(30):
             await pub.publish(f"t.{number}", number)
-        await pub.flush(PATIENCE)  # a topic's events are acknowledged before it is evicted
-        assert Numbers(hub)("topics") == 10
-        assert Numbers(hub)("limited_total", limit="topics") == 20
-        peer.say("__subscribe", {"topics": ["t.*"], "since": "start"})
+        await pub.flush(TIMEOUT)  # a topic's events are acknowledged before it is evicted
+        assert MetricValues(hub)("topics") == 10
+        assert MetricValues(hub)("limited_total", limit="topics") == 20
+        peer.send("__subscribe", {"topics": ["t.*"], "since": "start"})
         await until(lambda: sum(message["type"].startswith("t.") for message in peer.received) == 10)
 
 
@@ -192,18 +195,18 @@ async def test_remembered_publishers_of_a_topic(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(sequence_table, "EVICTION_BATCH", 1)
 
     def event(epoch: int, seq: int) -> None:
-        publisher.say("a", epoch, meta={"author": publisher.endpoint.node_id, "epoch": f"{epoch:016}", "seq": seq})
+        publisher.send("a", epoch, meta={"author": publisher.endpoint.node_id, "epoch": f"{epoch:016}", "seq": seq})
 
     async with a_hub(topics={"ring_events": 16}) as hub, a_peer(hub.ticket) as publisher, a_peer(hub.ticket) as peer:
         for epoch in range(30):
             event(epoch, 1)
             event(epoch, 2)
-        await until(lambda: Numbers(hub)("events_published_total") == 60)
-        assert Numbers(hub)("limited_total", limit="authors") >= 1
+        await until(lambda: MetricValues(hub)("events_published_total") == 60)
+        assert MetricValues(hub)("limited_total", limit="authors") >= 1
         for epoch in (12, 9):
             had = {"a": {publisher.endpoint.node_id: [f"{epoch:016}", 1]}}
-            peer.say("__subscribe", {"topics": ["a"], "since": had, "tag": str(epoch)})
-            await peer.hears("topic.head", epoch=f"{29:016}", tag=str(epoch))
+            peer.send("__subscribe", {"topics": ["a"], "since": had, "tag": str(epoch)})
+            await peer.receive("topic.head", epoch=f"{29:016}", tag=str(epoch))
         lost = [message["detail"] for message in peer.received if message["type"] == "topic.lost"]
         assert [(one["from"], one["to"]) for one in lost if one["epoch"] == f"{12:016}"] == [(2, 2)]
         assert f"{9:016}" not in {one["epoch"] for one in lost}, "the hub has forgotten this sequence"
@@ -219,26 +222,26 @@ async def test_queued_repair_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     ):
         for _ in range(count):
             await pub.publish("a", "x" * 50_000)
-        await pub.flush(PATIENCE)
+        await pub.flush(TIMEOUT)
         ((publisher, epoch, _),) = hub.router.topics.by_name["a"].ring.heads()
         sequence = {"topic": "a", "author": publisher, "epoch": epoch}
         stuck.stop_reading()
         for number in range(1, count + 1):
-            stuck.say("topic.repair", {**sequence, "from": number, "to": number})
+            stuck.send("topic.repair", {**sequence, "from": number, "to": number})
         conn = conn_of(hub, "stuck")
 
         def handled() -> float:
-            numbers = Numbers(hub)
+            numbers = MetricValues(hub)
             assert queued_repairs(hub, conn) <= 4
             return numbers("events_repaired_total") + numbers("limited_total") + queued_repairs(hub, conn)
 
         await until(lambda: handled() == count)
-        assert Numbers(hub)("limited_total", limit="repairs") > 0
-        left_out = int(Numbers(hub)("limited_total", limit="repairs"))
+        assert MetricValues(hub)("limited_total", limit="repairs") > 0
+        left_out = int(MetricValues(hub)("limited_total", limit="repairs"))
         stuck.resume()
         await until(lambda: len(spans(stuck, "a")[0]) == count - left_out)
         for number in set(range(1, count + 1)).difference(spans(stuck, "a")[0]):  # as subscribers do, after a pause
-            stuck.say("topic.repair", {**sequence, "from": number, "to": number})
+            stuck.send("topic.repair", {**sequence, "from": number, "to": number})
             await until(lambda number=number: number in spans(stuck, "a")[0])  # type: ignore[misc]
         assert accounted(stuck, "a") == list(range(1, count + 1))
 
@@ -248,7 +251,7 @@ async def test_reservations_for_disconnected_subscribers(monkeypatch: pytest.Mon
     async with a_hub() as hub, spokes(hub.ticket, "pub") as (pub,), AsyncExitStack() as stack:
         peers = [await stack.enter_async_context(a_peer(hub.ticket, name=f"p{number}")) for number in range(5)]
         for peer in peers:
-            peer.say("__subscribe", {"topics": ["a"], "patience": 60})
+            peer.send("__subscribe", {"topics": ["a"], "patience": 60})
         await pub.publish("a", 1)
         await pub.flush()
         await until(lambda: len(hub.router.topics.subscriptions) == 5)
@@ -256,7 +259,7 @@ async def test_reservations_for_disconnected_subscribers(monkeypatch: pytest.Mon
             cut(hub, f"p{number}")
         await until(lambda: len(hub.router.sessions) == 1)
         assert len(hub.router.topics.reservations) == 2
-        assert Numbers(hub)("limited_total", limit="places") == 3
+        assert MetricValues(hub)("limited_total", limit="places") == 3
         assert hub.router.topics.by_name["a"].ring.lagging_count == 2, "the ring waits for no more of them"
 
 
@@ -287,15 +290,15 @@ async def test_a_connections_queue_of_calls_and_its_backlog(monkeypatch: pytest.
         for number in range(1_000):
             if look():
                 break
-            asked = Numbers(hub)("calls_total", operation="t.echo")
-            stuck.say("call.requested", {"requestId": str(number), "operationId": "t.echo", "input": {"text": big}})
-            await until(lambda asked=asked: look() or Numbers(hub)("calls_total", operation="t.echo") > asked)  # type: ignore[misc]
+            asked = MetricValues(hub)("calls_total", operation="t.echo")
+            stuck.send("call.requested", {"requestId": str(number), "operationId": "t.echo", "input": {"text": big}})
+            await until(lambda asked=asked: look() or MetricValues(hub)("calls_total", operation="t.echo") > asked)  # type: ignore[misc]
         assert 0 < peak[0] <= lane
         assert 0 < peak[1] <= held + 31_000, "the answer that was one too many is not kept for long"
-        assert Numbers(hub)("full_queues_total") >= 1
-        assert Numbers(hub)("disconnects_total", reason="slow_consumer") == 1
+        assert MetricValues(hub)("full_queues_total") >= 1
+        assert MetricValues(hub)("disconnects_total", reason="slow_consumer") == 1
         stuck.resume()
-        code, reason = await stuck.end()
+        code, reason = await stuck.wait_closed()
         assert (code, "queue of calls" in reason) == (CloseCode.SLOW_CONSUMER, True)
 
 
@@ -320,7 +323,7 @@ async def test_calls_to_a_spoke_whose_queue_is_full(monkeypatch: pytest.MonkeyPa
 
         watching = asyncio.create_task(watch())
         asking = [
-            asyncio.create_task(caller.call("t.slow", {"text": "x" * 30_000}, timeout=PATIENCE)) for _ in range(150)
+            asyncio.create_task(caller.call("t.slow", {"text": "x" * 30_000}, timeout=TIMEOUT)) for _ in range(150)
         ]
         done, waiting = await asyncio.wait(asking, return_when=asyncio.FIRST_EXCEPTION)
         error = next(task.exception() for task in done)
@@ -328,8 +331,8 @@ async def test_calls_to_a_spoke_whose_queue_is_full(monkeypatch: pytest.MonkeyPa
         assert (error.retryable, "full queue" in error.message) == (True, True)
         watching.cancel()
         assert 0 < peak_held <= limit // 2 + sessions.FLUSH_BYTES + 31_000
-        assert Numbers(hub)("calls_total", operation="t.slow", code="EXECUTION_ERROR") >= 1
-        assert Numbers(hub)("disconnects_total") == 0
+        assert MetricValues(hub)("calls_total", operation="t.slow", code="EXECUTION_ERROR") >= 1
+        assert MetricValues(hub)("disconnects_total") == 0
         for task in waiting:
             task.cancel()
         await asyncio.gather(*asking, return_exceptions=True)
@@ -346,13 +349,13 @@ async def test_calls_in_flight(key: str) -> None:
         serving(hub.ticket, "s", t__wait=wait),
         spokes(hub.ticket, "asks") as (caller,),
     ):
-        asking = [asyncio.create_task(caller.call("t.wait", timeout=PATIENCE)) for _ in range(3)]
+        asking = [asyncio.create_task(caller.call("t.wait", timeout=TIMEOUT)) for _ in range(3)]
         await until(lambda: len(hub.router.calls) == 3)
         with pytest.raises(ExecutionFailed, match="in flight") as error:
             await caller.call("t.wait")
         assert error.value.retryable
-        assert Numbers(hub)("calls_in_flight") == 3
-        assert Numbers(hub)("calls_total", operation="t.wait", code="EXECUTION_ERROR") == 1
+        assert MetricValues(hub)("calls_in_flight") == 3
+        assert MetricValues(hub)("calls_total", operation="t.wait", code="EXECUTION_ERROR") == 1
         go.set()
         await asyncio.gather(*asking)
 
@@ -365,14 +368,14 @@ async def test_a_stream_whose_spoke_ignores_its_credit() -> None:
     ):
         stream = caller.stream("t.flood", window=8)
         first = asyncio.ensure_future(anext(stream))
-        asked = await flood.hears("call.requested")
+        asked = await flood.receive("call.requested")
         for number in range(8 + 256 + 1):
-            flood.say("call.responded", {"requestId": asked["requestId"], "output": number})
+            flood.send("call.responded", {"requestId": asked["requestId"], "output": number})
         got = [await first]
         with pytest.raises(ExecutionFailed, match="256 responses more than it had credit for"):
             got += [item async for item in stream]
-        await flood.hears("call.aborted", requestId=asked["requestId"])
-        assert Numbers(hub)("calls_total", operation="t.flood", code="EXECUTION_ERROR") == 1
+        await flood.receive("call.aborted", requestId=asked["requestId"])
+        assert MetricValues(hub)("calls_total", operation="t.flood", code="EXECUTION_ERROR") == 1
 
 
 async def test_connections_of_the_hub() -> None:
@@ -382,11 +385,11 @@ async def test_connections_of_the_hub() -> None:
         a_peer(hub.ticket),
         a_peer(hub.ticket, hello=False) as third,
     ):
-        third.say("hub.register", {"operations": []})
-        code, reason = await third.end()
+        third.send("hub.register", {"operations": []})
+        code, reason = await third.wait_closed()
         assert (code, "limits.connections" in reason) == (CloseCode.LIMIT, True)
-        assert Numbers(hub)("limited_total", limit="hub_connections") == 1
-        assert Numbers(hub)("refused_total", reason="limit") == 1
+        assert MetricValues(hub)("limited_total", limit="hub_connections") == 1
+        assert MetricValues(hub)("refused_total", reason="limit") == 1
         assert len(hub.router.sessions) == 2
 
 
@@ -403,7 +406,7 @@ def test_connections_that_have_sent_nothing() -> None:
         for token in range(limit + more):
             s.endpoint.dial(token, h.endpoint.node_id, h.endpoint.addrs(), timeout=200.0)
             while token - s.kinds().count(ext.OPENED) >= concurrency:
-                s.collect(PATIENCE)
+                s.collect(TIMEOUT)
         deadline = time.monotonic() + 200.0
         while h.endpoint.counters()["stream_timeouts"] < more and time.monotonic() < deadline:
             s.collect(0.05)
@@ -418,7 +421,7 @@ def test_datagrams() -> None:
     with ext_hub(inbox_bytes=64 * KIB) as h, node() as s:
         near, far = connect(s, h)
         size = min(1_000, s.endpoint.max_datagram_size(near) or 0)
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + TIMEOUT
         while not h.endpoint.counters()["datagrams_dropped"] and time.monotonic() < deadline:
             s.endpoint.send_datagram(near, b"x" * size)
         counters = h.endpoint.counters()

@@ -15,7 +15,7 @@ from broker.spoke.gossip import swarm
 from broker.spoke.topics import outbox, subscription
 from broker.spoke.topics.subscription import Subscription
 from tests.faults.rig import inject_head, open_outboxes, swarm_sequences
-from tests.rig import FAST, PATIENCE, a_hub, details, serving, spokes, take, until
+from tests.rig import FAST, TIMEOUT, a_hub, details, serving, spokes, take, until
 from tests.spoke.gossip.rig import TOPIC, publish, reading, swarm_of
 
 KIB = 1024
@@ -92,12 +92,15 @@ async def test_topics_of_one_publisher(monkeypatch: pytest.MonkeyPatch) -> None:
         await until(lambda: not pub.connected)
         for number in range(3):
             await pub.publish(f"away.{number}", number)
-        with pytest.raises(CallTimeout, match=r"no room for another topic, away.3, within 0.1 s: 3 events wait for"):
+        with pytest.raises(
+            CallTimeout,
+            match=r"the send buffer has no capacity for another topic, away.3, within 0.1 s: 3 events wait for",
+        ):
             await pub.publish("away.3", 3, timeout=0.1)
         waiting = [asyncio.create_task(pub.publish("away.3", number)) for number in range(2)]
         await asyncio.sleep(0)
         hub.router.endpoint.admit(open=True, allow=[], deny=[])
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             results = await asyncio.gather(*waiting)
         assert [place.seq for place in results] == [1, 2], "both have waited for one topic"
         await pub.flush()
@@ -131,7 +134,7 @@ async def test_calls_that_find_the_queue_to_the_hub_full() -> None:
 
         async def ask() -> Any:
             try:
-                return await caller.call("t.size", {"text": big}, timeout=PATIENCE)
+                return await caller.call("t.size", {"text": big}, timeout=TIMEOUT)
             except ExecutionFailed as error:
                 stats = caller.stats()
                 queued.append(stats.queued_bytes if stats else 0)

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.cli.processes import COMMAND, environment
-from tests.faults.gossiping import Place, metric, published, until
+from tests.faults.gossip_rig import ProcessLauncher, metric, published, until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(240)]
 
@@ -50,8 +50,8 @@ STEPS = {
 
 
 @pytest.fixture
-def place(tmp_path: Path) -> Iterator[Place]:
-    with Place(tmp_path) as place:
+def place(tmp_path: Path) -> Iterator[ProcessLauncher]:
+    with ProcessLauncher(tmp_path) as place:
         yield place
 
 
@@ -60,7 +60,7 @@ def wait_for_members(ready: dict[str, object], members: int) -> None:
 
 
 @pytest.mark.parametrize("step", STEPS)
-def test_a_hub_killed_at_a_step_of_a_publish(place: Place, step: str) -> None:
+def test_a_hub_killed_at_a_step_of_a_publish(place: ProcessLauncher, step: str) -> None:
     count = 400
     hub, ready = place.hub("hub", script=("-c", SELF_KILLING_HUB, STEPS[step]))
     subs = [place.sub(f"s{n}", ready["ticket"], count) for n in range(2)]
@@ -74,7 +74,7 @@ def test_a_hub_killed_at_a_step_of_a_publish(place: Place, step: str) -> None:
         assert sub.verdict(publishers, TIMEOUT) == [0], "the publisher still had every event that the hub lost"
 
 
-def test_a_publisher_restarted_with_its_key_and_a_clock_that_is_a_day_off(place: Place) -> None:
+def test_a_publisher_restarted_with_its_key_and_a_clock_that_is_a_day_off(place: ProcessLauncher) -> None:
     """The last restart sets the clock back, so that the new epoch looks older than the known ones."""
     count, key = 300, place.folder / "author.key"
     subprocess.run([*COMMAND, "key", "new", str(key)], check=True, env=environment(), timeout=TIMEOUT)
@@ -102,7 +102,7 @@ def faked(clock: str) -> dict[str, str]:
     return {"LD_PRELOAD": str(library), "FAKETIME": clock, "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
 
 
-def test_a_frozen_subscriber_does_not_delay_its_neighbours(place: Place) -> None:
+def test_a_frozen_subscriber_does_not_delay_its_neighbours(place: ProcessLauncher) -> None:
     """The other subscribers do not wait for it, and its own verdict is true after it resumes."""
     count = 12_000
     _, ready = place.hub("hub")
@@ -122,7 +122,7 @@ def test_a_frozen_subscriber_does_not_delay_its_neighbours(place: Place) -> None
     sleeper.verdict(publishers, TIMEOUT)
 
 
-def test_a_joiner_in_mid_flood_whose_bootstrap_peers_are_gone(place: Place) -> None:
+def test_a_joiner_in_mid_flood_whose_bootstrap_peers_are_gone(place: ProcessLauncher) -> None:
     count = 4_000
     hub, ready = place.hub("hub")
     first, second = (place.sub(f"s{n}", ready["ticket"], count) for n in range(2))
@@ -140,7 +140,7 @@ def test_a_joiner_in_mid_flood_whose_bootstrap_peers_are_gone(place: Place) -> N
         assert sub.verdict(publishers, TIMEOUT) == [0]
 
 
-def test_two_hubs_one_of_them_killed(place: Place) -> None:
+def test_two_hubs_one_of_them_killed(place: ProcessLauncher) -> None:
     count = 2_000
     one, ready = place.hub("one")
     _, other = place.hub("two", "--join", cluster_invite(place, ready["ticket"]))
@@ -155,7 +155,7 @@ def test_two_hubs_one_of_them_killed(place: Place) -> None:
         assert sub.verdict(publishers, TIMEOUT) == [0, 0]
 
 
-def cluster_invite(place: Place, ticket: str) -> str:
+def cluster_invite(place: ProcessLauncher, ticket: str) -> str:
     """Create an invite with which another hub can join the cluster."""
     invite = place.start(
         "admin", "invite", ticket, "--key", place.folder / "data-one" / "admin.key", "--scopes", "realm", "--json"
@@ -178,7 +178,7 @@ asyncio.run(main(sys.argv[1], int(sys.argv[2]), int(sys.argv[3])))
 """
 
 
-def test_two_hundred_topics_at_once(place: Place) -> None:
+def test_two_hundred_topics_at_once(place: ProcessLauncher) -> None:
     topics, each = 200, 20
     _, ready = place.hub("hub")
     names = [f"many.{number}" for number in range(topics)]

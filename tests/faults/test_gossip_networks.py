@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.faults.gossiping import Place, a_network, metric, published, until
+from tests.faults.gossip_rig import ProcessLauncher, a_network, metric, published, until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
 
@@ -20,7 +20,7 @@ HEALED = 10.0
 
 def test_every_event_arrives_with_thirty_percent_packet_loss(tmp_path: Path) -> None:
     count, subscribers = 600, ("s1", "s2", "s3")
-    with a_network("l", "hub", "author", *subscribers) as network, Place(tmp_path, network) as place:
+    with a_network("l", "hub", "author", *subscribers) as network, ProcessLauncher(tmp_path, network) as place:
         _, ready = place.hub("hub")
         subs = [place.sub(host, ready["ticket"], count) for host in subscribers]
         until(lambda: metric(ready, "broker_swarm_members") >= len(subs), READY)
@@ -36,7 +36,7 @@ def test_every_event_arrives_with_thirty_percent_packet_loss(tmp_path: Path) -> 
 def test_verdicts_are_final_ten_seconds_after_a_partition_of_a_minute(tmp_path: Path) -> None:
     """A publisher keeps publishing on each side. Only one side has the hub."""
     near, far, count = ("hub", "s1", "a1"), ("s2", "s3", "a2"), 1_000
-    with a_network("p", *near, *far) as network, Place(tmp_path, network) as place:
+    with a_network("p", *near, *far) as network, ProcessLauncher(tmp_path, network) as place:
         _, ready = place.hub("hub")
         subs = [place.sub(host, ready["ticket"], 2 * count) for host in ("s1", "s2", "s3")]
         until(lambda: metric(ready, "broker_swarm_members") >= len(subs), READY)
@@ -61,7 +61,7 @@ def test_verdicts_are_final_ten_seconds_after_a_partition_of_a_minute(tmp_path: 
 def test_a_subscriber_cut_off_for_longer_than_the_ring_lasts_reports_its_loss(tmp_path: Path) -> None:
     """The other subscriber loses nothing."""
     count, kept = 6_000, 500
-    with a_network("c", "hub", "author", "s1", "s2") as network, Place(tmp_path, network) as place:
+    with a_network("c", "hub", "author", "s1", "s2") as network, ProcessLauncher(tmp_path, network) as place:
         _, ready = place.hub("hub", BROKER_TOPICS_RING_EVENTS=str(kept), BROKER_STORE_ENGINE="memory")
         alone, other = (place.sub(host, ready["ticket"], count) for host in ("s1", "s2"))
         until(lambda: metric(ready, "broker_swarm_members") >= 2, READY)

@@ -11,7 +11,7 @@ import pytest
 
 from broker.spoke import Subscription
 from tests.faults.hub_process import hub_process
-from tests.rig import FAST, PATIENCE, serving, spokes, until
+from tests.rig import FAST, TIMEOUT, serving, spokes, until
 
 MAX_DETECTION_TIME = 15.0
 """Maximum seconds that a spoke may take to notice the kill and reconnect. The idle timeout is 6 s."""
@@ -67,13 +67,13 @@ async def test_a_killed_hub_comes_back_and_the_verdicts_are_true(tmp_path: Path,
                 assert restarted["ticket"] == ticket
                 everybody = (pub, *subs)
                 await until(
-                    lambda: all(one.counts()["connects"] == 2 for one in everybody), MAX_DETECTION_TIME + PATIENCE
+                    lambda: all(one.counts()["connects"] == 2 for one in everybody), MAX_DETECTION_TIME + TIMEOUT
                 )
                 assert time.monotonic() - killed < MAX_DETECTION_TIME
-                async with asyncio.timeout(2 * PATIENCE):
+                async with asyncio.timeout(2 * TIMEOUT):
                     await publishing
-                    await pub.flush(PATIENCE)
-                await until(lambda: all(reader.settled(count) for reader in readers), 2 * PATIENCE)
+                    await pub.flush(TIMEOUT)
+                await until(lambda: all(reader.settled(count) for reader in readers), 2 * TIMEOUT)
                 for reader in readers:
                     (verdict,) = reader.events.verdicts
                     await until(lambda reader=reader: reader.events.queued == 0)  # type: ignore[misc]
@@ -103,5 +103,5 @@ async def test_calls_come_back_with_the_hub(tmp_path: Path) -> None:
             first.send_signal(signal.SIGKILL)
             await first.wait()
             async with hub_process(tmp_path):
-                await until(lambda: caller.counts()["connects"] == 2 and server.counts()["connects"] == 2, PATIENCE)
+                await until(lambda: caller.counts()["connects"] == 2 and server.counts()["connects"] == 2, TIMEOUT)
                 assert await caller.call("t.echo", {"n": 2}) == 2

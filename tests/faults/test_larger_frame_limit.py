@@ -7,7 +7,7 @@ import pytest
 from broker import Spoke, SpokeOptions
 from broker.errors import EventTooLarge
 from broker.protocol.wire import CloseCode
-from tests.rig import FAST, PATIENCE, a_hub, a_peer, details, serving, spokes, take, until
+from tests.rig import FAST, TIMEOUT, a_hub, a_peer, details, serving, spokes, take, until
 
 LIMIT = 3_000_000
 LARGE = "x" * 2_000_000
@@ -27,10 +27,10 @@ async def test_spokes_adopt_the_limit_for_events_and_calls(address):
         spokes(getattr(hub, address), "client") as (client,),
         server.subscribe("a") as events,
     ):
-        await events.settle(PATIENCE)
+        await events.settle(TIMEOUT)
         await client.publish("a", LARGE)
         assert details(await take(events, 1)) == [LARGE]
-        assert await events.settle(PATIENCE) == "complete"
+        assert await events.settle(TIMEOUT) == "complete"
         assert await client.call("t.echo", {"text": LARGE}) == LARGE
         with pytest.raises(EventTooLarge, match=str(LIMIT)):
             await client.publish("a", LARGE * 2)
@@ -57,11 +57,11 @@ async def test_an_event_above_the_spokes_own_limit_is_reported_as_lost(address, 
         spokes(getattr(hub, address), "subscriber", options=replace(FAST, max_frame_bytes=own)) as (subscriber,),
     ):
         async with subscriber.subscribe("a") as events:
-            await events.settle(PATIENCE)
+            await events.settle(TIMEOUT)
             for detail in (1, "x" * size, 3):
                 await publisher.publish("a", detail)
             assert details(await take(events, 2)) == [1, 3]
-            assert await events.settle(PATIENCE) == "lost([2, 2])"
+            assert await events.settle(TIMEOUT) == "lost([2, 2])"
         assert subscriber.counts()["connects"] == 1
     assert "1 events of a are lost: this spoke skips events larger than its SpokeOptions.max_frame_bytes" in caplog.text
 
@@ -86,7 +86,7 @@ async def test_a_stored_event_above_a_lowered_limit_is_reported_as_lost(tmp_path
     async with a_hub(data=tmp_path, **CONFIG) as hub, spokes(hub.ticket, "publisher") as (publisher,):
         for detail in (1, LARGE, 3):
             await publisher.publish("a", detail)
-        await publisher.flush(PATIENCE)
+        await publisher.flush(TIMEOUT)
     async with (
         a_hub(data=tmp_path) as hub,
         spokes(hub.ticket, "subscriber") as (subscriber,),
@@ -105,8 +105,8 @@ async def test_a_peer_that_is_not_the_hub_may_not_send_larger_frames():
     spoke = Spoke("listening", options=SpokeOptions(accept=True))
     try:
         async with a_peer(spoke.listen().encode(), hello=False, max_frame_bytes=LIMIT) as stranger:
-            stranger.say("hub.register", LARGE)
-            assert (await stranger.end())[0] == CloseCode.FRAME_TOO_LARGE
+            stranger.send("hub.register", LARGE)
+            assert (await stranger.wait_closed())[0] == CloseCode.FRAME_TOO_LARGE
     finally:
         await spoke.close()
 
@@ -116,7 +116,7 @@ async def test_a_spoke_adopts_the_limit_of_a_hub_that_dials_it():
     spoke.operation("t.echo")(echo)
     try:
         async with a_hub(dial=[spoke.listen().encode()], **CONFIG) as hub, spokes(hub.ticket, "client") as (client,):
-            await spoke.wait_connected(PATIENCE)
+            await spoke.wait_connected(TIMEOUT)
             await spoke.call("hub.spokes")  # the hub has read its registration
             assert await client.call("t.echo", {"text": LARGE}) == LARGE
     finally:

@@ -10,7 +10,7 @@ import pytest
 
 from broker import Spoke
 from broker.spoke import Subscription
-from tests.rig import FAST, PATIENCE, Numbers, a_hub, a_peer, cut, spokes, until
+from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, a_peer, cut, spokes, until
 
 
 async def read_to(events: Subscription, last: int, got: list[int]) -> None:
@@ -49,13 +49,13 @@ async def test_a_subscriber_that_is_cut_off_repeatedly_gets_everything_once() ->
             await until(lambda nth=nth: sub.counts()["connects"] == nth)  # type: ignore[misc]
         await publishing
         await pub.flush()
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             await reading
         assert got == list(range(1, count + 1))
         assert accounted(events, count) == 0
         await until(lambda: events.verdict != "pending")  # give the hub time to report other missed events
         assert events.verdict == "complete" or events.verdict.startswith("repaired(")
-        numbers = Numbers(hub)
+        numbers = MetricValues(hub)
         assert numbers("events_published_total", topic="a") == count
         assert numbers("events_lost_total") == 0
         assert numbers("connects_total") == 6
@@ -77,12 +77,12 @@ async def test_a_publisher_that_is_cut_off_in_a_flood_causes_no_loss_or_duplicat
             cut(hub, "pub")
             await until(lambda nth=nth: pub.counts()["connects"] == nth)  # type: ignore[misc]
         await publishing
-        await pub.flush(PATIENCE)
-        async with asyncio.timeout(PATIENCE):
+        await pub.flush(TIMEOUT)
+        async with asyncio.timeout(TIMEOUT):
             await reading
         assert got == list(range(1, count + 1))
         assert "lost" not in events.verdict
-        assert Numbers(hub)("events_published_total", topic="a") == count
+        assert MetricValues(hub)("events_published_total", topic="a") == count
 
 
 async def test_an_outage_longer_than_the_ring_reports_the_exact_lost_range() -> None:
@@ -102,12 +102,12 @@ async def test_an_outage_longer_than_the_ring_reports_the_exact_lost_range() -> 
         await pub.flush()
         assert events.verdict == "pending", "the verdict is open while disconnected"
         hub.router.endpoint.admit(open=True, allow=[], deny=[])
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             got = [(await anext(events)).detail for _ in range(100)]
         assert got == list(range(411, 511))
         assert events.verdict == "lost([11, 410])"
         assert accounted(events, 510) == 400
-        assert Numbers(hub)("events_lost_total", topic="a") == 400
+        assert MetricValues(hub)("events_lost_total", topic="a") == 400
         (row,) = [row for row in await sub.call("hub.spokes") if row["name"] == "sub"]
         assert row["dropped"] == 400
 
@@ -122,7 +122,7 @@ async def test_a_spoke_that_stops_reading_its_connection(policy: str) -> None:
         a_peer(hub.ticket, name="stuck", inbox_bytes=65_536) as stuck,
         sub.subscribe("a") as events,
     ):
-        stuck.say("__subscribe", {"topics": ["a"], "policy": policy, "patience": 0.2})
+        stuck.send("__subscribe", {"topics": ["a"], "policy": policy, "patience": 0.2})
         await until(lambda: len(hub.router.topics.subscriptions) == 2)
         stuck.stop_reading()
         queued = 0
@@ -139,7 +139,7 @@ async def test_a_spoke_that_stops_reading_its_connection(policy: str) -> None:
         reading = asyncio.create_task(read())
         await flood(pub, count, pad=pad)
         await pub.flush()
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             await reading
         assert got == list(range(1, count + 1))
         await until(lambda: events.verdict == "complete")
@@ -147,15 +147,15 @@ async def test_a_spoke_that_stops_reading_its_connection(policy: str) -> None:
         assert queued <= 1_048_576 + 100_000
         assert len(hub.router.topics.by_name["a"].ring) <= 20_000
         if policy == "disconnect":
-            await until(lambda: Numbers(hub)("disconnects_total", reason="slow_consumer") == 1)
+            await until(lambda: MetricValues(hub)("disconnects_total", reason="slow_consumer") == 1)
             stuck.resume()
-            assert (await stuck.end())[0] == 38
+            assert (await stuck.wait_closed())[0] == 38
             return
         (row,) = [row for row in await sub.call("hub.spokes") if row["name"] == "stuck"]
         assert count / 2 < row["lagging"] <= count
         assert row["slow"] >= 1
         assert row["queued_bytes"] > 0
-        assert Numbers(hub)("slow_consumers") == 1
+        assert MetricValues(hub)("slow_consumers") == 1
         stuck.resume()
         await until(lambda: any(m["type"] == "a" and m["detail"]["n"] == count for m in stuck.received))
         seen = [m["detail"]["n"] for m in stuck.received if m["type"] == "a"]
@@ -164,10 +164,10 @@ async def test_a_spoke_that_stops_reading_its_connection(policy: str) -> None:
         assert sorted(seen + reported) == list(range(1, count + 1)), "each arrived once or is reported lost once"
         assert seen == sorted(seen)
         assert reported
-        numbers = Numbers(hub)
+        numbers = MetricValues(hub)
         assert numbers("events_lost_total", topic="a") == len(reported)
         assert numbers("events_delivered_total", topic="a") == count + len(seen)
-        await until(lambda: Numbers(hub)("slow_consumers") == 0)
+        await until(lambda: MetricValues(hub)("slow_consumers") == 0)
 
 
 async def test_publishers_wait_for_a_blocking_subscriber_within_its_budget() -> None:
@@ -178,17 +178,17 @@ async def test_publishers_wait_for_a_blocking_subscriber_within_its_budget() -> 
         spokes(hub.ticket, "pub", options=FAST) as (pub,),
         a_peer(hub.ticket, name="slow", inbox_bytes=65_536) as slow,
     ):
-        slow.say("__subscribe", {"topics": ["a"], "policy": "block", "patience": 60})
+        slow.send("__subscribe", {"topics": ["a"], "policy": "block", "patience": 60})
         await until(lambda: len(hub.router.topics.subscriptions) == 1)
         slow.stop_reading()
         publishing = asyncio.create_task(flood(pub, count, pad=pad))
         await until(lambda: hub.router.topics.by_name.get("a") and hub.router.topics.by_name["a"].ring.blocked)
         slow.resume()
         await publishing
-        await pub.flush(PATIENCE)
+        await pub.flush(TIMEOUT)
         await until(lambda: sum(m["type"] == "a" for m in slow.received) == count)
         assert [m["detail"]["n"] for m in slow.received if m["type"] == "a"] == list(range(1, count + 1))
-        assert Numbers(hub)("events_lost_total") == 0
+        assert MetricValues(hub)("events_lost_total") == 0
 
 
 class RefusingOnce:
@@ -222,17 +222,17 @@ async def test_a_head_that_finds_a_full_queue_does_not_stop_delivery() -> None:
     ):
         await sub.call("hub.topics")
         meta = {"author": publisher.endpoint.node_id, "epoch": epoch}
-        publisher.say("a", 1, meta={**meta, "seq": 1})
+        publisher.send("a", 1, meta={**meta, "seq": 1})
         assert (await anext(events)).detail == 1
         state = hub.router.topics.by_name["a"]
         group = RefusingOnce(state.fan_out_set)
         state.fan_out_set = group  # type: ignore[assignment]
-        publisher.say("topic.head", {"topic": "a", "epoch": epoch, "seq": 3, "acked": 1})
-        assert (await publisher.hears("topic.ack", seq=1))["epoch"] == epoch
+        publisher.send("topic.head", {"topic": "a", "epoch": epoch, "seq": 3, "acked": 1})
+        assert (await publisher.receive("topic.ack", seq=1))["epoch"] == epoch
         await until(lambda: group.refused)
         for seq in (2, 3, 4):
-            publisher.say("a", seq, meta={**meta, "seq": seq})
-        async with asyncio.timeout(PATIENCE):
+            publisher.send("a", seq, meta={**meta, "seq": seq})
+        async with asyncio.timeout(TIMEOUT):
             assert [(await anext(events)).detail for _ in range(3)] == [2, 3, 4]
         assert "lost" not in events.verdict
 
@@ -269,9 +269,9 @@ async def test_random_cuts_with_several_publishers_and_subscribers() -> None:
                     or all(task.done() for task in publishing)
                 )
             )
-        await p1.flush(PATIENCE)
-        await p2.flush(PATIENCE)
-        async with asyncio.timeout(PATIENCE):
+        await p1.flush(TIMEOUT)
+        await p2.flush(TIMEOUT)
+        async with asyncio.timeout(TIMEOUT):
             await asyncio.gather(*reading)
         for events, into in zip((e1, e2, e3), got, strict=True):
             assert into == {one.node_id: list(range(1, count + 1)) for one in (p1, p2)}

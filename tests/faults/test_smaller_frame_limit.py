@@ -13,7 +13,7 @@ import pytest
 from broker import SpokeOptions
 from broker.errors import CallError, EventTooLarge
 from tests.faults.hub_process import hub_process
-from tests.rig import FAST, PATIENCE, a_hub, details, serving, spokes, take, until
+from tests.rig import FAST, TIMEOUT, a_hub, details, serving, spokes, take, until
 
 LIMIT = 16_384
 SMALL = {"max_frame_bytes": LIMIT}
@@ -44,7 +44,7 @@ async def test_a_spoke_refuses_messages_above_the_hubs_limit() -> None:
         with pytest.raises(CallError, match="ValueError: éé"):
             await one.call("t.fail", {"text": "é" * 100})
         assert await one.publish("a", 1)
-        await one.flush(PATIENCE)
+        await one.flush(TIMEOUT)
         assert (await anext(events)).seq == 1, "a refused event uses no sequence number"
         assert [spoke.counts()["connects"] for spoke in (one, two, server)] == [1, 1, 1]
 
@@ -69,13 +69,13 @@ async def test_events_above_a_lowered_limit_are_reported_to_publisher_and_subscr
         await until(lambda: not publisher.connected and not subscriber.connected)
         for number in (2, 3, 4, 5):
             await publisher.publish("a", number if number % 2 else [number, "x" * LIMIT])
-        flushing = asyncio.create_task(publisher.flush(PATIENCE))
+        flushing = asyncio.create_task(publisher.flush(TIMEOUT))
         async with hub_process(tmp_path, limits__max_frame_bytes=LIMIT) as (_, again):
             assert again["ticket"] == ready["ticket"]
             with pytest.raises(EventTooLarge, match=rf"event 2 \(and 1 more\).*limit is {LIMIT}.*discarded"):
                 await flushing
             assert publisher.counts()["given_up"] == 2
-            await publisher.flush(PATIENCE)  # the rest is acknowledged, and the error is raised only once
+            await publisher.flush(TIMEOUT)  # the rest is acknowledged, and the error is raised only once
             assert details(await take(events, 2)) == [3, 5]
             assert events.verdict == "lost([2, 2], [4, 4])"
             with pytest.raises(EventTooLarge):

@@ -39,19 +39,19 @@ class FakeEndpoint:
     def opened(self, conn: int, node_id: str) -> None:
         self.live[conn] = node_id
 
-    def gone(self, conn: int) -> None:
+    def disconnect(self, conn: int) -> None:
         del self.live[conn]
         self.full.discard(conn)
         for group in self.groups:
             group.conns.pop(conn, None)
 
-    def takes(self, conn: int) -> bool:
+    def is_writable(self, conn: int) -> bool:
         return conn in self.live and conn not in self.full
 
     # The extension's API.
 
     def send(self, conn: int, frames: bytes | Sequence[bytes], lane: int = 0) -> bool:
-        if not self.takes(conn):
+        if not self.is_writable(conn):
             return False
         self.sent += (Sent(conn, frame) for frame in ([frames] if isinstance(frames, bytes) else frames))
         return True
@@ -61,7 +61,7 @@ class FakeEndpoint:
 
     def close_connection(self, conn: int, code: int, reason: str) -> None:
         if conn in self.live:
-            self.gone(conn)
+            self.disconnect(conn)
             self.ended.append((conn, code, reason))
 
     def group(self) -> FakeGroup:
@@ -141,7 +141,7 @@ class FakeGroup:
         return len(live), 0
 
     def send(self, frames: Sequence[bytes]) -> list[int]:
-        refused = [conn for conn in self.conns if not self.endpoint.takes(conn)]
+        refused = [conn for conn in self.conns if not self.endpoint.is_writable(conn)]
         for conn in refused:
             del self.conns[conn]
         self.endpoint.sent += (Sent(conn, frame) for conn in self.conns for frame in frames)

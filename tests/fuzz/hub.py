@@ -176,7 +176,7 @@ class HubDriver:
 
     def _step_disconnect(self) -> None:
         if conn := self._conn():
-            self.endpoint.gone(conn)
+            self.endpoint.disconnect(conn)
             self.router.closed(conn, self.script.one((None, 0, 1, 2)), "gone", True)
 
     def _step_fill(self) -> None:
@@ -236,7 +236,7 @@ class HubDriver:
     def _disconnect_all(self) -> None:
         """Disconnect all peers, and check that the hub keeps no state for them."""
         for conn in list(self.endpoint.live):
-            self.endpoint.gone(conn)
+            self.endpoint.disconnect(conn)
             self.router.closed(conn, None, "gone", True)
         for _ in range(8):  # a swarm's timers expire one after another
             self.clock.advance(1_000.0)

@@ -9,13 +9,13 @@ import pytest
 
 from broker import Spoke
 from tests.groups.test_consumer_groups import handle, idle, publish, row, stage, working
-from tests.rig import FAST, PATIENCE, take, until
+from tests.rig import FAST, TIMEOUT, take, until
 
 
 @pytest.mark.parametrize("ending", ["exception", "break", "cancellation"])
 @pytest.mark.parametrize("resumed_by", ["loop", "anext"])
 async def test_reading_again_fails_the_event_at_which_a_loop_ended(ending, resumed_by):
-    async with stage() as (_, admin), admin.subscribe("jobs", group="w") as events, asyncio.timeout(PATIENCE):
+    async with stage() as (_, admin), admin.subscribe("jobs", group="w") as events, asyncio.timeout(TIMEOUT):
         await publish(admin, ["first", "second"], key="k")
         with suppress(KeyError, TimeoutError):
             async with asyncio.timeout(None) as deadline:
@@ -31,9 +31,9 @@ async def test_reading_again_fails_the_event_at_which_a_loop_ended(ending, resum
 
 
 async def test_anext_and_ack_still_acknowledge_between_loops():
-    async with stage() as (_, admin), admin.subscribe("jobs", group="w") as events, asyncio.timeout(PATIENCE):
+    async with stage() as (_, admin), admin.subscribe("jobs", group="w") as events, asyncio.timeout(TIMEOUT):
         await publish(admin, range(6), key="k")
-        seen = [await anext(events), await asyncio.wait_for(anext(events), PATIENCE)]
+        seen = [await anext(events), await asyncio.wait_for(anext(events), TIMEOUT)]
         for last in (3, 5):
             async for event in events:
                 seen.append(event)
@@ -41,7 +41,7 @@ async def test_anext_and_ack_still_acknowledge_between_loops():
                     await event.ack()
                     break
         assert [(event.detail, event.tries) for event in seen] == [(n, 0) for n in range(6)]
-        assert await events.settle(PATIENCE) == "complete"
+        assert await events.settle(TIMEOUT) == "complete"
 
 
 async def test_any_exception_of_a_handler_fails_its_attempt():
@@ -81,7 +81,7 @@ async def test_a_handler_that_acknowledges_first_keeps_its_slot_and_is_drained()
         await until(lambda: 10 in begun)
         await idle(hub)
         assert await app.drain(0) == 1
-        draining = asyncio.create_task(app.drain(PATIENCE))
+        draining = asyncio.create_task(app.drain(TIMEOUT))
         go.set()
         assert (await draining, sorted(ended)) == (0, [0, 1, 10])
 
@@ -91,7 +91,7 @@ async def test_a_handler_may_acknowledge_and_then_drain_its_own_spoke():
 
     async def work(event):
         await event.ack()
-        unfinished.append(await app.drain(2 * PATIENCE))
+        unfinished.append(await app.drain(2 * TIMEOUT))
 
     async with stage() as (hub, admin), working(hub, work) as app:
         await publish(admin, [1])
@@ -107,7 +107,7 @@ class BlockingWrite:
     def __call__(self, value):
         if not self.begun.is_set():
             self.begun.set()
-            self.go.wait(2 * PATIENCE)
+            self.go.wait(2 * TIMEOUT)
         self.written.append(value)
 
 
@@ -175,7 +175,7 @@ async def test_clearing_a_last_value_is_no_loss(connected):
             await (await take(events, 1))[0].ack()
             if connected:
                 await publish(admin, [None], ttl=0)
-                assert await events.settle(PATIENCE) == "complete"
+                assert await events.settle(TIMEOUT) == "complete"
         await publish(admin, [None], ttl=0)
         assert (row(hub)["waiting"], row(hub)["oldest"]) == (0, 0)
         await publish(admin, ["a job that expired"], ttl=0)

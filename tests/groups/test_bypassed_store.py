@@ -10,7 +10,7 @@ from broker.protocol.groups.durability import hides_events
 from tests.cli.processes import broker
 from tests.groups.test_consumer_groups import handle, publish, stage
 from tests.groups.test_store_loss import verdict
-from tests.rig import PATIENCE, details, until
+from tests.rig import TIMEOUT, details, until
 
 MEMORY = {"engine": "memory"}
 
@@ -22,7 +22,7 @@ async def test_groups_are_unknown_while_the_store_is_not_in_use(tmp_path, caplog
     for _ in range(2):
         caplog.clear()
         async with stage(data=tmp_path, store=MEMORY) as (_, admin), admin.subscribe("jobs", group="w") as events:
-            assert await events.settle(PATIENCE) == "unknown"
+            assert await events.settle(TIMEOUT) == "unknown"
             assert "not in use" in events.why
             assert any(one.levelname == "ERROR" and "not in use" in one.message for one in caplog.records)
             assert "give it --data" not in caplog.text
@@ -46,7 +46,7 @@ async def test_a_group_is_unknown_after_its_topics_were_not_durable(tmp_path, ca
         await admin.publish("jobs.new", "missed")
         await admin.flush()
     async with stage(data=tmp_path) as (_, admin), admin.subscribe("jobs.*", group="w") as events:
-        assert [await events.settle(PATIENCE), await verdict(admin, "other", "mail")] == ["unknown", "complete"]
+        assert [await events.settle(TIMEOUT), await verdict(admin, "other", "mail")] == ["unknown", "complete"]
         assert "topics.retention" in events.why
         assert (await admin.call("hub.name", {"acceptLoss": True, **accept}))["accepted"]
         await until(lambda: events.verdict == "complete")

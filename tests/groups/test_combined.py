@@ -10,7 +10,7 @@ from broker.errors import TopicError
 from broker.hub.spokes import registrations
 from broker.protocol.wire import GROUPS_CAPABILITY
 from tests.groups.test_consumer_groups import handle, publish, row, stage
-from tests.rig import FAST, PATIENCE, details, spokes, take
+from tests.rig import FAST, TIMEOUT, details, spokes, take
 
 
 async def test_over_websocket_with_large_events_a_dead_letter_and_a_last_value(tmp_path):
@@ -23,7 +23,7 @@ async def test_over_websocket_with_large_events_a_dead_letter_and_a_last_value(t
         async with spoke.subscribe("jobs", group="w", since="start") as events:
             taken = await take(events, len(values))
             taken[-1].retry()
-            assert (details(taken), await events.settle(PATIENCE)) == (values, "complete")
+            assert (details(taken), await events.settle(TIMEOUT)) == (values, "complete")
         async with spoke.subscribe("jobs", "hub.dead.w", "hub.presence.*", since="last") as events:
             last = {event.type: event.detail for event in await take(events, 3)}
         assert last["jobs"] == last["hub.dead.w"] == values[-1]
@@ -79,5 +79,5 @@ async def test_an_invalid_handler_costs_events_no_attempt(function):
     async with stage() as (hub, admin), admin.subscribe("jobs", group="w") as events:
         await publish(admin, [1])
         with pytest.raises(TypeError, match="async function that takes an event"):
-            await asyncio.wait_for(events.handle(function), PATIENCE)
+            await asyncio.wait_for(events.handle(function), TIMEOUT)
         assert (row(hub)["failed"], row(hub)["dead"], details(await handle(admin, 1))) == (0, 0, [1])

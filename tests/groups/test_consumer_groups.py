@@ -11,8 +11,8 @@ from broker import Retry, Spoke, connect
 from broker import _gossip_ext as ext
 from broker.errors import AccessDenied, BrokerError, TopicError, ValidationFailed
 from broker.protocol.wire import CloseCode
-from tests.hub.cluster.test_cluster import realm_ticket, two_hubs
-from tests.rig import FAST, PATIENCE, Numbers, a_hub, a_peer, cut, details, spokes, take, until
+from tests.hub.cluster.test_cluster import cluster_invite, two_hubs
+from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, a_peer, cut, details, spokes, take, until
 
 ADMIN = ext.generate_secret()
 
@@ -60,7 +60,7 @@ async def handle(spoke, count, pattern="jobs", **options):
         taken = await take(events, count)
         if taken:
             await taken[-1].ack()
-        assert await events.settle(PATIENCE) != "pending"
+        assert await events.settle(TIMEOUT) != "pending"
         return taken
 
 
@@ -137,7 +137,7 @@ async def test_a_key_that_waits_for_a_retry_blocks_no_other():
         await publish(admin, ["b1", "b2"], key="b")
         await until(lambda: "b2" in seen and not row(hub)["out"])
         assert seen == ["a1", "b1", "b2"]
-        assert [Numbers(hub)(f"name_{what}") for what in ("waiting", "failed", "members")] == [2, 1, 1]
+        assert [MetricValues(hub)(f"name_{what}") for what in ("waiting", "failed", "members")] == [2, 1, 1]
         assert row(hub)["oldest"] > 0
 
 
@@ -176,7 +176,7 @@ async def test_a_dead_letter_is_redelivered_to_its_group_only():
             assert (await admin.call("hub.name", {"name": "w", "retryDead": True}))["retried"] == expected
         await idle(hub)
         assert tries == [("jobs", admin.node_id, "poison", before) for before in (0, 1, 2, 0)]
-        assert Numbers(hub)("name_dead_total") == 1
+        assert MetricValues(hub)("name_dead_total") == 1
         await publish(admin, ["end"], "other")
         assert details(await take(all, 2)) == ["poison", "end"]
 
@@ -323,8 +323,8 @@ async def test_rewind_and_forget(tmp_path):
         assert await admin.call("hub.names") == []
         [(store, _)] = hub.router.topics.store.records("name").values()
         async with a_peer(hub.ticket) as sleeper:
-            sleeper.say("topic.join", {"member": "m", "name": "w", "topics": ["jobs"], "store": store})
-            await sleeper.hears("topic.standing", code="NAME_FORGOTTEN")
+            sleeper.send("topic.join", {"member": "m", "name": "w", "topics": ["jobs"], "store": store})
+            await sleeper.receive("topic.standing", code="NAME_FORGOTTEN")
 
 
 async def test_a_hub_that_has_lost_its_store_makes_the_verdict_unknown(tmp_path):
@@ -401,14 +401,14 @@ async def test_a_member_whose_scopes_are_revoked_ends():
 async def test_reports_about_undispatched_events_change_nothing():
     async with stage() as (hub, admin), a_peer(hub.ticket) as peer:
         await publish(admin, range(2))
-        peer.say("topic.join", {"member": "m", "name": "w", "topics": ["jobs"], "since": "start"})
-        peer.say("topic.handled", {"member": "m", "ref": 1, "only": True})
-        _, generation, _ = (await peer.hears("topic.work"))["events"][0][0]
+        peer.send("topic.join", {"member": "m", "name": "w", "topics": ["jobs"], "since": "start"})
+        peer.send("topic.handled", {"member": "m", "ref": 1, "only": True})
+        _, generation, _ = (await peer.receive("topic.work"))["events"][0][0]
         done = [["jobs", generation, 1], ["jobs", generation + 1, 0], ["other", generation, 0]]
-        peer.say("topic.handled", {"member": "m", "ref": 2, "done": done})
-        await peer.hears("topic.standing", ref=2, waiting=2)
-        peer.say("topic.handled", {"member": "m", "ref": 3, "done": [["jobs", generation, -1]]})
-        assert (await peer.end())[0] == CloseCode.BAD_MESSAGE
+        peer.send("topic.handled", {"member": "m", "ref": 2, "done": done})
+        await peer.receive("topic.standing", ref=2, waiting=2)
+        peer.send("topic.handled", {"member": "m", "ref": 3, "done": [["jobs", generation, -1]]})
+        assert (await peer.wait_closed())[0] == CloseCode.BAD_MESSAGE
 
 
 async def test_groups_and_a_second_hub_exclude_each_other_without_redis(tmp_path):
@@ -418,10 +418,10 @@ async def test_groups_and_a_second_hub_exclude_each_other_without_redis(tmp_path
     async with stage(data=tmp_path / "named") as (hub, admin):
         await handle(admin, 0)
         with pytest.raises(BrokerError, match="Redis"):
-            await a_hub(data=tmp_path / "late", join=realm_ticket(hub)).__aenter__()
+            await a_hub(data=tmp_path / "late", join=cluster_invite(hub)).__aenter__()
     async with a_hub(data=tmp_path / "other") as hub:
         with pytest.raises(BrokerError, match="this hub has consumer groups"):
-            await a_hub(data=tmp_path / "named", join=realm_ticket(hub)).__aenter__()
+            await a_hub(data=tmp_path / "named", join=cluster_invite(hub)).__aenter__()
 
 
 async def test_open_events_and_members_are_bounded(monkeypatch):

@@ -10,7 +10,7 @@ from broker import Retry
 from broker.spoke.groups import subscription
 from tests.groups.test_acknowledgements import BlockingWrite
 from tests.groups.test_consumer_groups import idle, publish, row, stage, working
-from tests.rig import PATIENCE, take, until
+from tests.rig import TIMEOUT, take, until
 
 HOLDING = "holding their keys"
 
@@ -88,7 +88,7 @@ async def test_a_thread_that_hangs_holds_its_key_only_until_the_deadline(monkeyp
 
     async def work(event):
         if not event.tries:
-            threads.append(asyncio.get_running_loop().run_in_executor(None, hung.wait, 2 * PATIENCE))
+            threads.append(asyncio.get_running_loop().run_in_executor(None, hung.wait, 2 * TIMEOUT))
             event.retry(0)
 
     async with stage() as (hub, admin), working(hub, work):

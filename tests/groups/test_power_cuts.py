@@ -10,7 +10,7 @@ from tests.faults.hub_process import hub_process
 from tests.groups.rig import drop_connection
 from tests.groups.test_consumer_groups import publish, row, stage
 from tests.hub.store.disk import cut_power, failing_disk
-from tests.rig import FAST, PATIENCE, details, take
+from tests.rig import FAST, TIMEOUT, details, take
 
 JOBS = range(40)
 """The jobs to publish. The odd ones always fail."""
@@ -29,13 +29,13 @@ async def settled_in(data):
     cut_power(data)
     async with stage({"grace": 0}, data=data) as (hub, admin), admin.subscribe("hub.dead.w", since="start") as letters:
         settled = len(JOBS) - row(hub)["waiting"]
-        assert await letters.settle(PATIENCE) == "complete"
+        assert await letters.settle(TIMEOUT) == "complete"
         assert details(await take(letters, letters.queued)) == list(JOBS[1:settled:2])
         async with admin.subscribe("jobs", group="w") as events:
             rest = await take(events, len(JOBS) - settled)
             await rest[-1].ack()
             assert (details(rest), rest[0].redelivered) == (list(JOBS[settled:]), True)
-            assert await events.settle(PATIENCE) == "complete"
+            assert await events.settle(TIMEOUT) == "complete"
     return settled
 
 
@@ -53,7 +53,7 @@ async def test_an_outcome_is_atomic_and_a_confirmed_one_is_durable(tmp_path, ste
         await publish(spoke, JOBS)
         (data / "die").write_text(str(step))
         working = asyncio.create_task(work(events, confirmed.append))
-        await asyncio.wait_for(hub.wait(), PATIENCE)
+        await asyncio.wait_for(hub.wait(), TIMEOUT)
         working.cancel()
         drop_connection(spoke)
     assert await settled_in(data) - len(confirmed) in (0, 1)

@@ -23,9 +23,9 @@ async def watching(hub):
 async def crashing_peer(hub, after=0.0, detail="gone", topic="state", **options):
     """Yield a peer with a will, which disconnects without a goodbye."""
     async with a_peer(hub.ticket, **options) as peer:
-        peer.say("hub.presence", {"after": after, "will": json.dumps({"type": topic, "detail": detail})})
-        peer.say("call.requested", {"requestId": "r", "operationId": "hub.names"})
-        await peer.hears("call.responded")
+        peer.send("hub.presence", {"after": after, "will": json.dumps({"type": topic, "detail": detail})})
+        peer.send("call.requested", {"requestId": "r", "operationId": "hub.names"})
+        await peer.receive("call.responded")
         yield peer
 
 
@@ -84,7 +84,7 @@ async def test_a_will_needs_permission_to_publish(topic, code):
     access = {"scopes": {"s": {"subscribe": ["state", "hub.presence.*"], "call": [">"]}}, "default": ["s"]}
     async with a_hub(access=access) as hub, watching(hub) as events:
         async with crashing_peer(hub, topic=topic) as peer:
-            await peer.hears("hub.error", code=code)
+            await peer.receive("hub.error", code=code)
         assert await all_of(events, 2) == [True, False]
 
 
@@ -93,10 +93,10 @@ async def test_spokes_cannot_publish_to_presence_topics(carrier):
     async with a_hub(topics={"carrier": carrier}) as hub, watching(hub) as events:
         async with crashing_peer(hub) as peer:
             topic = f"hub.presence.{peer.endpoint.node_id}"
-            peer.say(topic, {"online": False})
-            await peer.hears("hub.error", about=topic)
-            peer.say("topic.head", {"topic": topic, "epoch": "0" * 16, "seq": 5, "acked": 0})
-            await peer.hears("hub.error", about=topic)
+            peer.send(topic, {"online": False})
+            await peer.receive("hub.error", about=topic)
+            peer.send("topic.head", {"topic": topic, "epoch": "0" * 16, "seq": 5, "acked": 0})
+            await peer.receive("hub.error", about=topic)
             assert topic not in hub.router.swarms.by_topic
         assert set(await all_of(events, 3)) == {True, "gone", False}
 
@@ -125,6 +125,6 @@ async def test_presence_is_bounded_and_evicts_no_user_topic(monkeypatch):
                 await spoke.publish("users")
                 await spoke.flush()
                 async with crashing_peer(hub) as second:
-                    await second.hears("hub.error", code="LIMIT")
+                    await second.receive("hub.error", code="LIMIT")
                 assert set(hub.router.topics.by_name) == {"users", f"hub.presence.{spoke.node_id}"}
         assert hub.router.topics.by_name["users"].published == 3

@@ -12,7 +12,7 @@ import pytest
 from broker import connect
 from tests.cli.processes import COMMAND, ROOT, Running, broker, rows
 from tests.groups.rig import drop_connection
-from tests.rig import FAST, PATIENCE, details, take
+from tests.rig import FAST, TIMEOUT, details, take
 
 CONFIG = "[groups]\nmax_attempts = {max_attempts}\ndelay = 0.01\ngrace = {grace}\nsession_timeout = {session_timeout}\n"
 TICKET = "@hub.ticket"
@@ -90,7 +90,7 @@ def example(name):
 
 
 async def line(running):
-    text = await asyncio.wait_for(asyncio.to_thread(running.stdout.readline), PATIENCE)
+    text = await asyncio.wait_for(asyncio.to_thread(running.stdout.readline), TIMEOUT)
     assert text, running.errors
     return text.decode().strip()
 
@@ -104,7 +104,7 @@ async def publish(topic, *values):
 
 async def at_rest():
     """Return the group's row once it has no unsettled events."""
-    async with connect(TICKET) as spoke, asyncio.timeout(2 * PATIENCE):
+    async with connect(TICKET) as spoke, asyncio.timeout(2 * TIMEOUT):
         while True:
             (row,) = await spoke.call("hub.names")
             if row["waiting"] == row["out"] == 0:

@@ -11,7 +11,7 @@ import pytest
 from broker import SpokeOptions, Will, connect
 from broker import _gossip_ext as ext
 from broker.protocol.reconnect import RECONNECT_TIME
-from tests.rig import FAST, PATIENCE, a_hub, a_peer, details, take, until
+from tests.rig import FAST, TIMEOUT, a_hub, a_peer, details, take, until
 
 SENSOR = """
 import asyncio, sys
@@ -38,7 +38,7 @@ async def sensor_process(hub, name):
             await process.wait()
 
     try:
-        yield (await asyncio.wait_for(process.stdout.readline(), PATIENCE)).decode().strip(), kill
+        yield (await asyncio.wait_for(process.stdout.readline(), TIMEOUT)).decode().strip(), kill
     finally:
         await kill()
 
@@ -47,9 +47,9 @@ async def sensor_process(hub, name):
 async def device(hub, name, detail="gone", after=0.0):
     """A spoke with a will on the topic ``state`` that leaves without a goodbye."""
     async with a_peer(hub.ticket, name=name) as peer:
-        peer.say("hub.presence", {"after": after, "will": json.dumps({"type": "state", "detail": detail})})
-        peer.say("hub.ping", {"n": 1})
-        await peer.hears("hub.pong", n=1)
+        peer.send("hub.presence", {"after": after, "will": json.dumps({"type": "state", "detail": detail})})
+        peer.send("hub.ping", {"n": 1})
+        await peer.receive("hub.pong", n=1)
         yield peer.endpoint.node_id
 
 
@@ -59,7 +59,7 @@ async def stored(hub, pattern, since):
         await spoke.publish("barrier")
         await spoke.flush()
         async with spoke.subscribe(pattern, since=since) as events:
-            assert await events.settle(PATIENCE) == "complete"
+            assert await events.settle(TIMEOUT) == "complete"
             return await take(events, events.queued)
 
 
@@ -93,14 +93,14 @@ async def test_after_a_hub_restart_only_keys_from_before_it_wait_for_an_absent_m
     async with AsyncExitStack() as stack:
         async with a_hub(**config) as hub:
             absent = await stack.enter_async_context(a_peer(hub.ticket, secret=secret))
-            absent.say("topic.join", {"member": "m", "name": "g", "topics": ["jobs"]})
-            absent.say("topic.handled", {"member": "m", "ref": 1, "only": True})
-            await absent.hears("topic.standing")
+            absent.send("topic.join", {"member": "m", "name": "g", "topics": ["jobs"]})
+            absent.send("topic.handled", {"member": "m", "ref": 1, "only": True})
+            await absent.receive("topic.standing")
             async with connect(hub.ticket) as spoke:
                 await spoke.publish("jobs", "running", key="old")
                 await spoke.publish("jobs", "no key")
                 await spoke.flush()
-            ((running, *_),) = (await absent.hears("topic.work"))["events"]
+            ((running, *_),) = (await absent.receive("topic.work"))["events"]
         async with (
             a_hub(**config) as hub,
             connect(hub.ticket, options=FAST) as spoke,
@@ -110,8 +110,8 @@ async def test_after_a_hub_restart_only_keys_from_before_it_wait_for_an_absent_m
             await spoke.publish("jobs", "new key", key="new")
             assert details(await take(work, 2)) == ["no key", "new key"]
             async with a_peer(hub.ticket, secret=secret) as back:
-                back.say("topic.join", {"member": "m", "name": "g", "topics": ["jobs"]})
-                back.say("topic.handled", {"member": "m", "ref": 2, "done": [running], "only": True, "leaves": True})
+                back.send("topic.join", {"member": "m", "name": "g", "topics": ["jobs"]})
+                back.send("topic.handled", {"member": "m", "ref": 2, "done": [running], "only": True, "leaves": True})
                 assert details(await take(work, 1)) == ["behind the running one"]
 
 
@@ -153,7 +153,7 @@ async def test_a_device_that_was_alive_beside_a_newer_one_keeps_its_will_when_it
         connect(hub.ticket, name="same", will=Will("state", "unknown")) as second,
         second.subscribe("state") as wills,
     ):
-        await wills.settle(PATIENCE)
+        await wills.settle(TIMEOUT)
         (peer,) = hub.router.sessions.by_node[first]
         received = hub.router.transport.stats(peer).bytes_received
         await until(lambda: hub.router.transport.stats(peer).bytes_received > received)

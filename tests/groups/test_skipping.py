@@ -9,7 +9,7 @@ from broker.errors import TopicError
 from broker.hub.groups import manager as names
 from tests.groups.test_consumer_groups import handle, publish, stage
 from tests.groups.test_store_loss import command
-from tests.rig import PATIENCE, details, take
+from tests.rig import TIMEOUT, details, take
 
 
 def warnings(caplog, logger, about):
@@ -74,7 +74,7 @@ async def test_a_rewind_counts_dead_letters_that_waited_for_redelivery():
             await publish(admin, [1])
             (event,) = await take(events, 1)
             event.retry()
-            assert await events.settle(PATIENCE) == "complete"
+            assert await events.settle(TIMEOUT) == "complete"
         assert (await admin.call("hub.name", {"name": "w", "retryDead": True}))["retried"] == 1
         assert (await admin.call("hub.name", {"name": "w", "rewind": "now"}))["dropped"] == 1
 

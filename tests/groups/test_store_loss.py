@@ -9,7 +9,7 @@ from broker import Spoke
 from broker.cli.app import main
 from tests.cli.processes import broker
 from tests.groups.test_consumer_groups import handle, publish, stage
-from tests.rig import FAST, PATIENCE, details, take, until
+from tests.rig import FAST, TIMEOUT, details, take, until
 
 
 async def command(*arguments):
@@ -25,7 +25,7 @@ def store_command(*arguments):
 
 async def verdict(spoke, group="w", pattern="jobs"):
     async with spoke.subscribe(pattern, group=group) as events:
-        return await events.settle(PATIENCE)
+        return await events.settle(TIMEOUT)
 
 
 def replace_store(data, source=None):
@@ -54,7 +54,7 @@ async def test_a_lost_store_is_unknown_across_restarts_until_the_loss_is_accepte
     async with stage(data=tmp_path) as (hub, admin):
         assert "--accept-loss" in caplog.text
         async with admin.subscribe("jobs", group="w") as events:
-            assert await events.settle(PATIENCE) == "unknown"
+            assert await events.settle(TIMEOUT) == "unknown"
             assert "--accept-loss" in events.why
             assert any(one.name == "broker.spoke" and events.why in one.message for one in caplog.records)
             await command("group", hub.ticket, "--accept-loss", "--key", tmp_path / "admin.key")
@@ -94,7 +94,7 @@ async def test_a_member_that_outlives_a_restore_learns_of_each_loss_and_its_acce
             events = await app.subscribe("jobs", group="w").__aenter__()
         for _ in range(2):
             async with stage(data=data) as (hub, admin):
-                assert await events.settle(PATIENCE) == "complete"
+                assert await events.settle(TIMEOUT) == "complete"
                 backup.unlink(missing_ok=True)
                 assert store_command(data, "--copy", backup) == 0
                 await publish(admin, ["after the backup"])
@@ -102,9 +102,9 @@ async def test_a_member_that_outlives_a_restore_learns_of_each_loss_and_its_acce
                 await event.ack()
             replace_store(data, backup)
             async with stage(data=data) as (hub, admin):
-                assert await events.settle(PATIENCE) == "unknown"
+                assert await events.settle(TIMEOUT) == "unknown"
                 await admin.call("hub.name", {"acceptLoss": True})
-                assert await events.settle(PATIENCE) == "complete"
+                assert await events.settle(TIMEOUT) == "complete"
     finally:
         await app.close()
 
@@ -127,4 +127,4 @@ async def test_a_plain_copy_of_the_data_directory_can_be_marked_as_restored(tmp_
     assert store_command(copy, "--restored") == 0
     async with stage(data=copy) as (_, admin), admin.subscribe("jobs", since="start") as history:
         assert details(await handle(admin, 1)) == ["copied"]
-        assert [await verdict(admin), await history.settle(PATIENCE)] == ["unknown", "unknown"]
+        assert [await verdict(admin), await history.settle(TIMEOUT)] == ["unknown", "unknown"]

@@ -6,7 +6,7 @@ import shutil
 from broker import Spoke
 from broker.cli.app import main
 from tests.groups.test_consumer_groups import handle, publish, row, stage
-from tests.rig import FAST, PATIENCE, details, take, until
+from tests.rig import FAST, TIMEOUT, details, take, until
 
 
 async def test_events_that_a_new_retention_rule_removes_at_the_start_are_lost(tmp_path):
@@ -20,7 +20,7 @@ async def test_events_that_a_new_retention_rule_removes_at_the_start_are_lost(tm
             stage(data=tmp_path, topics={"retention": {"jobs.a": False, "jobs.b": False}}) as (_, admin),
             admin.subscribe("jobs.*", group="w") as events,
         ):
-            assert await events.settle(PATIENCE) == "lost(5)"
+            assert await events.settle(TIMEOUT) == "lost(5)"
 
 
 async def test_members_that_outlive_a_restore_say_unknown_and_settle_no_other_event(tmp_path):
@@ -43,7 +43,7 @@ async def test_members_that_outlive_a_restore_say_unknown_and_settle_no_other_ev
             (event,) = await take(older, 1)
             await event.ack()
             assert event.detail == "in its place"
-            assert await older.settle(PATIENCE) == await newer.settle(PATIENCE) == "unknown"
+            assert await older.settle(TIMEOUT) == await newer.settle(TIMEOUT) == "unknown"
     finally:
         await app.close()
 
@@ -59,7 +59,7 @@ async def test_a_standby_member_learns_that_events_are_waiting():
         (event,) = await take(first, 1)
         await until(lambda: second.verdict == "pending")
         await event.ack()
-        assert await second.settle(PATIENCE) == "complete"
+        assert await second.settle(TIMEOUT) == "complete"
 
 
 async def test_released_events_are_not_acknowledged():

@@ -7,7 +7,7 @@ from contextlib import suppress
 import pytest
 
 from broker import Spoke, Will, connect
-from tests.rig import PATIENCE, a_hub, details, spokes, take
+from tests.rig import TIMEOUT, a_hub, details, spokes, take
 
 WILL = Will("state", "unknown", after=0)
 
@@ -25,7 +25,7 @@ async def raise_beside_run(ticket, error):
     spoke = Spoke(will=WILL)
 
     async def sensor():
-        await spoke.wait_connected(PATIENCE)
+        await spoke.wait_connected(TIMEOUT)
         await spoke.call("hub.spokes")
         raise error
 

@@ -10,12 +10,12 @@ import pytest
 
 from broker import _gossip_ext as ext
 from broker import connect
-from broker.discovery.relays import way
+from broker.discovery.relays import plan_endpoint
 from broker.errors import ConfigError
 from broker.keys import read_state
 from broker.protocol.registration import MAX_ADDRS, MAX_RELAYS, GossipAddress, Registration, parse, to_detail
 from broker.protocol.ticket import Ticket
-from tests.rig import PATIENCE, Pkarr, a_hub, until
+from tests.rig import TIMEOUT, Pkarr, a_hub, until
 
 
 @pytest.fixture
@@ -37,7 +37,7 @@ async def test_advertised_addresses_come_first_and_spokes_still_connect(tmp_path
         ticket = Ticket.decode(hub.ticket)
         assert ticket.addrs[:2] == mapped
         own = ticket.addrs[2]
-        async with connect(hub.ticket, timeout=PATIENCE) as spoke:
+        async with connect(hub.ticket, timeout=TIMEOUT) as spoke:
             assert spoke.hub_node_id == hub.node_id
     assert own == f"127.0.0.1:{read_state(tmp_path).port}", "the port to come back to is its own, not the mapped one"
 
@@ -51,17 +51,17 @@ async def test_a_name_that_is_advertised_is_looked_up() -> None:
 
 
 async def test_a_hub_at_an_ipv6_address_is_reached() -> None:
-    async with a_hub(bind="[::1]:0") as hub, connect(hub.ticket, timeout=PATIENCE) as spoke:
+    async with a_hub(bind="[::1]:0") as hub, connect(hub.ticket, timeout=TIMEOUT) as spoke:
         assert spoke.hub_node_id == hub.node_id
 
 
 def test_a_ticket_with_an_ipv6_address_gets_an_ipv6_socket() -> None:
     v4, v6, here = "192.0.2.1:1", "[2001:db8::1]:1", "[::1]:1"
     one, other = "a" * 64, "b" * 64
-    assert way(Ticket(one, (v4,)), ())[0] == ["0.0.0.0:0"]
-    assert way(Ticket(one, (v6,)), ())[0] == ["0.0.0.0:0", "[::]:0"]
-    assert way(Ticket(one, (v4,), others=(Ticket(other, (v6,)),)), ())[0] == ["0.0.0.0:0", "[::]:0"]
-    assert way(Ticket(one, (here,)), ())[0] == ["127.0.0.1:0", "[::1]:0"]
+    assert plan_endpoint(Ticket(one, (v4,)), ())[0] == ["0.0.0.0:0"]
+    assert plan_endpoint(Ticket(one, (v6,)), ())[0] == ["0.0.0.0:0", "[::]:0"]
+    assert plan_endpoint(Ticket(one, (v4,), others=(Ticket(other, (v6,)),)), ())[0] == ["0.0.0.0:0", "[::]:0"]
+    assert plan_endpoint(Ticket(one, (here,)), ())[0] == ["127.0.0.1:0", "[::1]:0"]
 
 
 def test_excess_addresses_and_relays_are_truncated_when_sent_and_parsed() -> None:
@@ -79,7 +79,7 @@ def test_excess_addresses_and_relays_are_truncated_when_sent_and_parsed() -> Non
 
 async def test_a_hub_with_many_relays_takes_spokes(dead_port) -> None:
     relays = [f"http://127.0.0.1:{dead_port('127.0.0.1', socket.SOCK_STREAM)}" for _ in range(5)]
-    async with a_hub(relays=relays) as hub, connect(hub.ticket, timeout=PATIENCE) as spoke:
+    async with a_hub(relays=relays) as hub, connect(hub.ticket, timeout=TIMEOUT) as spoke:
         assert spoke.hub_node_id == hub.node_id
 
 

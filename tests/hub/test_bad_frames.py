@@ -14,7 +14,7 @@ import pytest
 
 from broker import Hub
 from broker.protocol.wire import CloseCode
-from tests.rig import PATIENCE, Numbers, a_hub, a_peer, serving, spokes, until
+from tests.rig import TIMEOUT, MetricValues, a_hub, a_peer, serving, spokes, until
 
 
 @asynccontextmanager
@@ -57,7 +57,7 @@ async def undisturbed(hub: Hub) -> AsyncIterator[None]:
         assert events.verdict == "complete"
         assert {session.name for session in hub.router.sessions.values()} >= {"server", "caller"}
     await until(lambda: not hub.router.sessions)
-    assert Numbers(hub)("disconnects_total", reason="slow_consumer") == 0
+    assert MetricValues(hub)("disconnects_total", reason="slow_consumer") == 0
 
 
 MANY_PATTERNS = b'{"type":"__subscribe","detail":{"topics":[' + b",".join(b'"a"' for _ in range(10_001)) + b"]}}"
@@ -133,12 +133,12 @@ async def test_each_bad_message_ends_its_connection_with_its_code_and_no_other()
     async with a_hub() as hub, undisturbed(hub):
         for what, (payload, code) in BAD.items():
             async with a_peer(hub.ticket) as peer:
-                before = Numbers(hub)("protocol_errors_total", code=code.name.lower())
-                peer.raw(payload, b'{"type":"after.the.fault","detail":1}')
-                assert (await peer.end())[0] == code, (what, peer.ended)
+                before = MetricValues(hub)("protocol_errors_total", code=code.name.lower())
+                peer.send_frames(payload, b'{"type":"after.the.fault","detail":1}')
+                assert (await peer.wait_closed())[0] == code, (what, peer.ended)
                 assert peer.ended is not None
                 assert peer.ended[1], what
-                assert Numbers(hub)("protocol_errors_total", code=code.name.lower()) == before + 1, what
+                assert MetricValues(hub)("protocol_errors_total", code=code.name.lower()) == before + 1, what
         assert "after.the.fault" not in hub.router.topics.by_name
 
 
@@ -161,21 +161,21 @@ async def test_each_bad_message_ends_its_connection_with_its_code_and_no_other()
 )
 async def test_a_bad_type_gets_an_error_and_the_connection_stays_open(type: str, code: str) -> None:
     async with a_hub() as hub, a_peer(hub.ticket) as peer:
-        peer.say(type, 1)
-        error = await peer.hears("hub.error", code=code)
+        peer.send(type, 1)
+        error = await peer.receive("hub.error", code=code)
         assert error["message"]
         assert type.startswith(error["about"])
-        assert Numbers(hub)("protocol_errors_total", code=code.lower()) == 1
-        peer.say("call.requested", {"requestId": "1", "operationId": "hub.topics", "input": None})
-        assert (await peer.hears("call.responded", requestId="1"))["output"] == []
+        assert MetricValues(hub)("protocol_errors_total", code=code.lower()) == 1
+        peer.send("call.requested", {"requestId": "1", "operationId": "hub.topics", "input": None})
+        assert (await peer.receive("call.responded", requestId="1"))["output"] == []
 
 
 async def test_an_error_quotes_at_most_255_characters_of_a_pattern() -> None:
     async with a_hub() as hub, a_peer(hub.ticket) as peer:
-        peer.say("__subscribe", {"topics": ["x" * 1_048_500]})
-        assert len((await peer.hears("hub.error", code="BAD_PATTERN"))["about"]) == 255
-        peer.say("__subscribe", {"topics": ["x" * 1_048_400], "policy": "hope"})
-        assert len((await peer.hears("hub.error", code="BAD_PATTERN"))["about"]) == 255
+        peer.send("__subscribe", {"topics": ["x" * 1_048_500]})
+        assert len((await peer.receive("hub.error", code="BAD_PATTERN"))["about"]) == 255
+        peer.send("__subscribe", {"topics": ["x" * 1_048_400], "policy": "hope"})
+        assert len((await peer.receive("hub.error", code="BAD_PATTERN"))["about"]) == 255
 
 
 async def test_an_event_that_its_meta_makes_too_large_gets_an_error() -> None:
@@ -183,11 +183,11 @@ async def test_an_event_that_its_meta_makes_too_large_gets_an_error() -> None:
     async with a_hub() as hub, undisturbed(hub), a_peer(hub.ticket) as peer:
         frame = b'{"type":"t.large","detail":"' + b"x" * (1_048_576 - 30) + b'"}'
         assert len(frame) <= 1_048_576
-        peer.raw(frame)
-        error = await peer.hears("hub.error", code="LIMIT", about="t.large")
+        peer.send_frames(frame)
+        error = await peer.receive("hub.error", code="LIMIT", about="t.large")
         assert "1048576" in error["message"]
-        peer.say("t.large", "small")
-        await until(lambda: Numbers(hub)("events_published_total", topic="t.large") == 1)
+        peer.send("t.large", "small")
+        await until(lambda: MetricValues(hub)("events_published_total", topic="t.large") == 1)
 
 
 async def test_invalid_subscribe_options_get_an_error() -> None:
@@ -195,13 +195,13 @@ async def test_invalid_subscribe_options_get_an_error() -> None:
         wrong: list[dict[str, Any]] = [{"policy": "hope"}, {"policy": []}]
         wrong += [{"patience": -1}, {"patience": 61}, {"patience": True}]
         for options in wrong:
-            peer.say("__subscribe", {"topics": ["a" * 100_000], **options})
-            assert await peer.hears("hub.error", code="BAD_PATTERN")
+            peer.send("__subscribe", {"topics": ["a" * 100_000], **options})
+            assert await peer.receive("hub.error", code="BAD_PATTERN")
         for pattern in ("a.>.b", ">.a", "a..b", "", "**"):
-            peer.say("__subscribe", {"topics": [pattern, "good"]})
-            assert await peer.hears("hub.error", code="BAD_PATTERN", about=pattern)
-        peer.say("__subscribe", {"topics": ["hub.spokes"]})
-        assert await peer.hears("hub.error", code="RESERVED_TOPIC", about="hub.spokes")
+            peer.send("__subscribe", {"topics": [pattern, "good"]})
+            assert await peer.receive("hub.error", code="BAD_PATTERN", about=pattern)
+        peer.send("__subscribe", {"topics": ["hub.spokes"]})
+        assert await peer.receive("hub.error", code="RESERVED_TOPIC", about="hub.spokes")
         assert hub.router.topics.subscriptions.rows() == [("good", 1)]
 
 
@@ -216,13 +216,13 @@ async def raw_connection(hub: Hub) -> AsyncIterator[iroh.Connection]:
     endpoint = await iroh.Endpoint.bind(options)
     try:
         address = iroh.EndpointAddr(iroh.EndpointId.from_string(hub.node_id), None, hub.router.endpoint.addrs())
-        yield await asyncio.wait_for(endpoint.connect(address, b"alkhub/1"), PATIENCE)
+        yield await asyncio.wait_for(endpoint.connect(address, b"alkhub/1"), TIMEOUT)
     finally:
         await endpoint.close()
 
 
 async def close_code(connection: iroh.Connection) -> int:
-    reason = await asyncio.wait_for(connection.closed(), PATIENCE)
+    reason = await asyncio.wait_for(connection.closed(), TIMEOUT)
     found = re.search(r"\(code (\d+)\)", reason)
     assert found is not None, reason
     return int(found[1])
@@ -289,8 +289,8 @@ async def test_a_frame_that_drips_ends_the_connection() -> None:
 async def test_only_the_known_fields_of_a_peers_error_are_logged(caplog: pytest.LogCaptureFixture) -> None:
     async with a_hub() as hub, a_peer(hub.ticket, name="p") as peer:
         quoted = {"type": "hub.register", "detail": {"invite": "a secret"}}
-        peer.say("hub.error", {"code": "UNKNOWN_TYPE", "message": "what is that?", "about": quoted})
-        peer.say("hub.error", "a secret")
+        peer.send("hub.error", {"code": "UNKNOWN_TYPE", "message": "what is that?", "about": quoted})
+        peer.send("hub.error", "a secret")
         await until(lambda: caplog.text.count("p says") == 2)
         assert "p reports the error UNKNOWN_TYPE: what is that?" in caplog.text
         assert "a secret" not in caplog.text

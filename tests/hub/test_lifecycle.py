@@ -15,7 +15,7 @@ from broker import _gossip_ext as ext
 from broker.errors import BindError, CallError, ConfigError, ConnectionLost, ExecutionFailed, Refused, Unreachable
 from broker.protocol.wire import CloseCode
 from tests.hub.rig import disconnect_from_hub
-from tests.rig import FAST, PATIENCE, Numbers, Peer, a_hub, a_peer, conn_of, not_reading, serving, spokes, until
+from tests.rig import FAST, TIMEOUT, MetricValues, Peer, a_hub, a_peer, conn_of, not_reading, serving, spokes, until
 
 
 async def echo(text: str) -> str:
@@ -43,29 +43,29 @@ async def test_admission_rules_decide_whether_connect_raises(config: dict[str, o
     async with a_hub(**config) as hub:
         began = time.monotonic()
         if code is None:
-            async with connect(hub.ticket, secret=secret, timeout=PATIENCE) as spoke:
+            async with connect(hub.ticket, secret=secret, timeout=TIMEOUT) as spoke:
                 assert spoke.hub_node_id == hub.node_id
             return
         with pytest.raises(Refused) as refused:
-            async with connect(hub.ticket, secret=secret, timeout=PATIENCE):
+            async with connect(hub.ticket, secret=secret, timeout=TIMEOUT):
                 pass
         assert refused.value.close_code == code
-        assert time.monotonic() - began < PATIENCE / 4, "at once, and not at the timeout"
+        assert time.monotonic() - began < TIMEOUT / 4, "at once, and not at the timeout"
         reason = "not_admitted" if code == CloseCode.NOT_ADMITTED else "banned"
-        assert Numbers(hub)("refused_total", reason=reason) >= 1
-        assert Numbers(hub)("connects_total") == 0
+        assert MetricValues(hub)("refused_total", reason=reason) >= 1
+        assert MetricValues(hub)("connects_total") == 0
 
 
 async def test_run_raises_a_refusal_and_returns_on_close() -> None:
     async with a_hub(open=False) as hub:
         with pytest.raises(Refused, match="admit"):
-            await asyncio.wait_for(Spoke("out").run(hub.ticket), PATIENCE)
+            await asyncio.wait_for(Spoke("out").run(hub.ticket), TIMEOUT)
     async with a_hub() as hub:
         app = Spoke("in", options=FAST)
         running = asyncio.create_task(app.run(hub.ticket))
         await until(lambda: app.connected)
         await app.close()
-        await asyncio.wait_for(running, PATIENCE)
+        await asyncio.wait_for(running, TIMEOUT)
 
 
 @pytest.mark.parametrize("way", ["call", "direct call", "event"])
@@ -83,7 +83,7 @@ async def test_a_spoke_can_be_closed_by_its_own_handler(way: str) -> None:
 
     async with a_hub() as hub, spokes(hub.ticket, "c") as (caller,):
         running = asyncio.create_task(app.run(hub.ticket))
-        await app.wait_connected(PATIENCE)
+        await app.wait_connected(TIMEOUT)
         await app.call("hub.topics")  # its answer comes after the hub has the listener
         if way == "event":
             await caller.publish("t.stop")
@@ -92,7 +92,7 @@ async def test_a_spoke_can_be_closed_by_its_own_handler(way: str) -> None:
                 await caller.direct("s")
             with pytest.raises(ExecutionFailed):
                 await caller.call("t.stop")
-        await asyncio.wait_for(asyncio.gather(running, closed.wait()), PATIENCE)
+        await asyncio.wait_for(asyncio.gather(running, closed.wait()), TIMEOUT)
         assert (app.connected, app.endpoint) == (False, None)
 
 
@@ -102,7 +102,7 @@ async def test_a_live_change_of_admission_ends_the_connection_and_keeps_it_out()
         await until(lambda: not bad.connected)
         assert await good.call("hub.topics") == []
         with pytest.raises(Refused) as refused:
-            await bad.wait_connected(PATIENCE)
+            await bad.wait_connected(TIMEOUT)
         assert refused.value.close_code == CloseCode.BANNED
         assert [session.name for session in hub.router.sessions.values()] == ["good"]
         hub.router.endpoint.admit(open=True, allow=[], deny=[])
@@ -133,12 +133,12 @@ async def test_connections_per_node_id_are_limited() -> None:
     secret = ext.generate_secret()
     async with a_hub(limits={"connections_per_node": 1}) as hub, connect(hub.ticket, name="one", secret=secret) as one:
         async with a_peer(hub.ticket, hello=False, secret=secret) as two:
-            two.say("hub.register", {"operations": []})
-            assert (await two.end())[0] == CloseCode.LIMIT
+            two.send("hub.register", {"operations": []})
+            assert (await two.wait_closed())[0] == CloseCode.LIMIT
         async with spokes(hub.ticket, "another") as (another,):
             assert await another.call("hub.topics") == []
         assert await one.call("hub.topics") == []
-        assert Numbers(hub)("refused_total", reason="limit") == 1
+        assert MetricValues(hub)("refused_total", reason="limit") == 1
 
 
 async def test_a_port_in_use_is_a_clear_error() -> None:
@@ -211,7 +211,7 @@ async def test_a_draining_hub_finishes_its_calls_and_refuses_new_spokes() -> Non
         call = asyncio.create_task(caller.call("t.slow"))
         await entered.wait()
         assert (await hub.drain(0.05))["calls"] == 1
-        draining = asyncio.create_task(hub.drain(PATIENCE))
+        draining = asyncio.create_task(hub.drain(TIMEOUT))
         with pytest.raises((ConnectionLost, Unreachable), match="going away"):  # and not Refused: it may come again
             async with connect(hub.ticket, timeout=0.5, options=FAST):
                 pass
@@ -224,12 +224,12 @@ async def test_a_draining_hub_finishes_its_calls_and_refuses_new_spokes() -> Non
 async def test_a_spoke_retries_after_a_draining_hub_refused_it(tmp_path: Path) -> None:
     app = Spoke("early", options=FAST)
     async with a_hub(data=tmp_path) as hub:
-        await hub.drain(PATIENCE)
+        await hub.drain(TIMEOUT)
         running = asyncio.create_task(app.run(hub.ticket))
         await until(lambda: running.done() or hub.router.endpoint.counters()["connections_opened"] > 0)
     try:
         async with a_hub(data=tmp_path):
-            await app.wait_connected(PATIENCE)
+            await app.wait_connected(TIMEOUT)
     finally:
         await app.close()
         await running
@@ -246,7 +246,7 @@ async def test_a_spoke_that_drains_finishes_its_calls_and_gets_no_more() -> None
     async with a_hub() as hub, serving(hub.ticket, "s", t__slow=slow) as app, spokes(hub.ticket, "c") as (caller,):
         call = asyncio.create_task(caller.call("t.slow"))
         await entered.wait()
-        draining = asyncio.create_task(app.drain(PATIENCE))
+        draining = asyncio.create_task(app.drain(TIMEOUT))
         await until(lambda: not [row for row, _ in hub.router.calls.operations() if row.id == "t.slow"])
         with pytest.raises(CallError, match=r"t\.slow"):
             await caller.call("t.slow")
@@ -260,7 +260,7 @@ async def test_a_draining_spoke_answers_calls_that_were_in_transit() -> None:
         with not_reading(app):
             call = asyncio.create_task(caller.call("t.echo", {"text": "x"}))
             await until(lambda: len(hub.router.calls))
-            draining = asyncio.create_task(app.drain(PATIENCE))
+            draining = asyncio.create_task(app.drain(TIMEOUT))
             await until(lambda: not [row for row, _ in hub.router.calls.operations() if row.id == "t.echo"])
             assert not draining.done()
         assert await draining == 0
@@ -271,10 +271,10 @@ async def test_a_draining_spoke_answers_calls_that_were_in_transit() -> None:
 async def test_a_spoke_that_loses_its_hub_while_it_drains_waits_for_nothing() -> None:
     async with a_hub() as hub, serving(hub.ticket, "s", t__echo=echo) as app:
         with not_reading(app):
-            draining = asyncio.create_task(app.drain(10 * PATIENCE))
+            draining = asyncio.create_task(app.drain(10 * TIMEOUT))
             await until(lambda: not [row for row, _ in hub.router.calls.operations() if row.id == "t.echo"])
             disconnect_from_hub(app, "a test")
-        assert await asyncio.wait_for(draining, PATIENCE) == 0
+        assert await asyncio.wait_for(draining, TIMEOUT) == 0
 
 
 async def test_a_closing_spoke_starts_no_new_calls() -> None:
@@ -314,7 +314,7 @@ async def test_the_hub_dials_a_spoke_and_dials_it_again() -> None:
     app.operation("t.echo")(echo)
     ticket = app.listen().encode()
     async with a_hub(dial=[ticket]) as hub, spokes(hub.ticket, "caller") as (caller,):
-        await app.wait_connected(PATIENCE)
+        await app.wait_connected(TIMEOUT)
         assert app.hub_node_id == hub.node_id
         await until(lambda: [row for row, _ in hub.router.calls.operations() if row.id == "t.echo"])
         assert await caller.call("t.echo", {"text": "x"}) == "x"
@@ -333,7 +333,7 @@ async def test_a_spoke_that_cannot_be_dialled_yet_is_dialled_until_it_can() -> N
     async with a_hub(dial=[ticket.encode()]) as hub:
         app = Spoke("dialled", secret=secret, options=SpokeOptions(accept=True, bind=ticket.addrs[0]))
         app.listen()
-        await app.wait_connected(PATIENCE)
+        await app.wait_connected(TIMEOUT)
         assert app.hub_node_id == hub.node_id
         await app.close()
 
@@ -345,16 +345,16 @@ async def test_a_listening_spoke_refuses_peers_without_its_secret_and_sends_them
     without = replace(ticket, secret=None).encode()
     for first in ({}, {"invite": "wrong"}, {"invite": 7}):
         async with a_peer(without, hello=False) as stranger:
-            stranger.say("hub.register", {"operations": [], **first})
-            code, reason = await stranger.end()
+            stranger.send("hub.register", {"operations": [], **first})
+            code, reason = await stranger.wait_closed()
             assert (code, "neither the secret of its ticket" in reason) == (CloseCode.NOT_ADMITTED, True)
             assert stranger.received == []
     async with a_peer(without, hello=False) as stranger:
-        stranger.raw(b"not JSON")
-        assert (await stranger.end())[0] == CloseCode.NOT_ADMITTED
+        stranger.send_frames(b"not JSON")
+        assert (await stranger.wait_closed())[0] == CloseCode.NOT_ADMITTED
     assert app.hub_node_id == ""
     async with a_hub(dial=[without]) as wrong, a_hub(dial=[ticket.encode()]) as hub:
-        await app.wait_connected(PATIENCE)
+        await app.wait_connected(TIMEOUT)
         assert app.hub_node_id == hub.node_id != wrong.node_id
     await app.close()
 
@@ -365,10 +365,10 @@ async def test_a_listening_spoke_takes_the_hubs_that_it_was_given() -> None:
     ticket = replace(app.listen(), secret=None).encode()
     try:
         await other.dial(ticket)
-        other.say("hub.register", {"operations": []})
-        assert (await other.end())[0] == CloseCode.NOT_ADMITTED
+        other.send("hub.register", {"operations": []})
+        assert (await other.wait_closed())[0] == CloseCode.NOT_ADMITTED
         await given.hello(ticket)
-        await app.wait_connected(PATIENCE)
+        await app.wait_connected(TIMEOUT)
         assert app.hub_node_id == given.endpoint.node_id
     finally:
         await app.close()
@@ -391,5 +391,5 @@ async def test_serve_forever_ends_with_close() -> None:
         serving_task = asyncio.create_task(hub.serve_forever())
         await asyncio.sleep(0)
         hub.close()
-        await asyncio.wait_for(serving_task, PATIENCE)
+        await asyncio.wait_for(serving_task, TIMEOUT)
         assert not hub.ready

@@ -10,10 +10,10 @@ import orjson
 
 from broker import Hub
 from broker.config import HubConfig
-from tests.hub.cluster.test_cluster import realm_ticket
+from tests.hub.cluster.test_cluster import cluster_invite
 from tests.hub.gossip.rig import GossipPeer, a_gossip_peer
 from tests.hub.rig import full_peer_list_frames, set_swarm_generations
-from tests.rig import Numbers, Peer, a_hub, a_peer, until
+from tests.rig import MetricValues, Peer, a_hub, a_peer, until
 
 KIB = 1024
 SMALL: dict[str, Any] = {"limits": {"max_frame_bytes": 4 * KIB}}  # the smallest allowed value
@@ -36,7 +36,7 @@ async def test_a_hundred_gossip_peers_learn_of_each_other() -> None:
         assert all(len(orjson.dumps(one)) <= 4 * KIB for peer in peers for one in peer.received)
         last = peers[-1]
         last.publish("a", 1)
-        await last.hears("topic.ack", seq=1)
+        await last.receive("topic.ack", seq=1)
         assert not any(one["type"] == "hub.error" for peer in peers for one in peer.received)
 
 
@@ -56,10 +56,10 @@ async def test_an_oversized_frame_does_not_affect_other_frames() -> None:
         hub.router.sessions.send(conn, "hub.peers", {"add": ["x" * 5_000]})
         hub.router.sessions.send(conn, "topic.ack", {"topic": "a", "epoch": "e", "seq": 1})
         hub.router.flush_all()
-        error = await peer.hears("hub.error", code="LIMIT")
+        error = await peer.receive("hub.error", code="LIMIT")
         assert "hub.peers has 50" in error["message"]
-        await peer.hears("topic.ack", seq=1)
-        assert Numbers(hub)("limited_total", limit="frame_bytes") == 1
+        await peer.receive("topic.ack", seq=1)
+        assert MetricValues(hub)("limited_total", limit="frame_bytes") == 1
 
 
 def swarm_publisher_count(hub: Hub) -> int:
@@ -72,9 +72,9 @@ async def test_a_topic_with_more_publishers_than_fit_in_half_a_frame_uses_stream
     async with a_hub(**SCOPED, topics={"carrier": "gossip"}) as hub, AsyncExitStack() as stack:
         publishers = [await stack.enter_async_context(a_peer(hub.ticket)) for _ in range(limit + 1)]
         for publisher in publishers[:-1]:
-            publisher.say("a", 1)
+            publisher.send("a", 1)
         await until(lambda: swarm_publisher_count(hub) == limit)
-        publishers[-1].say("a", 1)
+        publishers[-1].send("a", 1)
         await until(lambda: "a" not in hub.router.swarms.by_topic)
 
 
@@ -82,12 +82,12 @@ async def test_publishers_from_before_a_swarm_count_towards_its_limit() -> None:
     async with a_hub(**SCOPED) as hub, AsyncExitStack() as stack:
         publishers: list[Peer] = [await stack.enter_async_context(a_peer(hub.ticket)) for _ in range(2 * KIB // 67 + 1)]
         for publisher in publishers:
-            publisher.say("a", 1)
+            publisher.send("a", 1)
         await until(lambda: "a" in hub.router.topics.by_name)
         await until(lambda: hub.router.topics.by_name["a"].published == len(publishers))
         x: GossipPeer = await stack.enter_async_context(a_gossip_peer(hub, "x"))
-        x.say("topic.swarm", {"topic": "a", "generation": 0, "joined": False, "want": True})
-        await x.hears("hub.error", code="NO_SWARM")
+        x.send("topic.swarm", {"topic": "a", "generation": 0, "joined": False, "want": True})
+        await x.receive("hub.error", code="NO_SWARM")
         assert "a" not in hub.router.swarms.by_topic
 
 
@@ -99,7 +99,7 @@ async def test_hubs_with_small_frames_exchange_their_whole_cluster_state(tmp_pat
         cluster = one.router.swarms.cluster
         overrides = {f"topic.of.some.length.{number}": number % 3 + 1 for number in range(200)}
         set_swarm_generations(cluster, 7, overrides)
-        joining = HubConfig.model_validate({"data": tmp_path / "two", "join": realm_ticket(one), **fast})
+        joining = HubConfig.model_validate({"data": tmp_path / "two", "join": cluster_invite(one), **fast})
         async with Hub(joining) as two:
             await until(lambda: one.router.sessions.hubs() and two.router.sessions.hubs())
             other = two.router.swarms.cluster

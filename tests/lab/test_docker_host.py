@@ -9,7 +9,7 @@ import pytest
 
 from broker.lab.network import run_command
 from broker.protocol.ticket import Ticket
-from tests.faults.gossiping import START, Place, a_network, until
+from tests.faults.gossip_rig import START_TIMEOUT, ProcessLauncher, a_network, until
 
 pytestmark = pytest.mark.system
 
@@ -17,7 +17,7 @@ BRIDGES = 40
 
 
 def test_a_hub_beside_many_bridges_is_found(tmp_path: Path) -> None:
-    with a_network("m", "docker", "other") as network, Place(tmp_path, network) as place:
+    with a_network("m", "docker", "other") as network, ProcessLauncher(tmp_path, network) as place:
 
         def bridge(number: int) -> None:
             # The low subnet numbers sort before the host's own address.
@@ -37,19 +37,19 @@ def test_a_hub_beside_many_bridges_is_found(tmp_path: Path) -> None:
         hub = place.start(
             "docker", "hub", "--open", "--http", "off", "--bind", "0.0.0.0:0", "--json", "--ticket-file", file
         )
-        until(lambda: hub.lines() or not hub.running, START, lambda: hub.errors)
+        until(lambda: hub.lines() or not hub.running, START_TIMEOUT, lambda: hub.errors)
         addrs = Ticket.decode(file.read_text()).addrs
         hosts = [address.rpartition(":")[0] for address in addrs]
         assert hosts[:2] == [network.address("docker"), "192.168.77.5"], "the default route's, then no bridge's"
         assert len(hosts) == 16
 
         server = place.start("other", "serve", f"@{file}", "--exec", "one=echo 1", "--json", "--log-level", "info")
-        until(lambda: server.lines() or not server.running, START, lambda: server.errors)
+        until(lambda: server.lines() or not server.running, START_TIMEOUT, lambda: server.errors)
         bridge(BRIDGES)
         run_command(
             *network.command("docker", "ip", "address", "add", "192.168.77.4/24", "dev", "lan1")
         )  # this one is announced
-        until(lambda: "192.168.77.4:" in " ".join(Ticket.decode(file.read_text()).addrs), START)
+        until(lambda: "192.168.77.4:" in " ".join(Ticket.decode(file.read_text()).addrs), START_TIMEOUT)
         call = place.start("other", "call", f"@{file}", "one")
-        assert call.status(START) == 0, call.errors
+        assert call.status(START_TIMEOUT) == 0, call.errors
         assert "connecting again" not in server.errors

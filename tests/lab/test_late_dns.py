@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.cli.processes import COMMAND
-from tests.faults.gossiping import START, Program, a_network, until
+from tests.faults.gossip_rig import START_TIMEOUT, Program, a_network, until
 
 pytestmark = pytest.mark.system
 
@@ -54,9 +54,9 @@ def test_a_hub_follows_changes_to_resolv_conf(tmp_path: Path) -> None:
         own = f"mount --bind {shlex.quote(str(settings))} /etc/resolv.conf && exec {shlex.join([*COMMAND, *options])}"
         hub = Program(network.command("host", "unshare", "--mount", "sh", "-c", own), tmp_path, "hub", "", {})
         try:
-            until(lambda: "asked" in services.rows(), START, lambda: (services.errors, hub.errors))
+            until(lambda: "asked" in services.rows(), START_TIMEOUT, lambda: (services.errors, hub.errors))
             settings.write_text("nameserver 127.0.0.1\n")
-            until(lambda: "put" in services.rows(), START, lambda: hub.errors)
+            until(lambda: "put" in services.rows(), START_TIMEOUT, lambda: hub.errors)
         finally:
             hub.kill()
             services.kill()

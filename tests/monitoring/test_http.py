@@ -12,7 +12,7 @@ from broker.errors import BindError
 from broker.hub.metrics.metrics import HubMetrics
 from broker.monitoring import http
 from broker.monitoring.http import serve_http
-from tests.rig import PATIENCE
+from tests.rig import TIMEOUT
 
 
 class Server:
@@ -81,7 +81,7 @@ async def test_idle_connections_are_closed(server: Server, monkeypatch: pytest.M
         host, port = address.split(":")
         reader, writer = await asyncio.open_connection(host, int(port))
         writer.write(b"GET /healthz HTTP/1.1\r\n")  # and never the rest
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             assert await reader.read() == b""
         writer.close()
 
@@ -89,7 +89,7 @@ async def test_idle_connections_are_closed(server: Server, monkeypatch: pytest.M
 async def test_the_oldest_connection_is_closed_at_the_limit(server: Server) -> None:
     host, port = server.address.split(":")
     silent = [await asyncio.open_connection(host, int(port)) for _ in range(http.MAX_CONNECTIONS + 1)]
-    async with asyncio.timeout(PATIENCE):
+    async with asyncio.timeout(TIMEOUT):
         assert await silent[0][0].read() == b""
     assert (await server.get("/healthz"))[0] == 200
     for _, writer in silent:

@@ -18,7 +18,7 @@ from typing import Any
 from broker.lab.authority import Authority
 from broker.lab.internet import Internet, Lan, Nat, sweep
 from broker.lab.network import check_privileges
-from tests.faults.gossiping import START, Place, Program, published, until
+from tests.faults.gossip_rig import START_TIMEOUT, ProcessLauncher, Program, published, until
 
 __all__ = ["NatNetwork", "NatTraffic", "nat_network"]
 
@@ -27,7 +27,7 @@ RATE = 100
 RELAY = 3340
 
 
-class NatNetwork(Place):
+class NatNetwork(ProcessLauncher):
     """Programs on an emulated internet. The hosts ``hub``, ``near`` and ``far`` are each behind their own NAT.
 
     ``near`` calls and publishes; ``far`` answers and subscribes.
@@ -101,7 +101,7 @@ class Feed(threading.Thread):
     def stop(self) -> int:
         """Stop writing, and return the number of lines written."""
         self._stopping.set()
-        self.join(START)
+        self.join(START_TIMEOUT)
         return self.count
 
 
@@ -115,11 +115,11 @@ class NatTraffic:
             "far", "sub", topic, "--check", "--json", "--since", "start", "--log-level", "info"
         )
         _wait_until_ready(server)
-        self._subscriber.says("subscribed to")
+        self._subscriber.wait_for_log("subscribed to")
         self.caller = wan.spoke("near", "lab probe", "--watch", 0, "--rate", RATE)
         self._publisher = wan.spoke("near", "pub", topic, "--file", feed.fifo, "--json", "--timeout", 60)
         feed.start()
-        until(lambda: self._answered() and self._subscriber.lines(), START, self._diagnostics)
+        until(lambda: self._answered() and self._subscriber.lines(), START_TIMEOUT, self._diagnostics)
 
     def _answered(self) -> bool:
         return any(row["event"] == "answer" for row in self.caller.rows())
@@ -170,7 +170,7 @@ class NatTraffic:
 
 
 def _wait_until_ready(program: Program) -> None:
-    until(lambda: program.lines() or not program.running, START, lambda: program.errors)
+    until(lambda: program.lines() or not program.running, START_TIMEOUT, lambda: program.errors)
     assert program.lines(), program.errors
 
 

@@ -13,7 +13,7 @@ import pytest
 from broker.lab.internet import Internet
 from broker.lab.network import check_privileges
 from tests.cli.processes import ROOT, environment
-from tests.faults.gossiping import until
+from tests.faults.gossip_rig import until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
 

@@ -14,7 +14,7 @@ from broker.lab.authority import VALIDITY, issue_or_reuse
 from broker.lab.internet import sweep
 from broker.lab.nat import NatRun, Pair, expected_path, parse_pair
 from tests.cli.processes import COMMAND, ROOT, Running, broker, environment, rows
-from tests.faults.gossiping import until
+from tests.faults.gossip_rig import until
 
 KEYS = {"hub_nat", "spoke_nat", "path", "first_byte_ms", "direct_ms", "calls_per_s"}
 

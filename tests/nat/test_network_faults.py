@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.faults.gossiping import until
+from tests.faults.gossip_rig import until
 from tests.nat.rig import NatNetwork, NatTraffic, nat_network
 
 pytestmark = pytest.mark.timeout(300)

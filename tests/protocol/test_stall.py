@@ -11,14 +11,14 @@ from hypothesis import strategies as st
 
 from broker.protocol.stall import POLL_INTERVAL, StallDetector
 
-PATIENCE = 6.0
+STALL_TIMEOUT = 6.0
 
 
 @dataclass
 class Paths:
     """A direct path and a relay path that each deliver a packet every third of the timeout while they are alive."""
 
-    stall: StallDetector = field(default_factory=lambda: StallDetector(PATIENCE))
+    stall: StallDetector = field(default_factory=lambda: StallDetector(STALL_TIMEOUT))
     alive: set[str] = field(default_factory=lambda: {"0", "1"})
     relays: frozenset[str] = frozenset({"0"})
     now: float = 100.0
@@ -32,7 +32,7 @@ class Paths:
         began, before = self.now, len(self.done)
         while self.now < began + seconds:
             for path in self.alive & self.counts.keys():
-                self.counts[path] += int((self.now + turn) / (PATIENCE / 3)) > int(self.now / (PATIENCE / 3))
+                self.counts[path] += int((self.now + turn) / (STALL_TIMEOUT / 3)) > int(self.now / (STALL_TIMEOUT / 3))
             self.now += turn
             paths = [(path, path in self.relays, count) for path, count in self.counts.items()]
             if (effect := self.stall.poll(self.now, paths)) is not None:
@@ -56,8 +56,8 @@ def test_an_unanswered_probe_disconnects_within_four_thirds_of_the_timeout() -> 
     silent = paths.now
     assert paths.run(10)[:2] == ["ask", "leave"]
     (asked, _), (left, _) = paths.done[:2]
-    assert PATIENCE / 2 - PATIENCE / 3 <= asked - silent <= PATIENCE / 2 + POLL_INTERVAL
-    assert left - asked == pytest.approx(PATIENCE / 2, abs=POLL_INTERVAL)
+    assert STALL_TIMEOUT / 2 - STALL_TIMEOUT / 3 <= asked - silent <= STALL_TIMEOUT / 2 + POLL_INTERVAL
+    assert left - asked == pytest.approx(STALL_TIMEOUT / 2, abs=POLL_INTERVAL)
 
 
 def test_an_answered_probe_is_repeated_only_after_the_timeout() -> None:
@@ -67,7 +67,7 @@ def test_an_answered_probe_is_repeated_only_after_the_timeout() -> None:
     done = paths.run(30)
     assert set(done) == {"ask"}
     asked = [when for when, _ in paths.done]
-    assert all(after - before >= PATIENCE for before, after in pairwise(asked))
+    assert all(after - before >= STALL_TIMEOUT for before, after in pairwise(asked))
     del paths.counts["0"]  # QUIC has given it up
     assert paths.run(60) == []
 
@@ -86,12 +86,14 @@ def test_a_probe_that_did_not_fit_the_queue_is_requested_again() -> None:
     paths = Paths(room=False)
     paths.run(10)
     paths.alive.discard("0")
-    assert set(paths.run(PATIENCE)) == {"ask"}, "and no leave after half of it"
+    assert set(paths.run(STALL_TIMEOUT)) == {"ask"}, "and no leave after half of it"
     paths.room = True
     before = len(paths.done)
-    assert paths.run(PATIENCE)[:2] == ["ask", "leave"]
+    assert paths.run(STALL_TIMEOUT)[:2] == ["ask", "leave"]
     (asked, _), (left, _) = paths.done[before : before + 2]
-    assert left - asked == pytest.approx(PATIENCE / 2, abs=POLL_INTERVAL), "as long as if there had been room at once"
+    assert left - asked == pytest.approx(STALL_TIMEOUT / 2, abs=POLL_INTERVAL), (
+        "as long as if there had been room at once"
+    )
 
 
 def test_a_queue_that_is_full_for_the_whole_timeout_is_a_stall() -> None:
@@ -100,7 +102,7 @@ def test_a_queue_that_is_full_for_the_whole_timeout_is_a_stall() -> None:
     paths.alive.discard("0")
     paths.run(20)
     first, left = paths.done[0], next(done for done in paths.done if done[1] == "leave")
-    assert left[0] - first[0] == pytest.approx(PATIENCE, abs=POLL_INTERVAL)
+    assert left[0] - first[0] == pytest.approx(STALL_TIMEOUT, abs=POLL_INTERVAL)
 
 
 def test_a_relay_path_that_recovers_cancels_the_probe() -> None:
@@ -131,7 +133,7 @@ def test_time_in_which_all_is_silent_does_not_count_against_the_answer() -> None
     assert paths.run(60) == []
 
 
-@given(st.floats(PATIENCE, 3600))
+@given(st.floats(STALL_TIMEOUT, 3600))
 def test_a_paused_process_does_not_count_its_pause_as_silence(pause: float) -> None:
     paths = Paths()
     paths.run(10)

@@ -6,7 +6,7 @@ import pytest
 from broker import connect, keys
 from tests.groups.test_store_loss import verdict
 from tests.redis.test_replication import hub_on  # noqa: F401 - a fixture
-from tests.rig import PATIENCE, spokes
+from tests.rig import TIMEOUT, spokes
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
 
@@ -27,10 +27,10 @@ async def test_an_accepted_loss_stays_accepted_when_another_hub_takes_over(
     async with hub_on("b") as hub:
         secret = keys.load(keys.admin_key_path(tmp_path / "b"))
         async with connect(hub.ticket, secret=secret) as admin, admin.subscribe("jobs", group="w") as events:
-            assert await events.settle(PATIENCE) == "unknown"
+            assert await events.settle(TIMEOUT) == "unknown"
             assert "--accept-loss" in events.why
             assert (await admin.call("hub.name", {"acceptLoss": True}))["accepted"]
-            assert await events.settle(PATIENCE) == "complete"
+            assert await events.settle(TIMEOUT) == "complete"
     for name in "ac":
         async with hub_on(name) as hub, spokes(hub.ticket, "s") as [spoke]:
             assert [await verdict(spoke), await verdict(spoke, f"new-at-{name}")] == ["complete", "complete"]

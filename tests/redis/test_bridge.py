@@ -11,7 +11,7 @@ from broker.protocol.codec import encode
 from broker.redis import Server
 from broker.redis.stream import KEY
 from broker.targets import Event, create_redis_event_target
-from broker.targets.redis_bridge import Bridge
+from broker.targets.redis_bridge import RedisBridge
 from tests.cli.processes import broker
 from tests.redis.servers import PASSWORD, LossyProxy
 from tests.rig import a_hub, details, spokes, take, until
@@ -37,7 +37,9 @@ class Scene:
         """Run a bridge in this process."""
         told = asyncio.Queue()
         async with spokes(self.ticket, "bridge") as [spoke], aclosing(Server(url)) as server:
-            bridge = Bridge(spoke, server, name="b", outward=["out.>"], inward=["in.>"], history=history, tell=told.put)
+            bridge = RedisBridge(
+                spoke, server, name="b", outward=["out.>"], inward=["in.>"], history=history, on_status=told.put
+            )
             work = asyncio.create_task(bridge.run())
             assert await told.get() == "working"
             yield bridge

@@ -10,7 +10,7 @@ from broker import Hub, HubConfig, connect, keys
 from broker.errors import CallTimeout, ConfigError, ValidationFailed
 from broker.hub.store.redis import COORDINATOR_KEY
 from tests.redis.servers import DURABLE, PASSWORD, RedisServer
-from tests.rig import FAST, PATIENCE, details, take, until
+from tests.rig import FAST, TIMEOUT, details, take, until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
 
@@ -51,12 +51,12 @@ def hubs(start, tmp_path, server):
 async def at(hub):
     """Connect to a hub as its administrator."""
     secret = keys.load(keys.admin_key_path(hub.data))
-    async with connect(hub.ticket, secret=secret, options=FAST, timeout=PATIENCE) as spoke:
+    async with connect(hub.ticket, secret=secret, options=FAST, timeout=TIMEOUT) as spoke:
         assert spoke.hub_node_id == hub.ready["node_id"]
         yield spoke
 
 
-async def publish(spoke, numbers, timeout=PATIENCE):
+async def publish(spoke, numbers, timeout=TIMEOUT):
     for number in numbers:
         await spoke.publish("jobs", number)
     await spoke.flush(timeout)
@@ -64,7 +64,7 @@ async def publish(spoke, numbers, timeout=PATIENCE):
 
 async def history(hub, count):
     async with at(hub) as spoke, spoke.subscribe("jobs", since="start") as events:
-        return details(await take(events, count)), await events.settle(PATIENCE)
+        return details(await take(events, count)), await events.settle(TIMEOUT)
 
 
 async def handle(events, count):
@@ -166,7 +166,7 @@ async def test_members_at_two_hubs_share_a_group_and_survive_its_coordinator(hub
         await begun.ack()
         handled += [begun.detail, *await handle(far_work, 49)]
         assert (sorted(handled), server.client.get(COORDINATOR_KEY).decode()) == (list(range(70)), b.ready["node_id"])
-        assert await far_work.settle(PATIENCE) == "complete"
+        assert await far_work.settle(TIMEOUT) == "complete"
     if stop_signal == signal.SIGSTOP:
         a.process.send_signal(signal.SIGCONT)
     else:

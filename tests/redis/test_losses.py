@@ -12,7 +12,7 @@ from broker.hub.store.redis import COORDINATOR_KEY
 from tests.hub.store.contract import ANN
 from tests.redis.test_hubs import at, handle, hubs, publish  # noqa: F401 - a fixture
 from tests.redis.test_replication import cluster, hub_on, write_dead_hub  # noqa: F401 - fixtures
-from tests.rig import PATIENCE, spokes, until
+from tests.rig import TIMEOUT, spokes, until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
 
@@ -32,7 +32,7 @@ def backup(server, *, empty=False):
 
 async def verdict(spoke, **options):
     async with spoke.subscribe("jobs", **options) as events:
-        return await events.settle(PATIENCE)
+        return await events.settle(TIMEOUT)
 
 
 async def verdicts(spoke):
@@ -72,7 +72,7 @@ async def test_a_surviving_hub_detects_the_loss(hubs, server, empty):
         a.process.send_signal(signal.SIGCONT)
         await until(lambda: server.client.get(COORDINATOR_KEY))
         assert await verdicts(spoke) == ["unknown", "unknown", "complete"]
-        assert await live.settle(PATIENCE) == "unknown"
+        assert await live.settle(TIMEOUT) == "unknown"
 
 
 async def test_a_hub_that_has_lost_nothing_sees_anothers_history_go_back(cluster, server):
@@ -81,7 +81,7 @@ async def test_a_hub_that_has_lost_nothing_sees_anothers_history_go_back(cluster
         for number, other in enumerate("xy", 1):  # once the hub has y's event, it has finished with x
             write_dead_hub(server, other, [(ANN, number)], topic="jobs")
             await handle(work, 1)
-        assert await work.settle(PATIENCE) == "complete"
+        assert await work.settle(TIMEOUT) == "complete"
         server.client.hincrby("broker:hub:x:head", "commit", -1)
         await until(lambda: work.verdict == "unknown")
 
@@ -96,9 +96,9 @@ async def test_a_returning_member_detects_the_loss(hub_on, server, tmp_path, bac
             async with spokes(hub.ticket, "author") as [publisher]:
                 await publish(publisher, range(3))
             await handle(work, 3)
-            await work.stored(PATIENCE)
+            await work.stored(TIMEOUT)
         if back != "whole":
             restore()
         (tmp_path / "a" / "redis.commit").unlink(missing_ok=True)
         async with hub_on(), stack:
-            assert await work.settle(PATIENCE) == ("complete" if back == "whole" else "unknown")
+            assert await work.settle(TIMEOUT) == ("complete" if back == "whole" else "unknown")

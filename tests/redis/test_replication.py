@@ -11,7 +11,7 @@ from broker.hub.store.redis import RedisStore
 from broker.protocol.codec import encode
 from tests.hub.store.contract import ANN, BOB, EPOCH
 from tests.redis.rig import unsent_proxy_bytes
-from tests.rig import PATIENCE, a_hub, a_peer, details, not_reading, spokes, take, until
+from tests.rig import TIMEOUT, a_hub, a_peer, details, not_reading, spokes, take, until
 
 pytestmark = pytest.mark.system
 
@@ -45,7 +45,7 @@ async def cluster(hub_on, tmp_path):
 async def test_events_removed_at_the_other_hub_are_reported_as_lost_and_a_topic_may_restart(server, hub_on):
     write_dead_hub(server, "x", [(ANN, 3), (ANN, 5)])
     async with hub_on() as hub, spokes(hub.ticket, "s") as [spoke], spoke.subscribe("t", since="start") as events:
-        assert (details(await take(events, 2)), await events.settle(PATIENCE)) == ([3, 5], "lost([1, 2], [4, 4])")
+        assert (details(await take(events, 2)), await events.settle(TIMEOUT)) == ([3, 5], "lost([1, 2], [4, 4])")
         write_dead_hub(server, "x", [(BOB, 1), (BOB, 2), (BOB, 3)], deleted={"t"})
         assert details(await take(events, 3)) == [1, 2, 3]
 
@@ -56,7 +56,7 @@ async def test_a_publisher_whose_events_were_all_removed_makes_the_replay_unknow
     async with hub_on() as hub, spokes(hub.ticket, "s") as [spoke]:
         for since, verdict in (("start", "unknown"), (None, "complete")):
             async with spoke.subscribe("t", since=since) as events:
-                assert await events.settle(PATIENCE) == verdict
+                assert await events.settle(TIMEOUT) == verdict
 
 
 async def test_a_copied_event_is_as_old_as_it_was(server, hub_on):
@@ -85,8 +85,8 @@ async def test_a_publisher_from_a_dead_hub_does_not_overtake_its_events_stored_t
     ):
         publisher = peer.endpoint.node_id
         write_dead_hub(server, "x", [(publisher, 1), (publisher, 2)])
-        peer.say("topic.head", {"topic": "t", "author": publisher, "epoch": EPOCH, "seq": 3, "first": 3, "acked": 2})
-        peer.say("t", 3, meta={"author": publisher, "epoch": EPOCH, "seq": 3})
+        peer.send("topic.head", {"topic": "t", "author": publisher, "epoch": EPOCH, "seq": 3, "first": 3, "acked": 2})
+        peer.send("t", 3, meta={"author": publisher, "epoch": EPOCH, "seq": 3})
         assert details(await take(work, 3)) == [1, 2, 3]
 
 
@@ -108,5 +108,5 @@ async def test_work_for_a_stalled_member_waits_at_the_coordinator(cluster):
 
 async def test_a_spoke_cannot_act_as_the_coordinator():
     async with a_hub() as hub, a_peer(hub.ticket) as peer:
-        peer.say("hub.dealer", {"text": '["deals", {}]'})
-        assert await peer.hears("hub.error", code="ACCESS_DENIED")
+        peer.send("hub.dealer", {"text": '["deals", {}]'})
+        assert await peer.receive("hub.error", code="ACCESS_DENIED")

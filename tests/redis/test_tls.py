@@ -8,7 +8,7 @@ import pytest
 
 from broker.hub.store import StoreError
 from tests.redis.servers import DURABLE, PASSWORD, RedisServer
-from tests.rig import PATIENCE, a_hub, details, spokes, take
+from tests.rig import TIMEOUT, a_hub, details, spokes, take
 
 pytestmark = pytest.mark.system
 
@@ -31,10 +31,10 @@ async def test_a_hub_keeps_its_topics_over_tls_and_refuses_a_certificate_it_does
             config = {"data": tmp_path / "a", "store": {"engine": f"{url}?ssl_ca_certs={cert}"}}
             async with a_hub(**config) as hub, spokes(hub.ticket, "s") as [spoke]:
                 await spoke.publish("t", 7)
-                await spoke.flush(PATIENCE)
+                await spoke.flush(TIMEOUT)
             async with (
                 a_hub(**config) as hub,
                 spokes(hub.ticket, "s") as [spoke],
                 spoke.subscribe("t", since="start") as events,
             ):
-                assert (details(await take(events, 1)), await events.settle(PATIENCE)) == ([7], "complete")
+                assert (details(await take(events, 1)), await events.settle(TIMEOUT)) == ([7], "complete")

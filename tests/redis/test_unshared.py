@@ -4,7 +4,7 @@ import pytest
 
 from broker import connect
 from tests.hub.gossip.test_unshared import NO_GOSSIP, joined, publish, verdict
-from tests.rig import PATIENCE, a_hub, details, take, until
+from tests.rig import TIMEOUT, a_hub, details, take, until
 
 pytestmark = pytest.mark.system
 
@@ -20,11 +20,11 @@ async def test_only_topics_that_are_not_stored_are_unknown(server, tmp_path, mon
         spoke.subscribe("stored.>") as stored,
         spoke.subscribe("volatile.>") as volatile,
     ):
-        assert await stored.settle(PATIENCE) == "complete"
+        assert await stored.settle(TIMEOUT) == "complete"
         await publish(first, "volatile.1", "stored.1")
         assert details(await take(stored, 1)) == ["stored.1"]
         await until(lambda: volatile.verdict == "unknown")
-        assert await stored.settle(PATIENCE) == await verdict(second, "stored.>") == "complete"
+        assert await stored.settle(TIMEOUT) == await verdict(second, "stored.>") == "complete"
 
 
 async def test_a_topic_that_a_full_hub_does_not_copy_is_unknown_there(server, tmp_path, monkeypatch):
@@ -37,10 +37,10 @@ async def test_a_topic_that_a_full_hub_does_not_copy_is_unknown_there(server, tm
         spoke.subscribe("jobs.*") as events,
         spoke.subscribe("jobs.*", group="workers") as group,
     ):
-        assert await events.settle(PATIENCE) == await group.settle(PATIENCE) == "complete"
+        assert await events.settle(TIMEOUT) == await group.settle(TIMEOUT) == "complete"
         await publish(first, "filler")
         await publish(second, "jobs.1")
         await until(lambda: events.verdict == "unknown")
-        assert await group.settle(PATIENCE) == "unknown"
+        assert await group.settle(TIMEOUT) == "unknown"
         assert "another hub" in events.why
         assert "another hub" in group.why

@@ -16,7 +16,7 @@ from broker.keys import load_or_create
 from broker.protocol.ticket import Ticket
 from broker.relay_server import RelayConfig, RelayServer
 from tests.relay_server.rig import RelayRig, relay_only_ticket
-from tests.rig import FAST, Numbers, serving, spokes, until
+from tests.rig import FAST, MetricValues, serving, spokes, until
 
 CALL_TIMEOUT = 15.0
 """Seconds for a call that may have to wait for its relay."""
@@ -32,10 +32,10 @@ async def test_a_spoke_reaches_a_hub_by_relay_alone_and_moves_to_a_direct_path(r
         assert await asks.call("echo", {"text": "through"}, timeout=CALL_TIMEOUT) == "through"
         assert relay.relay.counters()["clients"] >= 3
         await until(lambda: (stats := asks.stats()) is not None and stats.path == "direct")
-        await until(lambda: Numbers(hub)("spokes_connected", path="direct") == 2)
+        await until(lambda: MetricValues(hub)("spokes_connected", path="direct") == 2)
         # A spoke that goes direct before its first message arrives is not counted as a path change.
-        assert Numbers(hub)("path_changes_total", to="direct") <= 2
-        assert Numbers(hub)("path_changes_total", to="relay") == 0
+        assert MetricValues(hub)("path_changes_total", to="direct") <= 2
+        assert MetricValues(hub)("path_changes_total", to="relay") == 0
         assert await asks.call("echo", {"text": "still"}, timeout=CALL_TIMEOUT) == "still"
 
 
@@ -51,8 +51,8 @@ async def test_where_there_is_no_direct_path_the_relay_stays_and_is_shown(rig: R
         assert (stats := far.stats()) is not None
         assert stats.path == "relay"
         assert stats.remote_addr == f"{relay.url}/"
-        assert Numbers(hub)("spokes_connected", path="relay") == 1
-        assert Numbers(hub)("path_changes_total") == 0
+        assert MetricValues(hub)("spokes_connected", path="relay") == 1
+        assert MetricValues(hub)("path_changes_total") == 0
         assert relay.relay.counters()["packets_in"] > 0
         await until(lambda: _unaccounted_packets(relay) == 0)
 

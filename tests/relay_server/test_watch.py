@@ -15,7 +15,7 @@ from broker import Hub, Spoke
 from broker.config.values import relay_url
 from broker.errors import CallError
 from tests.relay_server.rig import RelayRig, pausable_proxy, relay_only_ticket, watch_of
-from tests.rig import POLL, Numbers, serving, spokes, until
+from tests.rig import POLL_INTERVAL, MetricValues, serving, spokes, until
 
 pytestmark = pytest.mark.timeout(240)
 
@@ -44,7 +44,7 @@ async def call_until_answered(caller: Spoke) -> None:
                 assert await caller.call("echo", {"text": "on"}, timeout=5) == "on"
                 return
             except CallError:
-                await asyncio.sleep(POLL)
+                await asyncio.sleep(POLL_INTERVAL)
 
 
 async def get_readyz(hub: Hub) -> tuple[int, dict[str, Any]]:
@@ -68,7 +68,7 @@ async def test_a_relay_only_hub_is_not_ready_while_its_relay_is_down(rig: RelayR
         assert status == 503
         assert body["reason"].startswith(f"not reachable through its relays: {relay.url}: ")
         assert body["relays"][0]["reachable"] is False
-        assert Numbers(hub)("relay_reachable", relay=relay.url) == 0
+        assert MetricValues(hub)("relay_reachable", relay=relay.url) == 0
         await until(lambda: not far.connected)
         await stack.enter_async_context(rig.relay(bind=address))
         await wait_reachable(hub)
@@ -97,7 +97,7 @@ async def test_the_hub_fails_over_from_a_silent_relay(rig: RelayRig) -> None:
         at_home.pause()
         await until(lambda: home(hub) == other.url and states(hub)[other.url]["reachable"], FAILOVER_TIMEOUT)
         assert states(hub)[at_home.url]["reachable"] is False
-        assert Numbers(hub)("relay_moves_total") == 1
+        assert MetricValues(hub)("relay_moves_total") == 1
 
 
 async def test_a_hub_whose_spokes_are_direct_is_reached_through_the_other_relay(rig: RelayRig) -> None:
@@ -116,7 +116,7 @@ async def test_a_hub_whose_spokes_are_direct_is_reached_through_the_other_relay(
         await until(lambda: all((stats := spoke.stats()) and stats.path == "direct" for spoke in near))
         dies, lives = (first, second) if home(hub) == relay_url(first.url) else (second, first)
         await asyncio.to_thread(dies.relay.close)
-        await until(lambda: Numbers(hub)("relay_rebuilds_total") == 1, FAILOVER_TIMEOUT)
+        await until(lambda: MetricValues(hub)("relay_rebuilds_total") == 1, FAILOVER_TIMEOUT)
         async with spokes(relay_only_ticket(hub), "comes", options=rig.relay_only_options) as (comes,):
             assert await comes.call("hub.topics", timeout=CALL_TIMEOUT) == []
         await until(lambda: states(hub)[relay_url(lives.url)]["reachable"])
@@ -128,7 +128,7 @@ async def test_a_hub_whose_spokes_are_direct_is_reached_through_the_other_relay(
         for spoke in near:
             assert await spoke.call("hub.topics", timeout=CALL_TIMEOUT) == []
         assert {spoke.counts()["connects"] for spoke in near} == {1}
-        assert Numbers(hub)("relay_rebuilds_total") == 1
+        assert MetricValues(hub)("relay_rebuilds_total") == 1
 
 
 async def test_spokes_stay_reachable_when_one_of_two_relays_goes_silent(rig: RelayRig) -> None:
@@ -172,7 +172,7 @@ async def test_spokes_on_a_dead_relay_fail_over_immediately(rig: RelayRig) -> No
             await asyncio.to_thread(dies.relay.close)
             await until(lambda: far.counts()["connects"] > 1 and caller.counts()["connects"] > 1, CALL_TIMEOUT)
             assert await caller.call("echo", {"text": "on"}, timeout=CALL_TIMEOUT) == "on"
-            assert Numbers(hub)("relay_cut_connections_total") == 2
+            assert MetricValues(hub)("relay_cut_connections_total") == 2
 
 
 async def test_a_silent_only_relay_is_detected_and_used_again_when_it_recovers(rig: RelayRig) -> None:
@@ -206,7 +206,7 @@ async def test_a_hub_that_the_relay_does_not_admit_says_so(rig: RelayRig) -> Non
         relay.relay.admit(open=False, allow=[hub.node_id])
         await wait_reachable(hub)
         assert watch_of(hub).not_ready_reason() is None
-        assert Numbers(hub)("relay_probes_total", outcome="ok") > 0
+        assert MetricValues(hub)("relay_probes_total", outcome="ok") > 0
 
 
 async def test_a_spoke_whose_relay_comes_back_is_back_soon(rig: RelayRig) -> None:

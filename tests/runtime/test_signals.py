@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from broker.runtime.signals import ECHO
+from broker.runtime.signals import REPEAT_WINDOW
 from tests.faults.hub_process import hub_process
-from tests.rig import PATIENCE, a_hub, details, spokes, take
+from tests.rig import TIMEOUT, a_hub, details, spokes, take
 
 ROOT = Path(__file__).parents[2]
 COUNT = 25
@@ -29,7 +29,7 @@ def ready():
 
 PUBLISHES = f"""
 async def main():
-    async with broker.connect(sys.argv[1], timeout={PATIENCE}) as spoke:
+    async with broker.connect(sys.argv[1], timeout={TIMEOUT}) as spoke:
         await spoke.publish("notes", -1)
         await spoke.flush()
         ready()
@@ -37,7 +37,7 @@ async def main():
         for n in range({COUNT}):
             await spoke.publish("notes", n)
         os.kill(os.getpid(), signal.SIGNAL)
-        await asyncio.sleep({PATIENCE})
+        await asyncio.sleep({TIMEOUT})
 broker.run(main())
 """
 
@@ -68,7 +68,7 @@ async def program(text: str, *args: str) -> AsyncIterator[Program]:
         *(sys.executable, "-c", PRELUDE + text, *args), stdin=pipe, stdout=pipe, stderr=pipe, cwd=ROOT
     )
     try:
-        async with asyncio.timeout(2 * PATIENCE):
+        async with asyncio.timeout(2 * TIMEOUT):
             started = Program(process)
             assert await started.line() == "ready", await started.end()
             yield started
@@ -92,13 +92,13 @@ async def test_an_immediately_repeated_signal_counts_once_and_a_later_one_forces
     """The hub is frozen and the program would wait an hour for it, so only a signal can end the program."""
     text = f"""
 async def main():
-    async with broker.connect(sys.argv[1], timeout={PATIENCE}, leave_timeout=3600) as spoke:
+    async with broker.connect(sys.argv[1], timeout={TIMEOUT}, leave_timeout=3600) as spoke:
         ready()
         await asyncio.to_thread(sys.stdin.readline)
         await spoke.publish("notes", 1)
         ready()
         try:
-            await asyncio.sleep({PATIENCE})
+            await asyncio.sleep({TIMEOUT})
         finally:
             ready()
 broker.run(main())
@@ -112,7 +112,7 @@ broker.run(main())
         child.send_signal(signal.SIGTERM)
         assert await child.line() == "ready"
         with pytest.raises(TimeoutError):
-            await asyncio.wait_for(child.process.wait(), 5 * ECHO)
+            await asyncio.wait_for(child.process.wait(), 5 * REPEAT_WINDOW)
         child.send_signal(signal.SIGTERM)
         status, errors = await child.end()
         assert status == 143

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.rig import PATIENCE
+from tests.rig import TIMEOUT
 
 PROGRAM = """
 import asyncio, json, multiprocessing, signal, sys
@@ -18,20 +18,20 @@ import broker
 from broker import Hub, HubConfig, connect, errors
 from broker.runtime.loop import run
 
-PATIENCE = float(sys.argv[2])
+TIMEOUT = float(sys.argv[2])
 runs = {"asyncio": asyncio.run, "broker": run}[sys.argv[1]]
 
 def worker(ticket, inherited, answers):
-    signal.alarm(int(PATIENCE))
+    signal.alarm(int(TIMEOUT))
     async def work():
         try:
-            await inherited.call("hub.spokes", timeout=PATIENCE / 4)
+            await inherited.call("hub.spokes", timeout=TIMEOUT / 4)
             told = "it answered"
         except Exception as error:
             told = str(error)
-        async with connect(ticket, timeout=PATIENCE) as spoke:
+        async with connect(ticket, timeout=TIMEOUT) as spoke:
             await spoke.publish("from.worker", 1)
-            await spoke.flush(PATIENCE)
+            await spoke.flush(TIMEOUT)
             return spoke.node_id, told
     answers.send(runs(work()))
 
@@ -50,7 +50,7 @@ async def program():
             told = [await asyncio.to_thread(pipe.recv) for pipe in pipes]
             for one in workers:
                 await asyncio.to_thread(one.join)
-            await spoke.call("hub.spokes", timeout=PATIENCE)
+            await spoke.call("hub.spokes", timeout=TIMEOUT)
     print(json.dumps({"heard": heard, "told": told, "ends": [one.exitcode for one in workers]}))
 
 runs(program())
@@ -83,7 +83,7 @@ asyncio.run(program())
 
 def test_a_restarted_hub_reports_that_a_forked_worker_holds_its_directory(tmp_path: Path) -> None:
     command = [sys.executable, "-c", HELD, str(tmp_path)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE, check=True)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT, check=True)
     first, advice, last = done.stdout.splitlines()
     assert (f"{tmp_path} is in use" in first, last) == (True, "it started")
     assert "what it has forked" in advice
@@ -91,8 +91,8 @@ def test_a_restarted_hub_reports_that_a_forked_worker_holds_its_directory(tmp_pa
 
 @pytest.mark.parametrize("loop", ["asyncio", "broker"])
 def test_forked_workers_connect_and_their_parent_goes_on(loop: str) -> None:
-    command = [sys.executable, "-c", PROGRAM, loop, str(PATIENCE)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=3 * PATIENCE, check=False)
+    command = [sys.executable, "-c", PROGRAM, loop, str(TIMEOUT)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=3 * TIMEOUT, check=False)
     assert done.returncode == 0, done.stderr
     said = json.loads(done.stdout)
     assert (said["heard"], said["ends"]) == ([1, 1, 1], [0, 0, 0])

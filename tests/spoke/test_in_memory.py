@@ -10,7 +10,7 @@ from broker import Spoke
 from broker.errors import OperationNotFound
 from broker.spoke.direct.shortcuts import TRIGGER_CALLS
 from broker.testing import in_memory
-from tests.rig import PATIENCE, a_hub, spokes
+from tests.rig import TIMEOUT, a_hub, spokes
 from tests.spoke.lifecycle_rig import shortcut_demands
 
 
@@ -27,7 +27,7 @@ async def test_a_service_runs_without_an_endpoint_again_and_again_and_then_with_
         await app.publish("bills", event.detail)
 
     for number in range(2):
-        async with asyncio.timeout(PATIENCE), in_memory(app) as client, client.subscribe("bills") as bills:
+        async with asyncio.timeout(TIMEOUT), in_memory(app) as client, client.subscribe("bills") as bills:
             await client.publish("orders", number)
             assert ((await anext(bills)).detail, await bills.settle()) == (number, "complete")
             assert {await client.call("double", {"n": 2}) for _ in range(2 * TRIGGER_CALLS)} == {4}
@@ -36,7 +36,7 @@ async def test_a_service_runs_without_an_endpoint_again_and_again_and_then_with_
                 await client.call("triple")
     async with a_hub() as hub:
         app.start(hub.ticket)
-        await app.wait_connected(PATIENCE)
+        await app.wait_connected(TIMEOUT)
         await app.close()
 
 
@@ -47,7 +47,7 @@ async def test_each_subscription_has_its_own_event(carrier):
         spokes(hub.ticket, "author", "reader") as (publisher, reader),
         reader.subscribe("t", carrier=carrier) as one,
         reader.subscribe("t", carrier=carrier) as other,
-        asyncio.timeout(PATIENCE),
+        asyncio.timeout(TIMEOUT),
     ):
         await reader.call("hub.topics")
         for _ in range(3):

@@ -13,7 +13,7 @@ from broker import SpokeOptions, connect
 from broker.errors import BrokerError, Closed
 from broker.spoke.draining import LEAVE_TIMEOUT
 from tests.faults.hub_process import hub_process
-from tests.rig import FAST, PATIENCE, a_hub, details, serving, spokes, take
+from tests.rig import FAST, TIMEOUT, a_hub, details, serving, spokes, take
 from tests.spoke.gossip.rig import NO_GOSSIP, TOPIC, publish, reading, swarm_of
 from tests.spoke.link.rig import hub_link
 
@@ -74,7 +74,7 @@ async def test_a_handlers_last_event_is_sent_and_none_is_accepted_after_it() -> 
     async def wait() -> None:
         begun.set()
         try:
-            await asyncio.sleep(PATIENCE)
+            await asyncio.sleep(TIMEOUT)
         finally:
             await app.publish("last", "word")
 
@@ -93,10 +93,10 @@ async def test_an_unresponsive_hub_is_waited_for_only_until_the_timeout(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     now = asyncio.get_running_loop().time
-    async with hub_process(tmp_path) as (process, ready), connect(ready["ticket"], timeout=PATIENCE) as spoke:
+    async with hub_process(tmp_path) as (process, ready), connect(ready["ticket"], timeout=TIMEOUT) as spoke:
         await spoke.publish("orders", 0)
         await spoke.flush()
-        async with connect(ready["ticket"], timeout=PATIENCE, leave_timeout=0.1) as hurried:
+        async with connect(ready["ticket"], timeout=TIMEOUT, leave_timeout=0.1) as hurried:
             process.send_signal(signal.SIGSTOP)
             await hurried.publish("hurried", 0)
             began = now()
@@ -117,11 +117,11 @@ async def test_a_second_cancellation_closes_immediately(tmp_path: Path, caplog: 
     inside, now = asyncio.Event(), asyncio.get_running_loop().time
 
     async def program(ticket: str) -> None:
-        async with connect(ticket, timeout=PATIENCE) as spoke:
+        async with connect(ticket, timeout=TIMEOUT) as spoke:
             process.send_signal(signal.SIGSTOP)
             await spoke.publish("orders", 0)
             inside.set()
-            await asyncio.sleep(PATIENCE)
+            await asyncio.sleep(TIMEOUT)
 
     async with hub_process(tmp_path) as (process, ready):
         running = asyncio.create_task(program(ready["ticket"]))

@@ -14,7 +14,7 @@ from broker import _gossip_ext as ext
 from broker.config import TopicsConfig
 from broker.errors import Closed
 from tests.hub.access.rig import config_with, identity
-from tests.rig import FAST, PATIENCE, a_hub, serving, spokes, until
+from tests.rig import FAST, TIMEOUT, a_hub, serving, spokes, until
 from tests.spoke.lifecycle_rig import secret_key
 
 
@@ -57,7 +57,7 @@ async def test_run_joins_what_start_has_begun() -> None:
     app.on("jobs")(recorder.listen)
     async with a_hub() as hub, a_hub() as elsewhere, spokes(hub.ticket, "other") as (other,):
         app.start(hub.ticket)
-        await app.wait_connected(PATIENCE)
+        await app.wait_connected(TIMEOUT)
         staying = asyncio.create_task(app.run(hub.ticket))
         app.start(hub.ticket)
         with pytest.raises(RuntimeError, match="already running with hub"):
@@ -82,9 +82,9 @@ def test_a_spoke_that_was_closed_serves_again_also_on_another_loop() -> None:
         return "pong"
 
     async def once(number: int) -> str:
-        async with a_hub() as hub, connect(hub.ticket, options=FAST, timeout=PATIENCE) as other:
+        async with a_hub() as hub, connect(hub.ticket, options=FAST, timeout=TIMEOUT) as other:
             serving = asyncio.create_task(app.run(hub.ticket))
-            await app.wait_connected(PATIENCE)
+            await app.wait_connected(TIMEOUT)
             await app.call("hub.topics")
             await other.publish("jobs", number)
             await until(lambda: number in recorder.details)
@@ -103,7 +103,7 @@ def test_a_spoke_that_was_closed_serves_again_also_on_another_loop() -> None:
 
 async def test_every_request_to_a_closed_spoke_raises_closed() -> None:
     async with a_hub() as hub:
-        async with connect(hub.ticket, options=FAST, timeout=PATIENCE) as spoke:
+        async with connect(hub.ticket, options=FAST, timeout=TIMEOUT) as spoke:
             await spoke.publish("a", 1)
         assert spoke.counts()["published"] == 1
         for asked in (spoke.call("x"), spoke.roll_call("x"), spoke.direct("x"), spoke.publish("a", 1)):
@@ -121,7 +121,7 @@ async def test_starting_a_spoke_while_it_closes_is_an_error() -> None:
     async def busy() -> None:
         begun.set()
         try:
-            await asyncio.sleep(PATIENCE)
+            await asyncio.sleep(TIMEOUT)
         finally:
             await asyncio.sleep(0.05)
 
@@ -134,7 +134,7 @@ async def test_starting_a_spoke_while_it_closes_is_an_error() -> None:
             app.start(hub.ticket)
         await closing
         app.start(hub.ticket)
-        await app.wait_connected(PATIENCE)
+        await app.wait_connected(TIMEOUT)
         await asyncio.gather(call, return_exceptions=True)
 
 
@@ -153,7 +153,7 @@ async def test_a_refused_listener_subscribes_again_after_a_reconnect(
         async with hub("bills.*") as first:
             app.start(first.ticket)
             await until(lambda: "orders.new receives no events until the spoke reconnects" in caplog.text)
-        async with hub("orders.*") as second, connect(second.ticket, options=FAST, timeout=PATIENCE) as other:
+        async with hub("orders.*") as second, connect(second.ticket, options=FAST, timeout=TIMEOUT) as other:
             await until(lambda: app.connected)
             await until(lambda: len(second.router.topics.subscriptions))
             await other.publish("orders.new", 1)
@@ -170,7 +170,7 @@ async def test_a_listener_goes_on_after_a_cancellation_that_is_not_its_own(caplo
         async def job(event: Event) -> None:
             details.append(event.detail)
             if event.detail == 0:
-                task = asyncio.create_task(asyncio.sleep(PATIENCE))
+                task = asyncio.create_task(asyncio.sleep(TIMEOUT))
                 task.cancel()
                 await task
 
@@ -218,7 +218,7 @@ async def test_a_listener_that_is_too_slow_is_named_by_both_logs(caplog: pytest.
 
     async with a_hub(topics=TopicsConfig(ring_events=64)) as hub, spokes(hub.ticket, "author") as (author,):
         serving = asyncio.create_task(app.run(hub.ticket))
-        await app.wait_connected(PATIENCE)
+        await app.wait_connected(TIMEOUT)
         await app.call("hub.topics")
         for n in range(512):  # the first ones fill its queue, and it asks the hub to pause
             await author.publish("ticks", n)

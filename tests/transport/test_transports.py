@@ -12,8 +12,8 @@ from broker import _gossip_ext as ext
 from broker.protocol.codec import decode, encode
 from broker.runtime.ffi import attach
 from broker.transport import CALLS, TOPICS
-from broker.transport.both import Both
-from broker.transport.memory import Network
+from broker.transport.combined import CombinedTransport
+from broker.transport.memory import MemoryNetwork
 from tests.targets.rig import TIMEOUT
 from tests.transport.websocket.rig import a_client, a_server
 
@@ -80,7 +80,7 @@ def attached(stack, transport, addrs=()):
 
 
 async def memory(stack):
-    network = Network()
+    network = MemoryNetwork()
 
     def side(**bounds):
         return attached(stack, network.transport(ext.node_id(ext.generate_secret()), **bounds))
@@ -106,7 +106,7 @@ async def both(stack):
     hub, by_iroh = await iroh(stack)
     server, url = await stack.enter_async_context(a_server(hub.transport.node_id, **BOUNDS))
     stack.callback(server.attach(hub))
-    hub.transport, hub.addrs = Both(hub.transport, server), [*hub.addrs, url]
+    hub.transport, hub.addrs = CombinedTransport(hub.transport, server), [*hub.addrs, url]
     kinds = itertools.cycle([lambda: attached(stack, a_client()), by_iroh])
     return hub, lambda: next(kinds)()
 

@@ -121,8 +121,8 @@ class Gate(Component):
                 gone.closing = True
         changed: list[Session] = []
         for session in self._sessions.values():
-            before, session.grant = session.grant, self._admission.permissions_of(session.node_id)
-            if session.grant.scopes != before.scopes:
+            before, session.permissions = session.permissions, self._admission.permissions_of(session.node_id)
+            if session.permissions.scopes != before.scopes:
                 session.update_identity()
                 changed.append(session)
         return changed

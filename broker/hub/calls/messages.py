@@ -51,7 +51,7 @@ class CallRouter(Component):
 
     def _on_requested(self, session: Session, detail: Any) -> None:
         now_ms = self._clock.time() * 1e3
-        grant, refused = session.grant, self._limits.check_call(session)
+        grant, refused = session.permissions, self._limits.check_call(session)
         if not grant.everything:
             operation = detail.get("operationId") if type(detail) is dict else None
             # Receipts check the right to publish to the topic instead.

@@ -142,7 +142,7 @@ class ConsoleWatch(Component):
         self._departures.append((str(next(self._departure_ids)), {**row, "at": self._clock.time()}))
 
     def on_access_changed(self, sessions: Sequence[Session]) -> None:
-        denied = {one.node_id: one.grant for one in sessions if not one.grant.may("call", "hub.watch")}
+        denied = {one.node_id: one.permissions for one in sessions if not one.permissions.may("call", "hub.watch")}
         for one in self._watchers:
             if one.node_id in denied:
                 one.stream.fail(AccessDenied(denied[one.node_id].denial("call", "hub.watch")))

@@ -59,7 +59,7 @@ class GossipDirectory:
     def may_join(self, peer: int, topic: str) -> bool:
         """Return whether a connection can gossip and is allowed to subscribe to a topic."""
         session = self.peers.sessions.get(peer)
-        return session is not None and not session.closing and session.grant.may("subscribe", topic)
+        return session is not None and not session.closing and session.permissions.may("subscribe", topic)
 
     def may_publish(self, publisher: str, topic: str) -> bool:
         """Return whether a NodeId may publish to a topic. Hubs always may, because they publish wills."""

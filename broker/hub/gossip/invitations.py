@@ -13,7 +13,7 @@ from broker.hub.cluster_state import Cluster
 from broker.hub.gossip.directory import GossipDirectory
 from broker.hub.sessions import Sessions
 from broker.protocol.chunks import split_message
-from broker.protocol.gossip.overlay import Invite, Overlay
+from broker.protocol.gossip.overlay import InviteToSwarm, Overlay
 from broker.protocol.registration import GossipAddress
 
 __all__ = ["Invitations"]
@@ -55,11 +55,11 @@ class Invitations:
         self._swarms, self._sessions, self._directory, self._cluster = swarms, sessions, directory, cluster
         self._node_id, self._address, self._message_bytes = node_id, address, message_bytes
         self._schedule_flush = schedule_flush
-        self._pending: dict[tuple[str, int], Invite] = {}
+        self._pending: dict[tuple[str, int], InviteToSwarm] = {}
         """The invitations to gossip swarms that have not been sent yet, by topic and connection."""
         self._callbacks: list[Callable[[], None]] = []
 
-    def queue(self, topic: str, invite: Invite) -> None:
+    def queue(self, topic: str, invite: InviteToSwarm) -> None:
         """Queue an invitation for a connection to join a topic's gossip swarm. It replaces any that is still queued for
         the same topic and connection."""
         self._pending[topic, invite.peer] = invite
@@ -98,7 +98,7 @@ class Invitations:
         while self._callbacks and not self._pending:
             self._callbacks.pop()()
 
-    def _detail(self, topic: str, swarm: InvitingSwarm, invite: Invite) -> dict[str, Any]:
+    def _detail(self, topic: str, swarm: InvitingSwarm, invite: InviteToSwarm) -> dict[str, Any]:
         generation = swarm.overlay.generation
         is_managed = self._directory.is_managed(invite.peer)
         return {

@@ -138,7 +138,7 @@ class SwarmMembership:
         context, state, now = self._context, self._state, self._clock.monotonic()
         for effect in effects:
             match effect:
-                case overlay.Invite():
+                case overlay.InviteToSwarm():
                     context.invitations.queue(self._topic, effect)
                 case overlay.Dismiss(peer):
                     if peer not in self.overlay:
@@ -161,7 +161,7 @@ class SwarmMembership:
                     self._leave(generation)
                 case overlay.SwarmFinished():
                     self.close_at = self._clock.monotonic() + CLOSE_DELAY
-        if overlay.Invite in map(type, effects) and self.overlay.is_converging(now):
+        if overlay.InviteToSwarm in map(type, effects) and self.overlay.is_converging(now):
             self.heartbeat.on_invitation(now, len(self.overlay))
 
     def _join(self, generation: int) -> None:

@@ -97,9 +97,9 @@ class GroupHandler(Component):
             check_group_name(join.name)
             for pattern in join.topics:
                 check_pattern(pattern)
-                if not session.grant.may("subscribe", pattern):
+                if not session.permissions.may("subscribe", pattern):
                     self._sessions.deny(session, "subscribe", pattern)
-                    raise AccessDenied(session.grant.denial("subscribe", pattern))
+                    raise AccessDenied(session.permissions.denial("subscribe", pattern))
             if self._has_independent_hubs():
                 raise TopicError(
                     "consumer groups in a cluster need a shared Redis store, or each hub would deliver every event; "

@@ -177,8 +177,8 @@ class PresenceTracker(Component):
             check_topic(topic)
             if len(encode(topic, detail)) > MAX_WILL_BYTES:
                 raise TopicError(f"it exceeds the limit of {MAX_WILL_BYTES} bytes", code="LIMIT")
-            if not session.grant.may("publish", topic):
-                raise TopicError(session.grant.denial("publish", topic), code="ACCESS_DENIED")
+            if not session.permissions.may("publish", topic):
+                raise TopicError(session.permissions.denial("publish", topic), code="ACCESS_DENIED")
         except TopicError as error:
             self._sessions.send_error(session.peer, error.code, f"the will is refused: {error}", None)
             return False

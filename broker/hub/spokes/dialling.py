@@ -114,11 +114,11 @@ class Dialler(Component):
         under_way = dialled.timer is None and dialled.token in self._tokens
         if dialled.conn is None and not (under_way and self._addresses(ticket) == before):
             self._dial(dialled)
-        self.book.learn(ticket)
+        self.book.record(ticket)
 
     def remove_target(self, node_id: str) -> bool:
         """Stop dialling ``node_id`` and close the dialled connection. Return False if it was not a target."""
-        self.book.keep(node_id, False)
+        self.book.set_pinned(node_id, False)
         if (dialled := self._targets.pop(node_id, None)) is None:
             return False
         self._cancel_retry(dialled)
@@ -206,7 +206,7 @@ class Dialler(Component):
         """Save the address at which a dialled peer answered, so that it is tried first next time."""
         stats = self._transport.stats(dialled.conn) if dialled.conn is not None else None
         if stats is not None and stats.path == "direct" and stats.remote_addr:
-            self.book.learn(Ticket(dialled.ticket.node_id, (stats.remote_addr,)))
+            self.book.record(Ticket(dialled.ticket.node_id, (stats.remote_addr,)))
 
     # Dialling and retries.
 

@@ -184,7 +184,7 @@ class Introductions(Component):
 
     def _allowed_operations(self, session: Session, callee: Session) -> frozenset[str]:
         offered = self._calls.operations_of(callee.peer)
-        return frozenset(one.id for one in offered if session.grant.may("call", one.id))
+        return frozenset(one.id for one in offered if session.permissions.may("call", one.id))
 
     def _issue_grant(self, session: Session, callee: Session, allowed: frozenset[str]) -> dict[str, Any]:
         now = self._clock.monotonic()
@@ -199,7 +199,7 @@ class Introductions(Component):
             caller=session.node_id,
             callee=callee.node_id,
             operations=allowed,
-            scopes=tuple(session.grant.scopes),
+            scopes=tuple(session.permissions.scopes),
             issued=issued,
             until=issued + int(GRANT_SECONDS * 1000),
         )

@@ -90,7 +90,7 @@ class Registrations(Component):
         self._endpoint, self._sessions, self._calls, self._admission = endpoint, sessions, calls, admission
         self._limits, self._dialler, self._swarms, self._transport = limits, dialler, swarms, transport
         self._name, self._accept_hub, self._on_registered = config.name or "hub", accept_hub, on_registered
-        self._max_block = min(config.topics.patience, MAX_BLOCK_SECONDS)
+        self._max_block = min(config.topics.max_block, MAX_BLOCK_SECONDS)
         self.controls = {"hub.register": self.on_register, "hub.error": _on_peer_error, "hub.ping": self._on_ping}
 
     def _on_ping(self, session: Session, detail: Any) -> None:
@@ -128,8 +128,8 @@ class Registrations(Component):
     def send_registration_once(self, session: Session, invite: str | None = None) -> None:
         """Send the hub's own ``hub.register``, unless this connection has had it. ``invite`` is the ticket secret of a
         dialled spoke."""
-        if not session.hello_received:
-            session.hello_received = True
+        if not session.registration_sent:
+            session.registration_sent = True
             self._send_registration(session, invite)
 
     def on_addresses_changed(self) -> None:
@@ -157,7 +157,7 @@ class Registrations(Component):
     def update_operations(self, session: Session) -> None:
         """Make the RPC operations that a spoke has registered callable, as far as its permissions and the limits allow.
         The spoke is told of those that are refused."""
-        registration, grant = session.registration, session.grant
+        registration, grant = session.registration, session.permissions
         allowed = tuple(one for one in registration.operations if grant.may("offer", one.id))
         if len(allowed) < len(registration.operations):
             for one in registration.operations:

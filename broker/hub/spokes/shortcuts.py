@@ -93,7 +93,7 @@ class ShortcutGrants(Component):
                 f"automatic direct connections are disabled: {self._strict_limit} is below its default, "
                 "and only the hub can enforce it"
             )
-        peer = self._calls.sole_provider(operation) if session.grant.may("call", operation) else None
+        peer = self._calls.sole_provider(operation) if session.permissions.may("call", operation) else None
         callee = None if peer is None else self._sessions.get(peer)
         if (
             callee is None
@@ -116,7 +116,7 @@ class ShortcutGrants(Component):
             return
         introduction, caller = answer.result(), self._callers.setdefault(session.peer, _ShortcutCaller())
         operations = sorted(
-            id for id in self._exclusive_operations(introduction["id"]) if session.grant.may("call", id)
+            id for id in self._exclusive_operations(introduction["id"]) if session.permissions.may("call", id)
         )
         if caller.callees.pop(introduction["id"], None) is None and len(caller.callees) >= MAX_CALLEES:
             self._restrict(session.peer, oldest := next(iter(caller.callees)), frozenset())

@@ -19,7 +19,7 @@ from broker.hub.session import Session
 from broker.protocol.codec import Message, decode, encode
 from broker.protocol.topics.patterns import SubscribeOptions, SubscriptionTable, check_topic
 from broker.protocol.wire import RESERVED_PREFIXES
-from broker.transport import Group, Transport
+from broker.transport import FanOutSet, Transport
 
 __all__ = ["DatagramForwarder"]
 
@@ -35,7 +35,7 @@ class _Route(NamedTuple):
     a new object after any change, so an identity check shows whether the entry is current."""
 
     subscribers: Mapping[int, SubscribeOptions]
-    group: Group
+    group: FanOutSet
     counters: TopicCounters
 
 
@@ -88,7 +88,7 @@ class DatagramForwarder(Component):
                 check_topic(topic)
             except TopicError:
                 return "bad_topic"
-        if not session.grant.everything and not session.grant.may("publish", topic):
+        if not session.permissions.everything and not session.permissions.may("publish", topic):
             return "denied"
         return None if self._limits.allow_datagram(session.node_id) else "over_rate"
 

@@ -105,7 +105,7 @@ class TopicMessages(Component):
                 session.peer, code, f"{name!r} is a reserved name, and not a message type that this hub knows", name
             )
             return
-        if not session.grant.everything and not session.grant.may("publish", topic):
+        if not session.permissions.everything and not session.permissions.may("publish", topic):
             self._sessions.deny(session, "publish", topic)
             return
         if session.is_hub:
@@ -219,9 +219,9 @@ class TopicMessages(Component):
     def allowed_patterns(self, session: Session, patterns: list[str]) -> list[str]:
         """Return the patterns that a connection may subscribe to, and send it ``ACCESS_DENIED`` for each of
         the others."""
-        if session.grant.everything:
+        if session.permissions.everything:
             return patterns
-        allowed = [pattern for pattern in patterns if session.grant.may("subscribe", pattern)]
+        allowed = [pattern for pattern in patterns if session.permissions.may("subscribe", pattern)]
         if len(allowed) < len(patterns):
             for pattern in set(patterns).difference(allowed):
                 self._sessions.deny(session, "subscribe", pattern)
@@ -240,7 +240,7 @@ class TopicMessages(Component):
 
     def on_repair(self, session: Session, detail: Any) -> None:
         gap = RepairMessage.read(detail).range
-        if session.grant.may("subscribe", gap.topic):
+        if session.permissions.may("subscribe", gap.topic):
             self.topics.lagging.repair(session.peer, *gap)
             self.topics.resends.answer(session.peer, gap)
         else:
@@ -258,7 +258,7 @@ class TopicMessages(Component):
         receives_own_events = session.registration.supports_gossip and "first" not in detail
         if request.author is not None and (request.author != session.node_id or receives_own_events):
             self._gossip.reported(session, topic, request.author, epoch, seq)
-        elif not session.grant.may("publish", topic):
+        elif not session.permissions.may("publish", topic):
             self._sessions.deny(session, "publish", topic)
         else:
             try:

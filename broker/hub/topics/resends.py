@@ -83,7 +83,11 @@ class Resends:
 
     def _is_sending(self, topic: str, resend: Resend) -> bool:
         session = self._sessions.get(resend.peer)
-        return session is not None and session.grant.may("publish", topic) and self._clock.monotonic() < resend.deadline
+        return (
+            session is not None
+            and session.permissions.may("publish", topic)
+            and self._clock.monotonic() < resend.deadline
+        )
 
     def _report_lost(self, state: TopicState, peer: int, gap: Repair, resend: Resend) -> None:
         frames = [lost_frame(*gap)]

@@ -18,7 +18,7 @@ from broker.protocol.gossip.uplink import UplinkEstimator
 from broker.protocol.messages import HeadMessage, LostMessage
 from broker.protocol.topics.positions import RingSince, SequenceStart
 from broker.protocol.topics.ring import MAX_LAGGING, Ring
-from broker.transport import Group
+from broker.transport import FanOutSet
 
 __all__ = [
     "IngressHandler",
@@ -153,7 +153,7 @@ class TopicState:
     )
 
     def __init__(
-        self, topic: str, ring: Ring, fan_out_set: Group, counters: TopicCounters, ingress: IngressHandler
+        self, topic: str, ring: Ring, fan_out_set: FanOutSet, counters: TopicCounters, ingress: IngressHandler
     ) -> None:
         self.topic, self.ring, self.fan_out_set, self.counters = topic, ring, fan_out_set, counters
         self.accounted_bytes = 0

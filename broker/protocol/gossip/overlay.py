@@ -39,7 +39,7 @@ __all__ = [
     "Effect",
     "EndSwarm",
     "Event",
-    "Invite",
+    "InviteToSwarm",
     "JoinGeneration",
     "Joined",
     "LeaveGeneration",
@@ -237,7 +237,7 @@ Event = (
 
 
 @dataclass(frozen=True, slots=True)
-class Invite:
+class InviteToSwarm:
     """An instruction from `Overlay` to invite a peer to the topic's gossip swarm, through the ``bootstrap`` NodeIds
     (``topic.swarm``).
 
@@ -292,7 +292,7 @@ class SwarmFinished:
     discarded."""
 
 
-Effect = Invite | Dismiss | StopStream | ResumeStream | JoinGeneration | LeaveGeneration | SwarmFinished
+Effect = InviteToSwarm | Dismiss | StopStream | ResumeStream | JoinGeneration | LeaveGeneration | SwarmFinished
 
 
 class _OverlayMember:
@@ -704,7 +704,7 @@ class Overlay:
             for pool in (joined[:BOOTSTRAP_POOL_SIZE], linked, looking)
         )
 
-    def _invitation(self, peer: int, pools: Sequence[list[str]], now: float) -> Invite:
+    def _invitation(self, peer: int, pools: Sequence[list[str]], now: float) -> InviteToSwarm:
         member = self._members[peer]
         reserve = self._in_reserve(member)
         member.invited_at, member.invite_at = now, None
@@ -723,7 +723,7 @@ class Overlay:
             if len(others) < count:
                 drawn = self._choose(pool, count + 1)
                 others += [node_id for node_id in drawn if node_id != member.node_id and node_id not in others]
-        return Invite(peer, (*([self._hub] if member.hub_in_bootstrap else []), *others[:count]), reserve)
+        return InviteToSwarm(peer, (*([self._hub] if member.hub_in_bootstrap else []), *others[:count]), reserve)
 
     def _resume_stream(self, peer: int, member: _OverlayMember) -> list[Effect]:
         if not member.stream_stopped:

@@ -34,7 +34,7 @@ __all__ = ["CONFIRMED", "UNKNOWN_HISTORY_REASONS", "Handshake", "HubWatermark", 
 
 UNKNOWN_HISTORY_REASONS: Final = {
     "life": "the hub was killed or replaced, so a publisher that was active only in between may have gone unnoticed",
-    "forgot": "the hub has discarded part of its history: it was restarted, or had too many publishers or topics",
+    "forgot": "the hub lacks part of its history: it was restarted or restored, or had too many publishers or topics",
     "refused": "the hub has refused a pattern",
     "no_gossip": "the hubs of this cluster do not exchange events: gossip is disabled at one, or set up differently",
     "no_swarm": "events at another hub do not reach this hub: one of them has no swarm for a subscribed topic",

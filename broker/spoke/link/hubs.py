@@ -94,7 +94,7 @@ class KnownHubs:
         addrs = tuple(dict.fromkeys((*([seen] if seen else ()), *registration.addrs)))
         if node_id in self._hubs and (addrs or registration.relays):
             with contextlib.suppress(TicketError):
-                self._book.learn(Ticket(node_id, addrs, registration.relays))
+                self._book.record(Ticket(node_id, addrs, registration.relays))
 
     def save(self) -> None:
         self._book.save()

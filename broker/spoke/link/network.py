@@ -6,13 +6,13 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from broker import _gossip_ext as ext
-from broker.discovery.relays import read_authorities, way
+from broker.discovery.relays import plan_endpoint, read_authorities
 from broker.protocol.ticket import Ticket
 from broker.runtime.clock import SystemClock
 from broker.runtime.ffi import Handler, SwarmHandler, attach
 from broker.spoke.options import SpokeOptions, transport_frame_limit
 from broker.transport import Transport
-from broker.transport.base import Bounds
+from broker.transport.base import ConnectionLimits
 
 __all__ = ["BoundTransport", "Network", "bind_for_ticket", "bind_iroh"]
 
@@ -52,7 +52,7 @@ def bind_for_ticket(
     # imported here so that other spokes do not load picows
     from broker.transport.websocket.client import WebSocketClient
 
-    client = WebSocketClient(secret, SystemClock(), Bounds(transport_frame_limit(options)), ca=options.hub_ca)
+    client = WebSocketClient(secret, SystemClock(), ConnectionLimits(transport_frame_limit(options)), ca=options.hub_ca)
     return BoundTransport(client, client.attach(handler), client.close)
 
 
@@ -60,7 +60,7 @@ def bind_iroh(
     secret: bytes, options: SpokeOptions, ticket: Ticket | None, handler: Handler, swarms: SwarmHandler
 ) -> BoundTransport:
     """Open an iroh endpoint for a spoke and attach the handlers to it. Raises BindError or ConfigError."""
-    address, relays = way(ticket, options.relays)
+    address, relays = plan_endpoint(ticket, options.relays)
     endpoint = ext.Endpoint.bind(
         secret,
         bind=options.bind or address,

@@ -549,8 +549,9 @@ class Publisher(Component):
                     await waiter
         except TimeoutError:
             raise self._timeout_error(
-                f"no room for another {what} within {timeout} s: {self.unacknowledged} events wait for the hub's "
-                "acknowledgement; the hub is disconnected, or a slow subscriber is delaying publishers"
+                f"the send buffer has no capacity for another {what} within {timeout} s: "
+                f"{self.unacknowledged} events wait for the hub's acknowledgement; "
+                "the hub is disconnected, or a slow subscriber is delaying publishers"
             ) from None
 
     def _on_capacity_freed(self, box: Outbox) -> None:

@@ -16,7 +16,7 @@ from urllib.request import getproxies, proxy_bypass
 from picows import WSHandshakeError, WSTransport, ws_connect
 
 from broker import _gossip_ext as ext
-from broker.discovery.relays import on_this_machine
+from broker.discovery.relays import all_on_loopback
 from broker.errors import ConfigError, FrameError
 from broker.protocol.access.login import is_hex, to_sign
 from broker.protocol.codec import Message, decode, encode
@@ -24,7 +24,7 @@ from broker.protocol.ticket import ANYBODY
 from broker.protocol.url import HubUrl
 from broker.protocol.wire import CloseCode
 from broker.runtime.clock import Clock
-from broker.transport.base import Bounds
+from broker.transport.base import ConnectionLimits
 from broker.transport.websocket.connection import SUBPROTOCOL, WebSocketConnection, WebSocketTransport
 from broker.transport.websocket.framing import PICOWS_LOGGER, TEXT, client_frames
 
@@ -92,7 +92,7 @@ class WebSocketClient(WebSocketTransport):
     ConfigError if the file cannot be loaded.
     """
 
-    def __init__(self, secret: bytes, clock: Clock, bounds: Bounds, *, ca: Path | str | None = None) -> None:
+    def __init__(self, secret: bytes, clock: Clock, bounds: ConnectionLimits, *, ca: Path | str | None = None) -> None:
         super().__init__(ext.node_id(secret), clock, bounds)
         self._secret = secret
         self._dials: set[asyncio.Task[None]] = set()
@@ -113,7 +113,7 @@ class WebSocketClient(WebSocketTransport):
     ) -> None:
         """Start connecting to the hub at the WebSocket URL in ``addrs[0]``. Raise ValueError if it is missing or
         invalid."""
-        url = HubUrl.read(addrs[0] if addrs else "")
+        url = HubUrl.parse(addrs[0] if addrs else "")
         task = asyncio.create_task(self._dial(token, node_id, url, timeout), name="broker-websocket-dial")
         self._dials.add(task)
         task.add_done_callback(self._dials.discard)
@@ -133,15 +133,15 @@ class WebSocketClient(WebSocketTransport):
         if not connection.number:
             if connection in self.sockets:
                 connection.abort()
-            self.post("dial_failed", token, kind, None, f"{url.socket}: {reason}")
+            self.post("dial_failed", token, kind, None, f"{url.websocket_url}: {reason}")
 
     async def _connect(self, connection: _ClientConnection, url: HubUrl, timeout: float) -> None:
         if url.secure and self._tls is None:  # loading the system's certificates takes tens of milliseconds
             self._tls = await asyncio.to_thread(ssl.create_default_context)
-        direct = on_this_machine((), [url.socket]) or proxy_bypass(url.host)
+        direct = all_on_loopback((), [url.websocket_url]) or proxy_bypass(url.host)
         await ws_connect(
             lambda: connection,
-            url.socket,
+            url.websocket_url,
             ssl_context=self._tls,
             proxy=None if direct else getproxies().get("https" if url.secure else "http"),
             extra_headers={"Sec-WebSocket-Protocol": SUBPROTOCOL},

@@ -16,7 +16,7 @@ from broker.protocol.codec import Message, decode
 from broker.protocol.wire import CloseCode
 from broker.runtime.clock import Clock
 from broker.transport import TOPICS
-from broker.transport.base import BaseConnection, BaseTransport, Bounds, StatsSnapshot
+from broker.transport.base import BaseConnection, BaseTransport, ConnectionLimits, StatsSnapshot
 from broker.transport.websocket.framing import FramedSocket
 
 __all__ = ["FIRST_NUMBER", "SUBPROTOCOL", "WebSocketConnection", "WebSocketTransport"]
@@ -129,7 +129,7 @@ class WebSocketConnection(FramedSocket, BaseConnection):
 class WebSocketTransport(BaseTransport):
     """Base class of the WebSocket server and client transports."""
 
-    def __init__(self, node_id: str, clock: Clock, bounds: Bounds) -> None:
+    def __init__(self, node_id: str, clock: Clock, bounds: ConnectionLimits) -> None:
         super().__init__(node_id, clock, bounds, first_number=FIRST_NUMBER)
         self.sockets: set[WebSocketConnection] = set()
         """All open WebSockets, including those that have not logged in yet."""

@@ -20,7 +20,7 @@ from broker.protocol.access.login import authenticate
 from broker.protocol.codec import Message, encode
 from broker.protocol.wire import CloseCode
 from broker.runtime.clock import Clock
-from broker.transport.base import Bounds
+from broker.transport.base import ConnectionLimits
 from broker.transport.websocket.connection import SUBPROTOCOL, WebSocketConnection, WebSocketTransport
 from broker.transport.websocket.framing import PICOWS_LOGGER, FramedSocket, server_frames
 
@@ -101,7 +101,7 @@ class _ServerConnection(WebSocketConnection):
 
     def on_ws_connected(self, transport: WSTransport) -> None:
         owner, timeout_reason = self.owner, f"no login within {LOGIN_SECONDS:g} s"
-        owner.strangers.add(self)
+        owner.pending_logins.add(self)
         owner.connections_by_address[self.address_key] += 1
         self._deadline = owner.clock.call_later(LOGIN_SECONDS, self.close, CloseCode.NO_STREAM, timeout_reason)
         super().on_ws_connected(transport)
@@ -121,7 +121,7 @@ class _ServerConnection(WebSocketConnection):
             return
         self.logged_in, self._hosts = True, ()
         self._deadline.cancel()
-        owner.strangers.remove(self)
+        owner.pending_logins.remove(self)
         self._send_message("hub.welcome", {"id": node_id})
         self.ping()
         owner.register(self, node_id, None)
@@ -133,7 +133,7 @@ class _ServerConnection(WebSocketConnection):
     def on_closed(self, code: int | None, reason: str, remote: bool) -> None:
         owner = self.owner
         self._deadline.cancel()
-        owner.strangers.discard(self)
+        owner.pending_logins.discard(self)
         owner.connections_by_address[self.address_key] -= 1
         if not owner.connections_by_address[self.address_key]:
             del owner.connections_by_address[self.address_key]
@@ -153,11 +153,17 @@ class WebSocketServer(WebSocketTransport):
     """
 
     def __init__(
-        self, node_id: str, clock: Clock, bounds: Bounds, *, per_address: int, on_refused: Callable[[int], None]
+        self,
+        node_id: str,
+        clock: Clock,
+        bounds: ConnectionLimits,
+        *,
+        per_address: int,
+        on_refused: Callable[[int], None],
     ) -> None:
         super().__init__(node_id, clock, bounds)
         self._per_address, self.on_refused = per_address, on_refused
-        self.strangers: set[_ServerConnection] = set()
+        self.pending_logins: set[_ServerConnection] = set()
         self.connections_by_address: Counter[bytes] = Counter()
         self._refused: dict[str, int] = {}
 
@@ -182,8 +188,8 @@ class WebSocketServer(WebSocketTransport):
         """Return the reason why another connection from this address would exceed a limit, or None if it would not."""
         if self.connections_by_address[address_key] >= self._per_address:
             return f"this address has {self._per_address} connections, which is the limit (web.connections_per_address)"
-        pending = sum(one.address_key == address_key for one in self.strangers)
-        if pending >= MAX_PENDING_LOGINS_PER_ADDRESS or len(self.strangers) >= MAX_PENDING_LOGINS:
+        pending = sum(one.address_key == address_key for one in self.pending_logins)
+        if pending >= MAX_PENDING_LOGINS_PER_ADDRESS or len(self.pending_logins) >= MAX_PENDING_LOGINS:
             return "busy: too many connections have not logged in yet; try again"
         return None
 

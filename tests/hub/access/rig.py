@@ -10,7 +10,7 @@ from typing import Any
 from broker import Hub, HubConfig, Spoke, connect
 from broker import _gossip_ext as ext
 from broker.keys import admin_key_path, load
-from tests.rig import FAST, PATIENCE, Peer, a_hub
+from tests.rig import FAST, TIMEOUT, Peer, a_hub
 
 
 def identity() -> tuple[bytes, str]:
@@ -31,7 +31,7 @@ async def admin_of(hub: Hub) -> AsyncIterator[Spoke]:
     data = hub.config.data
     assert data is not None
     secret = load(admin_key_path(data))
-    async with connect(hub.ticket, name="admin", secret=secret, options=FAST, timeout=PATIENCE) as spoke:
+    async with connect(hub.ticket, name="admin", secret=secret, options=FAST, timeout=TIMEOUT) as spoke:
         yield spoke
 
 

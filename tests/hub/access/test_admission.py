@@ -22,13 +22,13 @@ from broker.errors import (
 from broker.keys import admin_key_path, load
 from broker.protocol.wire import CloseCode
 from tests.hub.access.rig import admin_of, closed_hub, identity
-from tests.rig import FAST, NO_KEY, PATIENCE, Numbers, a_hub, a_peer, spokes, until
+from tests.rig import FAST, INVALID_NODE_ID, TIMEOUT, MetricValues, a_hub, a_peer, spokes, until
 
 
 async def refusal(ticket: str, secret: bytes) -> int | None:
     """Return the close code with which the hub refuses an identity."""
     with pytest.raises(Refused) as caught:
-        async with connect(ticket, secret=secret, options=FAST, timeout=PATIENCE):
+        async with connect(ticket, secret=secret, options=FAST, timeout=TIMEOUT):
             pass
     return caught.value.close_code
 
@@ -51,17 +51,17 @@ async def test_a_ban_ends_a_live_spoke_in_under_a_second_and_no_other(tmp_path: 
                 await until(lambda: len(hub.router.topics.subscriptions))
                 began = time.monotonic()
                 answer = await admin.call("hub.ban", {"node_id": node_id})
-                assert (await bad.end())[0] == CloseCode.BANNED
+                assert (await bad.wait_closed())[0] == CloseCode.BANNED
                 took.append(time.monotonic() - began)
                 assert answer == {"node_id": node_id, "changed": True, "connections": 1, "durable": True}
                 await a.publish("t", turn)
                 assert (await anext(events)).detail == turn
         assert median(took) < 1, "the documented bound; it takes a few ms, and a busy machine delays one"
-        batches = Numbers(hub)("border_batch_items_sum")
+        batches = MetricValues(hub)("border_batch_items_sum")
         for _ in range(3):
             assert await refusal(hub.ticket, secret) == CloseCode.BANNED
         assert hub.router.endpoint.counters()["refused_banned"] == 6, "three connections ended, three turned away"
-        assert Numbers(hub)("border_batch_items_sum") - batches < 4, "by the extension: no Python"
+        assert MetricValues(hub)("border_batch_items_sum") - batches < 4, "by the extension: no Python"
         assert (a.counts()["connects"], b.counts()["connects"]) == (1, 1)
 
 
@@ -84,7 +84,7 @@ async def test_a_ban_survives_a_restart_and_unban_lifts_it(tmp_path: Path) -> No
         assert (await admin.call("hub.admissions"))["banned"] == [{"node_id": node_id, "by": "command"}]
         answer = await admin.call("hub.unban", {"node_id": node_id})
         assert (answer["changed"], answer["admitted"]) == (True, True)
-        async with connect(hub.ticket, secret=secret, timeout=PATIENCE):
+        async with connect(hub.ticket, secret=secret, timeout=TIMEOUT):
             pass
         assert (await admin.call("hub.unban", {"node_id": node_id}))["changed"] is False
 
@@ -94,10 +94,10 @@ async def test_a_kick_only_closes_the_connections(tmp_path: Path) -> None:
     async with closed_hub(tmp_path, open=True) as hub, admin_of(hub) as admin:
         async with a_peer(hub.ticket, secret=secret) as one, a_peer(hub.ticket, secret=secret) as two:
             assert (await admin.call("hub.kick", {"node_id": node_id}))["connections"] == 2
-            assert {(await one.end())[0], (await two.end())[0]} == {CloseCode.KICKED}
-        async with connect(hub.ticket, secret=secret, timeout=PATIENCE):
+            assert {(await one.wait_closed())[0], (await two.wait_closed())[0]} == {CloseCode.KICKED}
+        async with connect(hub.ticket, secret=secret, timeout=TIMEOUT):
             assert (await admin.call("hub.kick", {"node_id": identity()[1]}))["connections"] == 0
-        assert Numbers(hub)("protocol_errors_total") == 0, "being kicked breaks no rule"
+        assert MetricValues(hub)("protocol_errors_total") == 0, "being kicked breaks no rule"
 
 
 async def test_a_kicked_spoke_comes_back(tmp_path: Path) -> None:
@@ -145,9 +145,9 @@ async def test_the_configs_admins_administer_too_and_a_forged_identity_does_not(
     async with a_hub(admission={"admins": (node_id,)}) as hub, a_peer(hub.ticket) as liar:
         forged = {"id": node_id, "scopes": ["admin"], "resources": {}}
         request = {"requestId": "1", "operationId": "hub.admissions", "input": None, "identity": forged}
-        liar.say("call.requested", request)
-        assert (await liar.hears("call.error", requestId="1"))["code"] == "ACCESS_DENIED"
-        async with connect(hub.ticket, secret=secret, timeout=PATIENCE) as admin:
+        liar.send("call.requested", request)
+        assert (await liar.receive("call.error", requestId="1"))["code"] == "ACCESS_DENIED"
+        async with connect(hub.ticket, secret=secret, timeout=TIMEOUT) as admin:
             assert (await admin.call("hub.admissions"))["durable"] is False
             with pytest.raises(ValidationFailed, match="cannot ban yourself or the hub"):
                 await admin.call("hub.ban", {"node_id": node_id})
@@ -159,7 +159,7 @@ async def test_unban_cannot_lift_a_denial_in_the_config() -> None:
     (secret, node_id), (_, banned) = identity(), identity()
     async with (
         a_hub(admission={"admins": (node_id,), "deny": (banned,)}) as hub,
-        connect(hub.ticket, secret=secret, timeout=PATIENCE) as admin,
+        connect(hub.ticket, secret=secret, timeout=TIMEOUT) as admin,
     ):
         with pytest.raises(ValidationFailed, match=r"admission\.deny"):
             await admin.call("hub.unban", {"node_id": banned})
@@ -170,8 +170,8 @@ async def test_a_hub_does_not_start_on_admissions_that_it_cannot_read(tmp_path: 
         pass
     for broken in (
         *("", "[]", '{"admitted":{},"banned":["x"],"invites":[]}', '{"admitted":{},"banned":[]}'),
-        f'{{"admitted":{{}},"banned":["{NO_KEY}"],"invites":[]}}',
-        f'{{"admitted":{{"{NO_KEY}":{{"scopes":[]}}}},"banned":[],"invites":[]}}',
+        f'{{"admitted":{{}},"banned":["{INVALID_NODE_ID}"],"invites":[]}}',
+        f'{{"admitted":{{"{INVALID_NODE_ID}":{{"scopes":[]}}}},"banned":[],"invites":[]}}',
         f'{{"admitted":{{}},"banned":[],"invites":[{{"hash":"{"é" * 64}","scopes":[],"expires":4e9}}]}}',
     ):
         (tmp_path / "admissions.json").write_text(broken)
@@ -186,15 +186,15 @@ async def test_a_ban_that_cannot_be_saved_takes_effect_and_raises(tmp_path: Path
         (tmp_path / "admissions.json").mkdir()  # nothing can be renamed over it
         with pytest.raises(ExecutionFailed, match="cannot write"):
             hub.router.admission.ban(node_id)
-        assert (await bad.end())[0] == CloseCode.BANNED
+        assert (await bad.wait_closed())[0] == CloseCode.BANNED
 
 
 async def test_an_invalid_public_key_is_refused_and_changes_nothing(tmp_path: Path) -> None:
     _, node_id = identity()
     async with closed_hub(tmp_path, open=True) as hub:
         with pytest.raises(ValidationFailed, match="not a valid public key"):
-            hub.router.admission.ban(NO_KEY)
-        assert NO_KEY not in hub.router.admission.policy.deny
+            hub.router.admission.ban(INVALID_NODE_ID)
+        assert INVALID_NODE_ID not in hub.router.admission.policy.deny
         assert hub.router.admission.ban(node_id), "later changes count"
 
 

@@ -29,7 +29,7 @@ from tests.hub.access.rig import (
     sign_as,
     wait_for_dial,
 )
-from tests.rig import FAST, PATIENCE, Numbers, Peer, a_hub, a_peer, serving, until
+from tests.rig import FAST, TIMEOUT, MetricValues, Peer, a_hub, a_peer, serving, until
 from tests.spoke.direct.rig import Shop, link, links
 
 QUIET = SpokeOptions(gossip=False, direct=True, backoff_first=0.01, backoff_most=0.05)
@@ -39,8 +39,8 @@ QUIET = SpokeOptions(gossip=False, direct=True, backoff_first=0.01, backoff_most
 async def grant_of(hub: Hub, secret: bytes, spoke: str) -> dict[str, Any]:
     """Request an introduction to ``spoke`` as the identity ``secret``, and return the hub's answer."""
     async with a_peer(hub.ticket, secret=secret) as asks:
-        asks.say("call.requested", {"requestId": "1", "operationId": "hub.introduce", "input": {"spoke": spoke}})
-        answer: dict[str, Any] = (await asks.hears("call.responded"))["output"]
+        asks.send("call.requested", {"requestId": "1", "operationId": "hub.introduce", "input": {"spoke": spoke}})
+        answer: dict[str, Any] = (await asks.receive("call.responded"))["output"]
         return answer
 
 
@@ -58,15 +58,15 @@ async def dialled(spoke: Spoke, secret: bytes) -> AsyncIterator[Peer]:
 
 
 def hello(peer: Peer, grant: Any) -> None:
-    peer.say("hub.register", {"operations": [], "connection": "raw", "grant": grant})
+    peer.send("hub.register", {"operations": [], "connection": "raw", "grant": grant})
 
 
 async def test_a_peer_that_was_not_introduced_is_refused() -> None:
     async with a_hub() as hub, serving(hub.ticket, "sells", shop__get=Shop().get) as sells:
         async with dialled(sells, identity()[0]) as stranger:
             if stranger.failure is None:
-                stranger.say("hub.register", {"operations": []})
-                assert (await stranger.end())[0] == CloseCode.NOT_ADMITTED
+                stranger.send("hub.register", {"operations": []})
+                assert (await stranger.wait_closed())[0] == CloseCode.NOT_ADMITTED
             else:
                 assert stranger.failure[1] == CloseCode.NOT_ADMITTED
         assert pending_connections(sells) == {}
@@ -106,8 +106,8 @@ async def test_an_invalid_grant_closes_the_connection(wrong: str) -> None:
                 grant = 7
         async with dialled(sells, eve) as peer:
             hello(peer, grant)
-            peer.say("call.requested", {"requestId": "1", "operationId": "shop.get", "input": {"sku": "a"}})
-            code, reason = await peer.end()
+            peer.send("call.requested", {"requestId": "1", "operationId": "shop.get", "input": {"sku": "a"}})
+            code, reason = await peer.wait_closed()
         assert (code, "not admitted" in reason) == (CloseCode.NOT_ADMITTED, True)
         assert sells.direct_counts()[f"refused_{wrong}"] == 1
         assert not shop.ran
@@ -124,19 +124,19 @@ async def test_calls_beyond_the_grant_are_denied_and_a_false_identity_is_overwri
     ):
         answer = await grant_of(hub, ann, "sells")
         async with dialled(sells, ann) as peer:
-            peer.say("call.requested", {"requestId": "0", "operationId": "shop.get", "input": {"sku": "early"}})
-            assert (await peer.end())[0] == CloseCode.NOT_ADMITTED or peer.ended is not None
+            peer.send("call.requested", {"requestId": "0", "operationId": "shop.get", "input": {"sku": "early"}})
+            assert (await peer.wait_closed())[0] == CloseCode.NOT_ADMITTED or peer.ended is not None
         async with dialled(sells, ann) as peer:
             hello(peer, answer["grant"])
-            assert (await peer.hears("hub.register", granted=True))["operations"][0]["id"] == "shop.get"
+            assert (await peer.receive("hub.register", granted=True))["operations"][0]["id"] == "shop.get"
             for number, operation in enumerate(("shop.held", "shop.count", "hub.spokes", 7)):
-                peer.say("call.requested", {"requestId": str(number), "operationId": operation, "input": None})
-                assert (await peer.hears("call.error", requestId=str(number)))["code"] == "ACCESS_DENIED"
+                peer.send("call.requested", {"requestId": str(number), "operationId": operation, "input": None})
+                assert (await peer.receive("call.error", requestId=str(number)))["code"] == "ACCESS_DENIED"
             false = {"id": "f" * 64, "scopes": ["admin"]}
             asked = {"requestId": "9", "operationId": "shop.get", "input": {"sku": "a"}, "identity": false}
-            peer.say("call.requested", asked)
-            peer.say("call.requested", asked)
-            assert (await peer.hears("call.responded", requestId="9"))["output"] == "A"
+            peer.send("call.requested", asked)
+            peer.send("call.requested", asked)
+            assert (await peer.receive("call.responded", requestId="9"))["output"] == "A"
         assert shop.ran == {"a": 1}, "one requestId is one call"
         assert shop.calls[0].identity == {"id": ann_id, "scopes": ["user"], "resources": {}}
         assert sells.direct_counts()["denied"] == 4
@@ -152,7 +152,7 @@ async def test_a_caller_without_any_permitted_operation_is_not_introduced() -> N
     ):
         with pytest.raises(AccessDenied, match="nothing that this NodeId may call"):
             await asks.direct("sells")
-        assert (Numbers(hub)("grants_refused_total", reason="access"), introduced_peers(sells)) == (1, {})
+        assert (MetricValues(hub)("grants_refused_total", reason="access"), introduced_peers(sells)) == (1, {})
 
 
 async def test_an_answer_counts_only_on_the_connection_that_was_asked() -> None:
@@ -167,11 +167,11 @@ async def test_an_answer_counts_only_on_the_connection_that_was_asked() -> None:
         call = asyncio.create_task(asks.call("shop.held", {"sku": "a"}))
         await shop.entered.wait()
         (request_id,) = link(asks).in_flight
-        bad.say("call.requested", {"requestId": "1", "operationId": "hub.introduce", "input": {"spoke": "asks"}})
-        await bad.hears("call.error")  # "asks" offers nothing; the other way round it may be introduced
+        bad.send("call.requested", {"requestId": "1", "operationId": "hub.introduce", "input": {"spoke": "asks"}})
+        await bad.receive("call.error")  # "asks" offers nothing; the other way round it may be introduced
         forged = {"requestId": request_id, "output": "forged"}
         respond_on_another_connection(asks, forged)
-        bad.say("call.responded", forged)
+        bad.send("call.responded", forged)
         shop.gate.set()
         assert await call == "A"
 
@@ -201,14 +201,14 @@ async def test_a_stream_cannot_be_resumed_by_another_caller_or_as_another_operat
         assert there.results is not None
         again = {"id": sells.node_id, "connection": there.results.connection_id, "requestId": request_id, "heard": 0}
         asked = {"operationId": "shop.count", "input": {"n": 1}, "stream": True, "credit": 1_000, "again": again}
-        eve.say("call.requested", {"requestId": "1", **asked})
-        error = await eve.hears("call.error", requestId="1")
+        eve.send("call.requested", {"requestId": "1", **asked})
+        error = await eve.receive("call.error", requestId="1")
         assert (error["code"], error["details"]) == ("EXECUTION_ERROR", {"retryable": True})
         assert not there.ended, "another spoke's request does not end the connection"
-        herself.say("call.requested", {"requestId": "1", **asked, "operationId": "shop.get"})
-        herself.say("call.requested", {"requestId": "2", **asked, "again": {**again, "heard": 10**9}})
+        herself.send("call.requested", {"requestId": "1", **asked, "operationId": "shop.get"})
+        herself.send("call.requested", {"requestId": "2", **asked, "again": {**again, "heard": 10**9}})
         for request_id in ("1", "2"):
-            assert (await herself.hears("call.error", requestId=request_id))["code"] == "EXECUTION_ERROR"
+            assert (await herself.receive("call.error", requestId=request_id))["code"] == "EXECUTION_ERROR"
         assert there.ended
         go.set()
         await stream
@@ -245,7 +245,7 @@ async def test_a_ban_and_a_kick_end_direct_connections_within_a_second(tmp_path:
                 if how == "hub.ban":
                     await until(lambda a=asks, s=sells: not introduced_peers(a) and not introduced_peers(s))  # type: ignore[misc]
         assert min(took) < 1, "the documented bound; a busy machine delays some"
-        assert Numbers(hub)("grants_withdrawn_total") == 3
+        assert MetricValues(hub)("grants_withdrawn_total") == 3
 
 
 async def test_a_revoked_grant_is_refused_even_by_a_listening_spoke() -> None:
@@ -256,16 +256,16 @@ async def test_a_revoked_grant_is_refused_even_by_a_listening_spoke() -> None:
         introduced_peers(sells).clear()  # as after a restart
         async with dialled(sells, secret) as peer:
             hello(peer, grant)
-            await peer.hears("hub.register", granted=True)
+            await peer.receive("hub.register", granted=True)
             hub.router.admission.ban(node_id)
             hub.router.flush_all()
-            assert await peer.end() == (
+            assert await peer.wait_closed() == (
                 CloseCode.BANNED,
                 "the hub revoked the direct connection: it is not admitted any more",
             )
         async with dialled(sells, secret) as peer:
             hello(peer, grant)
-            assert (await peer.end())[0] == CloseCode.NOT_ADMITTED
+            assert (await peer.wait_closed())[0] == CloseCode.NOT_ADMITTED
 
 
 async def test_a_ban_made_while_the_hub_was_down_applies_when_it_is_back(tmp_path: Path) -> None:
@@ -276,13 +276,13 @@ async def test_a_ban_made_while_the_hub_was_down_applies_when_it_is_back(tmp_pat
         sells.operation("shop.get")(shop.get)
         for spoke in (sells, asks):
             spoke.start(ticket)
-            await spoke.wait_connected(PATIENCE)
+            await spoke.wait_connected(TIMEOUT)
         await asks.direct("sells")
     try:
         await until(lambda: not sells.connected)
         assert await asks.call("shop.get", {"sku": "a"}) == "A"
         async with closed_hub(tmp_path, open=True, admission={"deny": [asks.node_id]}):
-            await sells.wait_connected(PATIENCE)
+            await sells.wait_connected(TIMEOUT)
             await until(lambda: not links(sells) and not links(asks))
             with pytest.raises(ExecutionFailed):
                 await asks.call("shop.get", {"sku": "b"})
@@ -298,16 +298,16 @@ async def test_reported_peers_do_not_use_up_grants_and_their_bans_are_announced(
     monkeypatch.setattr("broker.hub.spokes.introductions.MAX_REPORTED_PEERS", 4)
     names = [identity()[1] for _ in range(5)]
     async with a_hub() as hub, serving(hub.ticket, "sells", shop__get=Shop().get), a_peer(hub.ticket) as names_many:
-        names_many.say("hub.introduced", {"with": names})
-        names_many.say("call.requested", {"requestId": "1", "operationId": "hub.spokes", "input": None})
-        await names_many.hears("call.responded")
+        names_many.send("hub.introduced", {"with": names})
+        names_many.send("call.requested", {"requestId": "1", "operationId": "hub.spokes", "input": None})
+        await names_many.receive("call.responded")
         assert (await grant_of(hub, identity()[0], "sells"))["name"] == "sells"
         hub.router.admission.ban(names[0])
         hub.router.kick(names[1], "kicked")
         hub.router.kick(names[4], "one too many to be remembered")
         hub.router.admission.ban(names[2])
         hub.router.flush_all()
-        await names_many.hears("hub.introduce", id=names[2])
+        await names_many.receive("hub.introduce", id=names[2])
         told = [one["detail"]["id"] for one in names_many.received if one["type"] == "hub.introduce"]
         assert told == names[:2], "each once, and those alone"
 
@@ -355,7 +355,7 @@ async def test_grants_are_renewed_while_there_is_a_hub_and_end_without_one(monke
         await asks.direct("sells")
         first, theirs = link(asks), link(sells).peer_claims
         assert theirs is not None
-        await until(lambda: Numbers(hub)("grants_issued_total") == 3)
+        await until(lambda: MetricValues(hub)("grants_issued_total") == 3)
         await until(lambda: (now := link(sells).peer_claims) is not None and now.until > theirs.until)
         assert link(asks) is first, "the same connection"
         hub.router.endpoint.close()
@@ -373,25 +373,25 @@ async def test_an_introduction_fails_if_the_callee_is_silent_or_disconnects(
     async with a_hub() as hub, serving(hub.ticket, "asks", options=FAST) as asks:
         async with a_peer(hub.ticket, hello=False) as mute:
             rows = [{"id": "mute.get", "kind": "query"}]
-            mute.say("hub.register", {"name": "mute", "operations": rows, "capabilities": ["direct/1"]})
-            await mute.hears("hub.register")
+            mute.send("hub.register", {"name": "mute", "operations": rows, "capabilities": ["direct/1"]})
+            await mute.receive("hub.register")
             with pytest.raises(ExecutionFailed, match="did not reply") as error:
                 await asks.direct("mute")
             assert error.value.retryable
-            told = await mute.hears("hub.introduce")
-            mute.say("hub.introduced", {"ref": told["ref"]})  # too late
-            monkeypatch.setattr("broker.hub.spokes.introductions.ANSWER_TIMEOUT", PATIENCE)
+            told = await mute.receive("hub.introduce")
+            mute.send("hub.introduced", {"ref": told["ref"]})  # too late
+            monkeypatch.setattr("broker.hub.spokes.introductions.ANSWER_TIMEOUT", TIMEOUT)
             asked = asyncio.create_task(asks.direct("mute"))
-            told = await mute.hears("hub.introduce")
+            told = await mute.receive("hub.introduce")
             async with a_peer(hub.ticket) as other:
-                other.say("hub.introduced", {"ref": told["ref"], "addrs": ["127.0.0.1:1"]})
-                other.say("hub.introduced", {"ref": 7})
-                other.say("hub.introduced", {"with": ["x", 7, "f" * 64]})
+                other.send("hub.introduced", {"ref": told["ref"], "addrs": ["127.0.0.1:1"]})
+                other.send("hub.introduced", {"ref": 7})
+                other.send("hub.introduced", {"with": ["x", 7, "f" * 64]})
                 await asks.call("hub.spokes")
             assert not asked.done(), "another spoke's answer is ignored"
         with pytest.raises(ExecutionFailed, match="disconnected"):
             await asked
-        assert Numbers(hub)("grants_refused_total") == 2
+        assert MetricValues(hub)("grants_refused_total") == 2
 
 
 def test_a_hub_signs_grants_with_its_own_key() -> None:

@@ -22,7 +22,7 @@ from broker.protocol.wire import ALPN, CloseCode
 from tests.clock import ManualClock
 from tests.ext import raw
 from tests.hub.access.rig import admin_of, closed_hub, crash_before_applying, identity
-from tests.rig import FAST, PATIENCE, Numbers, a_peer, until
+from tests.rig import FAST, TIMEOUT, MetricValues, a_peer, until
 
 SCOPES: dict[str, Any] = {"scopes": {"reader": {"subscribe": ["a.>"], "call": ["who"]}, "writer": {"publish": [">"]}}}
 
@@ -34,7 +34,7 @@ async def invited(hub: Hub, **input: Any) -> str:
 
 
 async def join(ticket: str, secret: bytes | None = None) -> None:
-    async with connect(ticket, secret=secret, options=FAST, timeout=PATIENCE):
+    async with connect(ticket, secret=secret, options=FAST, timeout=TIMEOUT):
         pass
 
 
@@ -71,7 +71,7 @@ async def test_an_invites_scopes_are_in_the_identity_and_are_enforced(tmp_path: 
     async with closed_hub(tmp_path, access=SCOPES) as hub, admin_of(hub) as admin:
         admin.offer("who", lambda input, call: asyncio.sleep(0, call.identity))
         ticket = await invited(hub, scopes=["reader"])
-        async with connect(ticket, options=FAST, timeout=PATIENCE) as spoke:
+        async with connect(ticket, options=FAST, timeout=TIMEOUT) as spoke:
             seen = await spoke.call("who")
             assert (seen["id"], seen["scopes"]) == (spoke.node_id, ["reader"])
             await spoke.publish("a.b", 1)
@@ -86,18 +86,18 @@ async def test_a_new_invite_changes_the_scopes_of_a_live_spoke(tmp_path: Path) -
     async with closed_hub(tmp_path, access=SCOPES) as hub:
         first = await invited(hub, scopes=["reader"])
         async with a_peer(first, hello=False, secret=secret) as peer:
-            peer.say("hub.register", {"operations": [], "invite": Ticket.decode(first).secret})
-            await peer.hears("hub.register")
-            peer.say("__subscribe", {"topics": ["a.b"]})
-            peer.say("a.b", 1)
-            assert (await peer.hears("hub.error", about="a.b"))["action"] == "publish"
+            peer.send("hub.register", {"operations": [], "invite": Ticket.decode(first).secret})
+            await peer.receive("hub.register")
+            peer.send("__subscribe", {"topics": ["a.b"]})
+            peer.send("a.b", 1)
+            assert (await peer.receive("hub.error", about="a.b"))["action"] == "publish"
             await join(await invited(hub, scopes=["writer"]), secret)
             await until(lambda: len(hub.router.sessions.by_node[node_id]) == 1)  # not the one that brought it
             (session,) = hub.router.sessions.by_node[node_id].values()
-            assert (session.identity["scopes"], session.grant.scopes) == (["writer"], ("writer",))
+            assert (session.identity["scopes"], session.permissions.scopes) == (["writer"], ("writer",))
             # The subscription that it held ends with the scope that allowed it.
-            assert (await peer.hears("hub.error", about="a.b"))["action"] == "subscribe"
-            peer.say("a.b", 2)
+            assert (await peer.receive("hub.error", about="a.b"))["action"] == "subscribe"
+            peer.send("a.b", 2)
             await until(lambda: "a.b" in hub.router.topics.by_name)
             assert not hub.router.topics.subscriptions.rows()
 
@@ -105,7 +105,7 @@ async def test_a_new_invite_changes_the_scopes_of_a_live_spoke(tmp_path: Path) -
 async def test_scopes_are_labels_where_none_is_defined(tmp_path: Path) -> None:
     async with closed_hub(tmp_path) as hub:
         ticket = await invited(hub, scopes=["blue", "green"])
-        async with connect(ticket, options=FAST, timeout=PATIENCE) as spoke, admin_of(hub) as admin:
+        async with connect(ticket, options=FAST, timeout=TIMEOUT) as spoke, admin_of(hub) as admin:
             admin.offer("who", lambda input, call: asyncio.sleep(0, call.identity))
             await until(lambda: any(row.id == "who" for row, _ in hub.router.calls.operations()))
             assert (await spoke.call("who"))["scopes"] == ["blue", "green"]
@@ -132,8 +132,8 @@ async def test_guests_are_refused_after_the_last_invite_expires(tmp_path: Path) 
     async with closed_hub(tmp_path) as hub:
         ticket = await invited(hub, ttl=0.3)
         async with a_peer(ticket, hello=False) as guest:
-            guest.raw(b'{"type":')  # not JSON, but never mind: what counts is who is let through
-            assert (await guest.end())[0] in (CloseCode.BAD_JSON, CloseCode.NOT_ADMITTED)
+            guest.send_frames(b'{"type":')  # not JSON, but never mind: what counts is who is let through
+            assert (await guest.wait_closed())[0] in (CloseCode.BAD_JSON, CloseCode.NOT_ADMITTED)
         refused = hub.router.endpoint.counters()["refused_not_admitted"]
         await until(lambda: not hub.router.admission.has_usable_invites)
         assert await refusal_code(ticket) == CloseCode.NOT_ADMITTED
@@ -199,8 +199,8 @@ async def test_a_guest_with_another_first_message_is_closed_and_ignored(tmp_path
                 detail = {"invite": secret}
             late = orjson.dumps({"type": "hub.register", "detail": {"operations": [], "invite": secret}})
             # A valid invite in a later frame is too late.
-            guest.raw(orjson.dumps({"type": type, "detail": detail}), late, b'{"type":"a.b","detail":2}')
-            assert (await guest.end())[0] == CloseCode.NOT_ADMITTED
+            guest.send_frames(orjson.dumps({"type": type, "detail": detail}), late, b'{"type":"a.b","detail":2}')
+            assert (await guest.wait_closed())[0] == CloseCode.NOT_ADMITTED
             assert not guest.received, "a stranger is told nothing"
             assert not hub.router.sessions
             assert not hub.router.topics.by_name
@@ -210,13 +210,13 @@ async def test_a_guest_with_another_first_message_is_closed_and_ignored(tmp_path
 
 async def test_a_flood_of_guests_is_bounded_in_number(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gate, "MAX_GUESTS", 3)
-    monkeypatch.setattr(gate, "GUEST_TIMEOUT", PATIENCE)
+    monkeypatch.setattr(gate, "GUEST_TIMEOUT", TIMEOUT)
     secret, _ = identity()
     async with closed_hub(tmp_path) as hub, raw.peer() as strangers:
         await join(await invited(hub), secret)
         await invited(hub)
         flood = [await start_incomplete_frame(strangers, hub) for _ in range(10)]
-        await until(lambda: Numbers(hub)("limited_total", limit="guests") == 7)
+        await until(lambda: MetricValues(hub)("limited_total", limit="guests") == 7)
         assert len(hub.router.gate.guests) == 3
         await join(hub.ticket, secret)  # the admitted do not notice
         ends = [asyncio.create_task(raw.closed(connection)) for connection, _ in flood]

@@ -16,7 +16,7 @@ from broker.hub.access.limits import TokenBucket
 from broker.protocol.wire import CloseCode
 from broker.spoke.topics.subscription import Subscription
 from tests.hub.access.rig import held_acks, identity, token_buckets
-from tests.rig import FAST, PATIENCE, Numbers, a_hub, a_peer, serving, spokes, until
+from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, a_peer, serving, spokes, until
 
 
 async def test_connections() -> None:
@@ -27,10 +27,10 @@ async def test_connections() -> None:
         a_peer(hub.ticket, secret=secret) as second,
         a_peer(hub.ticket, hello=False, secret=secret) as third,
     ):
-        third.say("hub.register", {"operations": []})
-        code, reason = await third.end()
+        third.send("hub.register", {"operations": []})
+        code, reason = await third.wait_closed()
         assert (code, "limits.connections_per_node" in reason) == (CloseCode.LIMIT, True)
-        assert Numbers(hub)("limited_total", limit="connections") == 1
+        assert MetricValues(hub)("limited_total", limit="connections") == 1
         async with spokes(hub.ticket, "another"):
             pass
         second.close()
@@ -56,23 +56,23 @@ async def test_calls_in_flight() -> None:
     ):
         request = {"operationId": "t.slow", "input": None}
         for number in range(2):
-            one.say("call.requested", {"requestId": str(number), **request})
+            one.send("call.requested", {"requestId": str(number), **request})
         await until(lambda: len(hub.router.calls) == 2)
         for number in range(2):
-            two.say("call.requested", {"requestId": str(number), **request})
-        error = await two.hears("call.error", requestId="1")
+            two.send("call.requested", {"requestId": str(number), **request})
+        error = await two.receive("call.error", requestId="1")
         assert (error["code"], error["details"]) == (
             "EXECUTION_ERROR",
             {"retryable": True, "limit": "calls_in_flight"},
         )
         assert "limits.calls_in_flight_per_node" in error["message"]
-        assert Numbers(hub)("limited_total", limit="calls_in_flight") == 1
+        assert MetricValues(hub)("limited_total", limit="calls_in_flight") == 1
         assert await another.call("hub.spokes")
         go.set()
         for peer, id in ((one, "0"), (one, "1"), (two, "0")):
-            assert (await peer.hears("call.responded", requestId=id))["output"] == "done"
-        two.say("call.requested", {"requestId": "1", **request})
-        assert await two.hears("call.responded", requestId="1")
+            assert (await peer.receive("call.responded", requestId=id))["output"] == "done"
+        two.send("call.requested", {"requestId": "1", **request})
+        assert await two.receive("call.responded", requestId="1")
 
 
 async def test_a_roll_call_counts_for_each_that_it_asks() -> None:
@@ -86,15 +86,15 @@ async def test_a_roll_call_counts_for_each_that_it_asks() -> None:
     ):
         request = {"operationId": "t.silent", "input": None, "all": True}
         for number in range(3):
-            one.say("call.requested", {"requestId": str(number), **request})
-        error = await one.hears("call.error", requestId="2")
+            one.send("call.requested", {"requestId": str(number), **request})
+        error = await one.receive("call.error", requestId="2")
         assert error["details"] == {"retryable": True, "limit": "calls_in_flight"}
         assert await another.call("hub.spokes"), "one NodeId leaves room for the others"
-        answered = (await two.hears("call.requested"))["requestId"]
-        two.say("call.responded", {"requestId": answered, "output": None})
-        one.say("call.aborted", {"requestId": "1"})
+        answered = (await two.receive("call.requested"))["requestId"]
+        two.send("call.responded", {"requestId": answered, "output": None})
+        one.send("call.aborted", {"requestId": "1"})
         await until(lambda: sum(map(hub.router.calls.outgoing_legs, hub.router.sessions)) == 2)
-        one.say("call.requested", {"requestId": "3", **request})
+        one.send("call.requested", {"requestId": "3", **request})
         await until(lambda: sum(map(hub.router.calls.outgoing_legs, hub.router.sessions)) == 5)
 
 
@@ -105,14 +105,14 @@ async def test_operations() -> None:
         a_peer(hub.ticket, operations=("t.a", "t.e")),
         spokes(hub.ticket, "another") as (another,),
     ):
-        complaint = await one.hears("hub.error", code="LIMIT", about="t.c")
+        complaint = await one.receive("hub.error", code="LIMIT", about="t.c")
         assert (complaint["action"], "limits.operations_per_peer" in complaint["message"]) == ("offer", True)
-        assert Numbers(hub)("limited_total", limit="operations") == 1
+        assert MetricValues(hub)("limited_total", limit="operations") == 1
         offered = [row["operation"] for row in await another.call("hub.operations")]
         assert [id for id in offered if id.startswith("t.")] == ["t.a", "t.b", "t.e"]
-        one.say("hub.register", {"operations": [{"id": "t.c", "kind": "query"}]})
+        one.send("hub.register", {"operations": [{"id": "t.c", "kind": "query"}]})
         await until(lambda: "t.c" in [row.id for row, _ in hub.router.calls.operations()])
-        assert Numbers(hub)("limited_total", limit="operations") == 1
+        assert MetricValues(hub)("limited_total", limit="operations") == 1
 
 
 async def test_subscriptions() -> None:
@@ -122,16 +122,16 @@ async def test_subscriptions() -> None:
         a_peer(hub.ticket, secret=secret) as one,
         a_peer(hub.ticket, secret=secret) as two,
     ):
-        one.say("__subscribe", {"topics": ["a", "b"]})
+        one.send("__subscribe", {"topics": ["a", "b"]})
         await until(lambda: len(hub.router.topics.subscriptions) == 2)
-        two.say("__subscribe", {"topics": ["c", "d"]})
-        complaint = await two.hears("hub.error", code="LIMIT", about="d")
+        two.send("__subscribe", {"topics": ["c", "d"]})
+        complaint = await two.receive("hub.error", code="LIMIT", about="d")
         assert (complaint["action"], "limits.subscriptions_per_node" in complaint["message"]) == ("subscribe", True)
-        one.say("__subscribe", {"topics": ["a", "b"]})  # what it has already does not count again
-        one.say("__unsubscribe", {"topics": ["a"]})
-        two.say("__subscribe", {"topics": ["d"]})
+        one.send("__subscribe", {"topics": ["a", "b"]})  # what it has already does not count again
+        one.send("__unsubscribe", {"topics": ["a"]})
+        two.send("__subscribe", {"topics": ["d"]})
         await until(lambda: hub.router.topics.subscriptions.rows() == [("b", 1), ("c", 1), ("d", 1)])
-        assert Numbers(hub)("limited_total", limit="subscriptions") == 1
+        assert MetricValues(hub)("limited_total", limit="subscriptions") == 1
         async with spokes(hub.ticket, "another") as (another,), another.subscribe("x", "y", "z"):
             await until(lambda: len(hub.router.topics.subscriptions) == 6)
 
@@ -148,12 +148,12 @@ async def test_over_the_publish_rate_a_publisher_is_slowed_and_nothing_is_lost()
         began = time.monotonic()
         for number in range(count):
             await publisher.publish("t", number)
-        await publisher.flush(PATIENCE)
+        await publisher.flush(TIMEOUT)
         # The first second's worth is free. Slower is possible, faster is not.
         assert time.monotonic() - began >= (count - rate) / rate
         assert [event.detail for event in await reading] == list(range(count))
         assert events.verdict == "complete"
-        assert Numbers(hub)("limited_total", limit="publish_rate") >= 1
+        assert MetricValues(hub)("limited_total", limit="publish_rate") >= 1
         assert publisher.counts()["connects"] == 1
 
 
@@ -177,25 +177,25 @@ async def test_a_publisher_far_over_its_rate_is_disconnected_and_loses_nothing(
         for number in range(count):
             for topic in topics:
                 await publisher.publish(topic, number)
-        await publisher.flush(PATIENCE)
+        await publisher.flush(TIMEOUT)
         seen: dict[str, list[int]] = {topic: [] for topic in topics}
         for event in await reading:
             seen[event.type].append(event.detail)
         assert all(numbers == list(range(count)) for numbers in seen.values())
         assert not events.verdict.startswith("lost")
         assert publisher.counts()["connects"] > 1, "it was cut off, and came back"
-        assert Numbers(hub)("disconnects_total", reason="limit") >= 1
+        assert MetricValues(hub)("disconnects_total", reason="limit") >= 1
 
 
 async def test_a_publisher_without_sequence_numbers_gets_an_error() -> None:
     async with a_hub(limits={"publish_rate_per_node": 10.0}) as hub, a_peer(hub.ticket) as peer:
         for number in range(30):
-            peer.say("a.b", number)
-        complaint = await peer.hears("hub.error", code="LIMIT", about="a.b")
+            peer.send("a.b", number)
+        complaint = await peer.receive("hub.error", code="LIMIT", about="a.b")
         assert "limits.publish_rate_per_node" in complaint["message"]
         await until(lambda: "a.b" in hub.router.topics.by_name)
         await until(lambda: hub.router.topics.by_name["a.b"].published == 30)
-        assert Numbers(hub)("limited_total", limit="publish_rate") == 1
+        assert MetricValues(hub)("limited_total", limit="publish_rate") == 1
 
 
 async def test_bytes_queued(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -205,18 +205,18 @@ async def test_bytes_queued(monkeypatch: pytest.MonkeyPatch) -> None:
         a_hub(limits={"queued_bytes_per_node": 500_000, "topics_queue_bytes": 400_000}) as hub,
         a_peer(hub.ticket, secret=secret, inbox_bytes=65_536) as one,
         a_peer(hub.ticket, secret=secret, inbox_bytes=65_536) as two,
-        connect(hub.ticket, options=FAST, timeout=PATIENCE) as publisher,
+        connect(hub.ticket, options=FAST, timeout=TIMEOUT) as publisher,
     ):
         for peer in (one, two):
-            peer.say("__subscribe", {"topics": ["t"], "policy": "drop_oldest"})
+            peer.send("__subscribe", {"topics": ["t"], "policy": "drop_oldest"})
         await until(lambda: len(hub.router.topics.subscriptions) == 2)
         for peer in (one, two):
             peer.stop_reading()
-        while not Numbers(hub)("limited_total", limit="queued_bytes"):
+        while not MetricValues(hub)("limited_total", limit="queued_bytes"):
             await publisher.publish("t", "x" * 50_000)
             await publisher.flush()
         await until(lambda: len(hub.router.sessions) == 2)
-        assert Numbers(hub)("disconnects_total", reason="limit") == 1
+        assert MetricValues(hub)("disconnects_total", reason="limit") == 1
         for peer in (one, two):
             peer.resume()
         await until(lambda: one.ended or two.ended)
@@ -229,7 +229,7 @@ async def test_buckets_of_disconnected_node_ids_are_deleted(monkeypatch: pytest.
     async with a_hub(limits={"publish_rate_per_node": 20.0}) as hub:
         async with a_peer(hub.ticket) as peer:
             for number in range(25):
-                peer.say("a.b", number)
+                peer.send("a.b", number)
             await until(lambda: token_buckets(hub))
         await until(lambda: not token_buckets(hub))
         assert not held_acks(hub)

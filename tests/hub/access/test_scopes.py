@@ -11,7 +11,7 @@ from broker import _gossip_ext as ext
 from broker.errors import AccessDenied
 from broker.spoke.calls.server import current_call
 from tests.hub.access.rig import config_with, identity
-from tests.rig import FAST, PATIENCE, Numbers, a_peer, serving, spokes, until
+from tests.rig import FAST, TIMEOUT, MetricValues, a_peer, serving, spokes, until
 
 SCOPES = {
     "user": {"call": ["stock.*", "hub.spokes"], "subscribe": ["orders.>"], "publish": ["carts.*"]},
@@ -35,7 +35,7 @@ async def test_calls_beyond_the_scopes_are_denied_and_identity_carries_the_scope
     async with (
         Hub(config_with(scopes, {server_id: ["shop"], user_id: ["user"]})) as hub,
         serving(hub.ticket, "server", secret=server, stock__who=who, till__open=get),
-        connect(hub.ticket, secret=user, options=FAST, timeout=PATIENCE) as spoke,
+        connect(hub.ticket, secret=user, options=FAST, timeout=TIMEOUT) as spoke,
     ):
         seen = await spoke.call("stock.who")
         assert (seen["id"], seen["scopes"]) == (user_id, ["user"])
@@ -43,8 +43,8 @@ async def test_calls_beyond_the_scopes_are_denied_and_identity_carries_the_scope
         for operation in ("till.open", "hub.topics", "no.such", "x" * 10_000):
             with pytest.raises(AccessDenied, match=r"scopes \(user\) do not let it call"):
                 await spoke.call(operation)
-        assert Numbers(hub)("calls_total", operation="till.open") == 0
-        assert Numbers(hub)("calls_total", operation="other", code="ACCESS_DENIED") == 4
+        assert MetricValues(hub)("calls_total", operation="till.open") == 0
+        assert MetricValues(hub)("calls_total", operation="other", code="ACCESS_DENIED") == 4
 
 
 async def test_a_denied_call_under_the_id_of_a_live_one_does_not_end_that() -> None:
@@ -54,12 +54,12 @@ async def test_a_denied_call_under_the_id_of_a_live_one_does_not_end_that() -> N
         Hub(config_with(scopes, {node_id: ["user"]})) as hub,
         a_peer(hub.ticket, secret=secret, operations=("slow.one",)) as peer,
     ):
-        peer.say("call.requested", {"requestId": "1", "operationId": "slow.one", "input": None})
-        asked = await peer.hears("call.requested")
-        peer.say("call.requested", {"requestId": "1", "operationId": "other", "input": None})
-        assert await peer.hears("hub.error", code="VALIDATION_ERROR")
-        peer.say("call.responded", {"requestId": asked["requestId"], "output": 7})
-        assert (await peer.hears("call.responded", requestId="1"))["output"] == 7
+        peer.send("call.requested", {"requestId": "1", "operationId": "slow.one", "input": None})
+        asked = await peer.receive("call.requested")
+        peer.send("call.requested", {"requestId": "1", "operationId": "other", "input": None})
+        assert await peer.receive("hub.error", code="VALIDATION_ERROR")
+        peer.send("call.responded", {"requestId": asked["requestId"], "output": 7})
+        assert (await peer.receive("call.responded", requestId="1"))["output"] == 7
 
 
 async def test_operations_beyond_the_scopes_are_rejected_with_an_error() -> None:
@@ -69,7 +69,7 @@ async def test_operations_beyond_the_scopes_are_rejected_with_an_error() -> None
         a_peer(hub.ticket, secret=secret, operations=("stock.get", "stock.set", "till.open")) as peer,
     ):
         for id in ("stock.set", "till.open"):
-            assert (await peer.hears("hub.error", about=id))["action"] == "offer"
+            assert (await peer.receive("hub.error", about=id))["action"] == "offer"
         offered = {row.id for row, _ in hub.router.calls.operations() if not row.id.startswith("hub.")}
         assert offered == {"stock.get"}
 
@@ -94,7 +94,7 @@ async def test_publishing_beyond_the_scopes_raises_and_reaches_nobody() -> None:
     async with (
         Hub(config_with(scopes, {node_id: ["shop"]}, ["all"])) as hub,
         spokes(hub.ticket, "watch") as (watch,),
-        connect(hub.ticket, secret=secret, options=FAST, timeout=PATIENCE) as publisher,
+        connect(hub.ticket, secret=secret, options=FAST, timeout=TIMEOUT) as publisher,
         watch.subscribe(">") as events,
     ):
         await until(lambda: len(hub.router.topics.subscriptions))
@@ -111,8 +111,8 @@ async def test_publishing_beyond_the_scopes_raises_and_reaches_nobody() -> None:
 
 async def test_a_publisher_without_the_scope_cannot_announce_a_topic_either() -> None:
     async with Hub(config_with(SCOPES, {}, ["user"])) as hub, a_peer(hub.ticket) as peer:
-        peer.say("topic.head", {"topic": "orders.new", "epoch": "0" * 16, "seq": 9, "first": 1, "acked": 0})
-        assert (await peer.hears("hub.error", code="ACCESS_DENIED", about="orders.new"))["action"] == "publish"
+        peer.send("topic.head", {"topic": "orders.new", "epoch": "0" * 16, "seq": 9, "first": 1, "acked": 0})
+        assert (await peer.receive("hub.error", code="ACCESS_DENIED", about="orders.new"))["action"] == "publish"
         assert not hub.router.topics.by_name
 
 
@@ -134,10 +134,10 @@ async def test_a_repair_is_no_way_around_a_subscription() -> None:
         await shop.flush()
         ask = {"topic": "orders.new", "author": shop.node_id, "epoch": epoch, "from": seq, "to": seq}
         async with a_peer(hub.ticket) as peer, a_peer(hub.ticket, secret=secret) as allowed:
-            peer.say("topic.repair", ask)
-            assert (await peer.hears("hub.error", code="ACCESS_DENIED"))["action"] == "subscribe"
-            allowed.say("topic.repair", ask)
-            got: Any = await allowed.hears("orders.new")
+            peer.send("topic.repair", ask)
+            assert (await peer.receive("hub.error", code="ACCESS_DENIED"))["action"] == "subscribe"
+            allowed.send("topic.repair", ask)
+            got: Any = await allowed.receive("orders.new")
             assert got == "secret"
             assert "orders.new" not in {message["type"] for message in peer.received}
 
@@ -148,7 +148,7 @@ async def test_a_topic_and_an_operation_with_one_name_are_checked_separately() -
     async with (
         Hub(config_with(scopes, {node_id: ["writer"]}, ["reader"])) as hub,
         spokes(hub.ticket, "reader") as (reader,),
-        connect(hub.ticket, secret=secret, options=FAST, timeout=PATIENCE) as writer,
+        connect(hub.ticket, secret=secret, options=FAST, timeout=TIMEOUT) as writer,
         reader.subscribe("a.b") as events,
     ):
         await until(lambda: len(hub.router.topics.subscriptions))

@@ -20,7 +20,7 @@ from broker.errors import (
     OperationNotFound,
     ValidationFailed,
 )
-from tests.rig import FAST, PATIENCE, Numbers, a_hub, a_peer, cut, serving, spokes, until
+from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, a_peer, cut, serving, spokes, until
 
 
 async def echo(text: str) -> str:
@@ -62,12 +62,12 @@ async def test_the_caller_fails_immediately_when_the_provider_disconnects(how: s
                 await server.close()
             for failing in (call, asyncio.ensure_future(cast("Any", anext(stream)))):
                 with pytest.raises(ExecutionFailed, match=r"server disconnected|spoke stopped") as failed:
-                    await asyncio.wait_for(failing, PATIENCE)
+                    await asyncio.wait_for(failing, TIMEOUT)
                 assert failed.value.retryable
-            await asyncio.wait_for(held.cancelled.wait(), PATIENCE)
-            await asyncio.wait_for(watched.cancelled.wait(), PATIENCE)
+            await asyncio.wait_for(held.cancelled.wait(), TIMEOUT)
+            await asyncio.wait_for(watched.cancelled.wait(), TIMEOUT)
         await until(lambda: len(hub.router.calls) == 0)
-        numbers = Numbers(hub)
+        numbers = MetricValues(hub)
         assert numbers("calls_total", operation="t.wait", code="EXECUTION_ERROR") == 1
         assert numbers("calls_total", operation="t.watch", code="EXECUTION_ERROR") == 1
         assert numbers("calls_in_flight") == 0
@@ -81,8 +81,8 @@ async def test_a_caller_that_leaves_takes_its_calls_with_it() -> None:
             await held.began.wait()
         with pytest.raises(ExecutionFailed):
             await call
-        await asyncio.wait_for(held.cancelled.wait(), PATIENCE)
-        assert Numbers(hub)("calls_total", operation="t.wait", code="ABORTED") == 1
+        await asyncio.wait_for(held.cancelled.wait(), TIMEOUT)
+        assert MetricValues(hub)("calls_total", operation="t.wait", code="ABORTED") == 1
 
 
 async def test_a_cancelled_caller_and_a_closed_stream_cancel_their_handlers() -> None:
@@ -97,13 +97,13 @@ async def test_a_cancelled_caller_and_a_closed_stream_cancel_their_handlers() ->
         call.cancel()
         with pytest.raises(asyncio.CancelledError):
             await call
-        await asyncio.wait_for(held.cancelled.wait(), PATIENCE)
+        await asyncio.wait_for(held.cancelled.wait(), TIMEOUT)
         async with aclosing(cast("Any", caller.stream("t.watch"))) as items:
             assert await anext(items) == 1
             await watched.began.wait()
-        await asyncio.wait_for(watched.cancelled.wait(), PATIENCE)
+        await asyncio.wait_for(watched.cancelled.wait(), TIMEOUT)
         await until(lambda: len(hub.router.calls) == 0)
-        assert Numbers(hub)("calls_total", code="ABORTED") == 2
+        assert MetricValues(hub)("calls_total", code="ABORTED") == 2
 
 
 async def test_an_abort_cascades_through_spokes() -> None:
@@ -134,9 +134,9 @@ async def test_an_abort_cascades_through_spokes() -> None:
         assert len(hub.router.calls) == 3
         call.cancel()
         for one in held.values():
-            await asyncio.wait_for(one.cancelled.wait(), PATIENCE)
+            await asyncio.wait_for(one.cancelled.wait(), TIMEOUT)
         await until(lambda: len(hub.router.calls) == 0)
-        assert Numbers(hub)("calls_total", code="ABORTED") == 3
+        assert MetricValues(hub)("calls_total", code="ABORTED") == 3
 
 
 async def test_only_the_spoke_that_was_asked_can_answer() -> None:
@@ -146,19 +146,19 @@ async def test_only_the_spoke_that_was_asked_can_answer() -> None:
         a_peer(hub.ticket, name="asked", operations=("t.x",)) as asked,
         a_peer(hub.ticket, name="liar") as liar,
     ):
-        call = asyncio.create_task(caller.call("t.x", timeout=PATIENCE))
-        leg = (await asked.hears("call.requested"))["requestId"]
+        call = asyncio.create_task(caller.call("t.x", timeout=TIMEOUT))
+        leg = (await asked.receive("call.requested"))["requestId"]
         for type in ("call.responded", "call.completed", "call.error", "call.aborted", "call.credit"):
-            liar.say(type, {"requestId": leg, "output": "lie", "code": "LIE", "message": "lie", "n": 5})
+            liar.send(type, {"requestId": leg, "output": "lie", "code": "LIE", "message": "lie", "n": 5})
         await until(lambda: hub.router.calls.stray == 5)
         assert not call.done()
-        asked.say("call.responded", {"requestId": leg, "output": "truth"})
+        asked.send("call.responded", {"requestId": leg, "output": "truth"})
         assert await call == "truth"
         for type in ("call.responded", "call.completed", "call.error"):  # after the end
-            asked.say(type, {"requestId": leg, "output": "more"})
+            asked.send(type, {"requestId": leg, "output": "more"})
         await until(lambda: hub.router.calls.stray == 8)
-        assert Numbers(hub)("stray_answers_total") == 8
-        assert Numbers(hub)("calls_total", operation="t.x") == 1
+        assert MetricValues(hub)("stray_answers_total") == 8
+        assert MetricValues(hub)("calls_total", operation="t.x") == 1
 
 
 async def test_a_reused_request_id_does_not_disturb_the_first_call() -> None:
@@ -168,17 +168,17 @@ async def test_a_reused_request_id_does_not_disturb_the_first_call() -> None:
         a_peer(hub.ticket) as caller,
     ):
         request = {"requestId": "1", "operationId": "t.x", "input": None}
-        caller.say("call.requested", request)
-        leg = (await server.hears("call.requested"))["requestId"]
-        caller.say("call.requested", request)
-        assert "'1'" in (await caller.hears("hub.error", code="VALIDATION_ERROR"))["message"]
-        server.say("call.responded", {"requestId": leg, "output": 1})
-        assert (await caller.hears("call.responded", requestId="1"))["output"] == 1
-        caller.say("call.requested", request)  # it has ended, so the id is free
-        leg = (await server.hears("call.requested"))["requestId"]
-        server.say("call.responded", {"requestId": leg, "output": 2})
-        assert (await caller.hears("call.responded", requestId="1"))["output"] == 2
-        assert Numbers(hub)("protocol_errors_total", code="validation_error") == 1
+        caller.send("call.requested", request)
+        leg = (await server.receive("call.requested"))["requestId"]
+        caller.send("call.requested", request)
+        assert "'1'" in (await caller.receive("hub.error", code="VALIDATION_ERROR"))["message"]
+        server.send("call.responded", {"requestId": leg, "output": 1})
+        assert (await caller.receive("call.responded", requestId="1"))["output"] == 1
+        caller.send("call.requested", request)  # it has ended, so the id is free
+        leg = (await server.receive("call.requested"))["requestId"]
+        server.send("call.responded", {"requestId": leg, "output": 2})
+        assert (await caller.receive("call.responded", requestId="1"))["output"] == 2
+        assert MetricValues(hub)("protocol_errors_total", code="validation_error") == 1
 
 
 async def test_identity_is_stamped_over_what_the_caller_wrote() -> None:
@@ -188,8 +188,8 @@ async def test_identity_is_stamped_over_what_the_caller_wrote() -> None:
         a_peer(hub.ticket) as liar,
     ):
         forged = {"id": server.endpoint.node_id, "scopes": ["admin"], "resources": {"all": True}}
-        liar.say("call.requested", {"requestId": "1", "operationId": "t.x", "input": 1, "identity": forged})
-        asked = await server.hears("call.requested")
+        liar.send("call.requested", {"requestId": "1", "operationId": "t.x", "input": 1, "identity": forged})
+        asked = await server.receive("call.requested")
         assert asked["identity"] == {"id": liar.endpoint.node_id, "scopes": [], "resources": {}}
 
 
@@ -201,10 +201,10 @@ async def test_a_deadline_in_the_past_is_a_timeout_at_once_and_nobody_is_asked()
     ):
         lates: list[dict[str, float]] = [{"deadline": 1}, {"deadline": time.time() * 1000 - 1}, {"timeoutMs": 0}]
         for number, late in enumerate(lates):
-            caller.say("call.requested", {"requestId": str(number), "operationId": "t.x", **late})
-            await caller.hears("call.error", requestId=str(number), code="TIMEOUT")
+            caller.send("call.requested", {"requestId": str(number), "operationId": "t.x", **late})
+            await caller.receive("call.error", requestId=str(number), code="TIMEOUT")
         assert not [message for message in server.received if message["type"] == "call.requested"]
-        assert Numbers(hub)("calls_total", code="TIMEOUT") == 3
+        assert MetricValues(hub)("calls_total", code="TIMEOUT") == 3
 
 
 async def test_a_call_that_is_not_answered_times_out_at_the_hub_which_tells_the_spoke() -> None:
@@ -215,9 +215,9 @@ async def test_a_call_that_is_not_answered_times_out_at_the_hub_which_tells_the_
     ):
         with pytest.raises(CallTimeout, match="no answer within"):
             await caller.call("t.x", timeout=0.1)
-        leg = (await mute.hears("call.requested"))["requestId"]
-        assert await mute.hears("call.aborted", requestId=leg)
-        assert Numbers(hub)("calls_total", operation="t.x", code="TIMEOUT") == 1
+        leg = (await mute.receive("call.requested"))["requestId"]
+        assert await mute.receive("call.aborted", requestId=leg)
+        assert MetricValues(hub)("calls_total", operation="t.x", code="TIMEOUT") == 1
 
 
 async def test_a_roll_call_lists_late_and_disconnected_providers() -> None:
@@ -230,10 +230,10 @@ async def test_a_roll_call_lists_late_and_disconnected_providers() -> None:
         a_peer(hub.ticket, name="leaver", operations=("t.x",)) as leaver,
     ):
         roll = asyncio.create_task(caller.roll_call("t.x", {"text": "hi"}, timeout=1))
-        leg = (await angry.hears("call.requested"))["requestId"]
-        angry.say("call.error", {"requestId": leg, "code": "ACCESS_DENIED", "message": "no"})
-        await leaver.hears("call.requested")
-        await mute.hears("call.requested")
+        leg = (await angry.receive("call.requested"))["requestId"]
+        angry.send("call.error", {"requestId": leg, "code": "ACCESS_DENIED", "message": "no"})
+        await leaver.receive("call.requested")
+        await mute.receive("call.requested")
         cut(hub, "leaver")
         result = await roll
         answers = {answer.name: answer for answer in result.answers}
@@ -325,7 +325,7 @@ async def test_errors_of_handlers_reach_the_caller_and_the_spoke_goes_on() -> No
     app.offer("t.fine", _gives(1))
     async with a_hub() as hub, spokes(hub.ticket, "caller") as (caller,):
         app.start(hub.ticket)
-        await app.wait_connected(PATIENCE)
+        await app.wait_connected(TIMEOUT)
         for operation, message in {
             "t.raises": "nothing here",
             "t.times_out_itself": "my own",
@@ -333,18 +333,18 @@ async def test_errors_of_handlers_reach_the_caller_and_the_spoke_goes_on() -> No
             "t.huge": "limit",
         }.items():
             with pytest.raises(ExecutionFailed, match=message):
-                await caller.call(operation, timeout=PATIENCE)
+                await caller.call(operation, timeout=TIMEOUT)
         for operation, details in {
             "t.later": {"left": 3, "retryable": True},
             "t.soon": {"retryable": True},
         }.items():
             with pytest.raises(ExecutionFailed) as failed:
-                await caller.call(operation, timeout=PATIENCE)
+                await caller.call(operation, timeout=TIMEOUT)
             assert failed.value.retryable
             assert failed.value.details == details
         with pytest.raises(CallError, match="longlong"):
-            await caller.call("t.wordy", timeout=PATIENCE)
-        stream = caller.stream("t.items", timeout=PATIENCE)
+            await caller.call("t.wordy", timeout=TIMEOUT)
+        stream = caller.stream("t.items", timeout=TIMEOUT)
         assert await anext(stream) == "a"
         with pytest.raises(ExecutionFailed, match="limit"):
             await anext(stream)
@@ -381,9 +381,9 @@ async def test_when_the_hub_stops_calls_fail_at_once() -> None:
         await held.began.wait()
         await hub.__aexit__(None, None, None)
         with pytest.raises(CallError) as failed:
-            await asyncio.wait_for(call, PATIENCE)
+            await asyncio.wait_for(call, TIMEOUT)
         assert failed.value.retryable
-        await asyncio.wait_for(held.cancelled.wait(), PATIENCE)
+        await asyncio.wait_for(held.cancelled.wait(), TIMEOUT)
         with pytest.raises(ExecutionFailed, match="no connection") as refused:
             await caller.call("t.wait")
         assert refused.value.retryable

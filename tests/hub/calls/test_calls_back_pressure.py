@@ -9,7 +9,7 @@ import pytest
 
 from broker.errors import EventTooLarge
 from broker.hub import sessions
-from tests.rig import PATIENCE, Numbers, a_hub, a_peer, serving, spokes, until
+from tests.rig import TIMEOUT, MetricValues, a_hub, a_peer, serving, spokes, until
 
 
 async def echo(text: str) -> str:
@@ -55,15 +55,15 @@ async def test_a_caller_without_credit_that_does_not_read_loses_its_stream_and_n
         a_peer(hub.ticket, name="stuck", inbox_bytes=65_536) as stuck,
     ):
         stuck.stop_reading()
-        stuck.say("call.requested", {"requestId": "1", "operationId": "t.all"})
-        await until(lambda: Numbers(hub)("calls_total", operation="t.all", code="EXECUTION_ERROR") == 1)
+        stuck.send("call.requested", {"requestId": "1", "operationId": "t.all"})
+        await until(lambda: MetricValues(hub)("calls_total", operation="t.all", code="EXECUTION_ERROR") == 1)
         for _ in range(10):
             assert await other.call("t.echo", {"text": "x"}) == "x"
         stuck.resume()
-        error = await stuck.hears("call.error", requestId="1")
+        error = await stuck.receive("call.error", requestId="1")
         assert "does not read" in error["message"]
-        stuck.say("call.requested", {"requestId": "2", "operationId": "t.echo", "input": {"text": "y"}})
-        assert (await stuck.hears("call.responded", requestId="2"))["output"] == "y"
+        stuck.send("call.requested", {"requestId": "2", "operationId": "t.echo", "input": {"text": "y"}})
+        assert (await stuck.receive("call.responded", requestId="2"))["output"] == "y"
 
 
 async def test_a_caller_that_never_reads_its_answers_is_disconnected_and_nobody_else(
@@ -92,12 +92,12 @@ async def test_a_caller_that_never_reads_its_answers_is_disconnected_and_nobody_
 
         while stuck_is_there():
             number += 1
-            stuck.say("call.requested", {"requestId": str(number), "operationId": "t.echo", "input": {"text": big}})
+            stuck.send("call.requested", {"requestId": str(number), "operationId": "t.echo", "input": {"text": big}})
             await until(lambda number=number: asked == number or not stuck_is_there())  # type: ignore[misc]
-            assert await other.call("t.echo", {"text": "x"}, timeout=PATIENCE) == "x"
-        assert Numbers(hub)("disconnects_total", reason="slow_consumer") == 1
+            assert await other.call("t.echo", {"text": "x"}, timeout=TIMEOUT) == "x"
+        assert MetricValues(hub)("disconnects_total", reason="slow_consumer") == 1
         stuck.resume()
-        assert (await stuck.end())[0] == 38
+        assert (await stuck.wait_closed())[0] == 38
 
 
 async def test_a_caller_that_asks_for_more_than_it_reads_keeps_its_connection(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -111,8 +111,8 @@ async def test_a_caller_that_asks_for_more_than_it_reads_keeps_its_connection(mo
     ):
         asks.stop_reading()
         for number in range(count):
-            asks.say("call.requested", {"requestId": str(number), "operationId": "t.echo", "input": {"text": text}})
-            await until(lambda number=number: Numbers(hub)("calls_total", operation="t.echo") > number)  # type: ignore[misc]
+            asks.send("call.requested", {"requestId": str(number), "operationId": "t.echo", "input": {"text": text}})
+            await until(lambda number=number: MetricValues(hub)("calls_total", operation="t.echo") > number)  # type: ignore[misc]
         asks.resume()
         answers = {"call.responded", "call.error"}
         await until(lambda: sum(message["type"] in answers for message in asks.received) == count)
@@ -120,11 +120,11 @@ async def test_a_caller_that_asks_for_more_than_it_reads_keeps_its_connection(mo
         assert said.keys() == {str(number) for number in range(count)}
         errors = [message["detail"] for message in said.values() if message["type"] == "call.error"]
         assert 0 < len(errors) < count
-        assert Numbers(hub)("calls_total", operation="t.echo", code="EXECUTION_ERROR") == len(errors)
+        assert MetricValues(hub)("calls_total", operation="t.echo", code="EXECUTION_ERROR") == len(errors)
         for error in errors:
             assert "reads more slowly than it is sent messages" in error["message"]
             assert error["details"]["retryable"] is True
-        assert Numbers(hub)("disconnects_total") == 0
+        assert MetricValues(hub)("disconnects_total") == 0
 
 
 async def test_a_call_that_only_the_hub_makes_too_large_fails_and_nobody_else() -> None:
@@ -137,8 +137,8 @@ async def test_a_call_that_only_the_hub_makes_too_large_fails_and_nobody_else() 
     ):
         empty = {"requestId": "1", "operationId": "t.echo", "input": {"text": ""}}
         room = 1_048_576 - len(b'{"type":"call.requested","detail":}') - len(str(empty).replace(" ", ""))
-        caller.say("call.requested", {**empty, "input": {"text": "x" * room}})
-        error = await caller.hears("call.error", requestId="1")
+        caller.send("call.requested", {**empty, "input": {"text": "x" * room}})
+        error = await caller.receive("call.error", requestId="1")
         assert error["code"] == "EXECUTION_ERROR"
         assert "1048576" in error["message"]
         assert await other.call("t.echo", {"text": "x"}) == "x"
@@ -155,7 +155,7 @@ async def test_an_output_waits_for_queue_capacity_and_is_not_dropped() -> None:
     text = "x" * 900_000
     async with a_hub() as hub, serving(hub.ticket, "s", t__echo=echo), spokes(hub.ticket, "caller") as (caller,):
         answers = await asyncio.gather(
-            *(caller.call("t.echo", {"text": text}, timeout=PATIENCE) for _ in range(6)),
-            *(caller.call("t.echo", {"text": "small"}, timeout=PATIENCE) for _ in range(100)),
+            *(caller.call("t.echo", {"text": text}, timeout=TIMEOUT) for _ in range(6)),
+            *(caller.call("t.echo", {"text": "small"}, timeout=TIMEOUT) for _ in range(100)),
         )
         assert answers == [text] * 6 + ["small"] * 100

@@ -13,7 +13,7 @@ from broker.errors import ValidationFailed
 from broker.hub.calls import listings
 from broker.protocol.access.policy import Policy
 from broker.protocol.wire import CloseCode
-from tests.rig import PATIENCE, a_hub, a_peer, spokes, until
+from tests.rig import TIMEOUT, a_hub, a_peer, spokes, until
 
 SMALL = {"max_frame_bytes": 8_192}
 
@@ -76,11 +76,11 @@ async def test_a_schema_too_deep_for_a_listing_is_refused_and_others_can_list() 
         for levels, taken in ((245, True), (246, False)):
             async with a_peer(hub.ticket, hello=False) as peer:
                 operation = {"id": "t.deep", "kind": "query", "inputSchema": nested(levels)}
-                peer.say("hub.register", {"operations": [operation]})
+                peer.send("hub.register", {"operations": [operation]})
                 if taken:
-                    await peer.hears("hub.register")
+                    await peer.receive("hub.register")
                 else:
-                    code, reason = await peer.end()
+                    code, reason = await peer.wait_closed()
                     assert (code, "nested too deep" in reason) == (CloseCode.BAD_REGISTRATION, True)
                 found = flat(await pages(one, "hub.operations"), "operation")
                 assert ("t.deep" in found) == taken
@@ -113,7 +113,7 @@ async def test_a_page_of_admitted_nodes_builds_no_more_rows_than_it_shows(monkey
     allowed, denied = ([ext.node_id(ext.generate_secret()) for _ in range(200)] for _ in range(2))
     secret = ext.generate_secret()
     lists = {"allow": allowed, "deny": denied, "admins": [ext.node_id(secret)]}
-    async with a_hub(admission=lists) as hub, connect(hub.ticket, secret=secret, timeout=PATIENCE) as admin:
+    async with a_hub(admission=lists) as hub, connect(hub.ticket, secret=secret, timeout=TIMEOUT) as admin:
         made, scopes_of = [], Policy.scopes_of
         monkeypatch.setattr(Policy, "scopes_of", lambda self, one: made.append(one) or scopes_of(self, one))
         assert len((await admin.call("hub.admissions", {"limit": 10}))["rows"]) == 10
@@ -159,7 +159,7 @@ async def test_an_operation_of_many_spokes_and_one_that_is_too_large(monkeypatch
         for _ in range(5):
             await stack.enter_async_context(a_peer(hub.ticket, operations=("t.many", "t.many-more")))
         peer = await stack.enter_async_context(a_peer(hub.ticket))
-        peer.say("hub.register", {"operations": [long]})
+        peer.send("hub.register", {"operations": [long]})
         await until(lambda: "t.long" in [row.id for row, _ in hub.router.calls.operations()])
         found = await pages(asking, "hub.operations", limit=3)
         many = [row for rows in found for row in rows if row["operation"] == "t.many"]

@@ -19,13 +19,13 @@ from broker.keys import admin_key_path, load
 from broker.protocol.ticket import Ticket
 from broker.spoke.options import SpokeOptions
 from tests.hub.cluster.rig import dial, invite_ticket, knows_hub, send_control
-from tests.rig import Numbers, details, take, until
+from tests.rig import MetricValues, details, take, until
 
 FAST: dict[str, Any] = {"open": True, "http": "off"}
 STREAM_ONLY = SpokeOptions(gossip=False)
 
 
-def realm_ticket(hub: Hub) -> str:
+def cluster_invite(hub: Hub) -> str:
     """Return the ticket that an administrator gets from ``broker invite --scopes realm``."""
     return invite_ticket(hub, "realm").encode()
 
@@ -33,7 +33,7 @@ def realm_ticket(hub: Hub) -> str:
 @asynccontextmanager
 async def two_hubs(tmp_path: Path, **second: Any) -> AsyncIterator[tuple[Hub, Hub]]:
     async with Hub(HubConfig(data=tmp_path / "one", **FAST)) as one:
-        joining = HubConfig(data=tmp_path / "two", join=realm_ticket(one), **{**FAST, **second})
+        joining = HubConfig(data=tmp_path / "two", join=cluster_invite(one), **{**FAST, **second})
         async with Hub(joining) as two:
             await until(lambda: one.router.sessions.hubs() and two.router.sessions.hubs())
             yield one, two
@@ -86,9 +86,9 @@ async def test_events_reach_the_spokes_of_either_hub(tmp_path: Path) -> None:
 
 async def test_a_hub_is_not_counted_as_a_spoke(tmp_path: Path) -> None:
     async with two_hubs(tmp_path) as (one, two), connect(one.ticket, name="a"):
-        assert Numbers(one)("spokes_connected") == 1
-        assert Numbers(two)("spokes_connected") == 0
-        assert Numbers(two)("quic_connections", alpn="alkhub/1") >= 1
+        assert MetricValues(one)("spokes_connected") == 1
+        assert MetricValues(two)("spokes_connected") == 0
+        assert MetricValues(two)("quic_connections", alpn="alkhub/1") >= 1
 
 
 async def test_a_hub_that_joins_late_has_earlier_events(tmp_path: Path) -> None:
@@ -96,7 +96,7 @@ async def test_a_hub_that_joins_late_has_earlier_events(tmp_path: Path) -> None:
         for number in range(200):
             await publisher.publish("x.y", number)
         await publisher.flush()
-        joining = HubConfig(data=tmp_path / "two", join=realm_ticket(one), **FAST)
+        joining = HubConfig(data=tmp_path / "two", join=cluster_invite(one), **FAST)
         async with (
             Hub(joining) as two,
             connect(two.ticket, options=STREAM_ONLY) as reader,
@@ -213,7 +213,7 @@ async def test_a_spoke_invited_by_one_hub_is_admitted_at_the_other(tmp_path: Pat
 
 async def test_a_hub_rejoins_its_cluster_without_a_new_invite(tmp_path: Path) -> None:
     async with Hub(HubConfig(data=tmp_path / "one", **FAST)) as one:
-        ticket = realm_ticket(one)
+        ticket = cluster_invite(one)
         async with Hub(HubConfig(data=tmp_path / "two", join=ticket, **FAST)) as two:
             topic_id = two.router.swarms.cluster.swarm_id("x", 1)
         async with Hub(HubConfig(data=tmp_path / "two", join=ticket, **FAST)) as two:
@@ -237,7 +237,7 @@ async def test_a_hub_that_was_killed_while_it_joined_joins(tmp_path: Path, monke
         raise RuntimeError("killed")
 
     async with Hub(HubConfig(data=tmp_path / "one", **FAST)) as one:
-        joining = HubConfig(data=tmp_path / "two", join=realm_ticket(one), **FAST)
+        joining = HubConfig(data=tmp_path / "two", join=cluster_invite(one), **FAST)
         with monkeypatch.context() as patch:
             patch.setattr(Cluster, "merge", dies)
             with pytest.raises(RuntimeError, match="killed"):
@@ -255,7 +255,7 @@ async def test_a_hub_of_one_cluster_does_not_join_another(tmp_path: Path) -> Non
             ConfigError,
             match=rf"a different cluster than the hub {anew.node_id[:10]}.*: its hubs are {one.node_id[:10]}",
         ):
-            async with Hub(HubConfig(data=tmp_path / "two", join=realm_ticket(anew), **FAST)):
+            async with Hub(HubConfig(data=tmp_path / "two", join=cluster_invite(anew), **FAST)):
                 pass
 
 

@@ -9,7 +9,7 @@ from broker.hub.spokes import registrations
 from tests.groups.test_store_loss import replace_store, store_command
 from tests.hub.cluster.rig import before_history_report, has_history_report
 from tests.hub.gossip.test_unshared import NO_GOSSIP, joined, publish, verdict
-from tests.rig import PATIENCE, a_hub, a_peer, until
+from tests.rig import TIMEOUT, a_hub, a_peer, until
 
 
 @pytest.mark.parametrize("fault", ["restored", "lost"])
@@ -22,7 +22,7 @@ async def test_a_hub_that_joins_takes_over_the_loss_of_a_store(tmp_path, caplog,
     replace_store(data, backup if fault == "restored" else None)
     async with a_hub(data=data) as first, joined(first, tmp_path) as second:
         async with connect(second.ticket) as spoke, spoke.subscribe("jobs.*", since="start") as events:
-            assert await events.settle(PATIENCE) == "unknown"
+            assert await events.settle(TIMEOUT) == "unknown"
             assert "another hub" in events.why
         assert await verdict(second, "jobs.lost", since="last") == "unknown"
         assert await verdict(second, "other") == "complete"
@@ -102,8 +102,8 @@ async def test_a_hub_of_an_earlier_release_does_not_vouch(tmp_path, monkeypatch)
 
 async def test_a_spoke_cannot_report_history():
     async with a_hub() as hub, a_peer(hub.ticket) as peer:
-        peer.say("hub.history", {"step": "told", "own": {"all": True}})
-        await peer.hears("hub.error", code="ACCESS_DENIED")
+        peer.send("hub.history", {"step": "told", "own": {"all": True}})
+        await peer.receive("hub.error", code="ACCESS_DENIED")
         assert await verdict(hub, ">", since="start") == "complete"
 
 

@@ -22,11 +22,11 @@ def _quick(monkeypatch):
 
 
 def ask(peer, list, id="w", **more):
-    peer.say("call.requested", {"requestId": id, "operationId": "hub.watch", "input": {"list": list}, **more})
+    peer.send("call.requested", {"requestId": id, "operationId": "hub.watch", "input": {"list": list}, **more})
 
 
 async def item(peer, id="w"):
-    return (await peer.hears("call.responded", requestId=id))["output"]
+    return (await peer.receive("call.responded", requestId=id))["output"]
 
 
 async def test_files():
@@ -44,16 +44,16 @@ async def test_files():
 
 async def test_a_watcher_that_regains_credit_receives_the_difference():
     async with a_hub() as hub, a_peer(hub.ticket) as peer:
-        peer.say("__subscribe", {"topics": ["stays", "goes"]})
+        peer.send("__subscribe", {"topics": ["stays", "goes"]})
         ask(peer, "topics", "other")
         while (await item(peer, "other"))["rows"]["stays"]["rate"] is None:
             pass
         ask(peer, "topics", credit=1)
         assert list((await item(peer))["rows"]) == ["goes", "stays"]
         for type, topics in [("__subscribe", ["brief", "comes"]), ("__unsubscribe", ["brief", "goes"])]:
-            peer.say(type, {"topics": topics})
+            peer.send(type, {"topics": topics})
             await item(peer, "other")
-        peer.say("call.credit", {"requestId": "w", "n": 1})
+        peer.send("call.credit", {"requestId": "w", "n": 1})
         change = await item(peer)
         assert (list(change["rows"]), change["gone"]) == (["comes"], ["goes"])
 
@@ -62,7 +62,7 @@ async def test_a_long_list_is_sent_in_chunks_and_marked_as_truncated(monkeypatch
     monkeypatch.setattr(watch, "MAX_ROWS", 200)
     names = [f"t{number:03}" for number in range(201)]
     async with a_hub(limits={"max_frame_bytes": 16_384}) as hub, a_peer(hub.ticket) as peer:
-        peer.say("__subscribe", {"topics": names})
+        peer.send("__subscribe", {"topics": names})
         ask(peer, "topics")
         items = [await item(peer)]
         while items[-1].get("more"):
@@ -76,12 +76,12 @@ async def test_watchers_are_limited_and_do_not_delay_a_drain():
         async with a_peer(hub.ticket) as peer:
             for wrong in ("nothing", [], None):
                 ask(peer, wrong)
-                await peer.hears("call.error", code="VALIDATION_ERROR")
+                await peer.receive("call.error", code="VALIDATION_ERROR")
             ask(peer, "hub", "once", stream=False)
             assert (await item(peer, "once"))["rows"]["hub"]["alerts"] == []
             for number in range(watch.MAX_WATCHERS_PER_NODE + 1):
                 ask(peer, "departures", str(number))
-            assert (await peer.hears("call.error"))["requestId"] == str(watch.MAX_WATCHERS_PER_NODE)
+            assert (await peer.receive("call.error"))["requestId"] == str(watch.MAX_WATCHERS_PER_NODE)
             assert (await hub.drain())["calls"] == 0
         await until(lambda: not hub.router.operations.streams)
 
@@ -91,8 +91,8 @@ async def test_a_watch_ends_when_its_scope_is_revoked():
     async with a_hub(access=access) as hub, a_peer(hub.ticket) as peer:
         ask(peer, "spokes")
         await item(peer)
-        peer.say("hub.register", {"operations": [], "invite": hub.router.admission.create_invite(("blind",), 60)[0]})
-        await peer.hears("call.error", code="ACCESS_DENIED")
+        peer.send("hub.register", {"operations": [], "invite": hub.router.admission.create_invite(("blind",), 60)[0]})
+        await peer.receive("call.error", code="ACCESS_DENIED")
 
 
 def test_the_rules_are_those_of_prometheus():

@@ -70,19 +70,19 @@ class GossipPeer(Peer):
         place = {"addrs": self.endpoint.addrs(), "relays": [], "max": MESSAGE_BYTES}
         capabilities = ["gossip/1", "gossip/2"] if self._managed else ["gossip/1"]
         detail = {"name": name, "operations": [], "protocol": 1, "capabilities": capabilities, "gossip": place}
-        self.say("hub.register", detail)
-        await self.hears("hub.register")
+        self.send("hub.register", detail)
+        await self.receive("hub.register")
 
     def request_peer_list(self) -> None:
         """Make the hub send its peer list, as it does with a connection's first swarm."""
-        self.say("topic.swarm", {"topic": "a", "generation": 0, "joined": False})
+        self.send("topic.swarm", {"topic": "a", "generation": 0, "joined": False})
 
     def subscribe(self, *patterns: str, since: Any = None) -> None:
-        self.say("__subscribe", {"topics": list(patterns), "since": since})
+        self.send("__subscribe", {"topics": list(patterns), "since": since})
 
     def publish(self, topic: str, *seqs: int, epoch: str = EPOCH) -> None:
         """Publish events by stream."""
-        self.raw(*(event(self.node_id, seq, topic=topic, epoch=epoch) for seq in seqs), lane=ext.TOPICS)
+        self.send_frames(*(event(self.node_id, seq, topic=topic, epoch=epoch) for seq in seqs), lane=ext.TOPICS)
 
     def gossip(self, topic: str, first: int, last: int, *, epoch: str = EPOCH) -> bool:
         """Publish events into the swarm."""
@@ -97,7 +97,7 @@ class GossipPeer(Peer):
         if detail["id"] is None:
             if (swarm := self.swarms.pop(topic, None)) is not None:
                 swarm.leave()
-            self.say("topic.swarm", self._state(topic, joined=False))
+            self.send("topic.swarm", self._state(topic, joined=False))
             self.subscribe(topic, since={topic: self.positions(topic)})
             return
         for place in detail["bootstrap"]:
@@ -137,7 +137,7 @@ class GossipPeer(Peer):
         return said | {"linked": True} if self._managed and joined else said
 
     def send_joined(self, topic: str) -> None:
-        self.say("topic.swarm", self._state(topic, joined=True))
+        self.send("topic.swarm", self._state(topic, joined=True))
 
     async def until_joined(self, hub: Hub, topic: str = "a") -> None:
         """Wait until the hub has stopped this peer's stream."""
@@ -146,7 +146,7 @@ class GossipPeer(Peer):
     def answer(self, topic: str, author: str, epoch: str, first: int, last: int) -> None:
         """Send the hub the cached signed batches of a range, as a response to a repair request."""
         for data in self.swarms[topic].batches(author, epoch, first, last):
-            self.say("topic.batch", {"topic": topic, "data": base64.b64encode(data).decode()})
+            self.send("topic.batch", {"topic": topic, "data": base64.b64encode(data).decode()})
 
     # broker.runtime.ffi.Handler and SwarmHandler
 
@@ -175,7 +175,7 @@ class GossipPeer(Peer):
         self.events += [(author, epoch, seq) for seq in range(first_seq, first_seq + len(frames))]
         for topic, one in self.swarms.items():
             if self._managed and one.id == swarm:
-                self.say("topic.head", {"topic": topic, "author": author, "epoch": epoch, "seq": self.events[-1][2]})
+                self.send("topic.head", {"topic": topic, "author": author, "epoch": epoch, "seq": self.events[-1][2]})
 
     def headed(self, swarm: int, author: str, epoch: str, seq: int) -> None:
         self.heads.append((author, epoch, seq))
@@ -206,7 +206,7 @@ async def gossip_peers(
         for peer in peers:
             peer.subscribe(topic)
             if want:
-                peer.say("topic.swarm", {"topic": topic, "generation": 0, "joined": False, "want": True})
+                peer.send("topic.swarm", {"topic": topic, "generation": 0, "joined": False, "want": True})
         if waits:
             for peer in peers:
                 await peer.until_joined(hub, topic)

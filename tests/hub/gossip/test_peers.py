@@ -13,8 +13,8 @@ GOSSIP: dict[str, Any] = {"topics": {"carrier": "gossip"}}
 async def answered(peer: GossipPeer) -> None:
     """Wait until the hub has handled everything that the peer has sent, and the responses have arrived."""
     before = len(peer.received)
-    peer.say("call.requested", {"requestId": f"{before}", "operationId": "hub.topics", "input": None})
-    await peer.hears("call.responded", requestId=f"{before}")
+    peer.send("call.requested", {"requestId": f"{before}", "operationId": "hub.topics", "input": None})
+    await peer.receive("call.responded", requestId=f"{before}")
 
 
 def lists(peer: GossipPeer) -> list[dict[str, Any]]:
@@ -51,8 +51,8 @@ async def test_the_peer_list_precedes_the_first_invitation_and_changes_follow() 
 async def test_a_spoke_that_claims_a_swarm_gets_the_peer_list_even_if_there_is_none() -> None:
     """The spoke's list is from an earlier connection, and may contain a NodeId that has been banned since."""
     async with a_hub(topics={"carrier": "stream"}) as hub, a_gossip_peer(hub, "x") as x:
-        x.say("topic.swarm", {"topic": "a", "generation": 1, "joined": True, "neighbours": 1})
-        await x.hears("hub.error", code="NO_SWARM")
+        x.send("topic.swarm", {"topic": "a", "generation": 1, "joined": True, "neighbours": 1})
+        await x.receive("hub.error", code="NO_SWARM")
         (told,) = lists(x)
         assert told == {"add": [hub.node_id, x.node_id], "remove": [], "full": True}
         x.request_peer_list()

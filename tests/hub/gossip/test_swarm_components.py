@@ -34,7 +34,7 @@ from tests.hub.gossip.rig import (
     out_of_stream,
     streamed_details,
 )
-from tests.rig import Numbers, a_hub, a_peer, until
+from tests.rig import MetricValues, a_hub, a_peer, until
 
 KEY, OTHER = ("author", EPOCH), ("other", EPOCH)
 
@@ -247,21 +247,21 @@ async def test_publishers_wait_for_acknowledgements_while_gossip_is_full(monkeyp
         full = FakeSwarm(0)
         monkeypatch.setitem(cast("dict[int, Any]", swarm.handles), 1, full)
         for _ in range(300):
-            old.say("a", 1)
+            old.send("a", 1)
         await until(lambda: hub.router.topics.by_name["a"].published == 300)
         await old_answers(old)
         assert not [message for message in old.received if message["type"] == "topic.ack"]
         swarm.handles[1] = handle
         hub.router.swarms.swarm_drained(handle.id)
         hub.router.flush_all()
-        await old.hears("topic.ack", seq=300)
+        await old.receive("topic.ack", seq=300)
         await until(lambda: len(x.events) >= 300)
 
 
 async def old_answers(peer: Any) -> None:
     """Wait until everything that the hub has sent so far has arrived."""
-    peer.say("call.requested", {"requestId": "1", "operationId": "hub.topics", "input": None})
-    await peer.hears("call.responded")
+    peer.send("call.requested", {"requestId": "1", "operationId": "hub.topics", "input": None})
+    await peer.receive("call.responded")
 
 
 async def test_a_topic_with_more_publishers_than_can_be_listed_uses_streams(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -274,20 +274,20 @@ async def test_a_topic_with_more_publishers_than_can_be_listed_uses_streams(monk
         a_peer(hub.ticket) as two,
         gossip_peers(hub, "x", want=True) as (x,),
     ):
-        one.say("a", 1)
+        one.send("a", 1)
         await until(lambda: len(x.events) == 1)
-        two.say("a", 2)
+        two.send("a", 2)
         await until(lambda: "a" not in hub.router.swarms.by_topic)
-        one.say("a", 3)
+        one.send("a", 3)
         await until(lambda: 3 in streamed_details(x) and 2 in streamed_details(x))
-        x.say("topic.swarm", {"topic": "a", "generation": 0, "joined": False, "want": True})
-        await x.hears("hub.error", code="NO_SWARM")
+        x.send("topic.swarm", {"topic": "a", "generation": 0, "joined": False, "want": True})
+        await x.receive("hub.error", code="NO_SWARM")
 
 
 async def test_a_non_hex_epoch_is_refused_on_a_gossip_topic() -> None:
     async with a_hub(topics={"carrier": "gossip"}) as hub, a_gossip_peer(hub, "x") as x:
         x.publish("a", 1, epoch="ZZZZZZZZZZZZZZZZ")
-        error = await x.hears("hub.error", code="VALIDATION_ERROR")
+        error = await x.receive("hub.error", code="VALIDATION_ERROR")
         assert error["about"] == "a"
         assert hub.router.topics.by_name["a"].published == 0
 
@@ -297,10 +297,10 @@ async def test_an_overrun_report_shrinks_the_window() -> None:
         swarm = hub.router.swarms.by_topic["a"]
         before = swarm.pacing.size
         said = {"topic": "a", "generation": swarm.overlay.generation, "joined": True, "neighbours": 1}
-        x.say("topic.swarm", said)
+        x.send("topic.swarm", said)
         await old_answers(x)
         assert swarm.pacing.size == before
-        x.say("topic.swarm", {**said, "lagged": True})
+        x.send("topic.swarm", {**said, "lagged": True})
         await until(lambda: swarm.pacing.size == before // 2)
         assert out_of_stream(hub, x)
 
@@ -308,9 +308,9 @@ async def test_an_overrun_report_shrinks_the_window() -> None:
 async def test_swarms_beyond_the_bound_are_counted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(swarms, "MAX_SWARMS", 1)
     async with a_hub(topics={"carrier": "gossip"}) as hub, a_peer(hub.ticket) as one:
-        one.say("a", 1)
-        one.say("b", 1)
-        await until(lambda: Numbers(hub)("limited_total", limit="swarms") == 1)
+        one.send("a", 1)
+        one.send("b", 1)
+        await until(lambda: MetricValues(hub)("limited_total", limit="swarms") == 1)
         assert list(hub.router.swarms.by_topic) == ["a"]
 
 
@@ -328,11 +328,11 @@ async def test_peers_of_another_hub_beyond_the_bound_are_counted(monkeypatch: py
 async def test_an_idle_topic_does_not_hide_the_event_rate_of_a_busy_one() -> None:
     """Topics are evaluated in the order of their last event, and a newly opened one is last."""
     async with a_hub() as hub, a_peer(hub.ticket) as one:
-        one.say("a", 1)
+        one.send("a", 1)
         await until(lambda: "a" in hub.router.topics.by_name)
         looking = hub.router.swarms
         assert event_rates_after_one_second(looking) == {"a": 1.0}
-        one.say("a", 2)
+        one.send("a", 2)
         await until(lambda: hub.router.topics.by_name["a"].published == 2)
         hub.router.topics.get_or_open("new")
         assert event_rates_after_one_second(looking) == {"new": 0.0, "a": 1.0}

@@ -7,14 +7,14 @@ import pytest
 from broker.hub.gossip.swarm import TopicSwarm
 from broker.protocol.gossip.pacing import MAX_WINDOW, MIN_LEAD
 from tests.hub.gossip.rig import EPOCH, GossipPeer, a_gossip_peer, gossip_peers
-from tests.rig import Numbers, a_hub, until
+from tests.rig import MetricValues, a_hub, until
 
 FAR = MIN_LEAD + 2
 """More events than a publisher may lead a member that has received one."""
 
 
 def says(member: GossipPeer, author: GossipPeer, seq: int) -> None:
-    member.say("topic.head", {"topic": "a", "author": author.node_id, "epoch": EPOCH, "seq": seq})
+    member.send("topic.head", {"topic": "a", "author": author.node_id, "epoch": EPOCH, "seq": seq})
 
 
 def may_send(author: GossipPeer) -> int | None:
@@ -58,7 +58,7 @@ async def test_a_publisher_does_not_wait_for_ever(how: str) -> None:
         a_gossip_peer(hub, "z") as z,
     ):
         swarm = hub.router.swarms.by_topic["a"]
-        z.say("__subscribe", {"topics": ["a"], "patience": 0.5 if how == "its budget is spent" else 60.0})
+        z.send("__subscribe", {"topics": ["a"], "patience": 0.5 if how == "its budget is spent" else 60.0})
         await z.until_joined(hub)
         await publishes(x, swarm, 100)
         says(y, x, 10_000)
@@ -69,12 +69,12 @@ async def test_a_publisher_does_not_wait_for_ever(how: str) -> None:
         if how == "it is gone":
             z.close()
         elif how == "it goes back to the stream":
-            z.say("topic.swarm", {"topic": "a", "generation": 0, "joined": False, "neighbours": 0})
+            z.send("topic.swarm", {"topic": "a", "generation": 0, "joined": False, "neighbours": 0})
         await until(lambda: may_send(x) == FAR + swarm.pacing.size)
         left_behind = float(how == "its budget is spent")
-        assert Numbers(hub)("swarm_left_behind_total") == left_behind
+        assert MetricValues(hub)("swarm_left_behind_total") == left_behind
         swarm.close()
-        assert Numbers(hub)("swarm_left_behind_total") == left_behind, "it outlives the swarm"
+        assert MetricValues(hub)("swarm_left_behind_total") == left_behind, "it outlives the swarm"
 
 
 async def test_a_reconnected_publisher_does_not_wait_for_stale_member_positions() -> None:
@@ -85,14 +85,14 @@ async def test_a_reconnected_publisher_does_not_wait_for_stale_member_positions(
         a_gossip_peer(hub, "y") as y,
     ):
         swarm = hub.router.swarms.by_topic["a"]
-        y.say("__subscribe", {"topics": ["a"], "patience": 60.0})
+        y.send("__subscribe", {"topics": ["a"], "patience": 60.0})
         await y.until_joined(hub)
         await publishes(x, swarm, 100)
         says(y, x, 1)
         await until(lambda: len(swarm.pacing.member_positions((x.node_id, EPOCH))) == 1)
         await publishes(x, swarm, FAR)
         await until(lambda: may_send(x) == FAR)
-        x.say("topic.head", {"topic": "a", "epoch": EPOCH, "seq": FAR, "acked": FAR, "gossip": FAR})
+        x.send("topic.head", {"topic": "a", "epoch": EPOCH, "seq": FAR, "acked": FAR, "gossip": FAR})
         await until(lambda: may_send(x) == FAR + swarm.pacing.size)
 
 
@@ -104,7 +104,7 @@ async def test_a_publisher_that_fills_a_restarted_hub_does_not_wait_for_members_
         a_gossip_peer(hub, "y") as y,
     ):
         swarm, last = hub.router.swarms.by_topic["a"], 100 + MAX_WINDOW + FAR
-        y.say("__subscribe", {"topics": ["a"], "patience": 60.0})
+        y.send("__subscribe", {"topics": ["a"], "patience": 60.0})
         await y.until_joined(hub)
         await publishes(x, swarm, 100)
         says(y, x, last + FAR)
@@ -121,7 +121,7 @@ async def test_a_false_position_does_not_keep_other_members_left_behind() -> Non
         a_gossip_peer(hub, "z") as z,
     ):
         swarm = hub.router.swarms.by_topic["a"]
-        z.say("__subscribe", {"topics": ["a"], "patience": 0.5})
+        z.send("__subscribe", {"topics": ["a"], "patience": 0.5})
         await z.until_joined(hub)
         await publishes(x, swarm, 100)
         says(y, x, 2**40)
@@ -142,14 +142,14 @@ async def test_non_blocking_members_and_non_subscribers_delay_no_publisher() -> 
         a_gossip_peer(hub, "z") as z,
     ):
         swarm = hub.router.swarms.by_topic["a"]
-        y.say("__subscribe", {"topics": ["a"], "policy": "drop_oldest"})
-        z.say("topic.swarm", {"topic": "a", "generation": 0, "joined": False, "want": True})
+        y.send("__subscribe", {"topics": ["a"], "policy": "drop_oldest"})
+        z.send("topic.swarm", {"topic": "a", "generation": 0, "joined": False, "want": True})
         await y.until_joined(hub)
         await until(lambda: len(swarm.overlay.joined()) == 3)
         await publishes(x, swarm, 100)
         for member in (y, z):
             says(member, x, 1)
-            member.say("topic.head", {"topic": "b", "author": x.node_id, "epoch": EPOCH, "seq": 1})
+            member.send("topic.head", {"topic": "b", "author": x.node_id, "epoch": EPOCH, "seq": 1})
         await publishes(x, swarm, FAR)
         await until(lambda: may_send(x) == FAR + swarm.pacing.size)
         assert swarm.pacing.member_positions((x.node_id, EPOCH)) == {}

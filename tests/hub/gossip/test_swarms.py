@@ -22,15 +22,15 @@ from tests.hub.gossip.rig import (
     repair_cache,
     streamed_details,
 )
-from tests.rig import Numbers, Peer, a_hub, a_peer, until
+from tests.rig import MetricValues, Peer, a_hub, a_peer, until
 
 GOSSIP: dict[str, Any] = {"topics": {"carrier": "gossip"}}
 
 
 async def begin(peer: Peer, topic: str = "a") -> None:
     """Publish the topic's first event, so that the topic exists."""
-    peer.say(topic, 0)
-    await peer.hears("topic.ack", topic=topic)
+    peer.send(topic, 0)
+    await peer.receive("topic.ack", topic=topic)
 
 
 async def test_a_member_gets_no_stream_copy_and_receives_from_stream_publishers() -> None:
@@ -38,12 +38,12 @@ async def test_a_member_gets_no_stream_copy_and_receives_from_stream_publishers(
         await begin(old)
         async with gossip_peers(hub, "x", "y") as (x, y):
             for number in range(1, 4):
-                old.say("a", number)
+                old.send("a", number)
             await until(lambda: len(x.events) >= 3 and len(y.events) >= 3)
             assert [author for author, _, _ in x.events] == [old.endpoint.node_id] * 3
             assert [seq for _, _, seq in x.events] == [2, 3, 4]
             assert streamed_details(x) == streamed_details(y) == [], "the stream leaves them out"
-            numbers = Numbers(hub)
+            numbers = MetricValues(hub)
             assert numbers("events_published_total", carrier="gossip") == 4
             assert numbers("swarms") == 1
             assert numbers("swarm_members") == 2
@@ -53,11 +53,11 @@ async def test_a_member_gets_no_stream_copy_and_receives_from_stream_publishers(
 
 async def test_a_stream_subscriber_receives_gossiped_events_and_the_publisher_is_acknowledged() -> None:
     async with a_hub(**GOSSIP) as hub, a_peer(hub.ticket, name="old") as old:
-        old.say("__subscribe", {"topics": [">"]})
+        old.send("__subscribe", {"topics": [">"]})
         await begin(old)
         async with gossip_peers(hub, "x", "y") as (x, y):
             assert x.gossip("a", 1, 600)
-            ack = await x.hears("topic.ack", seq=600)
+            ack = await x.receive("topic.ack", seq=600)
             assert (ack["epoch"], ack["topic"]) == (EPOCH, "a")
             assert ack["window"] >= 512
             await until(lambda: len(streamed_details(old)) >= 601 and len(y.events) >= 600)
@@ -69,17 +69,17 @@ async def test_a_stream_subscriber_receives_gossiped_events_and_the_publisher_is
 async def test_a_late_joiner_is_served_from_the_ring_until_it_has_joined() -> None:
     async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", want=True) as (x,):
         x.gossip("a", 1, 50)
-        await x.hears("topic.ack", seq=50)
+        await x.receive("topic.ack", seq=50)
         async with a_gossip_peer(hub, "late") as late:
             late.subscribe("a", since="start")
             for seq in range(51, 400):
                 x.gossip("a", seq, seq)
             await late.until_joined(hub)
             x.gossip("a", 400, 420)
-            head = await late.hears("topic.head", author=x.node_id, baseline=False)
+            head = await late.receive("topic.head", author=x.node_id, baseline=False)
             assert head["seq"] >= 50
             await until(lambda: (x.node_id, EPOCH, 420) in late.events)
-            await x.hears("topic.ack", seq=420)
+            await x.receive("topic.ack", seq=420)
             stream = streamed_details(late)
             assert stream == list(range(1, len(stream) + 1)), "each once and in order"
             missing = set(range(1, 421)) - set(stream) - {seq for _, _, seq in late.events}
@@ -90,7 +90,7 @@ async def test_a_member_that_leaves_continues_by_stream_from_its_position() -> N
     async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", "y", want=True) as (x, y):
         x.gossip("a", 1, 10)
         await until(lambda: len(y.events) >= 10)
-        y.say("topic.swarm", {"topic": "a", "generation": 1, "joined": False, "want": False})
+        y.send("topic.swarm", {"topic": "a", "generation": 1, "joined": False, "want": False})
         y.subscribe("a", since={"a": {x.node_id: [EPOCH, 7]}})
         x.gossip("a", 11, 20)
         await until(lambda: len(streamed_details(y)) >= 13)
@@ -102,30 +102,30 @@ async def test_a_member_that_leaves_continues_by_stream_from_its_position() -> N
 async def test_a_member_that_loses_the_swarm_returns_to_the_stream_and_gets_all_heads() -> None:
     async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", "y", want=True) as (x, y):
         x.gossip("a", 1, 10)
-        await x.hears("topic.ack", seq=10)
+        await x.receive("topic.ack", seq=10)
         y.received.clear()
-        y.say("topic.swarm", {"topic": "a", "generation": 1, "joined": False, "want": True})
-        head = await y.hears("topic.head", author=x.node_id)
+        y.send("topic.swarm", {"topic": "a", "generation": 1, "joined": False, "want": True})
+        head = await y.receive("topic.head", author=x.node_id)
         assert (head["seq"], head["baseline"]) == (10, False)
-        told = await y.hears("topic.swarm", generation=1)
+        told = await y.receive("topic.swarm", generation=1)
         assert [place["id"] for place in told["bootstrap"]] == [hub.node_id, x.node_id]
         assert told["bootstrap"][1]["addrs"][0] == x.endpoint.addrs()[0]
 
 
 async def test_a_gap_is_requested_from_the_publisher_and_filled_in_order() -> None:
     async with a_hub(**GOSSIP) as hub, a_peer(hub.ticket) as old, gossip_peers(hub, "x", want=True) as (x,):
-        old.say("__subscribe", {"topics": ["a"]})
+        old.send("__subscribe", {"topics": ["a"]})
         x.gossip("a", 1, 5)
-        await x.hears("topic.ack", seq=5)
+        await x.receive("topic.ack", seq=5)
         x.gossip("a", 8, 10)
-        hole = await x.hears("topic.repair", author=x.node_id)
+        hole = await x.receive("topic.repair", author=x.node_id)
         assert (hole["epoch"], hole["from"], hole["to"]) == (EPOCH, 6, 7)
         assert max(streamed_details(old)) == 5, "events behind a gap wait"
         x.publish("a", 6, 7)
-        await x.hears("topic.ack", seq=10)
+        await x.receive("topic.ack", seq=10)
         await until(lambda: len(streamed_details(old)) >= 10)
         assert streamed_details(old) == list(range(1, 11))
-        numbers = Numbers(hub)
+        numbers = MetricValues(hub)
         assert numbers("swarm_repairs_total", direction="asked") == 1
         assert numbers("swarm_sequences", verdict="repaired") == 1
 
@@ -133,27 +133,27 @@ async def test_a_gap_is_requested_from_the_publisher_and_filled_in_order() -> No
 async def test_a_publisher_that_resends_a_duplicate_is_acknowledged_again() -> None:
     async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", want=True) as (x,):
         x.gossip("a", 1, 5)
-        await x.hears("topic.ack", seq=5)
+        await x.receive("topic.ack", seq=5)
         x.received.clear()
         x.publish("a", 4, 5)
-        assert (await x.hears("topic.ack"))["seq"] == 5
-        assert Numbers(hub)("events_duplicates_total", topic="a") == 2
+        assert (await x.receive("topic.ack"))["seq"] == 5
+        assert MetricValues(hub)("events_duplicates_total", topic="a") == 2
 
 
 async def test_events_that_the_publisher_no_longer_has_are_reported_as_lost() -> None:
     async with a_hub(**GOSSIP) as hub, a_peer(hub.ticket) as old, gossip_peers(hub, "x", "y", want=True) as (x, y):
         x.gossip("a", 1, 5)
-        await x.hears("topic.ack", seq=5)
+        await x.receive("topic.ack", seq=5)
         x.gossip("a", 8, 10)
-        hole = await x.hears("topic.repair")
-        y.say("topic.lost", hole)  # nobody asked it
-        x.say("topic.lost", hole)
-        await x.hears("topic.ack", seq=10)
-        old.say("topic.repair", {**hole, "from": 1, "to": 10})
+        hole = await x.receive("topic.repair")
+        y.send("topic.lost", hole)  # nobody asked it
+        x.send("topic.lost", hole)
+        await x.receive("topic.ack", seq=10)
+        old.send("topic.repair", {**hole, "from": 1, "to": 10})
         await until(lambda: len(streamed_details(old)) >= 8)
         assert streamed_details(old) == [1, 2, 3, 4, 5, 8, 9, 10]
-        assert (await old.hears("topic.lost"))["to"] == 7
-        assert Numbers(hub)("swarm_sequences", verdict="lost") == 1
+        assert (await old.receive("topic.lost"))["to"] == 7
+        assert MetricValues(hub)("swarm_sequences", verdict="lost") == 1
 
 
 async def test_the_hub_sends_heartbeats_in_each_swarm() -> None:
@@ -169,12 +169,12 @@ async def test_events_are_not_forwarded_before_any_member_has_joined() -> None:
         x.subscribe("a")
         await until(lambda: "a" in x.swarms and x.swarms["a"].neighbours())
         for number in range(1, 21):
-            old.say("a", number)
+            old.send("a", number)
         await until(lambda: len(streamed_details(x)) >= 20)
-        assert Numbers(hub)("swarm_events_total", direction="out") == 0
+        assert MetricValues(hub)("swarm_events_total", direction="out") == 0
         x.send_joined("a")
         await x.until_joined(hub)
-        old.say("a", 21)
+        old.send("a", 21)
         await until(lambda: bool(x.events))
         assert [seq for _, _, seq in x.events] == [22]
         assert len(streamed_details(x)) == 20, "the stream leaves it out"
@@ -184,14 +184,14 @@ async def test_the_hub_announces_a_head_on_behalf_of_a_stream_publisher() -> Non
     async with a_hub(**GOSSIP) as hub, a_peer(hub.ticket) as old:
         await begin(old)
         async with gossip_peers(hub, "x") as (x,):
-            old.say("a", 1)
+            old.send("a", 1)
             await until(lambda: any(author == old.endpoint.node_id and seq == 2 for author, _, seq in x.heads))
 
 
 async def test_a_topic_by_stream_refuses_a_swarm() -> None:
     async with a_hub(topics={"carriers": {"a": "stream", "b.*": "gossip"}}) as hub, a_gossip_peer(hub, "x") as x:
-        x.say("topic.swarm", {"topic": "a", "generation": 0, "joined": False, "want": True})
-        error = await x.hears("hub.error", code="NO_SWARM")
+        x.send("topic.swarm", {"topic": "a", "generation": 0, "joined": False, "want": True})
+        error = await x.receive("hub.error", code="NO_SWARM")
         assert error["about"] == "a"
         x.subscribe("a", "b.>")
         x.publish("a", 1)
@@ -203,21 +203,21 @@ async def test_a_topic_by_stream_refuses_a_swarm() -> None:
 
 async def topics(hub: Any) -> list[dict[str, Any]]:
     async with a_peer(hub.ticket) as peer:
-        peer.say("call.requested", {"requestId": "1", "operationId": "hub.topics", "input": None})
-        rows: list[dict[str, Any]] = (await peer.hears("call.responded"))["output"]
+        peer.send("call.requested", {"requestId": "1", "operationId": "hub.topics", "input": None})
+        rows: list[dict[str, Any]] = (await peer.receive("call.responded"))["output"]
         return rows
 
 
 async def test_with_gossip_disabled_no_spoke_is_invited() -> None:
     async with a_hub(gossip={"enabled": False}) as hub, a_gossip_peer(hub, "x") as x:
-        x.say("topic.swarm", {"topic": "a", "generation": 0, "joined": False, "want": True})
-        await x.hears("hub.error", code="NO_SWARM")
+        x.send("topic.swarm", {"topic": "a", "generation": 0, "joined": False, "want": True})
+        await x.receive("hub.error", code="NO_SWARM")
         assert not x.peers
 
 
 async def test_a_spoke_whose_messages_have_another_size_stays_with_the_stream() -> None:
     async with a_hub(gossip={"message_bytes": 1_024}, **GOSSIP) as hub, a_gossip_peer(hub, "x") as x:
-        error = await x.hears("hub.error", code="NO_SWARM")
+        error = await x.receive("hub.error", code="NO_SWARM")
         assert "1024" in error["message"]
         x.subscribe("a")
         x.publish("a", 1)
@@ -236,7 +236,7 @@ async def test_auto_moves_an_expensive_topic_to_gossip_and_back(monkeypatch: pyt
             def some() -> bool:
                 nonlocal sent
                 sent += 1
-                old.say("a", sent)
+                old.send("a", sent)
                 return all(out_of_stream(hub, one) for one in members)
 
             await until(some)  # a hundred a second and more
@@ -246,20 +246,20 @@ async def test_auto_moves_an_expensive_topic_to_gossip_and_back(monkeypatch: pyt
                 nonlocal sent
                 if hub.router.topics.by_name["a"].published == sent + 1:
                     sent += 1
-                    old.say("a", sent)
+                    old.send("a", sent)
                 return "a" not in hub.router.swarms.by_topic
 
             # The few events published during the move arrive too.
             await until(lambda: "a" not in hub.router.swarms.by_topic)
             await until(few)
-            old.say("a", "end")
+            old.send("a", "end")
             for one in members:
                 await until(lambda one=one: "end" in streamed_details(one))  # type: ignore[misc]
                 stream = [number for number in streamed_details(one) if number != "end"]
                 gossip = {seq - 1 for _, _, seq in one.events}
                 assert set(range(1, sent + 1)) <= set(stream) | gossip, "no gap"
                 assert len(stream) == len(set(stream)), "no duplicate in one delivery mode"
-            assert Numbers(hub)("carrier_switches_total") == 2
+            assert MetricValues(hub)("carrier_switches_total") == 2
 
 
 async def test_a_program_that_asks_for_gossip_gets_it_while_it_is_there(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -267,7 +267,7 @@ async def test_a_program_that_asks_for_gossip_gets_it_while_it_is_there(monkeypa
     async with a_hub() as hub, a_gossip_peer(hub, "y") as y:
         y.subscribe("a")
         async with a_gossip_peer(hub, "x") as x:
-            x.say("topic.swarm", {"topic": "a", "generation": 0, "joined": False, "want": True})
+            x.send("topic.swarm", {"topic": "a", "generation": 0, "joined": False, "want": True})
             await y.until_joined(hub)
             await until(lambda: "a" in x.swarms and x.swarms["a"].neighbours())
             x.gossip("a", 1, 3)
@@ -279,7 +279,7 @@ async def test_a_program_that_asks_for_gossip_gets_it_while_it_is_there(monkeypa
 async def test_repairs_that_many_ask_for_at_once_are_looked_up_once(monkeypatch: pytest.MonkeyPatch) -> None:
     async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", "y", want=True) as (x, y):
         x.gossip("a", 1, 20)
-        await x.hears("topic.ack", seq=20)
+        await x.receive("topic.ack", seq=20)
         ring = hub.router.topics.by_name["a"].ring
         asked: list[tuple[int, int]] = []
         real = ring.read_range
@@ -296,7 +296,7 @@ async def test_repairs_that_many_ask_for_at_once_are_looked_up_once(monkeypatch:
         hub.router.batch_done(2)
         await until(lambda: streamed_details(x) == streamed_details(y) == list(range(3, 10)))
         assert asked == [(3, 9)]
-        assert Numbers(hub)("swarm_repairs_total", direction="served") == 2
+        assert MetricValues(hub)("swarm_repairs_total", direction="served") == 2
 
 
 async def test_a_hundred_equal_repair_requests_within_the_jitter_are_looked_up_once(
@@ -305,10 +305,10 @@ async def test_a_hundred_equal_repair_requests_within_the_jitter_are_looked_up_o
     """Each request arrives in a batch of its own."""
     assert max(REPAIR_DELAY_RANGE) < readers.REPAIR_CACHE_TTL
     async with a_hub(**GOSSIP) as hub, a_gossip_peer(hub, "x") as x:
-        x.say("topic.swarm", {"topic": "a", "generation": 0, "joined": False, "want": True})
+        x.send("topic.swarm", {"topic": "a", "generation": 0, "joined": False, "want": True})
         await until(lambda: "a" in x.swarms and x.swarms["a"].neighbours())
         x.gossip("a", 1, 20)
-        await x.hears("topic.ack", seq=20)
+        await x.receive("topic.ack", seq=20)
         table, got, asked = hub.router.topics.lagging, dict[int, list[bytes]](), list[tuple[int, int]]()
         ring = hub.router.topics.by_name["a"].ring
         real = ring.read_range
@@ -334,8 +334,8 @@ async def test_a_hundred_equal_repair_requests_within_the_jitter_are_looked_up_o
         assert asked == [(3, 9)]
         assert len(got) == 100
         assert all(frames == got[1_000] and len(frames) == 7 for frames in got.values())
-        assert Numbers(hub)("swarm_repairs_total", direction="served") == 100
-        assert Numbers(hub)("swarm_repairs_total", direction="merged") == 99
+        assert MetricValues(hub)("swarm_repairs_total", direction="served") == 100
+        assert MetricValues(hub)("swarm_repairs_total", direction="merged") == 99
         repair_cache(table).clear()
         monkeypatch.setattr(readers, "REPAIR_CACHE_TTL", 0.0)
         for peer in range(1_000, 1_003):
@@ -351,7 +351,7 @@ async def test_a_hundred_equal_repair_requests_within_the_jitter_are_looked_up_o
 async def test_events_that_waited_behind_gaps_keep_their_sequence_numbers() -> None:
     async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", want=True) as (x,):
         x.gossip("a", 1, 1)
-        await x.hears("topic.ack", seq=1)
+        await x.receive("topic.ack", seq=1)
         swarm = hub.router.swarms.by_topic["a"]
         for first, last in ((3, 4), (6, 9)):
             run = [event(x.node_id, seq) for seq in range(first, last + 1)]
@@ -364,7 +364,7 @@ async def test_events_that_waited_behind_gaps_keep_their_sequence_numbers() -> N
 
 async def test_a_batch_with_an_unreadable_event_is_rejected_entirely() -> None:
     async with a_hub(**GOSSIP) as hub, a_peer(hub.ticket) as old, gossip_peers(hub, "x", want=True) as (x,):
-        old.say("__subscribe", {"topics": [">"]})
+        old.send("__subscribe", {"topics": [">"]})
         (handle,) = hub.router.swarms.by_topic["a"].handles.values()
         right = event(x.node_id, 3)
         wrong = [right.replace(b":3,", b":tru,", 1), right.replace(b":3,", b":%b," % (b"[" * 300 + b"]" * 300), 1)]
@@ -372,7 +372,7 @@ async def test_a_batch_with_an_unreadable_event_is_rejected_entirely() -> None:
             frames: list[Frame] = [event(x.node_id, 1), (900, bytes(32)), frame]
             hub.router.swarms.gossiped(handle.id, x.node_id, EPOCH, 1, frames)
         hub.router.batch_done(len(wrong))
-        assert Numbers(hub)("swarm_bad_batches_total", reason="contradicts") == 2
+        assert MetricValues(hub)("swarm_bad_batches_total", reason="contradicts") == 2
         x.gossip("a", 1, 1)
         await until(lambda: streamed_details(old) == [1])
 
@@ -393,11 +393,11 @@ async def test_members_are_sent_the_heads_of_an_evicted_topic() -> None:
     topics = {**GOSSIP["topics"], "most_topics": 1}
     async with a_hub(topics=topics) as hub, gossip_peers(hub, "x", "y", want=True) as (x, y):
         x.gossip("a", 1, 3)
-        await x.hears("topic.ack", seq=3)
+        await x.receive("topic.ack", seq=3)
         await until(lambda: len(hub.router.topics.by_name["a"].gossip_subscribers) == 2)
-        y.say("hub.nonsense", {})
-        await y.hears("hub.error")  # all earlier messages have arrived
+        y.send("hub.nonsense", {})
+        await y.receive("hub.error")  # all earlier messages have arrived
         y.received.clear()
-        x.say("b", 1)
-        head = await y.hears("topic.head", topic="a", author=x.node_id)
+        x.send("b", 1)
+        head = await y.receive("topic.head", topic="a", author=x.node_id)
         assert (head["seq"], head["baseline"]) == (3, False)

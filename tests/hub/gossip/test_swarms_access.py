@@ -27,7 +27,7 @@ from tests.hub.gossip.rig import (
     out_of_stream,
     streamed_details,
 )
-from tests.rig import NO_KEY, Numbers, a_hub, a_peer, until
+from tests.rig import INVALID_NODE_ID, MetricValues, a_hub, a_peer, until
 
 GOSSIP: dict[str, Any] = {"topics": {"carrier": "gossip"}}
 
@@ -44,7 +44,7 @@ async def test_a_ban_cuts_the_neighbour_and_gives_the_others_a_new_swarm() -> No
         first = x.invitations["a"]["id"]
         await until(lambda: z.node_id in x.peers and z.node_id in y.peers)
         assert hub.router.admission.ban(z.node_id)
-        assert (await z.end())[0] == CloseCode.BANNED
+        assert (await z.wait_closed())[0] == CloseCode.BANNED
         await until(lambda: z.node_id not in x.peers and z.node_id not in y.peers)
         await until(lambda: not z.swarms["a"].neighbours())
         await until(lambda: x.invitations["a"]["generation"] == y.invitations["a"]["generation"] == 2)
@@ -86,7 +86,7 @@ async def test_topics_that_the_banned_never_knew_keep_their_swarm() -> None:
         assert hub.router.swarms.cluster.generation("a") == 1
         assert hub.router.swarms.cluster.generation("new") == 2
         x.gossip("a", 1, 1)
-        await x.hears("topic.ack", seq=1)
+        await x.receive("topic.ack", seq=1)
         assert x.invitations["a"]["generation"] == 1
 
 
@@ -95,13 +95,13 @@ async def test_a_ban_accounts_for_the_known_id_of_an_ended_swarm() -> None:
         known, swarms = x.invitations["a"]["id"], hub.router.swarms
         assert z.invitations["a"]["id"] == known
         for one in (x, y, z):
-            one.say("topic.swarm", {"topic": "a", "generation": 1, "joined": False, "want": False})
+            one.send("topic.swarm", {"topic": "a", "generation": 1, "joined": False, "want": False})
         swarms.disable_gossip(swarms.by_topic["a"], "the test has it end", time.monotonic())
         await until(lambda: "a" not in swarms.by_topic)
         allow_gossip_again(swarms)
-        z.say("__unsubscribe", {"topics": ["a"]})
+        z.send("__unsubscribe", {"topics": ["a"]})
         for one in (x, y):
-            one.say("topic.swarm", {"topic": "a", "generation": 0, "joined": False, "want": True})
+            one.send("topic.swarm", {"topic": "a", "generation": 0, "joined": False, "want": True})
         await until(lambda: x.invitations["a"]["id"] == y.invitations["a"]["id"] == known)
         hub.router.admission.ban(z.node_id)
         await until(
@@ -128,9 +128,9 @@ async def test_a_spoke_that_may_not_subscribe_is_not_invited() -> None:
         gossip_peers(hub, "r", want=True, secret=secrets["r"]) as (reader,),
     ):
         writer.publish("a", 1)
-        await writer.hears("topic.ack", seq=1)
-        writer.say("topic.swarm", {"topic": "a", "generation": 0, "joined": False, "want": True})
-        assert (await writer.hears("hub.error"))["code"] == "ACCESS_DENIED"
+        await writer.receive("topic.ack", seq=1)
+        writer.send("topic.swarm", {"topic": "a", "generation": 0, "joined": False, "want": True})
+        assert (await writer.receive("hub.error"))["code"] == "ACCESS_DENIED"
         assert "a" not in writer.invitations
         await until(lambda: reader.invitations["a"]["authors"] == [writer.node_id])
         writer.publish("a", 2, 3)
@@ -151,7 +151,7 @@ async def test_gossip_from_a_spoke_that_may_not_publish_is_rejected() -> None:
             lambda: reader.invitations["a"]["authors"] == [author.node_id] == author.invitations["a"]["authors"]
         )
         reader.gossip("a", 1, 1)
-        await until(lambda: Numbers(hub)("swarm_bad_batches_total", reason="not_allowed") >= 1)
+        await until(lambda: MetricValues(hub)("swarm_bad_batches_total", reason="not_allowed") >= 1)
         author.gossip("a", 2, 3)
         await until(lambda: len(reader.events) >= 2)
         assert not [one for one in author.events if one[0] == reader.node_id]
@@ -167,7 +167,7 @@ async def test_the_swarm_outlives_the_hub_and_fills_it_again(tmp_path: Path, mon
         for one, name in ((x, "x"), (y, "y"), (gone, "gone")):
             await one.hello(hub.ticket, name=name)
             one.subscribe("a")
-            one.say("topic.swarm", {"topic": "a", "generation": 0, "joined": False, "want": True})
+            one.send("topic.swarm", {"topic": "a", "generation": 0, "joined": False, "want": True})
         for one in (x, y, gone):
             await one.until_joined(hub)
         gone.gossip("a", 1, 30)
@@ -182,23 +182,23 @@ async def test_the_swarm_outlives_the_hub_and_fills_it_again(tmp_path: Path, mon
             for one, name in ((x, "x"), (y, "y")):
                 one.ended = one.conn = None
                 await one.hello(hub.ticket, name=name)
-                one.say("topic.swarm", {"topic": "a", "generation": 1, "joined": True, "want": False})
+                one.send("topic.swarm", {"topic": "a", "generation": 1, "joined": True, "want": False})
             assert x.invitations["a"]["id"] == before
             head = {"topic": "a", "author": gone.node_id, "epoch": EPOCH, "seq": 30}
-            y.say("topic.head", head)
-            question = await y.hears("topic.repair", author=gone.node_id)
+            y.send("topic.head", head)
+            question = await y.receive("topic.repair", author=gone.node_id)
             assert (question["from"], question["to"]) == (1, 30)
             y.answer("a", gone.node_id, EPOCH, 1, 30)
-            x.say("topic.head", {"topic": "a", "epoch": EPOCH, "seq": 10, "first": 1, "acked": 0, "gossip": 10})
-            assert (await x.hears("topic.ack"))["seq"] == 0
+            x.send("topic.head", {"topic": "a", "epoch": EPOCH, "seq": 10, "first": 1, "acked": 0, "gossip": 10})
+            assert (await x.receive("topic.ack"))["seq"] == 0
             x.publish("a", *range(1, 11))
-            await x.hears("topic.ack", seq=10)
+            await x.receive("topic.ack", seq=10)
             async with a_peer(hub.ticket) as late:
                 await until(lambda: hub.router.topics.by_name["a"].published == 40)
-                late.say("__subscribe", {"topics": ["a"], "since": "start"})
+                late.send("__subscribe", {"topics": ["a"], "since": "start"})
                 await until(lambda: len(streamed_details(late)) >= 40)
                 assert sorted(streamed_details(late)) == sorted([*range(1, 31), *range(1, 11)])
-            assert Numbers(hub)("swarm_events_total", direction="out") == 0, "nobody needs it again"
+            assert MetricValues(hub)("swarm_events_total", direction="out") == 0, "nobody needs it again"
     finally:
         x.close()
         y.close()
@@ -210,15 +210,15 @@ async def test_members_are_not_asked_while_the_publisher_may_reconnect() -> None
         author = GossipPeer()
         try:
             swarm = hub.router.swarms.by_topic["a"]
-            y.say("topic.head", {"topic": "a", "author": author.node_id, "epoch": EPOCH, "seq": 30})
+            y.send("topic.head", {"topic": "a", "author": author.node_id, "epoch": EPOCH, "seq": 30})
             await until(lambda: swarm.repairs.refilling() == [(author.node_id, EPOCH)])
             await author.hello(hub.ticket, name="author")
-            author.say("topic.head", {"topic": "a", "epoch": EPOCH, "seq": 30, "first": 1, "acked": 0, "gossip": 30})
+            author.send("topic.head", {"topic": "a", "epoch": EPOCH, "seq": 30, "first": 1, "acked": 0, "gossip": 30})
             author.publish("a", *range(1, 31))
-            await author.hears("topic.ack", seq=30)
+            await author.receive("topic.ack", seq=30)
             await until(lambda: not swarm.repairs.refilling())
             assert not [message for message in y.received if message["type"] == "topic.repair"]
-            assert Numbers(hub)("swarm_sequences", verdict="complete") == 1
+            assert MetricValues(hub)("swarm_sequences", verdict="complete") == 1
         finally:
             author.close()
 
@@ -227,32 +227,32 @@ async def test_an_unsigned_member_report_is_not_trusted(monkeypatch: pytest.Monk
     monkeypatch.setattr(directory, "RECONNECT_GRACE", 0.0)
     async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", "y", want=True) as (x, y):
         x.gossip("a", 1, 3)
-        await x.hears("topic.ack", seq=3)
-        y.say("topic.head", {"topic": "a", "author": "f" * 64, "epoch": EPOCH, "seq": 2**50})
-        assert (await y.hears("topic.repair"))["to"] == 4_096
-        y.say("topic.lost", {"topic": "a", "author": "f" * 64, "epoch": EPOCH, "from": 1, "to": 2**50})
-        y.say("topic.lost", {"topic": "a", "author": x.node_id, "epoch": EPOCH, "from": 4, "to": 9})
-        y.say("topic.batch", {"topic": "a", "data": "bm9uc2Vuc2U="})
-        assert (await y.hears("hub.error"))["message"].startswith("topic.batch: malformed")
+        await x.receive("topic.ack", seq=3)
+        y.send("topic.head", {"topic": "a", "author": "f" * 64, "epoch": EPOCH, "seq": 2**50})
+        assert (await y.receive("topic.repair"))["to"] == 4_096
+        y.send("topic.lost", {"topic": "a", "author": "f" * 64, "epoch": EPOCH, "from": 1, "to": 2**50})
+        y.send("topic.lost", {"topic": "a", "author": x.node_id, "epoch": EPOCH, "from": 4, "to": 9})
+        y.send("topic.batch", {"topic": "a", "data": "bm9uc2Vuc2U="})
+        assert (await y.receive("hub.error"))["message"].startswith("topic.batch: malformed")
         x.gossip("a", 4, 5)
-        await x.hears("topic.ack", seq=5)
-        assert Numbers(hub)("swarm_sequences", verdict="lost") == 0
+        await x.receive("topic.ack", seq=5)
+        assert MetricValues(hub)("swarm_sequences", verdict="lost") == 0
         assert {author for author, _, _ in hub.router.topics.by_name["a"].ring.heads()} == {x.node_id}
 
 
 async def test_a_members_loss_report_is_ignored_while_the_publisher_is_connected() -> None:
     async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", "y", want=True) as (x, y):
         x.gossip("a", 1, 5)
-        await x.hears("topic.ack", seq=5)
+        await x.receive("topic.ack", seq=5)
         x.gossip("a", 8, 10)
-        hole = await x.hears("topic.repair")
-        y.say("topic.lost", hole)
-        y.say("topic.pause", {"topics": ["b"]})
-        y.say("call.requested", {"requestId": "1", "operationId": "hub.topics", "input": None})
-        await y.hears("call.responded")
+        hole = await x.receive("topic.repair")
+        y.send("topic.lost", hole)
+        y.send("topic.pause", {"topics": ["b"]})
+        y.send("call.requested", {"requestId": "1", "operationId": "hub.topics", "input": None})
+        await y.receive("call.responded")
         x.publish("a", 6, 7)
-        await x.hears("topic.ack", seq=10)
-        assert Numbers(hub)("swarm_sequences", verdict="repaired") == 1
+        await x.receive("topic.ack", seq=10)
+        assert MetricValues(hub)("swarm_sequences", verdict="repaired") == 1
 
 
 async def test_a_members_loss_report_counts_once_the_publisher_is_presumed_gone(
@@ -261,18 +261,18 @@ async def test_a_members_loss_report_counts_once_the_publisher_is_presumed_gone(
     async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "y", want=True) as (y,):
         async with gossip_peers(hub, "x") as (x,):
             x.gossip("a", 1, 5)
-            await x.hears("topic.ack", seq=5)
+            await x.receive("topic.ack", seq=5)
             x.gossip("a", 8, 10)
-            await x.hears("topic.repair")
-        hole = await y.hears("topic.repair")
-        y.say("topic.lost", hole)
-        y.say("call.requested", {"requestId": "1", "operationId": "hub.topics", "input": None})
-        await y.hears("call.responded")
-        assert Numbers(hub)("swarm_sequences", verdict="lost") == 0, "it may come back, and has it"
+            await x.receive("topic.repair")
+        hole = await y.receive("topic.repair")
+        y.send("topic.lost", hole)
+        y.send("call.requested", {"requestId": "1", "operationId": "hub.topics", "input": None})
+        await y.receive("call.responded")
+        assert MetricValues(hub)("swarm_sequences", verdict="lost") == 0, "it may come back, and has it"
         monkeypatch.setattr(directory, "DISCONNECT_GRACE", 0.0)
         hub.router.swarms.members.peers.tick(time.monotonic() + peers.DISCONNECT_GRACE)
-        y.say("topic.lost", hole)
-        await until(lambda: Numbers(hub)("swarm_sequences", verdict="lost") == 1)
+        y.send("topic.lost", hole)
+        await until(lambda: MetricValues(hub)("swarm_sequences", verdict="lost") == 1)
 
 
 async def test_unrequested_batches_are_ignored() -> None:
@@ -283,9 +283,9 @@ async def test_unrequested_batches_are_ignored() -> None:
         await until(lambda: swarm.batches(lone.node_id, EPOCH, 1, 1))
         (data,) = swarm.batches(lone.node_id, EPOCH, 1, 1)
         async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "y", want=True) as (y,):
-            y.say("topic.batch", {"topic": "a", "data": base64.b64encode(data).decode()})
+            y.send("topic.batch", {"topic": "a", "data": base64.b64encode(data).decode()})
             y.gossip("a", 1, 1)
-            await y.hears("topic.ack", seq=1)
+            await y.receive("topic.ack", seq=1)
             assert {author for author, _, _ in hub.router.topics.by_name["a"].ring.heads()} == {y.node_id}
     finally:
         lone.close()
@@ -299,8 +299,8 @@ async def test_in_flight_events_of_a_banned_publisher_are_rejected() -> None:
         hub.router.swarms.gossiped(handle.id, banned, EPOCH, 1, [event(banned, 1)])
         hub.router.swarms.headed(handle.id, banned, EPOCH, 5)
         y.gossip("a", 1, 1)
-        await y.hears("topic.ack", seq=1)
-        assert Numbers(hub)("swarm_sequences") == 1
+        await y.receive("topic.ack", seq=1)
+        assert MetricValues(hub)("swarm_sequences") == 1
 
 
 def test_a_cluster_keeps_its_secret_and_its_generations(tmp_path: Path) -> None:
@@ -324,7 +324,7 @@ def test_a_cluster_keeps_its_secret_and_its_generations(tmp_path: Path) -> None:
     [
         *("", "[]", '{"base": 0, "kept": {}}', '{"base": 1, "kept": {"a": "x"}}'),
         f'{{"base": {2**64 - 1}, "kept": {{}}}}',
-        f'{{"base": 1, "kept": {{}}, "hubs": [{{"id": "{NO_KEY}"}}]}}',
+        f'{{"base": 1, "kept": {{}}, "hubs": [{{"id": "{INVALID_NODE_ID}"}}]}}',
     ],
 )
 def test_generations_that_cannot_be_read_are_not_forgotten(tmp_path: Path, content: str) -> None:

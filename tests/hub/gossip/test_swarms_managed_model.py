@@ -38,7 +38,7 @@ def step(fleet: Fleet, rng: Random) -> None:
                 conn, "topic.repair", topic="a", author=node(PUBLISHER), epoch=EPOCH, **{"from": 1, "to": 60}
             )
         case 8 if PASSING in fleet.endpoint.live:
-            fleet.endpoint.gone(PASSING)
+            fleet.endpoint.disconnect(PASSING)
             fleet.router.closed(PASSING, None, "gone", True)
         case 8:
             fleet.connect(PASSING, GOSSIP, MANAGED_GOSSIP)

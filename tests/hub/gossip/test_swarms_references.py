@@ -8,7 +8,7 @@ from broker import _gossip_ext as ext
 from broker.protocol.wire import CloseCode
 from tests.hub.gossip.rig import EPOCH, GossipPeer, event, gossip_peers, mark_requested, streamed_details
 from tests.hub.gossip.test_swarms_access import GOSSIP
-from tests.rig import Numbers, a_hub, until
+from tests.rig import MetricValues, a_hub, until
 from tests.spoke.gossip.rig import TOPIC, inject_frame, link_of, reading, swarm_of, swarms_of
 
 LARGE = "x" * 40_000
@@ -23,15 +23,15 @@ async def test_a_hub_accepts_only_the_event_that_matches_its_reference() -> None
     async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", "y", want=True) as (x, y):
         await named(x)
         await until(lambda: hub.router.swarms.by_topic["a"].references.known)
-        x.raw(event(x.node_id, 1, "y" * 40_000), lane=ext.TOPICS)
-        complaint = await x.hears("hub.error", code="VALIDATION_ERROR")
+        x.send_frames(event(x.node_id, 1, "y" * 40_000), lane=ext.TOPICS)
+        complaint = await x.receive("hub.error", code="VALIDATION_ERROR")
         assert complaint["message"] == "event 1 does not match the size and hash in its publisher's signed batch"
-        assert (await x.hears("topic.repair"))["from"] == 1, "it is asked for again"
+        assert (await x.receive("topic.repair"))["from"] == 1, "it is asked for again"
         assert not hub.router.topics.by_name["a"].ring.heads()
-        assert Numbers(hub)("swarm_mismatched_total") == 1
-        x.raw(event(x.node_id, 1, LARGE), lane=ext.TOPICS)
-        await x.hears("topic.ack", seq=1)
-        y.say("topic.repair", {"topic": "a", "author": x.node_id, "epoch": EPOCH, "from": 1, "to": 1})
+        assert MetricValues(hub)("swarm_mismatched_total") == 1
+        x.send_frames(event(x.node_id, 1, LARGE), lane=ext.TOPICS)
+        await x.receive("topic.ack", seq=1)
+        y.send("topic.repair", {"topic": "a", "author": x.node_id, "epoch": EPOCH, "from": 1, "to": 1})
         await until(lambda: streamed_details(y))
         assert streamed_details(y) == [LARGE], "only the event that matches its reference"
 
@@ -45,7 +45,7 @@ async def test_a_spoke_accepts_only_the_event_that_matches_its_reference() -> No
         inject_frame(b, wrong)
         assert b.gossip_counts()["mismatched"] == 1
         assert (rb.details, rb.events.verdict) == ([], "pending"), "it is still a gap"
-        x.raw(right, lane=ext.TOPICS)
+        x.send_frames(right, lane=ext.TOPICS)
         await until(lambda: rb.details)
         assert rb.details == [LARGE]
         assert rb.events.verdict in ("complete", "repaired(1)"), "by whether it had been asked for"
@@ -54,23 +54,23 @@ async def test_a_spoke_accepts_only_the_event_that_matches_its_reference() -> No
 async def test_a_batch_may_arrive_in_chunks_up_to_a_limit() -> None:
     async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", "y", want=True) as (x, y):
         x.gossip("a", 1, 3)
-        await x.hears("topic.ack", seq=3)
+        await x.receive("topic.ack", seq=3)
         await until(lambda: y.swarms["a"].batches(x.node_id, EPOCH, 1, 3))
         (data, *_) = y.swarms["a"].batches(x.node_id, EPOCH, 1, 3)
         text = base64.b64encode(data).decode()
         swarm = hub.router.swarms.by_topic["a"]
         mark_requested(swarm, x.node_id)
-        before = Numbers(hub)("published_total", topic="a", carrier="gossip")
+        before = MetricValues(hub)("published_total", topic="a", carrier="gossip")
         duplicates = swarm.state.counters.duplicates
-        y.say("topic.batch", {"topic": "a", "data": text[:99], "more": True})
-        y.say("topic.batch", {"topic": "a", "data": text[99:200], "more": True})
-        y.say("topic.batch", {"topic": "a", "data": text[200:]})
-        y.say("topic.batch", {"topic": "a", "data": text[200:]})
-        assert (await y.hears("hub.error"))["message"].startswith("topic.batch: "), "the second is half of one"
+        y.send("topic.batch", {"topic": "a", "data": text[:99], "more": True})
+        y.send("topic.batch", {"topic": "a", "data": text[99:200], "more": True})
+        y.send("topic.batch", {"topic": "a", "data": text[200:]})
+        y.send("topic.batch", {"topic": "a", "data": text[200:]})
+        assert (await y.receive("hub.error"))["message"].startswith("topic.batch: "), "the second is half of one"
         assert swarm.state.counters.duplicates >= duplicates
-        assert Numbers(hub)("published_total", topic="a", carrier="gossip") == before
+        assert MetricValues(hub)("published_total", topic="a", carrier="gossip") == before
         for _ in range(4):
-            y.say("topic.batch", {"topic": "a", "data": "A" * 30_000, "more": True})
+            y.send("topic.batch", {"topic": "a", "data": "A" * 30_000, "more": True})
         await until(lambda: y.ended is not None)
         assert y.ended is not None
         assert y.ended[0] == CloseCode.BAD_MESSAGE

@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from broker import connect, keys
-from tests.rig import PATIENCE, a_hub, a_peer, details, take, until
+from tests.rig import TIMEOUT, a_hub, a_peer, details, take, until
 
 NO_GOSSIP = {"gossip": {"enabled": False}}
 
@@ -18,7 +18,7 @@ async def joined(first, tmp_path, **config):
     async with a_hub(data=tmp_path / "second", join=invite["ticket"], **config) as second:
         if first.config.gossip.enabled and second.config.gossip.enabled:
             await until(
-                lambda: all(any(one.hello_received for one in h.router.sessions.hubs()) for h in (first, second))
+                lambda: all(any(one.registration_sent for one in h.router.sessions.hubs()) for h in (first, second))
             )
         yield second
 
@@ -32,7 +32,7 @@ async def publish(hub, *topics):
 
 async def verdict(hub, pattern, **options):
     async with connect(hub.ticket) as spoke, spoke.subscribe(pattern, **options) as events:
-        return await events.settle(PATIENCE)
+        return await events.settle(TIMEOUT)
 
 
 @pytest.fixture
@@ -51,7 +51,7 @@ async def test_hubs_that_cannot_gossip_with_each_other_say_unknown(tmp_path, cap
         connect(first.ticket) as spoke,
         spoke.subscribe("orders.>") as early,
     ):
-        assert await early.settle(PATIENCE) == "complete"
+        assert await early.settle(TIMEOUT) == "complete"
         async with joined(first, tmp_path, **configs[1]) as second:
             await publish(second, "orders.1")
             await until(lambda: early.verdict == "unknown")
@@ -70,12 +70,12 @@ async def test_a_topic_beyond_the_swarm_limit_is_unknown_at_the_other_hub_only(t
         spoke.subscribe("shared") as shared,
         spoke.subscribe("late.>") as late,
     ):
-        assert await late.settle(PATIENCE) == "complete"
+        assert await late.settle(TIMEOUT) == "complete"
         await publish(first, "shared", "late.1")
         await until(lambda: late.verdict == "unknown")
         assert "swarm" in late.why
         assert details(await take(shared, 1)) == ["shared"]
-        assert (await shared.settle(PATIENCE) != "unknown", shared.why) == (True, "")
+        assert (await shared.settle(TIMEOUT) != "unknown", shared.why) == (True, "")
         assert [await verdict(second, one) for one in ("late.1", ">", "late.2")] == ["unknown", "unknown", "complete"]
         assert await verdict(first, "late.>", since="start") == "complete"
         assert "events of late.1 do not reach the other hubs" in caplog.text
@@ -98,7 +98,7 @@ async def test_a_hub_that_cannot_join_a_swarm_says_unknown_until_it_has_joined(t
         with monkeypatch.context() as patch:
             patch.setattr(second.router.swarms, "open", lambda *_, **__: None)  # as at the limit
             async with connect(second.ticket) as spoke, spoke.subscribe("late.*") as events:
-                assert await events.settle(PATIENCE) == "complete"
+                assert await events.settle(TIMEOUT) == "complete"
                 await publish(first, "late.1")
                 await until(lambda: events.verdict == "unknown")
             assert await verdict(first, "late.*") == "complete"
@@ -117,7 +117,7 @@ async def test_beyond_the_bound_all_topics_count_as_missing(tmp_path, monkeypatc
         connect(second.ticket) as spoke,
         spoke.subscribe("other") as events,
     ):
-        assert await events.settle(PATIENCE) == "complete"
+        assert await events.settle(TIMEOUT) == "complete"
         await publish(first, "shared", "late.1", "late.2")
         await until(lambda: events.verdict == "unknown")
 
@@ -125,7 +125,7 @@ async def test_beyond_the_bound_all_topics_count_as_missing(tmp_path, monkeypatc
 async def test_a_single_hub_stays_complete_and_takes_no_report_from_a_spoke(one_swarm):
     for config in (NO_GOSSIP, {"topics": {"carrier": "gossip"}}):
         async with a_hub(**config) as hub, a_peer(hub.ticket) as peer:
-            peer.say("hub.unshared", {"topics": ["b"]})
-            await peer.hears("hub.error", code="ACCESS_DENIED")
+            peer.send("hub.unshared", {"topics": ["b"]})
+            await peer.receive("hub.error", code="ACCESS_DENIED")
             await publish(hub, "a", "b")
             assert await verdict(hub, ">", since="start") == "complete"

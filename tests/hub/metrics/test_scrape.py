@@ -20,7 +20,7 @@ from prometheus_client.openmetrics.parser import text_string_to_metric_families
 from broker.cli.spoke_http import spoke_http
 from broker.monitoring.calls import CallStats
 from broker.monitoring.extension import socket_counts
-from tests.rig import PATIENCE, Numbers, a_hub, a_peer, serving, spokes, until
+from tests.rig import TIMEOUT, MetricValues, a_hub, a_peer, serving, spokes, until
 from tests.testbed.testbed import free_port
 
 OPENMETRICS = "application/openmetrics-text;version=1.0.0,text/plain;version=0.0.4;q=0.5"
@@ -149,15 +149,15 @@ async def test_series_do_not_grow_with_what_spokes_invent() -> None:
                 a_peer(hub.ticket, name="asks") as asks,
             ):
                 for name in names:
-                    asks.say(name, {})  # a topic
-                    asks.say("call.requested", {"requestId": name, "operationId": name, "input": None})
-                    leg = await answers.hears("call.requested", operationId=name)
+                    asks.send(name, {})  # a topic
+                    asks.send("call.requested", {"requestId": name, "operationId": name, "input": None})
+                    leg = await answers.receive("call.requested", operationId=name)
                     error = {"requestId": leg["requestId"], "code": f"CODE_{name}", "message": ""}
-                    answers.say("call.error", error)
-                    await asks.hears("call.error", requestId=name)
+                    answers.send("call.error", error)
+                    await asks.receive("call.error", requestId=name)
                     unknown = {"requestId": "x", "operationId": f"nobody.{name}", "input": None}
-                    asks.say("call.requested", unknown)
-                    await asks.hears("call.error", requestId="x")
+                    asks.send("call.requested", unknown)
+                    await asks.receive("call.error", requestId="x")
             await until(lambda: not hub.router.sessions)
             assert hub.http_address is not None
             return await families(hub.http_address)
@@ -168,7 +168,7 @@ async def test_series_do_not_grow_with_what_spokes_invent() -> None:
         topics = {sample.labels["topic"] for sample in many["broker_events_published"].samples}
         assert len(topics) == 6
         assert "other" in topics
-        assert Numbers(hub)("events_published_total") == 200
+        assert MetricValues(hub)("events_published_total") == 200
         operations = {sample.labels["operation"] for sample in many["broker_call_seconds"].samples}
         assert len(operations) == 6
 
@@ -176,10 +176,10 @@ async def test_series_do_not_grow_with_what_spokes_invent() -> None:
 async def test_the_request_id_is_an_exemplar_of_call_latency() -> None:
     async with a_hub(http="127.0.0.1:0") as hub, a_peer(hub.ticket) as peer:
         assert hub.http_address is not None
-        peer.say("call.requested", {"requestId": "trace-7f", "operationId": "hub.spokes", "input": None})
-        await peer.hears("call.responded", requestId="trace-7f")
-        peer.say("call.requested", {"requestId": "trace-80", "operationId": "nobody.has", "input": None})
-        await peer.hears("call.error", requestId="trace-80")
+        peer.send("call.requested", {"requestId": "trace-7f", "operationId": "hub.spokes", "input": None})
+        await peer.receive("call.responded", requestId="trace-7f")
+        peer.send("call.requested", {"requestId": "trace-80", "operationId": "nobody.has", "input": None})
+        await peer.receive("call.error", requestId="trace-80")
         exposed = {
             sample.labels["operation"]: (sample.exemplar.labels, sample.exemplar.value <= float(sample.labels["le"]))
             for sample in (await families(hub.http_address))["broker_call_seconds"].samples
@@ -247,10 +247,10 @@ async def prometheus(folder: Path, target: str) -> AsyncIterator[str]:
 async def test_prometheus_stores_the_exemplars(tmp_path: Path) -> None:
     async with a_hub(http="127.0.0.1:0") as hub, a_peer(hub.ticket) as peer, aiohttp.ClientSession() as session:
         assert hub.http_address is not None
-        peer.say("call.requested", {"requestId": "trace-7f", "operationId": "hub.spokes", "input": None})
-        await peer.hears("call.responded", requestId="trace-7f")
+        peer.send("call.requested", {"requestId": "trace-7f", "operationId": "hub.spokes", "input": None})
+        await peer.receive("call.responded", requestId="trace-7f")
         query = urllib.parse.urlencode({"query": "broker_call_seconds_bucket", "start": 0, "end": 9e9})
-        async with prometheus(tmp_path, hub.http_address) as api, asyncio.timeout(PATIENCE):
+        async with prometheus(tmp_path, hub.http_address) as api, asyncio.timeout(TIMEOUT):
             stored: list[dict[str, Any]] = []
             while not stored:
                 await asyncio.sleep(0.1)

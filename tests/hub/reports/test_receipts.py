@@ -12,7 +12,7 @@ from broker import Published, connect
 from broker import _gossip_ext as ext
 from broker.errors import AccessDenied, ValidationFailed
 from broker.protocol.reports.message import REPORTS
-from tests.rig import FAST, PATIENCE, Numbers, a_hub, a_peer, cut, spokes, take, until
+from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, a_peer, cut, spokes, take, until
 
 TOPIC = "fleet.config"
 
@@ -28,21 +28,21 @@ async def subscribed(stack, spoke, pattern=TOPIC, **options):
 
 
 async def eventually(spoke, event, wanted, last=None):
-    async with asyncio.timeout(PATIENCE):
+    async with asyncio.timeout(TIMEOUT):
         while statuses(receipts := await spoke.receipts(TOPIC, event, last)) != wanted:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
     return receipts
 
 
 async def raw_subscriber(peer, pattern=TOPIC, capabilities=(REPORTS,)):
-    peer.say("hub.register", {"name": "raw", "capabilities": list(capabilities)})
-    peer.say("__subscribe", {"topics": [pattern]})
+    peer.send("hub.register", {"name": "raw", "capabilities": list(capabilities)})
+    peer.send("__subscribe", {"topics": [pattern]})
     await barrier(peer)
 
 
 async def barrier(peer):
-    peer.say("hub.ping", {})
-    await peer.hears("hub.pong")
+    peer.send("hub.ping", {})
+    await peer.receive("hub.pong")
 
 
 def row(author, event, topic=TOPIC, counts=(0,) * 7, latency=()):
@@ -55,7 +55,7 @@ async def test_waiting_ends_when_all_have_the_event(carrier):
         await subscribed(stack, a, carrier=carrier)
         await subscribed(stack, b, "fleet.*")
         event = await pub.publish(TOPIC, 1, carrier=carrier)
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             receipts = await pub.receipts(TOPIC, event, timeout=3600)
         assert statuses(receipts) == {"a": "received", "b": "received"}
         assert receipts.complete
@@ -113,8 +113,8 @@ async def test_an_event_that_is_dropped_or_may_still_be_is_not_received():
             await take(events, 4)
             await eventually(pub, published[6], {"slow": "received"}, published[9])
             assert statuses(await pub.receipts(TOPIC, published[0], published[9])) == {"slow": "missed"}
-        assert Numbers(hub)("subscriber_dropped_events_total", topic=TOPIC) == 6
-        assert Numbers(hub)("subscriber_lost_events_total") == 0
+        assert MetricValues(hub)("subscriber_dropped_events_total", topic=TOPIC) == 6
+        assert MetricValues(hub)("subscriber_lost_events_total") == 0
         assert {row["name"]: row["dropped"] for row in await pub.call("hub.spokes")} == {"pub": 0, "slow": 6}
 
 
@@ -126,8 +126,8 @@ async def test_an_event_that_has_left_the_hub_is_missed(since, lost):
         async with a.subscribe(TOPIC, since=since):
             await eventually(pub, published[-1], {"a": "received"})
             assert statuses(await pub.receipts(TOPIC, published[0])) == {"a": "missed"}
-            assert Numbers(hub)("subscriber_lost_events_total", topic=TOPIC) == lost
-            assert Numbers(hub)("delivery_seconds_count") == 0, "history has no latency"
+            assert MetricValues(hub)("subscriber_lost_events_total", topic=TOPIC) == lost
+            assert MetricValues(hub)("delivery_seconds_count") == 0, "history has no latency"
 
 
 @pytest.mark.parametrize("unsubscribes", [True, False])
@@ -147,7 +147,7 @@ async def test_a_subscriber_reports_before_it_leaves(unsubscribes):
 async def test_a_subscriber_that_sends_no_reports_is_listed_and_not_waited_for():
     async with a_hub() as hub, spokes(hub.ticket, "pub") as (pub,), a_peer(hub.ticket) as peer:
         await raw_subscriber(peer, capabilities=())
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             receipts = await pub.receipts(TOPIC, await pub.publish(TOPIC, 1), timeout=3600)
         assert (statuses(receipts), receipts.complete) == ({"raw": "unreported"}, False)
 
@@ -156,10 +156,10 @@ async def test_a_reconnect_keeps_the_receipt_and_counts_nothing_twice():
     async with a_hub() as hub, spokes(hub.ticket, "pub", "a") as (pub, a), a.subscribe(TOPIC) as events:
         await events.settle()
         first = await pub.publish(TOPIC, 1)
-        assert await pub.receipts(TOPIC, first, timeout=PATIENCE)
+        assert await pub.receipts(TOPIC, first, timeout=TIMEOUT)
         cut(hub, "a")
-        assert await pub.receipts(TOPIC, first, await pub.publish(TOPIC, 2), timeout=PATIENCE)
-        assert Numbers(hub)("subscriber_received_events_total") == 2
+        assert await pub.receipts(TOPIC, first, await pub.publish(TOPIC, 2), timeout=TIMEOUT)
+        assert MetricValues(hub)("subscriber_received_events_total") == 2
 
 
 @pytest.mark.parametrize("roster", ["final", "crashed", "damaged", "missing"])
@@ -170,7 +170,7 @@ async def test_a_restarted_hub_learns_positions_again_and_says_if_its_list_is_pa
             pub, a = await stack.enter_async_context(spokes(hub.ticket, "pub", "a"))
             await subscribed(stack, a)
             event = await pub.publish(TOPIC, 1)
-            assert await pub.receipts(TOPIC, event, timeout=PATIENCE)
+            assert await pub.receipts(TOPIC, event, timeout=TIMEOUT)
             await until(lambda: file.exists() and a.node_id in file.read_text())
             before_the_stop = file.read_text()
         if roster == "missing":
@@ -240,7 +240,7 @@ async def test_only_administrators_and_publishers_of_the_topic_read_receipts():
         ]
         await subscribed(stack, reader)
         event = await writer.publish(TOPIC, 1)
-        assert await writer.receipts(TOPIC, event, timeout=PATIENCE)
+        assert await writer.receipts(TOPIC, event, timeout=TIMEOUT)
         query = {"topic": TOPIC, "author": writer.node_id, **event._asdict()}
         assert (await admin.call("hub.receipts", query))["counts"] == {"received": 1}
         with pytest.raises(AccessDenied, match="may publish"):
@@ -256,7 +256,7 @@ async def test_receipts_come_in_pages():
         for spoke in fleet:
             await subscribed(stack, spoke)
         event = await pub.publish(TOPIC, 1)
-        assert statuses(await pub.receipts(TOPIC, event, timeout=PATIENCE)) == dict.fromkeys(names, "received")
+        assert statuses(await pub.receipts(TOPIC, event, timeout=TIMEOUT)) == dict.fromkeys(names, "received")
         assert (await pub.call("hub.receipts", {"topic": TOPIC, **event._asdict()}))["next"] is not None
 
 
@@ -277,10 +277,10 @@ async def test_a_report_counts_only_for_topics_that_its_sender_subscribes_to():
         event = await pub.publish(TOPIC, 1)
         await pub.flush()
         await raw_subscriber(peer, "another.topic")
-        peer.say("topic.report", {"clock": 0, "sequences": [row(pub.node_id, event, counts=(1,) * 7)]})
+        peer.send("topic.report", {"clock": 0, "sequences": [row(pub.node_id, event, counts=(1,) * 7)]})
         await raw_subscriber(peer)
         assert statuses(await pub.receipts(TOPIC, event)) == {"raw": "behind"}
-        assert Numbers(hub)("subscriber_received_events_total") == 0
+        assert MetricValues(hub)("subscriber_received_events_total") == 0
 
 
 async def test_a_false_report_changes_its_own_receipt_and_no_more_than_the_topic_has_carried():
@@ -293,10 +293,10 @@ async def test_a_false_report_changes_its_own_receipt_and_no_more_than_the_topic
             huge = {"counts": (10**12,) * 7, "latency": (10**12,)}
             rows = [row(pub.node_id, event, **huge), row(pub.node_id, event, "made.up", **huge)]
             for _ in range(3):
-                peer.say("topic.report", {"clock": 0, "sequences": rows})
+                peer.send("topic.report", {"clock": 0, "sequences": rows})
             await barrier(peer)
             assert statuses(await pub.receipts(TOPIC, event)) == {"raw": "received", "a": "behind"}
-        numbers = Numbers(hub)
+        numbers = MetricValues(hub)
         assert numbers("events_delivered_total", carrier="gossip") == numbers("subscriber_lost_events_total") == 1
         assert numbers("subscriber_received_bytes_total", carrier="gossip") == numbers("topic_published_bytes_total")
         assert numbers("delivery_seconds_sum") <= 120
@@ -308,19 +308,19 @@ async def report_early(pub, peer, events):
     event = await pub.publish(TOPIC, 1)
     await pub.flush()
     early = row(pub.node_id, event, counts=(0, 0, events, 0, 0, 0, 0), latency=(5,))
-    peer.say("topic.report", {"clock": 0, "sequences": [early]})
+    peer.send("topic.report", {"clock": 0, "sequences": [early]})
     await barrier(peer)
 
 
 async def test_events_reported_before_the_hub_has_them_count_when_they_arrive():
     async with a_hub() as hub, spokes(hub.ticket, "pub") as (pub,), a_peer(hub.ticket) as peer:
         await report_early(pub, peer, 3)
-        assert Numbers(hub)("subscriber_received_events_total") == 1
+        assert MetricValues(hub)("subscriber_received_events_total") == 1
         for published, expected in ((1, 2), (5, 3)):
             for _ in range(published):
                 await pub.publish(TOPIC, 1)
-            await until(lambda expected=expected: Numbers(hub)("subscriber_received_events_total") == expected)
-            assert Numbers(hub)("delivery_seconds_count") == expected
+            await until(lambda expected=expected: MetricValues(hub)("subscriber_received_events_total") == expected)
+            assert MetricValues(hub)("delivery_seconds_count") == expected
 
 
 async def test_a_false_report_stops_growing_with_the_topic(monkeypatch):
@@ -337,15 +337,15 @@ async def test_a_false_report_stops_growing_with_the_topic(monkeypatch):
         await report_early(pub, true, 6)  # its growth shows that the hub has looked at early reports again
         for _ in range(4):
             await pub.publish(TOPIC, 1)
-        await until(lambda: Numbers(hub)("subscriber_received_events_total") >= 1 + 6)
-        assert Numbers(hub)("subscriber_received_events_total") == 1 + 6
+        await until(lambda: MetricValues(hub)("subscriber_received_events_total") >= 1 + 6)
+        assert MetricValues(hub)("subscriber_received_events_total") == 1 + 6
 
 
 async def test_reports_over_the_rate_are_ignored_and_a_malformed_one_ends_the_connection():
     async with a_hub() as hub, a_peer(hub.ticket) as peer, a_peer(hub.ticket) as other:
         for _ in range(30):
-            peer.say("topic.report", {"clock": 0, "sequences": [row("a", Published("e", 1))] * 512})
+            peer.send("topic.report", {"clock": 0, "sequences": [row("a", Published("e", 1))] * 512})
         await barrier(peer)
-        assert Numbers(hub)("limited_total", limit="reports") > 0
-        other.say("topic.report", {"clock": 0, "sequences": [["t"]]})
-        assert (await other.end())[0] == 24
+        assert MetricValues(hub)("limited_total", limit="reports") > 0
+        other.send("topic.report", {"clock": 0, "sequences": [["t"]]})
+        assert (await other.wait_closed())[0] == 24

@@ -14,7 +14,7 @@ from broker.hub.console.health import Health
 from broker.hub.reports import savings
 from broker.runtime.clock import SystemClock
 from tests.hub.cluster.test_cluster import two_hubs
-from tests.rig import FAST, PATIENCE, Numbers, a_hub, spokes, take, until
+from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, spokes, take, until
 
 TOPIC = "news"
 
@@ -27,7 +27,7 @@ async def subscribed(stack, spoke, **options):
 
 async def broadcast(spoke, count, **options):
     published = [await spoke.publish(TOPIC, {"n": "x" * 200}, **options) for _ in range(count)]
-    assert await spoke.receipts(TOPIC, published[0], published[-1], timeout=PATIENCE)
+    assert await spoke.receipts(TOPIC, published[0], published[-1], timeout=TIMEOUT)
 
 
 async def test_deliveries_by_gossip_and_by_stream_are_each_counted_once():
@@ -38,9 +38,9 @@ async def test_deliveries_by_gossip_and_by_stream_are_each_counted_once():
         for member in members:
             await subscribed(stack, member, carrier="gossip")
         await subscribed(stack, members[0])  # a second subscription of one spoke is no second delivery
-        await until(lambda: Numbers(hub)("topic_subscribers", topic=TOPIC, carrier="gossip") == 3)
+        await until(lambda: MetricValues(hub)("topic_subscribers", topic=TOPIC, carrier="gossip") == 3)
         await broadcast(pub, 100, carrier="gossip")
-        numbers = Numbers(hub)
+        numbers = MetricValues(hub)
         assert numbers("events_delivered_total", topic=TOPIC) == 400
         assert numbers("subscriber_received_events_total", topic=TOPIC) == numbers("delivery_seconds_count") == 400
         by_gossip = numbers("subscriber_received_events_total", carrier="gossip")
@@ -49,7 +49,7 @@ async def test_deliveries_by_gossip_and_by_stream_are_each_counted_once():
         assert numbers("subscriber_received_bytes_total", carrier="gossip") == pytest.approx(by_gossip * mean, rel=0.01)
         assert numbers("subscriber_received_bytes_total") == pytest.approx(400 * mean, rel=0.01)
         assert numbers("topic_subscribers", topic=TOPIC, carrier="stream") == 1
-        await until(lambda: Numbers(hub)("topic_gossip_sent_bytes_total", topic=TOPIC) > 0)
+        await until(lambda: MetricValues(hub)("topic_gossip_sent_bytes_total", topic=TOPIC) > 0)
         (topic,) = await pub.call("hub.topics")
         assert (topic["subscribers"], topic["by_gossip"]) == (4, 3)
         carriers = {row["name"]: row["carrier"] for row in await pub.call("hub.spokes") if row["name"] != "pub"}
@@ -70,10 +70,10 @@ async def test_latency_is_corrected_for_the_clocks_of_publisher_and_subscriber()
         for spoke in (pub, sub):
             spoke.start(hub.ticket)
             stack.push_async_callback(spoke.close)
-            await spoke.wait_connected(PATIENCE)
+            await spoke.wait_connected(TIMEOUT)
         await subscribed(stack, sub)
         await broadcast(pub, 10)
-        assert Numbers(hub)("delivery_seconds_bucket", le="10.0") == 10
+        assert MetricValues(hub)("delivery_seconds_bucket", le="10.0") == 10
 
 
 async def test_a_spoke_over_websocket_reports():
@@ -81,7 +81,7 @@ async def test_a_spoke_over_websocket_reports():
         (pub,) = await stack.enter_async_context(spokes(hub.ticket, "pub"))
         await subscribed(stack, await stack.enter_async_context(connect(f"ws://{hub.http_address}/ws")))
         await broadcast(pub, 5)
-        assert Numbers(hub)("subscriber_received_events_total", topic=TOPIC, carrier="stream") == 5
+        assert MetricValues(hub)("subscriber_received_events_total", topic=TOPIC, carrier="stream") == 5
 
 
 async def test_topics_beyond_the_label_limit_share_a_label():
@@ -91,7 +91,7 @@ async def test_topics_beyond_the_label_limit_share_a_label():
         async with AsyncExitStack() as stack:
             await subscribed(stack, a)
             await broadcast(pub, 3)
-            numbers = Numbers(hub)
+            numbers = MetricValues(hub)
     assert numbers("subscriber_received_events_total", topic="other") == 3
     assert numbers("topic_subscribers", topic="other") == 1
 
@@ -103,11 +103,11 @@ async def test_a_cluster_counts_each_event_once_and_its_receipts_are_partial(tmp
             for number in range(100):
                 event = await pub.publish(TOPIC, number)
             await take(events, 100)
-            await until(lambda: sum(Numbers(hub)("events_published_total") for hub in hubs) == 200)
-            await until(lambda: sum(Numbers(hub)("subscriber_received_events_total") for hub in hubs) == 100)
-            assert [Numbers(hub)("topic_subscribers") for hub in hubs] == [0, 1]
-        assert [Numbers(hub)("events_originated_total") for hub in hubs] == [100, 0]
-        assert sum(Numbers(hub)("events_delivered_total") for hub in hubs) >= 100
+            await until(lambda: sum(MetricValues(hub)("events_published_total") for hub in hubs) == 200)
+            await until(lambda: sum(MetricValues(hub)("subscriber_received_events_total") for hub in hubs) == 100)
+            assert [MetricValues(hub)("topic_subscribers") for hub in hubs] == [0, 1]
+        assert [MetricValues(hub)("events_originated_total") for hub in hubs] == [100, 0]
+        assert sum(MetricValues(hub)("events_delivered_total") for hub in hubs) >= 100
         assert (await pub.receipts(TOPIC, event)).partial == "cluster"
 
 
@@ -119,15 +119,15 @@ async def test_gossip_that_serves_nobody_is_shown_and_logged_once(monkeypatch, c
         health = Health(hub.router.metrics.registry.collect, lambda: None)
         async with a.subscribe(TOPIC) as events:
             await events.settle()
-            deadline, seen = time.monotonic() + PATIENCE, 0
+            deadline, seen = time.monotonic() + TIMEOUT, 0
             while seen < 200:
                 assert time.monotonic() < deadline
                 await a.publish(TOPIC, 1)
                 await take(events, 1)
-                seen += Numbers(hub)("gossip_ineffective", topic=TOPIC, reason="serves_nobody")
+                seen += MetricValues(hub)("gossip_ineffective", topic=TOPIC, reason="serves_nobody")
             health.evaluate(0, 0)
             assert "GossipIneffective" in [alert["name"] for alert in health.evaluate(600, 600)["alerts"]]
-            await until(lambda: not Numbers(hub)("gossip_ineffective"))  # an idle topic is no problem
+            await until(lambda: not MetricValues(hub)("gossip_ineffective"))  # an idle topic is no problem
     warnings = [
         record for record in caplog.records if record.levelno == logging.WARNING and "pay off" in record.message
     ]

@@ -19,7 +19,7 @@ from broker.hub.spokes import dialling
 from broker.protocol.ticket import Ticket
 from tests.hub.access.rig import admin_of, closed_hub
 from tests.hub.spokes.rig import dial_targets
-from tests.rig import PATIENCE, Numbers, a_hub, details, spokes, take, until
+from tests.rig import TIMEOUT, MetricValues, a_hub, details, spokes, take, until
 
 
 async def echo(text: str) -> str:
@@ -42,7 +42,7 @@ async def listening(
 async def registered(app: Spoke) -> None:
     """Wait until the hub has the spoke's operations. A dialling hub registers first, so `wait_connected` returns
     earlier."""
-    await app.wait_connected(PATIENCE)
+    await app.wait_connected(TIMEOUT)
     await app.call("hub.topics")
 
 
@@ -75,7 +75,7 @@ async def test_a_restarted_spoke_is_dialled_again() -> None:
     async with a_hub() as hub, spokes(hub.ticket, "caller") as (caller,):
         async with listening(secret) as (app, ticket):
             hub.dial(ticket)
-            await app.wait_connected(PATIENCE)
+            await app.wait_connected(TIMEOUT)
         await until(lambda: app.node_id not in hub.router.sessions.by_node)
         async with listening(secret, bind=ticket.addrs[0]) as (again, _):
             await registered(again)
@@ -87,7 +87,7 @@ async def test_a_spoke_on_a_new_port_is_found_with_its_new_ticket() -> None:
     async with a_hub() as hub, spokes(hub.ticket, "caller") as (caller,):
         async with listening(secret) as (app, ticket):
             hub.dial(ticket)
-            await app.wait_connected(PATIENCE)
+            await app.wait_connected(TIMEOUT)
             node_id = app.node_id
         async with listening(secret) as (again, new):
             assert new.addrs != ticket.addrs
@@ -102,7 +102,7 @@ async def test_dialling_twice_gives_one_connection_and_undial_closes_it() -> Non
     async with listening() as (app, ticket), a_hub() as hub:
         for _ in range(5):
             hub.dial(ticket)
-        await app.wait_connected(PATIENCE)
+        await app.wait_connected(TIMEOUT)
         hub.dial(app.node_id)
         await until(lambda: [row["connected"] for row in dial_targets(hub)] == [True])
         assert len(hub.router.sessions.by_node[app.node_id]) == 1
@@ -150,7 +150,7 @@ async def test_a_restarted_hub_finds_the_spokes_that_it_was_told_to_dial(tmp_pat
     async with listening() as (app, ticket):
         async with a_hub(data=tmp_path) as hub:
             hub.dial(ticket)
-            await app.wait_connected(PATIENCE)
+            await app.wait_connected(TIMEOUT)
         await until(lambda: not app.connected)
         async with a_hub(data=tmp_path) as again, spokes(again.ticket, "caller") as (caller,):
             await registered(app)
@@ -159,19 +159,19 @@ async def test_a_restarted_hub_finds_the_spokes_that_it_was_told_to_dial(tmp_pat
         async with a_hub(data=tmp_path) as third:
             assert dial_targets(third) == []
             assert third.dial(app.node_id) == app.node_id, "its address is remembered, and the ticket's secret"
-            await app.wait_connected(PATIENCE)
+            await app.wait_connected(TIMEOUT)
 
 
 async def test_a_restarted_hub_is_told_a_bare_node_id(tmp_path: Path) -> None:
     """As with ``broker hub --data D --dial NODE_ID``. Targets from the config are not remembered for the next start."""
     async with listening() as (app, ticket):
         async with a_hub(data=tmp_path, dial=[ticket.encode()]):
-            await app.wait_connected(PATIENCE)
+            await app.wait_connected(TIMEOUT)
         await until(lambda: not app.connected)
         async with a_hub(data=tmp_path) as hub:
             assert dial_targets(hub) == []
         async with a_hub(data=tmp_path, dial=[app.node_id]):
-            await app.wait_connected(PATIENCE)
+            await app.wait_connected(TIMEOUT)
 
 
 async def test_a_broken_address_book_is_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -180,11 +180,11 @@ async def test_a_broken_address_book_is_a_warning(tmp_path: Path, caplog: pytest
         with caplog.at_level(logging.WARNING):
             async with a_hub(data=tmp_path) as hub:
                 hub.dial(ticket)
-                await app.wait_connected(PATIENCE)
+                await app.wait_connected(TIMEOUT)
         assert "starts empty" in caplog.text
         await until(lambda: not app.connected)
         async with a_hub(data=tmp_path):
-            await app.wait_connected(PATIENCE)
+            await app.wait_connected(TIMEOUT)
 
 
 async def test_administrators_dial_and_nobody_else_and_no_secret_is_logged(
@@ -207,7 +207,7 @@ async def test_administrators_dial_and_nobody_else_and_no_secret_is_logged(
             assert app.node_id in caplog.text
             assert ticket.encode() not in caplog.text
             assert ticket.secret not in caplog.text
-            await app.wait_connected(PATIENCE)
+            await app.wait_connected(TIMEOUT)
             await until(lambda: dial_targets(hub)[0]["connected"])
             (row,) = await admin.call("hub.dials")
             assert row == {
@@ -229,7 +229,7 @@ async def test_administrators_dial_and_nobody_else_and_no_secret_is_logged(
 async def test_a_failure_is_shown_and_a_banned_one_is_dialled_until_it_may_come_back() -> None:
     async with a_hub() as hub, listening() as (app, ticket):
         hub.dial(ticket)
-        await app.wait_connected(PATIENCE)
+        await app.wait_connected(TIMEOUT)
         hub.router.admission.ban(app.node_id)
         await until(lambda: not app.connected)
         await until(lambda: "deny list" in (dial_targets(hub)[0]["failure"] or ""))
@@ -243,13 +243,13 @@ async def test_a_failure_is_shown_and_a_banned_one_is_dialled_until_it_may_come_
 async def test_two_hubs_dial_one_spoke_and_it_has_one() -> None:
     async with listening() as (app, ticket), a_hub() as one, a_hub() as other:
         one.dial(ticket)
-        await app.wait_connected(PATIENCE)
+        await app.wait_connected(TIMEOUT)
         assert app.hub_node_id == one.node_id
         other.dial(ticket)
         await until(lambda: dial_targets(other)[0]["failure"] is not None)
         assert (app.connected, app.hub_node_id) == (True, one.node_id)
         one.undial(app.node_id)
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             await until(lambda: app.connected and app.hub_node_id == other.node_id)
 
 
@@ -269,4 +269,4 @@ async def test_a_hub_with_closed_admission_admits_the_spokes_it_dials(tmp_path: 
         assert len(hub.router.swarms.by_topic["t"].overlay.joined()) == 2
         await app.publish("t", 1)
         assert details(await take(events, 2)) == [0, 1]
-        await until(lambda: Numbers(hub)("events_published_total", carrier="gossip"))
+        await until(lambda: MetricValues(hub)("events_published_total", carrier="gossip"))

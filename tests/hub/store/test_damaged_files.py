@@ -14,7 +14,7 @@ from broker.hub.store import StoreError, TopicRow, WriteBatch
 from broker.hub.store.sqlite import SqliteStore
 from tests.hub.store.contract import ALL, ANN, EPOCH, batch_of, run
 from tests.hub.store.test_durable_topics import publish_all, read
-from tests.rig import PATIENCE, Numbers, a_hub, details, spokes, take, until
+from tests.rig import TIMEOUT, MetricValues, a_hub, details, spokes, take, until
 
 PAGE = 4_096
 
@@ -42,11 +42,11 @@ async def test_a_group_reports_an_unreadable_page_as_lost_and_goes_on(tmp_path, 
         await publish_all(hub, "jobs.b", ["new"])
         async with worker.subscribe("jobs.*", group="g") as events:
             got = await take(events, len(intact) + 1)
-            await got[-1].ack(PATIENCE)
-            assert (details(got), await events.settle(PATIENCE)) == ([*intact, "new"], f"lost({lost})")
+            await got[-1].ack(TIMEOUT)
+            assert (details(got), await events.settle(TIMEOUT)) == ([*intact, "new"], f"lost({lost})")
         replayed, verdict = await read(hub, "jobs.a")
         assert (replayed, verdict[:4]) == (intact, "lost")
-        assert Numbers(hub)("store_damaged_total")
+        assert MetricValues(hub)("store_damaged_total")
     assert f"jobs.a: {lost} stored events are missing" in caplog.text
 
 
@@ -89,7 +89,7 @@ async def test_a_hub_acknowledges_nothing_while_its_file_is_gone(tmp_path, caplo
             await pub.flush(0.05)
         assert (await hub.drain(0))["unstored_bytes"]
         elsewhere.rename(path)
-        await pub.flush(PATIENCE)
+        await pub.flush(TIMEOUT)
     async with a_hub(data=tmp_path) as hub:
         assert await read(hub, "t") == ([1, 2], "complete")
 
@@ -125,4 +125,4 @@ async def main():
         pass
 asyncio.run(main())
 """
-    subprocess.run([sys.executable, "-c", program], check=True, timeout=PATIENCE)
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=TIMEOUT)

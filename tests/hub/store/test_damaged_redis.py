@@ -10,7 +10,7 @@ from broker.hub.store.redis import RedisStore
 from tests.hub.store.contract import ALL, ANN, EPOCH, batch_of, run
 from tests.hub.store.test_durable_topics import publish_all, read
 from tests.redis.servers import DURABLE, RedisServer
-from tests.rig import PATIENCE, a_hub, details, spokes, take
+from tests.rig import TIMEOUT, a_hub, details, spokes, take
 
 pytestmark = pytest.mark.system
 
@@ -57,8 +57,8 @@ async def test_a_group_reports_an_undecodable_entry_as_lost_and_goes_on(tmp_path
         await publish_all(hub, "jobs.b", ["new"])
         async with worker.subscribe("jobs.*", group="g") as events:
             got = await take(events, 3)
-            await got[-1].ack(PATIENCE)
-            assert (details(got), await events.settle(PATIENCE)) == ([*intact, "new"], "lost(1)")
+            await got[-1].ack(TIMEOUT)
+            assert (details(got), await events.settle(TIMEOUT)) == ([*intact, "new"], "lost(1)")
         assert await read(hub, "jobs.a") == (intact, f"lost([{position + 1}, {position + 1}])")
     assert "jobs.a: 1 stored events are missing" in caplog.text
 

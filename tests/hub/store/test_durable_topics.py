@@ -14,7 +14,7 @@ from broker.protocol.codec import encode
 from broker.protocol.topics import sequence_table
 from broker.protocol.wire import GROUPS_CAPABILITY, CloseCode
 from tests.hub.store.contract import EPOCH
-from tests.rig import PATIENCE, Numbers, a_hub, a_peer, details, not_reading, spokes, take, until
+from tests.rig import TIMEOUT, MetricValues, a_hub, a_peer, details, not_reading, spokes, take, until
 
 SMALL = {"ring_events": 16}
 
@@ -31,8 +31,8 @@ async def publish_all(hub, topic, values, *, apart=False, **options):
         for value in values:
             published = await pub.publish(topic, value, **options)
             if apart:
-                await pub.flush(PATIENCE)
-        await pub.flush(PATIENCE)
+                await pub.flush(TIMEOUT)
+        await pub.flush(TIMEOUT)
         return {"topic": topic, "author": pub.node_id, "epoch": published.epoch}
 
 
@@ -41,7 +41,7 @@ async def read(hub, pattern, since="start", positions=None):
         await until(lambda: events.verdict != "pending" and not any(one.missing for one in events.verdicts))
         got = details(await take(events, events.queued))
         if positions is not None:
-            await events.settle(PATIENCE)
+            await events.settle(TIMEOUT)
             positions.update(events.positions())
         return got, events.verdict
 
@@ -50,7 +50,7 @@ async def repair(hub, sequence, first, last):
     """Request a range of a sequence, and return the replies in order: an event's detail, or (from, to, why)
     for a loss."""
     async with a_peer(hub.ticket) as peer:
-        peer.say("topic.repair", {**sequence, "from": first, "to": last})
+        peer.send("topic.repair", {**sequence, "from": first, "to": last})
 
         def came():
             return [one for one in peer.received if one["type"] in ("topic.lost", sequence["topic"])]
@@ -86,7 +86,7 @@ async def test_a_subscriber_resumes_from_saved_positions_without_duplicates(tmp_
         for number in range(200):
             await steady.publish("t", number)
             if number % 10 == 9:
-                await steady.flush(PATIENCE)
+                await steady.flush(TIMEOUT)
             if number == 99:
                 await read(hub, "t", positions=positions)
         await publish_all(hub, "t", [200])
@@ -96,7 +96,7 @@ async def test_a_subscriber_resumes_from_saved_positions_without_duplicates(tmp_
         got, verdict = await read(hub, "t", positions)
         assert got == list(range(100, 201))
         assert verdict.startswith(("complete", "repaired"))
-        assert Numbers(hub)("events_delivered_total") == 101
+        assert MetricValues(hub)("events_delivered_total") == 101
 
 
 async def test_a_subscriber_that_the_ring_overtakes_loses_nothing(tmp_path):
@@ -105,12 +105,12 @@ async def test_a_subscriber_that_the_ring_overtakes_loses_nothing(tmp_path):
         spokes(hub.ticket, "slow") as (slow,),
         slow.subscribe("t", max_block=0) as events,
     ):
-        await events.settle(PATIENCE)
+        await events.settle(TIMEOUT)
         with not_reading(slow):
             await publish_all(hub, "t", ([number, "x" * 20_000] for number in range(1_500)))
-            assert Numbers(hub)("slow_consumers") == 1
+            assert MetricValues(hub)("slow_consumers") == 1
         assert [number for number, _ in details(await take(events, 1_500))] == list(range(1_500))
-        assert await events.settle(PATIENCE) == "complete"
+        assert await events.settle(TIMEOUT) == "complete"
 
 
 @pytest.mark.parametrize(
@@ -134,10 +134,10 @@ async def test_without_space_the_oldest_events_of_the_largest_topic_are_deleted(
     async with a_hub(data=tmp_path, store={"free_bytes": 1 << 50} if short_of == "disk" else {"bytes": limit}) as hub:
         await publish_all(hub, "small", ["oldest of all"])
         await publish_all(hub, "large", ["x" * 200_000] * 8)
-        await until(lambda: Numbers(hub)("store_bytes") <= limit)
+        await until(lambda: MetricValues(hub)("store_bytes") <= limit)
         assert (await read(hub, "large"))[1] == "lost([1, 3])"
         assert await read(hub, "small") == (["oldest of all"], "complete")
-        assert Numbers(hub)("store_removed_total", why="room") == 3
+        assert MetricValues(hub)("store_removed_total", why="room") == 3
 
 
 async def test_the_smallest_topic_is_evicted_and_that_survives_a_restart(tmp_path):
@@ -148,8 +148,8 @@ async def test_the_smallest_topic_is_evicted_and_that_survives_a_restart(tmp_pat
     async with a_hub(data=tmp_path, topics={"max_topics": limit}) as hub, a_peer(hub.ticket) as peer:
         for number in range(limit - 1):
             for _ in range(2):
-                peer.say(f"new{number}", 0)
-            await peer.hears("topic.ack", topic=f"new{number}", seq=2)
+                peer.send(f"new{number}", 0)
+            await peer.receive("topic.ack", topic=f"new{number}", seq=2)
     async with a_hub(data=tmp_path) as hub:
         assert await read(hub, "much") == (list(range(5)), "complete")
         assert await read(hub, "little") == ([], "unknown")
@@ -160,10 +160,10 @@ async def test_events_of_forgotten_publishers_are_delivered_and_not_stored_twice
         monkeypatch.setattr(sequence_table, bound, 2)
     async with a_hub(data=tmp_path, topics=SMALL) as hub, a_peer(hub.ticket) as peer:
         for number in range(40):
-            peer.say("t", number, meta={"author": peer.endpoint.node_id, "epoch": f"{number:016}", "seq": 1})
-            await peer.hears("topic.ack")
-        peer.say("topic.head", {"topic": "t", "epoch": "0" * 16, "seq": 1, "acked": 1})
-        assert (await peer.hears("topic.ack", epoch="0" * 16))["seq"] == 1
+            peer.send("t", number, meta={"author": peer.endpoint.node_id, "epoch": f"{number:016}", "seq": 1})
+            await peer.receive("topic.ack")
+        peer.send("topic.head", {"topic": "t", "epoch": "0" * 16, "seq": 1, "acked": 1})
+        assert (await peer.receive("topic.ack", epoch="0" * 16))["seq"] == 1
     async with a_hub(data=tmp_path, topics=SMALL) as hub:
         assert await read(hub, "t") == (list(range(40)), "unknown")
     store = SqliteStore(tmp_path / "topics.db")
@@ -250,7 +250,7 @@ async def test_a_flipped_bit_loses_its_run_and_no_more(tmp_path, capsys):
     async with a_hub(data=tmp_path) as hub:
         assert await read(hub, "t") == (["before", "after"], "lost([2, 2])")
         assert await repair(hub, sequence, 1, 3) == ["before", (2, 2, "damaged"), "after"]
-        assert Numbers(hub)("store_damaged_total") == 2
+        assert MetricValues(hub)("store_damaged_total") == 2
 
 
 async def test_events_that_an_engine_lost_are_reported_after_a_restart(tmp_path, monkeypatch):
@@ -272,12 +272,12 @@ async def test_events_that_an_engine_lost_are_reported_after_a_restart(tmp_path,
 async def test_the_write_backlog_of_a_hanging_store_is_bounded(tmp_path):
     async with a_hub(data=tmp_path, store={"waiting_bytes": 1 << 20}) as hub, a_peer(hub.ticket) as peer:
         store, go = hub.router.topics.store, threading.Event()
-        store.query(lambda _store: go.wait(PATIENCE), bool)
+        store.query(lambda _store: go.wait(TIMEOUT), bool)
         for _ in range(2):
-            peer.say("t", "x" * 600_000)
+            peer.send("t", "x" * 600_000)
         await until(lambda: store.full)
-        peer.say("t", "one too many")
-        assert (await peer.end())[0] == CloseCode.LIMIT
+        peer.send("t", "one too many")
+        assert (await peer.wait_closed())[0] == CloseCode.LIMIT
         go.set()
         await until(lambda: not store.waiting_bytes)
         assert store.topics["t"].stored == 2
@@ -287,9 +287,9 @@ async def test_an_evicted_topic_counts_as_waiting_until_its_deletion_is_committe
     config = {"store": {"waiting_bytes": 1 << 20}, "topics": {"max_topics": 1}}
     async with a_hub(data=tmp_path, **config) as hub, a_peer(hub.ticket) as peer:
         store, go = hub.router.topics.store, threading.Event()
-        store.query(lambda _store: go.wait(PATIENCE), bool)
+        store.query(lambda _store: go.wait(TIMEOUT), bool)
         for topic in "ab":
-            peer.say(topic, "x" * 600_000)
+            peer.send(topic, "x" * 600_000)
             await until(lambda topic=topic: topic in store.topics)
         full = store.full
         go.set()
@@ -302,7 +302,7 @@ async def test_settle_waits_for_the_events_after_a_loss(tmp_path):
         await publish_all(hub, "t", ["x" * 100_000] * 100)
         await until(lambda: hub.router.topics.store.topics["t"].first)
         async with spokes(hub.ticket, "late") as (late,), late.subscribe("t", since="start") as events:
-            assert (await events.settle(PATIENCE), events.queued) == ("lost([1, 1])", 99)
+            assert (await events.settle(TIMEOUT), events.queued) == ("lost([1, 1])", 99)
             assert [row["stored"] for row in await late.call("hub.topics") if row["topic"] == "t"] == [99]
 
 
@@ -321,14 +321,14 @@ async def test_early_events_are_acknowledged_once_they_would_survive_a_kill(tmp_
     async with a_hub(data=data, topics={"carrier": "gossip"}) as hub, a_peer(hub.ticket) as peer:
         key = peer.endpoint.node_id, EPOCH
         frames = {seq: encode("t", seq, {"author": key[0], "epoch": EPOCH, "seq": seq}) for seq in range(1, 5)}
-        peer.raw(frames[1])
-        await peer.hears("topic.ack", seq=1)
+        peer.send_frames(frames[1])
+        await peer.receive("topic.ack", seq=1)
         swarm, store = hub.router.swarms.by_topic["t"], hub.router.topics.store
         swarm.on_gossip(*key, 3, [frames[3], frames[4]])
         swarm.ack_past_gap(key, 2, 2)
-        await peer.hears("topic.ack", seq=4)
+        await peer.receive("topic.ack", seq=4)
         if filled:
-            peer.raw(frames[2])
+            peer.send_frames(frames[2])
             await until(lambda: store.topics["t"].stored == 4)
             assert not store.records("early")
         shutil.copytree(data, tmp_path / "killed")
@@ -343,7 +343,7 @@ async def test_sync_is_answered_behind_a_repair_that_the_store_serves(tmp_path):
     async with a_hub(data=tmp_path, topics=SMALL) as hub:
         sequence = await publish_all(hub, "t", range(3_000))
         async with a_peer(hub.ticket) as peer:
-            peer.raw(encode("topic.repair", {**sequence, "from": 1, "to": 3_000}), encode("topic.sync", {}))
+            peer.send_frames(encode("topic.repair", {**sequence, "from": 1, "to": 3_000}), encode("topic.sync", {}))
             await until(lambda: any(one["type"] == "topic.sync" for one in peer.received))
             came = [one["detail"] for one in peer.received if one["type"] in ("t", "topic.sync")]
             assert came == [*range(3_000), {}]

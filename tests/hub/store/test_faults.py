@@ -14,7 +14,7 @@ from broker.errors import CallTimeout
 from tests.faults.hub_process import hub_process
 from tests.hub.store.contract import EPOCH
 from tests.hub.store.disk import cut_power, failing_disk
-from tests.rig import PATIENCE, POLL, a_peer, details, spokes, take, until
+from tests.rig import POLL_INTERVAL, TIMEOUT, a_peer, details, spokes, take, until
 
 HTTP = "127.0.0.1:0"
 
@@ -25,18 +25,18 @@ def disk(tmp_path_factory):
 
 
 async def reaches(ready, metric, least):
-    async with asyncio.timeout(PATIENCE), aiohttp.ClientSession() as http:
+    async with asyncio.timeout(TIMEOUT), aiohttp.ClientSession() as http:
         while True:
             async with http.get(f"http://{ready['http'].removeprefix('http://')}/metrics") as answer:
                 found = re.search(rf"^broker_store_{re.escape(metric)} (\S+)", await answer.text(), re.MULTILINE)
             if float(found[1]) >= least:
                 return
-            await asyncio.sleep(10 * POLL)
+            await asyncio.sleep(10 * POLL_INTERVAL)
 
 
 async def history(ticket, topic="t"):
     async with spokes(ticket, "late") as (late,), late.subscribe(topic, since="start") as events:
-        verdict = await events.settle(PATIENCE)
+        verdict = await events.settle(TIMEOUT)
         return details(await take(events, events.queued)), verdict
 
 
@@ -58,7 +58,7 @@ async def publish_until_it_dies(hub, ticket, run):
             return max((one["detail"]["seq"] for one in publisher.received if one["type"] == "topic.ack"), default=0)
 
         for seq in range(1, 1_000):
-            publisher.say("t", [run, seq], meta={"author": publisher.endpoint.node_id, "epoch": EPOCH, "seq": seq})
+            publisher.send("t", [run, seq], meta={"author": publisher.endpoint.node_id, "epoch": EPOCH, "seq": seq})
             await until(lambda seq=seq: acked() > seq - 3 or hub.returncode is not None)
             if hub.returncode is not None:
                 return acked()
@@ -99,7 +99,7 @@ async def test_while_the_disk_fails_events_are_delivered_but_not_acknowledged(di
             assert details(await take(events, 1)) == [fault]
             if fault == "hang":
                 await reaches(ready, "commit_age_seconds", 0.3)
-            async with asyncio.timeout(PATIENCE):
+            async with asyncio.timeout(TIMEOUT):
                 message = ""
                 while says not in message:
                     with pytest.raises(CallTimeout) as caught:
@@ -107,7 +107,7 @@ async def test_while_the_disk_fails_events_are_delivered_but_not_acknowledged(di
                     message = str(caught.value)
             assert str(tmp_path) not in message
             (tmp_path / fault).unlink()
-            await pub.flush(PATIENCE)
+            await pub.flush(TIMEOUT)
         await reaches(ready, "errors_total", 2)
     cut_power(tmp_path)
     async with hub_process(tmp_path) as (_, ready):
@@ -120,7 +120,7 @@ async def test_a_clock_that_jumps_a_month_ahead_removes_nothing(disk, tmp_path):
         spokes(ready["ticket"], "pub") as (pub,),
     ):
         await pub.publish("t", "stays")
-        await pub.flush(PATIENCE)
+        await pub.flush(TIMEOUT)
         hub.send_signal(signal.SIGURG)
         await reaches(ready, "clock_jumped", 1)
         await pub.publish("brief", "goes")

@@ -15,7 +15,7 @@ from broker.hub.store import retention, sqlite, timeline
 from broker.runtime.clock import SystemClock
 from tests.hub.store.test_durable_topics import publish_all, read
 from tests.redis.servers import RedisServer
-from tests.rig import PATIENCE, Numbers, a_hub, details, spokes, take, until
+from tests.rig import TIMEOUT, MetricValues, a_hub, details, spokes, take, until
 
 DAY = 86_400
 FOREVER = {"age": 0, "bytes": 0}
@@ -50,9 +50,9 @@ def start_hub(request, tmp_path):
 async def retention_has_run(hub):
     """Wait for two events to expire in turn: by then retention has also checked the other topics and the disk."""
     for _ in range(2):
-        before = Numbers(hub)("store_removed_total", why="expired")
+        before = MetricValues(hub)("store_removed_total", why="expired")
         await publish_all(hub, "probe", [0], ttl=0)
-        await until(lambda before=before: Numbers(hub)("store_removed_total", why="expired") > before)
+        await until(lambda before=before: MetricValues(hub)("store_removed_total", why="expired") > before)
 
 
 async def test_a_missing_rule_stays_in_force_until_another_replaces_it(start_hub, set_clock, caplog):
@@ -103,7 +103,7 @@ async def test_a_deletion_of_unacknowledged_events_is_logged(start_hub, set_cloc
         await publish_all(hub, "audit", range(50))
         async with worker.subscribe("jobs", group="g") as events:
             await publish_all(hub, "jobs", [0])
-            await (await take(events, 1))[0].ack(PATIENCE)
+            await (await take(events, 1))[0].ack(TIMEOUT)
         await publish_all(hub, "jobs", [1, 2])
     set_clock(30 * DAY)
     async with start_hub({"audit": FOREVER}):
@@ -140,13 +140,13 @@ async def test_dead_letters_last_as_long_as_their_source(start_hub, set_clock, t
         await publish_all(hub, "pay", [1])
         async with worker.subscribe("pay", group="g", since="start") as events:
             (await take(events, 1))[0].retry()
-            await events.settle(PATIENCE)
+            await events.settle(TIMEOUT)
     set_clock(8 * DAY)
     admin = keys.load(tmp_path / "data" / "admin.key")
-    async with start_hub({"pay": FOREVER}) as hub, connect(hub.ticket, secret=admin, timeout=PATIENCE) as worker:
+    async with start_hub({"pay": FOREVER}) as hub, connect(hub.ticket, secret=admin, timeout=TIMEOUT) as worker:
         await retention_has_run(hub)
         async with worker.subscribe("pay", group="g") as events:
-            await events.settle(PATIENCE)
+            await events.settle(TIMEOUT)
             assert (await worker.call("hub.name", {"name": "g", "retryDead": True}))["retried"] == 1
             assert details(await take(events, 1)) == [1]
 
@@ -186,7 +186,7 @@ async def test_a_trusted_jump_ages_only_the_events_of_earlier_processes(tmp_path
         await publish_all(hub, "t", [2])
         set_clock(8 * DAY)
         await retention_has_run(hub)
-        await until(lambda: Numbers(hub)("store_removed_total", why="age"))
+        await until(lambda: MetricValues(hub)("store_removed_total", why="age"))
         assert await read(hub, "t") == ([2], "complete")
         assert await read(hub, "earlier") == ([], "lost([1, 1])")
 
@@ -224,13 +224,13 @@ async def test_a_slow_backup_delays_publishers_and_costs_no_events(tmp_path, sma
         with contextlib.closing(sqlite3.connect(tmp_path / "topics.db")) as backup:
             backup.execute("BEGIN")
             backup.execute("SELECT count(*) FROM run").fetchall()
-            async with asyncio.timeout(PATIENCE):
+            async with asyncio.timeout(TIMEOUT):
                 while "such as a backup" not in caplog.text:
-                    assert not Numbers(hub)("store_removed_total", why="room")
+                    assert not MetricValues(hub)("store_removed_total", why="room")
                     await pub.publish("sensor", 21.5, ttl=0)
                     with contextlib.suppress(CallTimeout):
                         await pub.flush(0.1)
-        await pub.flush(PATIENCE)
+        await pub.flush(TIMEOUT)
         await retention_has_run(hub)
         assert await read(hub, "orders") == (["x" * 100_000], "complete")
 

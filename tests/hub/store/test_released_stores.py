@@ -11,7 +11,7 @@ from broker.protocol.ticket import Ticket
 from broker.protocol.topics.patterns import matches
 from tests.hub.store.write_fixtures import ADMIN, ANN, HUB, READER, REALM
 from tests.redis.servers import RedisServer
-from tests.rig import PATIENCE, a_hub, take
+from tests.rig import TIMEOUT, a_hub, take
 
 FIXTURES = Path(__file__).with_name("written_by_b985b8f")
 NO_AGE_LIMIT = {"retention": {">": {"age": 0}, "hub.dead.>": {"age": 0}}}
@@ -56,7 +56,7 @@ async def start_hub(fixture, engine, tmp_path):
 
 @pytest.fixture
 async def spoke(start_hub):
-    async with start_hub() as hub, connect(hub.ticket, secret=ADMIN, timeout=PATIENCE) as spoke:
+    async with start_hub() as hub, connect(hub.ticket, secret=ADMIN, timeout=TIMEOUT) as spoke:
         yield spoke
 
 
@@ -79,7 +79,7 @@ def assert_same(events, wanted):
 async def assert_yields_exactly(subscription, wanted, verdicts=("complete",)):
     async with subscription as events:
         got = await take(events, len(wanted))
-        assert (await events.settle(PATIENCE)).partition("(")[0] in verdicts
+        assert (await events.settle(TIMEOUT)).partition("(")[0] in verdicts
         assert events.queued == 0
     assert_same(got, wanted)
     for topic in {event.type for event in got}:
@@ -91,8 +91,8 @@ async def acknowledge(events, count):
     got = []
     for _ in range(count):
         got += await take(events, 1)
-        await got[-1].ack(PATIENCE)
-    assert await events.settle(PATIENCE) == "complete"
+        await got[-1].ack(TIMEOUT)
+    assert await events.settle(TIMEOUT) == "complete"
     return got
 
 
@@ -127,7 +127,7 @@ async def test_dead_letters_are_there_and_can_be_redelivered(spoke, expected):
     dead = [expected["events"][n] for n in group["dead"]]
     async with spoke.subscribe("hub.dead.billing", since="start") as events:
         letters = sorted(await take(events, len(dead)), key=number)
-        assert (await events.settle(PATIENCE), events.queued) == ("complete", 0)
+        assert (await events.settle(TIMEOUT), events.queued) == ("complete", 0)
     for letter, one in zip(letters, dead, strict=True):
         origin = {"topic": one["topic"], "tries": 2, **{key: one["meta"][key] for key in ("author", "epoch", "seq")}}
         assert letter.detail == one["detail"]
@@ -142,10 +142,10 @@ async def test_dead_letters_are_there_and_can_be_redelivered(spoke, expected):
 
 async def test_new_events_follow_the_old_ones_after_a_restart(start_hub, expected):
     new = {"topic": "orders.eu", "detail": {"n": len(expected["events"])}, "meta": {}}
-    async with start_hub() as hub, connect(hub.ticket, secret=ANN, timeout=PATIENCE) as publisher:
+    async with start_hub() as hub, connect(hub.ticket, secret=ANN, timeout=TIMEOUT) as publisher:
         await publisher.publish(new["topic"], new["detail"])
-        await publisher.flush(PATIENCE)
-    async with start_hub() as hub, connect(hub.ticket, secret=READER, timeout=PATIENCE) as reader:
+        await publisher.flush(TIMEOUT)
+    async with start_hub() as hub, connect(hub.ticket, secret=READER, timeout=TIMEOUT) as reader:
         await assert_yields_exactly(reader.subscribe(">", since="start"), [*expected["events"], new])
         saved = expected["positions"]["at the end"]["positions"]
         await assert_yields_exactly(reader.subscribe(">", since=saved), [new], NOTHING_MISSING)

@@ -13,7 +13,7 @@ import pytest
 from broker import _gossip_ext as ext
 from broker import keys
 from broker.protocol.ticket import Ticket
-from tests.rig import PATIENCE, a_hub, details, serving, take
+from tests.rig import TIMEOUT, a_hub, details, serving, take
 
 HUB, ADMIN, REALM, GUEST, BANNED = (bytes([number]) * 32 for number in range(1, 6))
 
@@ -33,13 +33,13 @@ async def test_a_directory_from_before_the_store_opens_whole(tmp_path, store, ne
     async with a_hub(data=data, open=False, store=store), serving(ticket, "admin", secret=ADMIN) as admin:
         assert ext.node_id(BANNED) in str(await admin.call("hub.admissions"))
         await admin.publish("t", "first")
-        await admin.flush(PATIENCE)
+        await admin.flush(TIMEOUT)
     async with (
         a_hub(data=data, open=False, store=store),
         serving(ticket, "guest", secret=GUEST) as guest,
         guest.subscribe("t", since="start") as events,
     ):
-        assert await events.settle(PATIENCE) == "unknown", "of what came before the store nobody knows"
+        assert await events.settle(TIMEOUT) == "unknown", "of what came before the store nobody knows"
         assert details(await take(events, events.queued)) == kept
     assert {path.name for path in data.iterdir()} == {*before, "lock", "subscribers.json", *new}
     assert {name for name, was in before.items() if (data / name).read_bytes() != was} <= {"state.json", "realm.json"}

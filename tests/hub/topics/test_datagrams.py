@@ -17,7 +17,7 @@ from broker.targets.event_target import Event as TargetEvent
 from broker.targets.iroh import create_spoke_iroh_event_target
 from broker.targets.iroh_endpoint import IrohEndpoint
 from tests.hub.rig import cached_datagram_topics
-from tests.rig import Numbers, Peer, a_hub, a_peer, conn_of, details, spokes, take, until
+from tests.rig import MetricValues, Peer, a_hub, a_peer, conn_of, details, spokes, take, until
 
 FLOOD = 10_000
 
@@ -59,7 +59,7 @@ async def test_datagrams_are_marked_as_unreliable_and_do_not_affect_verdicts() -
         assert (alone.queued, alone.verdict, alone.verdicts) == (0, "unknown", [])
         assert [(one.topic, one.received, one.status) for one in star.verdicts] == [("a.x", 1, "complete")]
         assert (star.datagrams, alone.datagrams, elsewhere.datagrams, elsewhere.queued) == (1, 1, 0, 0)
-        numbers = Numbers(hub)
+        numbers = MetricValues(hub)
         assert numbers("events_published_total", carrier="datagram") == 1
         assert numbers("events_delivered_total", carrier="datagram") == 1, "one copy a connection"
         assert numbers("events_published_total", carrier="stream") == 1
@@ -77,12 +77,12 @@ async def test_datagrams_reach_only_current_subscribers() -> None:
         await sub.call("hub.topics")
         await pub.publish("t", 2, carrier="datagram")
         await pub.call("hub.topics")
-        await until(lambda: Numbers(hub)("events_published_total", carrier="datagram") == 2)
+        await until(lambda: MetricValues(hub)("events_published_total", carrier="datagram") == 2)
         async with sub.subscribe("t") as second:
             await sub.call("hub.topics")
             await pub.publish("t", 3, carrier="datagram")
             assert details(await take(second, 1)) == [3]
-        assert Numbers(hub)("events_delivered_total", carrier="datagram") == 2
+        assert MetricValues(hub)("events_delivered_total", carrier="datagram") == 2
 
 
 async def test_a_datagram_over_the_limit_raises_and_one_at_the_limit_is_sent() -> None:
@@ -118,8 +118,8 @@ async def test_refused_datagrams_are_counted_by_reason_and_close_nothing() -> No
             for payload in payloads:
                 send_raw(peer, payload)
         send_raw(peer, orjson.dumps(event))
-        await until(lambda: Numbers(hub)("events_published_total", carrier="datagram") == 1)
-        numbers = Numbers(hub)
+        await until(lambda: MetricValues(hub)("events_published_total", carrier="datagram") == 1)
+        numbers = MetricValues(hub)
         for reason, payloads in cases.items():
             assert numbers("datagrams_dropped_total", direction="in", reason=reason) == len(payloads), reason
         assert numbers("datagrams_total", direction="in") == sum(map(len, cases.values())) + 1
@@ -149,12 +149,12 @@ async def test_datagrams_over_the_rate_are_dropped_without_delaying_acknowledgem
         await publish_datagrams(pub, "t", range(200))
         await until(
             lambda: (
-                Numbers(hub)("events_published_total", carrier="datagram")
-                + Numbers(hub)("datagrams_dropped_total", reason="over_rate")
+                MetricValues(hub)("events_published_total", carrier="datagram")
+                + MetricValues(hub)("datagrams_dropped_total", reason="over_rate")
                 == 200
             )
         )
-        assert 50 <= Numbers(hub)("events_published_total", carrier="datagram") < 100
+        assert 50 <= MetricValues(hub)("events_published_total", carrier="datagram") < 100
         await pub.publish("t", 1)
         await pub.flush()
 
@@ -187,7 +187,7 @@ async def test_a_flood_of_datagrams_to_a_stalled_subscriber_is_bounded() -> None
         newest = [one.detail for one in await take(unread, MAX_UNREAD_DATAGRAMS)]
         assert newest == sorted(newest), "on one path of loopback nothing overtakes"
         assert newest[0] > 0, "the oldest went"
-        numbers = Numbers(hub)
+        numbers = MetricValues(hub)
         sent = numbers("events_published_total", carrier="datagram")
         assert sent + numbers("datagrams_dropped_total", direction="in") + pub.counts()["datagrams_unsent"] <= FLOOD
         assert numbers("slow_consumers") == 0
@@ -220,8 +220,8 @@ async def test_a_subscriber_with_a_smaller_mtu_is_skipped_and_counted() -> None:
         assert limit is not None
         empty = orjson.dumps({"type": "t", "detail": ""})
         send_raw(peer, orjson.dumps({"type": "t", "detail": "x" * (limit - len(empty))}))
-        await until(lambda: Numbers(hub)("datagrams_dropped_total", direction="out", reason="too_large") == 1)
-        assert Numbers(hub)("events_dropped_total", carrier="datagram") == 1
+        await until(lambda: MetricValues(hub)("datagrams_dropped_total", direction="out", reason="too_large") == 1)
+        assert MetricValues(hub)("events_dropped_total", carrier="datagram") == 1
         send_raw(peer, orjson.dumps({"type": "t", "detail": "fits"}))
         assert (await take(events, 1))[0].detail == "fits"
 

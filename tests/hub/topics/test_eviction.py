@@ -1,7 +1,7 @@
 """Eviction from the hub's event cache at ``topics.log_bytes_total``."""
 
 from broker.protocol.topics.ring import Ring
-from tests.rig import PATIENCE, Numbers, a_hub, spokes
+from tests.rig import TIMEOUT, MetricValues, a_hub, spokes
 
 TOTAL = 1024 * 1024
 DETAIL = "x" * 4_000
@@ -10,16 +10,16 @@ DETAIL = "x" * 4_000
 async def fill(spoke, topics):
     for topic in topics:
         await spoke.publish(topic, DETAIL)
-    await spoke.flush(PATIENCE)
+    await spoke.flush(TIMEOUT)
 
 
 async def test_a_publish_at_the_limit_visits_only_the_topics_that_give_up_events(monkeypatch):
     async with a_hub(topics={"log_bytes_total": TOTAL}) as hub, spokes(hub.ticket, "one") as (spoke,):
         await fill(spoke, [f"t.{number}" for number in range(600)])
-        before, visited, tick = Numbers(hub)("limited_total", limit="log_bytes"), set(), Ring.tick
+        before, visited, tick = MetricValues(hub)("limited_total", limit="log_bytes"), set(), Ring.tick
         monkeypatch.setattr(Ring, "tick", lambda ring, now: visited.add(ring) or tick(ring, now))
         await fill(spoke, ["t.599"] * 3)
-        assert Numbers(hub)("limited_total", limit="log_bytes") > before
+        assert MetricValues(hub)("limited_total", limit="log_bytes") > before
         assert len(visited) < 10
         assert TOTAL - 2 * len(DETAIL) < hub.router.topics.ring_bytes <= TOTAL
 

@@ -64,7 +64,7 @@ class Scene:
         self.run(2)
 
     def disconnect_publisher(self) -> None:
-        self.endpoint.gone(PUBLISHER)
+        self.endpoint.disconnect(PUBLISHER)
         self.router.closed(PUBLISHER, None, "idle timeout", False)
         self.router.batch_done(1)
 

@@ -10,7 +10,7 @@ import pytest
 from broker.errors import CallTimeout, Closed, TopicError
 from broker.hub.topics import watermarks
 from broker.protocol.codec import encode
-from tests.rig import FAST, PATIENCE, Numbers, a_hub, a_peer, conn_of, details, spokes, take, until
+from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, a_peer, conn_of, details, spokes, take, until
 
 
 async def test_wildcards_choose_and_two_subscriptions_each_get_one_copy() -> None:
@@ -33,7 +33,7 @@ async def test_wildcards_choose_and_two_subscriptions_each_get_one_copy() -> Non
         await sub.call("hub.topics")
         assert [one.queued for one in (star, rest, both, other)] == [0, 0, 0, 0]
         assert {one.verdict for one in (star, rest, both, other)} == {"complete"}
-        numbers = Numbers(hub)
+        numbers = MetricValues(hub)
         assert numbers("events_published_total") == 4
         assert numbers("events_delivered_total") == 4, "one copy a connection"
 
@@ -52,7 +52,7 @@ async def test_unsubscribing_is_counted_by_reference() -> None:
         await until(lambda: not hub.router.topics.subscriptions.rows())
         await pub.publish("a", 3)
         await pub.flush()
-        assert Numbers(hub)("events_delivered_total") == 2
+        assert MetricValues(hub)("events_delivered_total") == 2
         assert leaving.verdict == "complete"
 
 
@@ -90,8 +90,8 @@ async def test_events_that_left_the_ring_are_reported_as_lost_to_a_late_joiner()
             assert events.verdict == "lost([1, 200])"
             (verdict,) = events.verdicts
             assert verdict.received + 200 == 300
-            assert Numbers(hub)("events_lost_total", topic="a") == 200
-            assert Numbers(hub)("events_dropped_total", topic="a") == 0, "nobody was too slow"
+            assert MetricValues(hub)("events_lost_total", topic="a") == 200
+            assert MetricValues(hub)("events_dropped_total", topic="a") == 0, "nobody was too slow"
 
 
 async def test_order_is_kept_per_publisher_with_concurrent_publishers() -> None:
@@ -124,7 +124,7 @@ async def test_invalid_topic_names_are_refused_by_the_spoke() -> None:
             with pytest.raises(TopicError):
                 async with spoke.subscribe(pattern):
                     pass
-        assert Numbers(hub)("protocol_errors_total") == 0
+        assert MetricValues(hub)("protocol_errors_total") == 0
 
 
 async def test_a_false_publisher_is_overwritten_and_events_without_meta_are_numbered() -> None:
@@ -138,11 +138,11 @@ async def test_a_false_publisher_is_overwritten_and_events_without_meta_are_numb
         published = await honest.publish("a", "honest")
         (true,) = await take(events, 1)
         forged = {"author": honest.node_id, "epoch": published.epoch, "seq": 2, "id": "kept"}
-        liar.say("a", "lie", meta=forged)
-        liar.say("a", "plain")
+        liar.send("a", "lie", meta=forged)
+        liar.send("a", "plain")
         odd: list[Any] = [{"seq": -1}, {"author": liar.endpoint.node_id}, [], {"epoch": 5, "seq": 2**60}]
         for meta in odd:
-            liar.say("a", "odd", meta=meta)
+            liar.send("a", "odd", meta=meta)
         lies = await take(events, 6)
         assert true.author == honest.node_id
         assert {event.author for event in lies} == {liar.endpoint.node_id}
@@ -164,12 +164,12 @@ async def test_duplicates_are_dropped_and_counted() -> None:
         await sub.call("hub.topics")
         for seq in (1, 2, 2, 1, 3, 3):
             meta = {"author": peer.endpoint.node_id, "epoch": "0123456789abcdef", "seq": seq}
-            peer.say("a", seq, meta=meta)
+            peer.send("a", seq, meta=meta)
         assert details(await take(events, 3)) == [1, 2, 3]
-        numbers = Numbers(hub)
+        numbers = MetricValues(hub)
         assert numbers("events_duplicates_total", topic="a") == 3
         assert numbers("events_published_total", topic="a") == 3
-        assert (await peer.hears("topic.ack", topic="a"))["seq"] == 3
+        assert (await peer.receive("topic.ack", topic="a"))["seq"] == 3
 
 
 async def test_only_the_new_events_of_a_run_are_delivered_and_acknowledged() -> None:
@@ -185,7 +185,7 @@ async def test_only_the_new_events_of_a_run_are_delivered_and_acknowledged() -> 
         topics.schedule_flush()
         assert details(await take(events, 1_000)) == list(range(1, 1_001))
         assert events.verdict == "complete"
-        numbers = Numbers(hub)
+        numbers = MetricValues(hub)
         assert numbers("events_duplicates_total", topic="a") == 3
         assert numbers("events_published_total", topic="a") == 1_000
 
@@ -193,12 +193,12 @@ async def test_only_the_new_events_of_a_run_are_delivered_and_acknowledged() -> 
 async def test_every_waiting_publisher_is_acknowledged() -> None:
     count = 1_500
     async with a_hub() as hub, a_peer(hub.ticket) as author:
-        author.say("a", 0)
-        await author.hears("topic.ack", seq=1)
+        author.send("a", 0)
+        await author.receive("topic.ack", seq=1)
         state = hub.router.topics.by_name["a"]
         state.acks_withheld = True
         for epoch in range(count):
-            author.say("a", 1, meta={"author": author.endpoint.node_id, "epoch": f"{epoch:016}", "seq": 1})
+            author.send("a", 1, meta={"author": author.endpoint.node_id, "epoch": f"{epoch:016}", "seq": 1})
         await until(lambda: state.published == count + 1)
         state.acks_withheld = False
         hub.router.topics.release_acks(state)
@@ -216,7 +216,7 @@ async def test_skipped_sequence_numbers_are_reported_as_lost() -> None:
         await sub.call("hub.topics")
         for seq in (1, 2, 5):
             meta = {"author": peer.endpoint.node_id, "epoch": "0123456789abcdef", "seq": seq}
-            peer.say("a", seq, meta=meta)
+            peer.send("a", seq, meta=meta)
         assert details(await take(events, 3)) == [1, 2, 5]
         assert events.verdict == "lost([3, 4])"
 
@@ -231,9 +231,9 @@ async def test_an_invalid_announcement_closes_no_other_connection() -> None:
         await sub.call("hub.topics")
         for acked in (-5, 2**63, "1", None, 11):
             head = {"topic": "a", "epoch": "0123456789abcdef", "seq": 10, "acked": acked}
-            peer.say("topic.head", head)
-            assert (await peer.hears("topic.ack"))["seq"] == 0
-        peer.say("a", 11, meta={"author": peer.endpoint.node_id, "epoch": "0123456789abcdef", "seq": 11})
+            peer.send("topic.head", head)
+            assert (await peer.receive("topic.ack"))["seq"] == 0
+        peer.send("a", 11, meta={"author": peer.endpoint.node_id, "epoch": "0123456789abcdef", "seq": 11})
         assert details(await take(events, 1)) == [11]
         assert sub.counts()["connects"] == 1
 
@@ -247,7 +247,7 @@ async def test_ten_thousand_subscriptions_in_one_spoke_and_no_more() -> None:
         assert len(hub.router.topics.subscriptions) == 10_000
         async with sub.subscribe("one.more") as refused:
             with pytest.raises(TopicError, match="10000") as error:
-                await asyncio.wait_for(anext(refused), PATIENCE)
+                await asyncio.wait_for(anext(refused), TIMEOUT)
             assert error.value.code == "LIMIT"
         for number in range(0, 10_000, 100):
             await pub.publish(f"t.{number}", number)
@@ -256,7 +256,7 @@ async def test_ten_thousand_subscriptions_in_one_spoke_and_no_more() -> None:
         for one in many:
             await one.__aexit__(None, None, None)
         await until(lambda: not len(hub.router.topics.subscriptions))
-        assert Numbers(hub)("protocol_errors_total", code="limit") == 1
+        assert MetricValues(hub)("protocol_errors_total", code="limit") == 1
 
 
 async def test_a_publisher_waits_while_its_buffer_is_full_and_goes_on_when_the_hub_is_back() -> None:
@@ -277,7 +277,7 @@ async def test_a_publisher_waits_while_its_buffer_is_full_and_goes_on_when_the_h
         with pytest.raises(CallTimeout, match="not acknowledged 4096"):
             await pub.flush(0.05)
         waiting = [asyncio.create_task(pub.publish("a", number)) for number in (4_097, 4_098)]
-        flushing = asyncio.create_task(pub.flush(PATIENCE))
+        flushing = asyncio.create_task(pub.flush(TIMEOUT))
         hub.router.endpoint.admit(open=True, allow=[], deny=[])
         await flushing
         assert [(await one).seq for one in waiting] == [4_098, 4_099]
@@ -296,8 +296,8 @@ async def test_a_flush_does_not_wait_for_what_is_published_after_it() -> None:
                 await asyncio.sleep(0)
 
         busy = asyncio.create_task(publish())
-        await until(lambda: Numbers(hub)("events_published_total"))
-        await pub.flush(PATIENCE)
+        await until(lambda: MetricValues(hub)("events_published_total"))
+        await pub.flush(TIMEOUT)
         going = False
         await busy
 
@@ -316,8 +316,8 @@ async def test_closing_a_spoke_wakes_its_waiting_tasks() -> None:
             await pub.close()
             for task in tasks[:2]:
                 with pytest.raises(Closed):
-                    await asyncio.wait_for(task, PATIENCE)
-            assert await asyncio.wait_for(tasks[2], PATIENCE) == "the end"
+                    await asyncio.wait_for(task, TIMEOUT)
+            assert await asyncio.wait_for(tasks[2], TIMEOUT) == "the end"
 
 
 async def test_a_live_subscription_does_not_get_the_replay_of_another() -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from broker import SpokeOptions
 from broker.errors import SlowConsumer
-from tests.rig import PATIENCE, Numbers, a_hub, a_peer, cut, details, spokes, take, until
+from tests.rig import TIMEOUT, MetricValues, a_hub, a_peer, cut, details, spokes, take, until
 
 SMALL = SpokeOptions(subscription_events=64, backoff_first=0.01, backoff_most=0.05)
 
@@ -65,7 +65,7 @@ async def test_a_paused_program_holds_publishers_back_and_then_goes_on_with_ever
         assert details(await take(events, count)) == list(range(count))
         await publishing
         assert "lost" not in events.verdict
-        assert Numbers(hub)("events_lost_total") == 0
+        assert MetricValues(hub)("events_lost_total") == 0
 
 
 async def _publish(pub: Any, count: int) -> None:
@@ -133,7 +133,7 @@ async def test_excess_topics_are_evicted_without_blocking_publishers() -> None:
         for number in range(100):
             await pub.publish(f"t.{number}", number)
         assert sorted(details(await take(events, 100))) == list(range(100))
-        await pub.flush(PATIENCE)
+        await pub.flush(TIMEOUT)
         assert len(hub.router.topics.by_name) <= 10
         assert events.verdict == "complete"
 
@@ -152,9 +152,9 @@ async def test_the_rings_stay_within_log_bytes_total() -> None:
             for number in range(20):
                 await pub.publish(f"t.{number % 5}", pad)
             await take(events, 20)
-        await pub.flush(PATIENCE)
-        assert 0 < Numbers(hub)("ring_bytes") <= 1_048_576
-        assert Numbers(hub)("ring_bytes") == sum(one.ring.bytes for one in hub.router.topics.by_name.values())
+        await pub.flush(TIMEOUT)
+        assert 0 < MetricValues(hub)("ring_bytes") <= 1_048_576
+        assert MetricValues(hub)("ring_bytes") == sum(one.ring.bytes for one in hub.router.topics.by_name.values())
         assert events.verdict == "complete"
 
 
@@ -167,11 +167,11 @@ async def test_a_long_gap_of_large_events_is_repaired_by_one_request() -> None:
         await pub.flush()
         (publisher, epoch, newest) = hub.router.topics.by_name["a"].ring.heads()[0]
         sequence = {"topic": "a", "author": publisher, "epoch": epoch}
-        peer.say("topic.repair", {**sequence, "from": 1, "to": 400})
+        peer.send("topic.repair", {**sequence, "from": 1, "to": 400})
         await until(lambda: sum(message["type"] == "a" for message in peer.received) == 300)
         assert newest == 300
         assert [message["meta"]["seq"] for message in peer.received if message["type"] == "a"] == list(range(1, 301))
-        assert Numbers(hub)("events_repaired_total", topic="a") == 300
+        assert MetricValues(hub)("events_repaired_total", topic="a") == 300
 
 
 async def test_reconnecting_with_two_subscriptions_of_one_topic() -> None:

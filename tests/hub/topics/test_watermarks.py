@@ -133,10 +133,10 @@ async def test_watermarks_follow_events_and_skip_lagging_subscribers() -> None:
 async def test_a_partly_refused_subscribe_reports_unknown_history() -> None:
     access = {"default": ["a"], "scopes": {"a": {"subscribe": ["a"]}}}
     async with a_hub(access=access) as hub, a_peer(hub.ticket) as peer:
-        peer.say("hub.register", {"operations": [], "protocol": 1, "capabilities": ["topic.begin"]})
+        peer.send("hub.register", {"operations": [], "protocol": 1, "capabilities": ["topic.begin"]})
         for topics, gap in (("aa", None), ("ab", "refused")):
-            peer.say("__subscribe", {"topics": list(topics), "tag": topics})
-            assert (await peer.hears("topic.begin", tag=topics)).get("gap") == gap
+            peer.send("__subscribe", {"topics": list(topics), "tag": topics})
+            assert (await peer.receive("topic.begin", tag=topics)).get("gap") == gap
 
 
 async def test_a_gossip_subscriber_gets_its_watermark_after_events_stop() -> None:
@@ -167,10 +167,10 @@ async def test_spokes_without_topic_begin_are_sent_heads() -> None:
         published = await pub.publish("a", 1)
         await pub.flush()
         head = {"topic": "a", "author": pub.node_id, "epoch": published.epoch, "seq": 1}
-        old.say("__subscribe", {"topics": ["a"], "tag": "now"})
-        assert await old.hears("topic.head") == {**head, "baseline": True, "tag": "now"}
-        old.say("__subscribe", {"topics": ["a"], "since": "start", "tag": "all"})
-        assert await old.hears("topic.head") == {**head, "baseline": False, "tag": "all"}
+        old.send("__subscribe", {"topics": ["a"], "tag": "now"})
+        assert await old.receive("topic.head") == {**head, "baseline": True, "tag": "now"}
+        old.send("__subscribe", {"topics": ["a"], "since": "start", "tag": "all"})
+        assert await old.receive("topic.head") == {**head, "baseline": False, "tag": "all"}
         assert not any(message["type"] == "topic.begin" for message in old.received)
 
 

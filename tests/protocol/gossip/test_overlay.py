@@ -27,7 +27,7 @@ from broker.protocol.gossip.overlay import (
     Dismiss,
     Effect,
     EndSwarm,
-    Invite,
+    InviteToSwarm,
     Joined,
     JoinGeneration,
     LeaveGeneration,
@@ -94,18 +94,18 @@ def test_an_invitation_lists_the_hub_first_and_a_few_joined_members() -> None:
     one = swarm(1, 2, 3, 4, 5, 6)
     one.handle(Admit(7, "n7", True), 1.0)
     (told,) = one.handle(Admit(8, "n8", False), 1.0)
-    assert told == Invite(8, (HUB, "n1", "n2"))
+    assert told == InviteToSwarm(8, (HUB, "n1", "n2"))
 
 
 def test_recent_members_are_preferred_and_a_spoke_is_never_its_own_bootstrap() -> None:
     one = swarm(1, 2, 3)
     one.handle(Joined(3, 1), 5.0)
-    assert one.handle(BootstrapRequested(1), 9.0) == [Invite(1, (HUB, "n3", "n2"))]
+    assert one.handle(BootstrapRequested(1), 9.0) == [InviteToSwarm(1, (HUB, "n3", "n2"))]
     for moment in (0.2, 0.4):
         assert one.handle(BootstrapRequested(1), 9.0 + moment) == [], "not at any rate that it likes"
     one.handle(OverlayTick(), 9.9)
     assert one.next_due() == 9.0 + MIN_INVITATION_INTERVAL
-    assert one.handle(OverlayTick(), 9.0 + MIN_INVITATION_INTERVAL) == [Invite(1, (HUB, "n3", "n2"))]
+    assert one.handle(OverlayTick(), 9.0 + MIN_INVITATION_INTERVAL) == [InviteToSwarm(1, (HUB, "n3", "n2"))]
 
 
 def test_the_stream_goes_on_for_a_moment_after_a_spoke_has_joined() -> None:
@@ -132,7 +132,7 @@ def test_a_member_that_only_publishes_has_no_stream_to_stop() -> None:
 def test_a_spoke_not_invited_to_this_generation_cannot_have_joined_it() -> None:
     one = swarm(1)
     assert one.handle(Joined(9, 1), 0.0) == [], "a stranger"
-    assert one.handle(Joined(1, 7), 2.0) == [Invite(1, (HUB,))], "one that is elsewhere is told again"
+    assert one.handle(Joined(1, 7), 2.0) == [InviteToSwarm(1, (HUB,))], "one that is elsewhere is told again"
 
 
 def test_a_ban_raises_the_generation_and_the_others_move() -> None:
@@ -141,7 +141,7 @@ def test_a_ban_raises_the_generation_and_the_others_move() -> None:
     effects = one.handle(Banned(frozenset({"n2"}), 4), 1.0)
     assert effects[:2] == [ResumeStream(2), Dismiss(2)]
     assert JoinGeneration(4) in effects
-    assert {effect.peer for effect in effects if isinstance(effect, Invite)} == {1, 3}
+    assert {effect.peer for effect in effects if isinstance(effect, InviteToSwarm)} == {1, 3}
     assert not one.may_know_id("n2")
     assert [one.is_stream_stopped(1), one.is_stream_stopped(3)] == [True, True], (
         "they hear the old one until they hear the new one"
@@ -204,7 +204,7 @@ def test_a_node_that_knew_the_id_is_remembered_after_it_disconnects() -> None:
 
 def test_new_allow_lists_are_sent_to_all_members() -> None:
     one = swarm(1, 2)
-    assert one.handle(AllowListsChanged(), 1.0) == [Invite(1, (HUB, "n2")), Invite(2, (HUB, "n1"))]
+    assert one.handle(AllowListsChanged(), 1.0) == [InviteToSwarm(1, (HUB, "n2")), InviteToSwarm(2, (HUB, "n1"))]
 
 
 def managed(members: int, mode: Mode = "hub") -> Overlay:
@@ -220,8 +220,8 @@ def managed(members: int, mode: Mode = "hub") -> Overlay:
     return one
 
 
-def tells(effects: list[Effect]) -> dict[int, Invite]:
-    return {effect.peer: effect for effect in effects if isinstance(effect, Invite)}
+def tells(effects: list[Effect]) -> dict[int, InviteToSwarm]:
+    return {effect.peer: effect for effect in effects if isinstance(effect, InviteToSwarm)}
 
 
 def test_only_legacy_spokes_and_small_swarms_get_the_hub_as_bootstrap() -> None:
@@ -230,7 +230,7 @@ def test_only_legacy_spokes_and_small_swarms_get_the_hub_as_bootstrap() -> None:
     told = tells(one.handle(Admit(4, "n4", True, "spoke"), 1.0))
     assert sorted(told) == [1, 2, 3, 4], "the first ones give up their place beside the hub"
     assert not any(HUB in tell.bootstrap for tell in told.values())
-    assert one.handle(Admit(5, "n5", True, "released"), 1.0) == [Invite(5, (HUB, "n1", "n2"))]
+    assert one.handle(Admit(5, "n5", True, "released"), 1.0) == [InviteToSwarm(5, (HUB, "n1", "n2"))]
 
 
 def test_spokes_that_are_invited_together_are_each_others_bootstrap() -> None:
@@ -281,7 +281,7 @@ def test_a_legacy_spoke_that_cannot_join_is_left_without_an_answer_for_a_while()
     one = swarm(1, joined=False)
     answers = [bool(one.handle(BootstrapRequested(1), 1.0 + attempt)) for attempt in range(MAX_JOIN_ATTEMPTS + 1)]
     assert answers == [True] * (MAX_JOIN_ATTEMPTS - 1) + [False, False]
-    assert one.handle(OverlayTick(), MAX_JOIN_ATTEMPTS + REJOIN_BACKOFF[0]) == [Invite(1, (HUB,))]
+    assert one.handle(OverlayTick(), MAX_JOIN_ATTEMPTS + REJOIN_BACKOFF[0]) == [InviteToSwarm(1, (HUB,))]
 
 
 def test_members_leave_the_stream_only_while_the_swarm_is_not_on_standby() -> None:
@@ -336,7 +336,7 @@ class Swarms(RuleBasedStateMachine):
                     self.entered.add(generation)
                 case LeaveGeneration(generation):
                     self.entered.remove(generation)
-                case Invite(peer, bootstrap):
+                case InviteToSwarm(peer, bootstrap):
                     by_hub = self.one.kind(peer) != "spoke" or (
                         len(self.one) <= SMALL_SWARM_SIZE and not effect.reserve
                     )

@@ -24,7 +24,7 @@ from broker.protocol.gossip.pacing import (
 from tests.protocol.gossip.rig import paced_sequence
 
 KEY: Key = ("author", "epoch")
-PATIENCE = 2.0
+MAX_BLOCK = 2.0
 ROOM = MIN_LEAD
 """The number of events by which a publisher may initially lead its slowest member."""
 
@@ -33,7 +33,7 @@ def paced(**heard: int) -> Pacing:
     """Return a `Pacing` with these members, identified by their first letter, at these positions."""
     one = Pacing()
     for name, seq in heard.items():
-        one.on_report(KEY, ord(name), seq, PATIENCE, 0.0)
+        one.on_report(KEY, ord(name), seq, MAX_BLOCK, 0.0)
     return one
 
 
@@ -92,10 +92,10 @@ def test_a_publisher_leads_the_slowest_member_by_at_most_its_limit() -> None:
 def test_only_the_slowest_members_report_unblocks_the_publisher() -> None:
     one = paced(a=1_000, b=1_000)
     assert one.window(KEY, 1_000 + ROOM, 0.0) == 0
-    assert not one.on_report(KEY, ord("a"), 1_512, PATIENCE, 0.1), "the other is there still"
-    assert one.on_report(KEY, ord("b"), 1_512, PATIENCE, 0.2)
+    assert not one.on_report(KEY, ord("a"), 1_512, MAX_BLOCK, 0.1), "the other is there still"
+    assert one.on_report(KEY, ord("b"), 1_512, MAX_BLOCK, 0.2)
     assert one.window(KEY, 1_000 + ROOM, 0.2) == INITIAL_WINDOW
-    assert not one.on_report(KEY, ord("b"), 2_024, PATIENCE, 0.3), "nobody waits"
+    assert not one.on_report(KEY, ord("b"), 2_024, MAX_BLOCK, 0.3), "nobody waits"
 
 
 def test_a_members_report_is_due_before_the_publisher_is_blocked() -> None:
@@ -109,31 +109,34 @@ def test_a_members_report_is_due_before_the_publisher_is_blocked() -> None:
 
 def test_a_silent_member_blocks_for_its_budget_and_not_again() -> None:
     one = paced(a=0, b=4_000)
-    assert PATIENCE <= held_for(one, ROOM) <= PATIENCE + CHECK_INTERVAL
+    assert MAX_BLOCK <= held_for(one, ROOM) <= MAX_BLOCK + CHECK_INTERVAL
     assert one.left_behind == 1
-    one.on_report(KEY, ord("a"), ROOM - REPORT_EVENTS - 1, PATIENCE, 10.0)
+    one.on_report(KEY, ord("a"), ROOM - REPORT_EVENTS - 1, MAX_BLOCK, 10.0)
     assert one.window(KEY, ROOM + 512, 10.0) == INITIAL_WINDOW, "it has not caught up yet"
 
 
 def test_a_member_left_behind_is_waited_for_again_once_it_has_caught_up() -> None:
     one = paced(a=0, b=4_000)
     held_for(one, ROOM)
-    one.on_report(KEY, ord("a"), ROOM - REPORT_EVENTS, PATIENCE, 10.0)
-    one.on_report(KEY, ord("b"), 9_000, PATIENCE, 10.0)
+    one.on_report(KEY, ord("a"), ROOM - REPORT_EVENTS, MAX_BLOCK, 10.0)
+    one.on_report(KEY, ord("b"), 9_000, MAX_BLOCK, 10.0)
     assert one.window(KEY, 9_000, 10.0) == 0
 
 
 def test_a_slow_member_sets_the_pace_only_above_the_refill_rate() -> None:
     """With fewer than `BUDGET_REFILL_EVENTS` events within its budget a member is left behind; with more it sets the
     pace."""
-    for rate, stays in ((BUDGET_REFILL_EVENTS / PATIENCE * 0.8, False), (BUDGET_REFILL_EVENTS / PATIENCE * 1.5, True)):
+    for rate, stays in (
+        (BUDGET_REFILL_EVENTS / MAX_BLOCK * 0.8, False),
+        (BUDGET_REFILL_EVENTS / MAX_BLOCK * 1.5, True),
+    ):
         one, now, seq = paced(a=0, b=1 << 30), 0.0, 0
         while now < 30.0:
             one.window(KEY, seq + one.max_lead(KEY), now)
             now += REPORT_EVENTS / rate
             one.check(now)
             seq += REPORT_EVENTS
-            one.on_report(KEY, ord("a"), seq, PATIENCE, now)
+            one.on_report(KEY, ord("a"), seq, MAX_BLOCK, now)
         assert (one.left_behind == 0) is stays
 
 
@@ -153,7 +156,7 @@ def test_a_reconnected_publisher_does_not_wait_for_stale_member_positions() -> N
     assert one.window(KEY, ROOM, 0.1) == INITIAL_WINDOW
     assert one.check(CHECK_INTERVAL) == [KEY]
     assert one.next_due() is None
-    one.on_report(KEY, ord("a"), ROOM - 1, PATIENCE, CHECK_INTERVAL)
+    one.on_report(KEY, ord("a"), ROOM - 1, MAX_BLOCK, CHECK_INTERVAL)
     assert one.member_positions(KEY) == {ord("a"): ROOM - 1}
 
 
@@ -186,7 +189,7 @@ class Flood:
         self.heard += REPORT_EVENTS
         sent = next(at for seq, at in self.sent_at if seq >= self.heard)
         self.now = max(self.now + REPORT_EVENTS / self.rate, sent + self.way)
-        self.pacing.on_report(KEY, ord("a"), self.heard, PATIENCE, self.now)
+        self.pacing.on_report(KEY, ord("a"), self.heard, MAX_BLOCK, self.now)
         return self.now - sent
 
 
@@ -206,7 +209,7 @@ def flood_among(members: int, stalled: int) -> Pacing:
     `MAX_QUEUE_DELAY` late."""
     one, acked, now = Pacing(), 0, 0.0
     for peer in range(members):
-        one.on_report(KEY, peer, 0, PATIENCE, now)
+        one.on_report(KEY, peer, 0, MAX_BLOCK, now)
     for turn in range(100):
         one.on_ack(REPORT_EVENTS, now)
         acked += one.max_lead(KEY)
@@ -215,7 +218,7 @@ def flood_among(members: int, stalled: int) -> Pacing:
         for peers, seconds in ((set(range(members)) - late, 0.01), (late, 2 * MAX_QUEUE_DELAY)):
             now += seconds if peers else 0.0
             for peer in sorted(peers):
-                one.on_report(KEY, peer, acked, PATIENCE, now)
+                one.on_report(KEY, peer, acked, MAX_BLOCK, now)
     return one
 
 
@@ -233,7 +236,7 @@ def test_the_lead_does_not_grow_while_the_publisher_is_not_blocked() -> None:
     for seq in range(REPORT_EVENTS, 100 * REPORT_EVENTS, REPORT_EVENTS):
         now += 5.0
         one.window(KEY, seq, now)
-        one.on_report(KEY, ord("a"), seq, PATIENCE, now + 0.01)
+        one.on_report(KEY, ord("a"), seq, MAX_BLOCK, now + 0.01)
     assert one.max_lead(KEY) == MIN_LEAD
 
 
@@ -244,20 +247,20 @@ def test_acknowledgement_times_are_bounded() -> None:
         one.window(KEY, seq, float(seq))
     sequence = paced_sequence(one, KEY)
     assert len(sequence.ack_times) == MAX_ACK_TIMES
-    one.on_report(KEY, ord("a"), 5, PATIENCE, 1_000.0)
+    one.on_report(KEY, ord("a"), 5, MAX_BLOCK, 1_000.0)
     assert sequence.ack_times[0] == (9 * MAX_ACK_TIMES, 9.0 * MAX_ACK_TIMES)
 
 
 def test_the_sequences_that_are_followed_have_a_bound() -> None:
     one = Pacing()
     for number in range(MAX_SEQUENCES + 1):
-        one.on_report((f"author {number}", "e"), 1, 0, PATIENCE, 0.0)
+        one.on_report((f"author {number}", "e"), 1, 0, MAX_BLOCK, 0.0)
     assert one.window(("author 0", "e"), 10_000, 0.0) == INITIAL_WINDOW, "the oldest is not followed any more"
     assert one.window((f"author {MAX_SEQUENCES}", "e"), 10_000, 0.0) == 0
     held = [f"author {number}" for number in range(1, MAX_SEQUENCES)]
     for author in held:
         one.window((author, "e"), 10_000, 0.0)
-    one.on_report(("another", "e"), 1, 0, PATIENCE, 0.0)
+    one.on_report(("another", "e"), 1, 0, MAX_BLOCK, 0.0)
     assert ("author 1", "e") in one.check(CHECK_INTERVAL), "a blocked sequence that is evicted is released too"
     assert one.window(("author 1", "e"), 10_000, CHECK_INTERVAL) == INITIAL_WINDOW
 
@@ -276,9 +279,9 @@ Steps = st.lists(
 def test_members_that_stall_together_block_a_publisher_no_longer_than_one() -> None:
     one, now, acked, quick = Pacing(), 0.0, 2 * REPORT_EVENTS, 20
     for member in range(quick):
-        one.on_report(KEY, member, REPORT_EVENTS + member, PATIENCE, now)
-    while now <= PATIENCE + 3 * CHECK_INTERVAL:
-        one.on_report(KEY, quick, acked, PATIENCE, now)
+        one.on_report(KEY, member, REPORT_EVENTS + member, MAX_BLOCK, now)
+    while now <= MAX_BLOCK + 3 * CHECK_INTERVAL:
+        one.on_report(KEY, quick, acked, MAX_BLOCK, now)
         acked += one.window(KEY, acked, now)
         now += CHECK_INTERVAL
         one.check(now)
@@ -296,7 +299,7 @@ def test_the_slowest_member_is_tracked_and_every_blocked_publisher_is_checked(
     for what, member, number in steps:
         match what:
             case "heard":
-                one.on_report(KEY, member, said.get(member, 0) + number, PATIENCE, now)
+                one.on_report(KEY, member, said.get(member, 0) + number, MAX_BLOCK, now)
                 said[member] = said.get(member, 0) + number
             case "acked":
                 acked += number
@@ -312,7 +315,7 @@ def test_the_slowest_member_is_tracked_and_every_blocked_publisher_is_checked(
         expected = min(followed.values(), default=acked) + one.max_lead(KEY) - acked
         assert room == max(0, min(one.size, expected))
         assert (room < one.size) == (one.next_due() is not None)
-    for _ in range(int(PATIENCE / CHECK_INTERVAL) * 6):
+    for _ in range(int(MAX_BLOCK / CHECK_INTERVAL) * 6):
         now += CHECK_INTERVAL
         one.check(now)
         one.window(KEY, acked, now)

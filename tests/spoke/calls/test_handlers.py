@@ -24,7 +24,7 @@ from broker import Spoke
 from broker.errors import ExecutionFailed, ValidationFailed
 from broker.spoke.calls.operations import typed_offer
 from broker.spoke.calls.threads import MAX_THREADS, in_thread
-from tests.rig import PATIENCE, a_hub, serving, spokes, take, until
+from tests.rig import TIMEOUT, a_hub, serving, spokes, take, until
 
 queue: asyncio.Queue[int] = asyncio.Queue()
 
@@ -105,7 +105,7 @@ async def test_any_callable_can_be_a_handler(function: Any, quick: bool) -> None
 async def running(app: Spoke, ticket: str) -> AsyncIterator[None]:
     app.start(ticket)
     try:
-        await app.wait_connected(PATIENCE)
+        await app.wait_connected(TIMEOUT)
         yield
     finally:
         await app.close()
@@ -142,7 +142,7 @@ async def test_a_function_that_blocks_holds_up_nothing() -> None:
 
     def blocks(n: int) -> int:
         busy.add(threading.get_ident())
-        assert gate.wait(PATIENCE)
+        assert gate.wait(TIMEOUT)
         return n
 
     async def beside() -> str:
@@ -167,7 +167,7 @@ async def test_a_cancelled_call_frees_its_thread_when_the_function_returns() -> 
 
     def blocks(n: int) -> int:
         if n < MAX_THREADS:
-            assert gates[n].wait(PATIENCE)
+            assert gates[n].wait(TIMEOUT)
         done.append(n)
         return n
 
@@ -383,13 +383,13 @@ async def test_background_work_of_a_handler_has_no_parent_call() -> None:
             asking.cancel()
             await until(lambda: not service.counts()["calls_running"])
             caller_gone.set()
-            async with asyncio.timeout(PATIENCE):
+            async with asyncio.timeout(TIMEOUT):
                 assert await results.get() == 1
 
 
 async def test_a_cancellation_of_something_else_is_an_error_of_the_handler() -> None:
     async def waits() -> None:
-        task = asyncio.create_task(asyncio.sleep(PATIENCE))
+        task = asyncio.create_task(asyncio.sleep(TIMEOUT))
         asyncio.get_running_loop().call_soon(task.cancel)
         await task
 
@@ -405,7 +405,7 @@ def test_the_threads_of_a_loop_end_with_it() -> None:
 
     before = handlers()
     asyncio.run(blocks())
-    deadline = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + TIMEOUT
     while handlers() > before:
         assert time.monotonic() < deadline
 
@@ -422,5 +422,5 @@ def test_a_function_that_never_returns_does_not_hold_up_the_end_of_a_program() -
         "asyncio.run(main())\n"
     )
     began = time.monotonic()
-    assert subprocess.run([sys.executable, "-c", program], timeout=PATIENCE, check=False).returncode == 0
-    assert time.monotonic() - began < PATIENCE
+    assert subprocess.run([sys.executable, "-c", program], timeout=TIMEOUT, check=False).returncode == 0
+    assert time.monotonic() - began < TIMEOUT

@@ -12,7 +12,7 @@ from broker import Spoke
 from broker.errors import DeclarationError, OperationNotFound
 from broker.protocol.registration import MAX_OPERATIONS
 from tests.hub.spokes.rig import message_routes
-from tests.rig import FAST, PATIENCE, a_hub, serving, spokes
+from tests.rig import FAST, TIMEOUT, a_hub, serving, spokes
 
 
 async def answer() -> int:
@@ -58,7 +58,7 @@ async def test_operations_over_the_limit_are_left_out_and_logged(
     assert app.denied == {f"t.{MAX_OPERATIONS}", f"t.{MAX_OPERATIONS + 1}"}
     async with a_hub() as hub, spokes(hub.ticket, "caller") as (caller,):
         app.start(hub.ticket)
-        await app.wait_connected(PATIENCE)
+        await app.wait_connected(TIMEOUT)
         await app.call(f"t.{MAX_OPERATIONS - 1}")
         with pytest.raises(OperationNotFound):
             await caller.call(f"t.{MAX_OPERATIONS}")

@@ -12,7 +12,7 @@ from broker.monitoring.direct import DirectCollector
 from broker.protocol.registration import Operation, Registration
 from broker.protocol.wire import CloseCode
 from broker.spoke.direct import peers as peers_module
-from tests.rig import FAST, PATIENCE, Numbers, a_hub, conn_of, not_reading, serving, until
+from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, conn_of, not_reading, serving, until
 from tests.spoke.direct.rig import (
     ANSWERS,
     Shop,
@@ -33,16 +33,16 @@ async def test_calls_and_streams_take_the_connection_by_themselves_and_the_hub_m
         (neighbour,) = all.caller.neighbours()
         assert neighbour.node_id == all.provider.node_id
         assert set(neighbour.operations) == {"shop.get", "shop.held", "shop.count"}
-        seen = Numbers(all.hub)("calls_total")
+        seen = MetricValues(all.hub)("calls_total")
         assert await all.caller.call("shop.get", {"sku": "a"}) == "A"
         assert [item async for item in all.caller.stream("shop.count", {"n": 600})] == list(range(600))
         with pytest.raises(ValidationFailed):
             await all.caller.call("shop.get", {"wrong": 1})
-        assert Numbers(all.hub)("calls_total") == seen, "the hub has seen nothing of it"
+        assert MetricValues(all.hub)("calls_total") == seen, "the hub has seen nothing of it"
         assert all.shop.calls[0].identity == {"id": all.caller.node_id, "scopes": [], "resources": {}}
         assert (all.caller.direct_counts()["asked"], all.provider.direct_counts()["answered"]) == (3, 3)
         await all.caller.call("hub.spokes")
-        assert Numbers(all.hub)("calls_total") == seen + 1, "what nobody else offers goes to the hub"
+        assert MetricValues(all.hub)("calls_total") == seen + 1, "what nobody else offers goes to the hub"
         all.hub.router.endpoint.close()
         await until(lambda: not all.caller.connected and not all.provider.connected)
         assert await all.caller.call("shop.get", {"sku": "b"}) == "B"
@@ -290,9 +290,9 @@ async def test_when_the_callee_refuses_calls_continue_through_the_hub(monkeypatc
             with pytest.raises(AccessDenied, match=r"full refused the introduction: .* which is the limit"):
                 await asks.direct("full")
             assert await asks.call("full.get", {"sku": "b"}) == "B"
-            assert Numbers(hub)("grants_refused_total", reason="takes_none") == 1
-            assert Numbers(hub)("grants_refused_total", reason="spoke_refused") == 1
-            assert Numbers(hub)("grants_issued_total") == 0
+            assert MetricValues(hub)("grants_refused_total", reason="takes_none") == 1
+            assert MetricValues(hub)("grants_refused_total", reason="spoke_refused") == 1
+            assert MetricValues(hub)("grants_issued_total") == 0
 
 
 async def test_an_unknown_or_ambiguous_spoke_cannot_be_introduced() -> None:
@@ -332,7 +332,7 @@ async def test_a_spoke_that_drains_finishes_what_came_directly_and_gets_no_more(
     async with spoke_pair() as all:
         call = asyncio.create_task(all.caller.call("shop.held", {"sku": "a"}))
         await all.shop.entered.wait()
-        drained = asyncio.create_task(all.provider.drain(PATIENCE))
+        drained = asyncio.create_task(all.provider.drain(TIMEOUT))
         await until(lambda: not any(one.operations for one in all.caller.neighbours()))
         all.shop.gate.set()
         assert (await call, await drained) == ("A", 0)
@@ -343,7 +343,7 @@ async def test_a_spoke_that_drains_answers_what_was_on_its_way_to_it_directly() 
         with not_reading(all.provider):
             call = asyncio.create_task(all.caller.call("shop.get", {"sku": "a"}))
             await until(lambda: all.caller.direct_counts()["asked"])
-            drained = asyncio.create_task(all.provider.drain(PATIENCE))
+            drained = asyncio.create_task(all.provider.drain(TIMEOUT))
             await until(lambda: not any(one.operations for one in all.caller.neighbours()))
             assert not drained.done()
         assert await drained == 0
@@ -363,4 +363,4 @@ async def test_metrics_show_calls_by_route_and_direct_connections() -> None:
         assert told["broker_spoke_direct_connections",] == 1
         assert told["broker_spoke_calls_asked_total", "direct"] == 1
         assert told["broker_spoke_calls_asked_total", "hub"] == 2, "the introduction is one of them"
-        assert Numbers(all.hub)("grants_issued_total") == 1
+        assert MetricValues(all.hub)("grants_issued_total") == 1

@@ -16,7 +16,7 @@ from broker import Spoke, SpokeOptions, connect
 from broker.errors import ExecutionFailed, ValidationFailed
 from broker.monitoring.direct import DirectCollector
 from broker.protocol.calls.result_cache import FRAME_OVERHEAD_BYTES
-from tests.rig import PATIENCE, a_hub, until
+from tests.rig import TIMEOUT, a_hub, until
 from tests.spoke.direct.rig import (
     ANSWERS,
     SpokePair,
@@ -45,7 +45,7 @@ async def read(
     at: Mapping[int, Callable[[], object]] | None = None,
     *,
     window: int = 256,
-    patience: float = PATIENCE,
+    patience: float = TIMEOUT,
 ) -> None:
     """Read a stream of numbers. ``at`` maps an item count to an action that runs when that many have arrived."""
     async with asyncio.timeout(patience), aclosing(numbers(asks, n, window)) as items:
@@ -122,7 +122,7 @@ async def test_a_stream_whose_request_was_lost_runs_through_the_hub() -> None:
 async def test_a_slow_reader_buffers_at_most_its_window_on_either_route() -> None:
     async with spoke_pair() as all:
         got: list[int] = []
-        async with asyncio.timeout(PATIENCE), aclosing(numbers(all.caller, 200, 8)) as items:
+        async with asyncio.timeout(TIMEOUT), aclosing(numbers(all.caller, 200, 8)) as items:
             async for item in items:
                 got.append(item)
                 (stream,) = stream_buffers(all.caller)
@@ -144,7 +144,7 @@ async def feeding(feed: Callable[[], AsyncIterator[Any]]) -> AsyncIterator[Spoke
 
 
 async def reads_feed(all: SpokePair, got: list[Any], at: Mapping[int, Callable[[], object]] | None = None) -> None:
-    async with asyncio.timeout(PATIENCE):
+    async with asyncio.timeout(TIMEOUT):
         async for item in all.caller.stream("shop.feed"):
             got.append(item)
             if at is not None and (done := at.get(len(got))) is not None:
@@ -262,7 +262,7 @@ async def test_without_the_provider_or_a_hub_the_reader_gets_a_retryable_error()
 
 async def test_a_spoke_that_is_killed_in_mid_stream_ends_it_with_a_clear_error_in_time() -> None:
     options = SpokeOptions(backoff_first=0.01, backoff_most=0.05, idle_timeout=1.0)
-    async with a_hub() as hub, connect(hub.ticket, name="asks", options=options, timeout=PATIENCE) as asks:
+    async with a_hub() as hub, connect(hub.ticket, name="asks", options=options, timeout=TIMEOUT) as asks:
         process = await asyncio.create_subprocess_exec(sys.executable, "-m", "tests.spoke.topics.counts", hub.ticket)
         try:
             await until(lambda: any(row.operation.id == "shop.count" for row in hub.router.calls.operations()))
@@ -303,7 +303,7 @@ async def test_a_resumed_stream_outlives_the_cache_retention(monkeypatch: pytest
     monkeypatch.setattr("broker.spoke.direct.resuming.RETENTION_SECONDS", 0.05)
     async with spoke_pair() as all:
         got: list[int] = []
-        async with asyncio.timeout(PATIENCE), aclosing(numbers(all.caller, 1_000)) as items:
+        async with asyncio.timeout(TIMEOUT), aclosing(numbers(all.caller, 1_000)) as items:
             async for item in items:
                 got.append(item)
                 if item == 300:
@@ -320,7 +320,7 @@ async def test_a_reader_that_stops_closes_the_generator_before_and_after_the_cut
     async with spoke_pair() as all:
         for cuts in (False, True):
             got: list[int] = []
-            async with asyncio.timeout(PATIENCE), aclosing(numbers(all.caller, 10**9)) as items:
+            async with asyncio.timeout(TIMEOUT), aclosing(numbers(all.caller, 10**9)) as items:
                 async for item in items:
                     got.append(item)
                     if item == 100 and cuts:
@@ -375,7 +375,7 @@ async def test_many_streams_over_connections_that_are_cut_again_and_again(monkey
             nonlocal done
             for _ in range(6):
                 got: list[int] = []
-                await read(all.caller, 400, got, window=16, patience=3 * PATIENCE)
+                await read(all.caller, 400, got, window=16, patience=3 * TIMEOUT)
                 assert got == list(range(400))
                 done += 1
 

@@ -19,7 +19,7 @@ from broker.spoke.direct import shortcuts
 from broker.spoke.direct.shortcuts import TRIGGER_CALLS
 from broker.spoke.link.connections import PeerConnections
 from broker.spoke.link.link import QUICK_CLOSE_TIMEOUT
-from tests.rig import FAST, PATIENCE, Numbers, a_hub, conn_of, not_reading, serving, until
+from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, conn_of, not_reading, serving, until
 from tests.spoke.direct.rig import (
     Shop,
     client_of,
@@ -105,15 +105,15 @@ async def test_frequent_calls_go_direct_and_the_hub_counts_them_all():
         with pytest.raises(CallError):
             await all.caller.call("shop.get", {})
         held = asyncio.create_task(all.caller.call("shop.held", SKU))
-        await until(lambda: all.shop.entered.is_set() and Numbers(all.hub)("calls_in_flight") == 1)
+        await until(lambda: all.shop.entered.is_set() and MetricValues(all.hub)("calls_in_flight") == 1)
         held.cancel()
-        await until(lambda: all.shop.cancelled and not Numbers(all.hub)("calls_in_flight"))
+        await until(lambda: all.shop.cancelled and not MetricValues(all.hub)("calls_in_flight"))
         await all.caller.call("shop.get", SKU)
         assert (all.caller.direct_counts()["asked"], all.caller.direct_counts()["shortcuts"]) == (303, 1)
         assert all.shop.calls[0].identity == all.shop.calls[-1].identity
         await all.caller.close()
         await until(lambda: not hub_has_shortcut_callers(all.hub) and not manager_of(all.provider).peers.by_id)
-        numbers = Numbers(all.hub)
+        numbers = MetricValues(all.hub)
         assert numbers("calls_total", operation="shop.get", code="OK") == TRIGGER_CALLS + 301
         assert numbers("calls_total", operation="shop.get", code="VALIDATION_ERROR") == 1
         assert numbers("calls_total", operation="shop.held", code="ABORTED") == 1
@@ -124,9 +124,7 @@ async def test_streams_and_roll_calls_stay_at_the_hub():
     async with short() as all:
         assert [n async for n in all.caller.stream("shop.count", {"n": 3})] == [0, 1, 2]
         assert await all.caller.call("shop.count", {"n": 3}) == 0
-        assert [one.name for one in (await all.caller.roll_call("shop.get", SKU, timeout=PATIENCE)).answers] == [
-            "sells"
-        ]
+        assert [one.name for one in (await all.caller.roll_call("shop.get", SKU, timeout=TIMEOUT)).answers] == ["sells"]
         assert all.caller.direct_counts()["asked"] == 0
 
 
@@ -165,7 +163,7 @@ async def test_a_spoke_that_cannot_be_reached_holds_up_no_call_and_is_left_alone
         async with spoke_pair(direct=False) as all:
             for _ in range(3):
                 await stays_at_the_hub(all.caller)
-            assert Numbers(all.hub)("grants_issued_total") == 1
+            assert MetricValues(all.hub)("grants_issued_total") == 1
             record_close_timeouts(all.caller, waits)
     assert waits == [QUICK_CLOSE_TIMEOUT], "nor is the end of the program held up"
 
@@ -176,7 +174,7 @@ async def test_a_second_provider_gets_its_share_and_other_operations_stay_direct
             await until(lambda: list(manager_of(all.caller).shortcut_routes) == ["shop.held"])
             await often(all.caller)
             assert other.ran["a"] == TRIGGER_CALLS // 2
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             while not all.caller.direct_counts()["asked"]:
                 await often(all.caller)
 
@@ -234,7 +232,7 @@ async def test_neither_call_nor_answer_overtakes_a_subscription(side):
             task = asyncio.create_task(job())
             await round_trips(other)
             assert not task.done()
-        assert (await asyncio.wait_for(anext(events), PATIENCE)).detail == 1
+        assert (await asyncio.wait_for(anext(events), TIMEOUT)).detail == 1
         assert all.caller.direct_counts()["asked"] == 1
 
 
@@ -242,8 +240,8 @@ async def test_a_deadline_does_not_wait_for_a_spoke_that_is_stuck():
     async with short() as all:
         set_deadline_grace(all.caller, 3600)
         with not_reading(all.provider), pytest.raises(CallTimeout):
-            await asyncio.wait_for(all.caller.call("shop.get", SKU, timeout=0.05), PATIENCE)
-        await until(lambda: Numbers(all.hub)("calls_total", operation="shop.get", code="TIMEOUT") == 1)
+            await asyncio.wait_for(all.caller.call("shop.get", SKU, timeout=0.05), TIMEOUT)
+        await until(lambda: MetricValues(all.hub)("calls_total", operation="shop.get", code="TIMEOUT") == 1)
 
 
 @pytest.mark.parametrize("received", [7, None], ids=["silent", "by relay"])
@@ -252,7 +250,7 @@ async def test_calls_return_to_the_hub_when_the_direct_path_is_lost(received, mo
         monkeypatch.setattr(shortcuts, "MAX_SILENT_POLLS", 3)
         monkeypatch.setattr(link(all.provider), "on_frames", lambda _frames: None)
         monkeypatch.setattr(shortcuts.Shortcuts, "_bytes_received", lambda *_: received)
-        assert await all.caller.call("shop.get", {"sku": "b"}, timeout=PATIENCE) == "B"
+        assert await all.caller.call("shop.get", {"sku": "b"}, timeout=TIMEOUT) == "B"
         assert (all.caller.direct_counts()["again"], all.shop.ran["b"]) == (1, 1)
 
 
@@ -308,7 +306,7 @@ async def test_a_spoke_that_drains_finishes_and_gets_no_more():
     async with short() as all:
         call = asyncio.create_task(all.caller.call("shop.held", SKU))
         await all.shop.entered.wait()
-        draining = asyncio.create_task(all.provider.drain(PATIENCE))
+        draining = asyncio.create_task(all.provider.drain(TIMEOUT))
         await until(lambda: not link(all.caller).peer.shortcut_allowed)
         with pytest.raises(CallError, match="no connected spoke offers"):
             await all.caller.call("shop.get", SKU)
@@ -344,7 +342,7 @@ async def test_the_hub_accepts_reports_only_for_granted_operations():
         for spoke, operation in ((all.caller, "other"), (all.provider, "shop.held"), (all.caller, "shop.held")):
             hub_link(spoke).control("hub.called", {"open": 0, "operation": operation, "code": "TIMEOUT", "us": [1]})
             await client_of(spoke).round_trip()
-        assert Numbers(all.hub)("calls_total", code="TIMEOUT") == 1
+        assert MetricValues(all.hub)("calls_total", code="TIMEOUT") == 1
         session = all.hub.router.sessions[conn_of(all.hub, "asks")]
         for bad in (None, {"open": -1}, {"open": 0, "us": [-1]}, {"open": 0, "us": [1] * 2_000}, {"ref": "1"}):
             for control in all.hub.router.shortcuts.controls.values():
@@ -371,7 +369,7 @@ async def test_changed_scopes_apply_to_the_next_calls(scope):
             with pytest.raises(AccessDenied):
                 await all.caller.call("shop.get", SKU)
             return
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             while not all.caller.direct_counts()["asked"]:
                 await often(all.caller)
         assert {tuple(call.identity["scopes"]) for call in all.shop.calls[TRIGGER_CALLS:]} == {("other",)}

@@ -16,7 +16,7 @@ from broker.spoke.gossip.swarms import SpokeSwarms
 from broker.spoke.link.link import Link
 from broker.spoke.topics.manager import SubscriptionManager
 from broker.spoke.topics.publisher import Publisher
-from tests.rig import FAST, PATIENCE, a_hub, until
+from tests.rig import FAST, TIMEOUT, a_hub, until
 
 TOPIC = "flood"
 NO_GOSSIP = SpokeOptions(backoff_first=0.01, backoff_most=0.05, gossip=False)
@@ -33,7 +33,7 @@ class Reader:
         async for event in self.events:
             self.details.append(event.detail)
 
-    async def expect(self, expected: Iterable[Any], patience: float = 2 * PATIENCE) -> None:
+    async def expect(self, expected: Iterable[Any], patience: float = 2 * TIMEOUT) -> None:
         """Wait until the expected details have arrived, and assert that they came in order with nothing else."""
         wanted = list(expected)
         try:
@@ -46,7 +46,7 @@ class Reader:
 
 @asynccontextmanager
 async def reading(
-    spoke: Spoke, topic: str = TOPIC, *, carrier: str = "gossip", since: Any = None, max_block: float = PATIENCE
+    spoke: Spoke, topic: str = TOPIC, *, carrier: str = "gossip", since: Any = None, max_block: float = TIMEOUT
 ) -> AsyncIterator[Reader]:
     async with spoke.subscribe(topic, carrier=carrier, since=since, max_block=max_block) as events:
         reader = Reader(events)
@@ -63,7 +63,7 @@ async def swarm_of(count: int, *, topic: str = TOPIC, **config: Any) -> AsyncIte
     topics = {"carrier": "gossip"} | config.pop("topics", {})
     async with a_hub(topics=topics, **config) as hub, AsyncExitStack() as stack:
         spokes = [
-            await stack.enter_async_context(connect(hub.ticket, name=f"s{n}", options=FAST, timeout=PATIENCE))
+            await stack.enter_async_context(connect(hub.ticket, name=f"s{n}", options=FAST, timeout=TIMEOUT))
             for n in range(count)
         ]
         yield hub, spokes
@@ -71,7 +71,7 @@ async def swarm_of(count: int, *, topic: str = TOPIC, **config: Any) -> AsyncIte
 
 async def publish(spoke: Spoke, details: Iterable[Any], topic: str = TOPIC, *, carrier: str = "gossip") -> None:
     for number, detail in enumerate(details):
-        await spoke.publish(topic, detail, carrier=carrier, timeout=PATIENCE)
+        await spoke.publish(topic, detail, carrier=carrier, timeout=TIMEOUT)
         if number % 64 == 63:
             await asyncio.sleep(0)
 

@@ -9,7 +9,7 @@ import pytest
 from tests.ext.chunks import announcement, chunk
 from tests.ext.test_batches import AUTHOR, EPOCH
 from tests.hub.gossip.rig import event, gossip_peers
-from tests.rig import PATIENCE, Numbers, a_hub, spokes, until
+from tests.rig import TIMEOUT, MetricValues, a_hub, spokes, until
 from tests.spoke.gossip.rig import TOPIC, publish, reading, sent, swarm_of
 
 pytestmark = pytest.mark.timeout(120)
@@ -21,10 +21,10 @@ LARGE = "".join(f"{number:06}" for number in range(150_000))
 async def test_a_large_event_by_gossip_is_complete_without_a_repair(carrier: str) -> None:
     async with swarm_of(3) as (_, (a, b, c)), reading(b) as rb, reading(c) as rc:
         await publish(a, ["before", LARGE, "after"], carrier=carrier)
-        await a.flush(PATIENCE)
+        await a.flush(TIMEOUT)
         for spoke, reader in ((b, rb), (c, rc)):
             await reader.expect(["before", LARGE, "after"])
-            assert await reader.events.settle(PATIENCE) == "complete"
+            assert await reader.events.settle(TIMEOUT) == "complete"
             await until(lambda spoke=spoke: spoke.gossip_counts()["events_in"] == 3)
             assert spoke.gossip_counts()["chunks_in"] > len(LARGE) // 32_768
 
@@ -38,12 +38,12 @@ async def test_an_event_whose_chunks_never_complete_is_repaired_by_stream() -> N
         frame = event(publisher.node_id, 1, LARGE, topic=TOPIC)
         publisher.swarms[TOPIC].relay(chunk(frame, 0, 30_000, topic=TOPIC))
         publisher.swarms[TOPIC].relay(announcement(frame, topic=TOPIC))
-        asked = await publisher.hears("topic.repair")
+        asked = await publisher.receive("topic.repair")
         assert (asked["epoch"], asked["from"], asked["to"]) == (EPOCH, 1, 1)
         assert (spoke.gossip_counts()["chunks_in"], reader.details) == (1, [])
-        publisher.raw(frame)
+        publisher.send_frames(frame)
         await reader.expect([LARGE])
-        assert await reader.events.settle(PATIENCE) == "repaired(1)"
+        assert await reader.events.settle(TIMEOUT) == "repaired(1)"
 
 
 async def test_a_publisher_on_an_auto_topic_sends_by_stream_and_joins_the_swarm_when_the_hub_is_away() -> None:
@@ -56,9 +56,9 @@ async def test_a_publisher_on_an_auto_topic_sends_by_stream_and_joins_the_swarm_
             await publisher.publish(TOPIC, count)
             count += 1
             await readers[0].expect(range(count))
-        await publisher.flush(PATIENCE)
+        await publisher.flush(TIMEOUT)
         assert (publisher.carrier(TOPIC), sent(publisher), publisher.gossip_counts()["swarms"]) == ("stream", 0, 0)
-        assert Numbers(hub)("events_published_total") == count
+        assert MetricValues(hub)("events_published_total") == count
 
         await hub_stack.aclose()
         await until(lambda: not publisher.connected)

@@ -14,7 +14,7 @@ from broker.protocol.codec import encode
 from broker.protocol.topics.sequence import Repair
 from broker.spoke.gossip import peer_repair as members_module
 from broker.spoke.gossip.peer_repair import membership_proof
-from tests.rig import PATIENCE, a_hub, until
+from tests.rig import TIMEOUT, a_hub, until
 from tests.spoke.gossip.rig import (
     TOPIC,
     Reader,
@@ -62,12 +62,12 @@ async def without_a_hub(count: int) -> AsyncIterator[tuple[list[Spoke], list[Rea
     async with AsyncExitStack() as stack:
         async with a_hub(topics={"carrier": "gossip"}) as hub:
             spokes = [
-                await stack.enter_async_context(connect(hub.ticket, name=f"s{n}", options=SLOW, timeout=PATIENCE))
+                await stack.enter_async_context(connect(hub.ticket, name=f"s{n}", options=SLOW, timeout=TIMEOUT))
                 for n in range(count)
             ]
             readers = [await stack.enter_async_context(reading(one)) for one in spokes[1:]]
             await publish(spokes[0], range(100))
-            await spokes[0].flush(PATIENCE)
+            await spokes[0].flush(TIMEOUT)
             for reader in readers:
                 await reader.expect(range(100))
         await until(lambda: not any(spoke.connected for spoke in spokes))

@@ -12,7 +12,7 @@ import pytest
 from broker import Spoke
 from broker import _gossip_ext as ext
 from broker.spoke.gossip import repairs as repairs_module
-from tests.rig import PATIENCE, until
+from tests.rig import TIMEOUT, until
 from tests.spoke.gossip.rig import (
     TOPIC,
     capture_repair_responses,
@@ -163,5 +163,5 @@ async def test_the_gossip_counters_of_a_spoke_in_a_swarm() -> None:
         assert registry.get_sample_value("broker_swarm_events_total", {"direction": "in"}) == 25, "totals stay"
         await publish(a, range(25, 50))
         await rb.expect(range(50))
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             await a.flush()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from broker.protocol.gossip.pacing import REPORT_EVENTS
-from tests.rig import PATIENCE, until
+from tests.rig import TIMEOUT, until
 from tests.spoke.gossip.rig import TOPIC, outbox_of, publish, reading, resume_receiving, stop_receiving, swarm_of
 
 EVENTS = 20_000
@@ -29,7 +29,7 @@ async def test_members_report_progress_and_a_flood_stays_within_the_lead() -> No
 
         pacing.on_report = hears  # type: ignore[method-assign]
         await publish(author, range(10, EVENTS))
-        await author.flush(PATIENCE)
+        await author.flush(TIMEOUT)
         await first.expect(range(EVENTS))
         await second.expect(range(EVENTS))
         assert len(ahead) >= 2 * (EVENTS // (2 * REPORT_EVENTS)), "at least every second report that is due arrives"
@@ -46,7 +46,7 @@ async def test_a_member_that_hangs_is_waited_for_and_then_left_behind_and_gets_a
         await until(lambda: bool(pacing.member_positions((author.node_id, outbox_of(author).publication.epoch))))
         stop_receiving(one)
         await publish(author, range(1_000, 8_000))
-        await author.flush(2 * PATIENCE)
+        await author.flush(2 * TIMEOUT)
         assert pacing.left_behind == 1
         assert author.carrier(TOPIC) == "gossip", "flow control is not mistaken for a missing acknowledgement"
         resume_receiving(one)

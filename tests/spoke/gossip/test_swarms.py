@@ -18,7 +18,7 @@ from broker.events import Event
 from broker.protocol.ticket import Ticket
 from broker.spoke.topics.publisher import SWARM_ACK_TIMEOUT
 from tests.hub.gossip.rig import GossipPeer
-from tests.rig import FAST, PATIENCE, Numbers, a_hub, cut, spokes, until
+from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, cut, spokes, until
 from tests.spoke.gossip.rig import (
     NO_GOSSIP,
     TOPIC,
@@ -49,14 +49,14 @@ async def test_all_of_a_flood_arrives_everywhere_and_not_by_the_hub() -> None:
     ):
         readers = (r1, r2, r3, r4)
         await publish(five[0], range(count))
-        await five[0].flush(PATIENCE)
+        await five[0].flush(TIMEOUT)
         for reader in readers:
             await reader.expect(range(count))
             (verdict,) = reader.events.verdicts
             assert (verdict.received, verdict.missing, verdict.lost) == (count, (), ())
             assert reader.events.verdict.startswith(("complete", "repaired("))
         assert sent(five[0]) == count
-        assert Numbers(hub)("events_published_total", carrier="gossip") == count
+        assert MetricValues(hub)("events_published_total", carrier="gossip") == count
         assert all(spoke.carrier(TOPIC) == "gossip" for spoke in five)
 
 
@@ -98,7 +98,7 @@ async def test_two_publishers_on_one_topic_each_in_order() -> None:
     async with swarm_of(4) as (_, (a, b, c, d)), reading(c) as rc, reading(d) as rd:
         await asyncio.gather(publish(a, range(0, 800)), publish(b, range(1_000, 1_800)))
         for reader in (rc, rd):
-            await until(lambda reader=reader: len(reader.details) == 1_600, 2 * PATIENCE)  # type: ignore[misc]
+            await until(lambda reader=reader: len(reader.details) == 1_600, 2 * TIMEOUT)  # type: ignore[misc]
             assert [n for n in reader.details if n < 1_000] == list(range(800))
             assert [n for n in reader.details if n >= 1_000] == list(range(1_000, 1_800))
             assert len(reader.events.verdicts) == 2
@@ -120,11 +120,11 @@ async def test_a_batch_with_invalid_json_is_counted_and_rejected_entirely() -> N
 async def test_a_counting_subscriber_gets_sequence_numbers_and_detects_gaps() -> None:
     async with (
         swarm_of(1) as (hub, (a,)),
-        connect(hub.ticket, options=replace(FAST, counts_gossip=True), timeout=PATIENCE) as b,
+        connect(hub.ticket, options=replace(FAST, counts_gossip=True), timeout=TIMEOUT) as b,
         reading(b) as rb,
     ):
         await publish(a, range(500))
-        await a.flush(PATIENCE)
+        await a.flush(TIMEOUT)
         await until(lambda: len(rb.details) == 500)
         assert rb.details.count(None) > 400, "some come by stream before the swarm is heard"
         assert all(said in (None, number) for number, said in enumerate(rb.details))
@@ -142,13 +142,13 @@ async def test_a_counting_subscriber_gets_sequence_numbers_and_detects_gaps() ->
 async def test_a_reader_of_runs_gets_everything_in_runs_of_one_publisher(counts: bool) -> None:
     async with (
         swarm_of(2) as (hub, (a, b)),
-        connect(hub.ticket, options=replace(FAST, counts_gossip=counts), timeout=PATIENCE) as c,
-        c.subscribe(TOPIC, carrier="gossip", max_block=PATIENCE) as events,
+        connect(hub.ticket, options=replace(FAST, counts_gossip=counts), timeout=TIMEOUT) as c,
+        c.subscribe(TOPIC, carrier="gossip", max_block=TIMEOUT) as events,
     ):
         await asyncio.gather(publish(a, range(300)), publish(b, range(300)))
         newest = {a.node_id: 0, b.node_id: 0}
         lengths = []
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             async for run in events.runs():
                 first = newest[run[0].author] + 1
                 newest[run[0].author] += len(run)
@@ -165,12 +165,12 @@ async def test_a_reader_of_runs_gets_everything_in_runs_of_one_publisher(counts:
 async def test_a_consumer_that_stops_reading_runs_loses_no_queued_events() -> None:
     async with (
         swarm_of(1) as (hub, (a,)),
-        connect(hub.ticket, options=FAST, timeout=PATIENCE) as b,
-        b.subscribe(TOPIC, carrier="gossip", max_block=PATIENCE) as events,
+        connect(hub.ticket, options=FAST, timeout=TIMEOUT) as b,
+        b.subscribe(TOPIC, carrier="gossip", max_block=TIMEOUT) as events,
     ):
         for number in range(3):
             await publish(a, [number])
-            await a.flush(PATIENCE)
+            await a.flush(TIMEOUT)
         await until(lambda: events.queued == 3)
         got = list(await anext(events.runs()))
         assert events.queued == 3 - len(got)
@@ -182,9 +182,9 @@ async def test_a_consumer_that_stops_reading_runs_loses_no_queued_events() -> No
 async def test_a_bulk_read_returns_all_queued_events_or_only_their_details() -> None:
     async with (
         swarm_of(1) as (hub, (a,)),
-        connect(hub.ticket, options=FAST, timeout=PATIENCE) as b,
-        b.subscribe(TOPIC, carrier="gossip", max_block=PATIENCE) as one,
-        b.subscribe(TOPIC, carrier="gossip", max_block=PATIENCE) as other,
+        connect(hub.ticket, options=FAST, timeout=TIMEOUT) as b,
+        b.subscribe(TOPIC, carrier="gossip", max_block=TIMEOUT) as one,
+        b.subscribe(TOPIC, carrier="gossip", max_block=TIMEOUT) as other,
     ):
         await publish(a, range(300))
         await until(lambda: one.queued == other.queued == 300)
@@ -223,7 +223,7 @@ async def test_events_of_exactly_the_limit_one_byte_over_it_and_900_kib() -> Non
             assert reader.events.verdicts[0].lost == ()
         # The limit is what fits in any case: one byte more still does when its meta is written short.
         assert a.gossip_counts()["references_out"] == 2
-        await a.flush(PATIENCE)
+        await a.flush(TIMEOUT)
 
 
 async def test_a_subscriber_that_hangs_is_repaired_when_it_is_back() -> None:
@@ -249,7 +249,7 @@ async def test_a_joiner_in_mid_flood_has_all_from_where_it_began() -> None:
         async with reading(d, carrier="auto") as rd:
             await flood
             await rb.expect(range(6_000))
-            await until(lambda: rd.details and rd.details[-1] == 5_999, 2 * PATIENCE)
+            await until(lambda: rd.details and rd.details[-1] == 5_999, 2 * TIMEOUT)
             assert rd.details == list(range(rd.details[0], 6_000)), "no gap and no duplicate"
             (verdict,) = rd.events.verdicts
             assert (verdict.lost, verdict.missing) == ((), ())
@@ -271,9 +271,9 @@ async def test_a_publisher_that_comes_back_with_its_key_begins_a_new_epoch_witho
     secret = ext.generate_secret()
     async with swarm_of(3) as (hub, (b, c, _)), reading(b) as rb, reading(c) as rc:
         for first in (0, 1_000):
-            async with connect(hub.ticket, name="author", secret=secret, options=FAST, timeout=PATIENCE) as author:
+            async with connect(hub.ticket, name="author", secret=secret, options=FAST, timeout=TIMEOUT) as author:
                 await publish(author, range(first, first + 500))
-                await author.flush(PATIENCE)
+                await author.flush(TIMEOUT)
         for reader in (rb, rc):
             await reader.expect([*range(500), *range(1_000, 1_500)])
             assert [verdict.received for verdict in reader.events.verdicts] == [500, 500]
@@ -283,13 +283,13 @@ async def test_a_publisher_that_comes_back_with_its_key_begins_a_new_epoch_witho
 async def test_a_spoke_without_gossip_receives_all_and_its_events_arrive_once() -> None:
     async with (
         swarm_of(2) as (hub, (a, b)),
-        connect(hub.ticket, name="plain", options=NO_GOSSIP, timeout=PATIENCE) as plain,
+        connect(hub.ticket, name="plain", options=NO_GOSSIP, timeout=TIMEOUT) as plain,
         reading(a) as ra,
         reading(b) as rb,
         reading(plain, carrier="auto") as rp,
     ):
         await publish(plain, range(300), carrier="auto")
-        await plain.flush(PATIENCE)
+        await plain.flush(TIMEOUT)
         for reader in (ra, rb, rp):
             await reader.expect(range(300))
         await publish(a, range(300, 600))
@@ -302,7 +302,7 @@ async def test_a_publisher_that_changes_delivery_mode_loses_and_duplicates_nothi
     async with swarm_of(3) as (_, (a, b, c)), reading(b) as rb, reading(c) as rc:
         for part, carrier in enumerate(("gossip", "stream", "auto", "stream", "auto")):
             await publish(a, range(part * 400, part * 400 + 400), carrier=carrier)
-        await a.flush(PATIENCE)
+        await a.flush(TIMEOUT)
         for reader in (rb, rc):
             await reader.expect(range(2_000))
             assert reader.events.verdicts[0].lost == ()
@@ -315,15 +315,15 @@ async def test_events_of_programs_that_share_a_key_all_arrive() -> None:
     async with swarm_of(1) as (hub, [subscriber]), AsyncExitStack() as stack, reading(subscriber) as reader:
         authors = [
             await stack.enter_async_context(
-                connect(hub.ticket, name=f"w{number}", options=NO_GOSSIP, secret=secret, timeout=PATIENCE)
+                connect(hub.ticket, name=f"w{number}", options=NO_GOSSIP, secret=secret, timeout=TIMEOUT)
             )
             for number in range(6)
         ]
         for turn in range(10):
             for number, author in enumerate(authors):
                 await author.publish(TOPIC, [number, turn])
-                await author.flush(PATIENCE)
-        await until(lambda: len(reader.details) == 60, 2 * PATIENCE)
+                await author.flush(TIMEOUT)
+        await until(lambda: len(reader.details) == 60, 2 * TIMEOUT)
         assert sorted(reader.details) == [[number, turn] for number in range(6) for turn in range(10)]
 
 
@@ -333,9 +333,9 @@ async def test_a_publisher_whose_key_an_idle_program_has_too_is_acknowledged_and
     secret = ext.generate_secret()
     async with swarm_of(1, limits={"idle_timeout": 0.5}) as (hub, [subscriber]), reading(subscriber) as reader:
         async with (
-            connect(hub.ticket, name="author", options=FAST, secret=secret, timeout=PATIENCE) as author,
-            connect(hub.ticket, name="idle", options=FAST, secret=secret, timeout=PATIENCE),
-            connect(hub.ticket, name="third", options=FAST, secret=secret, timeout=PATIENCE),
+            connect(hub.ticket, name="author", options=FAST, secret=secret, timeout=TIMEOUT) as author,
+            connect(hub.ticket, name="idle", options=FAST, secret=secret, timeout=TIMEOUT),
+            connect(hub.ticket, name="third", options=FAST, secret=secret, timeout=TIMEOUT),
         ):
             for number in range(20):
                 await author.publish(TOPIC, number, carrier="gossip")
@@ -386,7 +386,7 @@ async def test_a_neighbour_that_is_gone_is_no_loss() -> None:
             await publish(a, range(100))
             await rb.expect(range(100))
         await c.close()
-        async with connect(hub.ticket, name="late", options=FAST, timeout=PATIENCE) as late, reading(late) as rl:
+        async with connect(hub.ticket, name="late", options=FAST, timeout=TIMEOUT) as late, reading(late) as rl:
             await publish(a, range(100, 600))
             await rb.expect(range(600))
             await rd.expect(range(600))
@@ -401,7 +401,7 @@ async def test_cut_off_from_the_hub_and_back_it_misses_nothing() -> None:
         await until(lambda: len(rc.details) > 1_000)
         cut(hub, "s0")
         await flood
-        await a.flush(PATIENCE)
+        await a.flush(TIMEOUT)
         for reader in (rb, rc, rd):
             await reader.expect(range(4_000))
             assert reader.events.verdicts[0].lost == ()
@@ -413,10 +413,10 @@ async def test_events_that_the_hub_misses_in_the_swarm_are_resent_by_stream(monk
     async with swarm_of(3) as (_, (a, b, c)), reading(b) as rb, reading(c) as rc:
         await publish(a, range(50))
         await rb.expect(range(50))
-        await a.flush(PATIENCE)
+        await a.flush(TIMEOUT)
         monkeypatch.setattr(swarms_of(a), "publish", lambda *_batch: True)  # nobody takes it
         await publish(a, range(50, 900))
-        await a.flush(PATIENCE)
+        await a.flush(TIMEOUT)
         for reader in (rb, rc):
             await reader.expect(range(900))
             assert reader.events.verdicts[0].lost == ()
@@ -435,7 +435,7 @@ async def test_the_gossip_message_size_comes_from_the_ticket() -> None:
     async with swarm_of(2, gossip={"message_bytes": 8_192}) as (hub, (one, two)), reading(two) as theirs:
         await publish(one, ["x" * 6_000])
         await theirs.expect(["x" * 6_000])
-        assert Numbers(hub)("protocol_errors_total", code="no_swarm") == 0
+        assert MetricValues(hub)("protocol_errors_total", code="no_swarm") == 0
         assert two.carrier(TOPIC) == "gossip"
         assert swarms_of(one).message_bytes(TOPIC) > 6_000
 
@@ -469,13 +469,13 @@ async def test_a_large_event_overtakes_nothing_when_its_publisher_has_missed_the
     values = [1, 2, 3, "x" * 40_000, "between", "y" * 40_000]
     async with swarm_of(1) as (hub, (author,)), spokes(hub.ticket, "late", options=NO_GOSSIP) as (late,):
         await publish(author, ["first"])
-        await author.flush(PATIENCE)
+        await author.flush(TIMEOUT)
         monkeypatch.setattr("broker.hub.gossip.invitations.Invitations.dismiss", lambda *_: None)
         hub.router.swarms.by_topic[TOPIC].close()
         await publish(author, values)
-        await author.flush(PATIENCE)
+        await author.flush(TIMEOUT)
         async with late.subscribe(TOPIC, since="start") as events:
-            assert await events.settle(PATIENCE) == "complete"
+            assert await events.settle(TIMEOUT) == "complete"
             assert await anext(events.details()) == ["first", *values]
 
 
@@ -493,6 +493,6 @@ async def test_a_spoke_that_may_only_publish_uses_its_stream_when_it_asks_for_go
         connect(hub.ticket, secret=key) as writer,
     ):
         for number in range(3):
-            await writer.publish(TOPIC, number, carrier="gossip", timeout=PATIENCE)
+            await writer.publish(TOPIC, number, carrier="gossip", timeout=TIMEOUT)
         await events.expect(range(3))
         assert writer.carrier(TOPIC) == "stream"

@@ -14,7 +14,7 @@ import orjson
 import pytest
 
 from broker import Spoke, connect
-from tests.rig import FAST, PATIENCE, until
+from tests.rig import FAST, TIMEOUT, until
 from tests.spoke.gossip.rig import TOPIC, Reader, publish, publisher_of, reading, set_publish_limits
 
 pytestmark = pytest.mark.timeout(180)
@@ -42,7 +42,7 @@ class Killable:
             env=dict(os.environ),
         )
         assert self._process.stdout is not None
-        ready = orjson.loads(await asyncio.wait_for(self._process.stdout.readline(), PATIENCE))
+        ready = orjson.loads(await asyncio.wait_for(self._process.stdout.readline(), TIMEOUT))
         assert self.ticket in ("", ready["ticket"])
         self.ticket = ready["ticket"]
 
@@ -61,7 +61,7 @@ async def swarm(tmp_path: Path, count: int) -> AsyncIterator[tuple[Killable, lis
             yield (
                 hub,
                 [
-                    await stack.enter_async_context(connect(hub.ticket, name=f"s{n}", options=FAST, timeout=PATIENCE))
+                    await stack.enter_async_context(connect(hub.ticket, name=f"s{n}", options=FAST, timeout=TIMEOUT))
                     for n in range(count)
                 ],
             )
@@ -81,7 +81,7 @@ async def settled(reader: Reader, count: int) -> None:
         (verdict,) = reader.events.verdicts
         return verdict.known == count and reader.events.verdict != "pending"
 
-    await until(look, 2 * PATIENCE)
+    await until(look, 2 * TIMEOUT)
 
 
 async def test_the_swarm_goes_on_without_the_hub_whose_history_is_filled_from_it(tmp_path: Path) -> None:
@@ -89,7 +89,7 @@ async def test_the_swarm_goes_on_without_the_hub_whose_history_is_filled_from_it
     async with swarm(tmp_path, 4) as (hub, [author, *subscribers]), AsyncExitStack() as stack:
         readers = [await stack.enter_async_context(reading(one)) for one in subscribers]
         await publish(author, range(300))
-        await author.flush(PATIENCE)
+        await author.flush(TIMEOUT)
         await hub.kill()
         await until(lambda: not any(one.connected for one in (author, *subscribers)), NOTICE)
         await publish(author, range(300, 1_200))
@@ -103,7 +103,7 @@ async def test_the_swarm_goes_on_without_the_hub_whose_history_is_filled_from_it
             await settled(reader, 1_200)
             (verdict,) = reader.events.verdicts
             assert (verdict.received, verdict.lost, verdict.missing) == (1_200, (), ())
-        async with connect(hub.ticket, name="late", options=FAST, timeout=PATIENCE) as late:
+        async with connect(hub.ticket, name="late", options=FAST, timeout=TIMEOUT) as late:
             await until_history(late, 1_200)
 
 
@@ -111,7 +111,7 @@ async def test_events_published_just_before_closing_reach_the_swarm(tmp_path: Pa
     async with swarm(tmp_path, 3) as (hub, [author, *subscribers]), AsyncExitStack() as stack:
         readers = [await stack.enter_async_context(reading(one)) for one in subscribers]
         await publish(author, range(100))
-        await author.flush(PATIENCE)
+        await author.flush(TIMEOUT)
         await hub.kill()
         await until(lambda: not any(one.connected for one in (author, *subscribers)), NOTICE)
         await publish(author, range(100, 2_000))
@@ -133,7 +133,7 @@ async def test_a_publisher_continues_beyond_its_buffer_and_verdicts_stay_correct
         readers = [await stack.enter_async_context(reading(one)) for one in subscribers]
         set_publish_limits(author, retained_events=10_000)
         await publish(author, range(100))
-        await author.flush(PATIENCE)
+        await author.flush(TIMEOUT)
         await hub.kill()
         await until(lambda: not author.connected, NOTICE)
         await publish(author, range(100, 14_000))
@@ -141,10 +141,10 @@ async def test_a_publisher_continues_beyond_its_buffer_and_verdicts_stay_correct
         assert held is not None
         assert held.first > 3_900, "what it keeps is bounded"
         for reader in readers:
-            await until(lambda reader=reader: len(reader.details) > 13_000, 2 * PATIENCE)  # type: ignore[misc]
+            await until(lambda reader=reader: len(reader.details) > 13_000, 2 * TIMEOUT)  # type: ignore[misc]
         await hub.start()
         await back([author, *subscribers])
-        await author.flush(2 * PATIENCE)
+        await author.flush(2 * TIMEOUT)
         for reader in readers:
             await settled(reader, 14_000)
             (verdict,) = reader.events.verdicts
@@ -158,12 +158,12 @@ async def test_a_publisher_that_is_faster_than_its_swarm_throws_nothing_away(tmp
     async with swarm(tmp_path, 2) as (hub, [author, subscriber]), reading(subscriber) as reader:
         set_publish_limits(author, unacked_bytes=250_000, retained_bytes=500_000)
         await author.publish(TOPIC, 0)
-        await author.flush(PATIENCE)
+        await author.flush(TIMEOUT)
         await hub.kill()
         await until(lambda: not author.connected, NOTICE)
         for number in range(1, count):
-            await author.publish(TOPIC, [number, "x" * 10_000], timeout=PATIENCE)
-        await until(lambda: len(reader.details) == count, 2 * PATIENCE)
+            await author.publish(TOPIC, [number, "x" * 10_000], timeout=TIMEOUT)
+        await until(lambda: len(reader.details) == count, 2 * TIMEOUT)
         assert [one[0] for one in reader.details[1:]] == list(range(1, count))
 
 
@@ -178,7 +178,7 @@ async def test_after_a_hub_kill_in_mid_flood_every_missing_event_is_reported(tmp
         await hub.start()
         await flood
         await back([author, *subscribers])
-        await author.flush(2 * PATIENCE)
+        await author.flush(2 * TIMEOUT)
         for reader in readers:
             await settled(reader, count)
             await until(lambda reader=reader: reader.events.queued == 0)  # type: ignore[misc]

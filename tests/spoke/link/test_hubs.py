@@ -17,7 +17,7 @@ from broker.protocol.messages import ClusterHubsMessage
 from broker.protocol.registration import Registration
 from broker.protocol.ticket import Ticket
 from broker.spoke.link.hubs import KnownHubs
-from tests.rig import FAST, PATIENCE, Pkarr, a_hub, spokes, until
+from tests.rig import FAST, TIMEOUT, Pkarr, a_hub, spokes, until
 from tests.spoke.link.rig import hub_link, hub_message_handlers
 
 HUB, OTHER = "a" * 64, "b" * 64
@@ -55,13 +55,13 @@ async def test_a_spoke_finds_its_hub_by_its_address_book_alone(tmp_path: Path) -
     """The ticket has an outdated address, and the hub's earlier registration had the current one."""
     options = replace(FAST, address_book=tmp_path / "peers.json")
     async with a_hub() as hub:
-        async with connect(hub.ticket, options=options, timeout=PATIENCE):
+        async with connect(hub.ticket, options=options, timeout=TIMEOUT):
             pass
         known = AddressBook(options.address_book).find(hub.node_id)
         assert known is not None
         assert known.addrs == Ticket.decode(hub.ticket).addrs
         stale = replace(Ticket.decode(hub.ticket), addrs=("127.0.0.1:9",))
-        async with connect(stale, options=options, timeout=PATIENCE) as spoke:
+        async with connect(stale, options=options, timeout=TIMEOUT) as spoke:
             assert spoke.hub_node_id == hub.node_id
 
 
@@ -85,7 +85,7 @@ async def test_a_hub_that_moves_tells_its_spokes_and_they_follow_it(tmp_path: Pa
         await until(lambda: not spoke.connected)
         async with a_hub(key=key, bind=new) as moved:
             assert Ticket.decode(moved.ticket).addrs != old.addrs
-            await spoke.wait_connected(PATIENCE)
+            await spoke.wait_connected(TIMEOUT)
             assert spoke.counts()["connects"] == 2
 
 
@@ -135,13 +135,13 @@ async def test_a_node_id_suffices_with_a_lookup_service_and_none_is_used_by_defa
         await until(lambda: pkarr.records)
         async with a_hub() as silent:
             silent.dial(ticket)
-            await app.wait_connected(PATIENCE)
+            await app.wait_connected(TIMEOUT)
             assert pkarr.asked == [], "it was told to ask nobody"
             assert len(pkarr.records) == 1
         await until(lambda: not app.connected)
         async with a_hub(lookup=url) as hub:
             hub.dial(replace(ticket, addrs=()))
-            async with asyncio.timeout(PATIENCE):
+            async with asyncio.timeout(TIMEOUT):
                 await until(lambda: app.connected)
             assert app.hub_node_id == hub.node_id
             assert pkarr.asked

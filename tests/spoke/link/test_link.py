@@ -16,7 +16,7 @@ from broker.protocol.ticket import Ticket
 from broker.protocol.wire import CloseCode
 from broker.spoke.link.link import MAX_BACKLOG_BYTES, Link
 from broker.spoke.link.network import BoundTransport
-from tests.rig import PATIENCE, a_hub, details, spokes, take, until
+from tests.rig import TIMEOUT, a_hub, details, spokes, take, until
 from tests.spoke.link.rig import hub_link, listener_of
 
 
@@ -88,7 +88,7 @@ def no_waiting(monkeypatch: pytest.MonkeyPatch) -> list[tuple[float, float]]:
 
 
 async def dials(fake: FakeEndpoint, count: int) -> None:
-    async with asyncio.timeout(PATIENCE):
+    async with asyncio.timeout(TIMEOUT):
         while len(fake.dialled) < count:  # noqa: ASYNC110 - the keeper needs turns, not time
             await asyncio.sleep(0)
 
@@ -240,7 +240,7 @@ async def test_a_refusal_names_the_reason() -> None:
     link = link_to_a_hub(FakeEndpoint())
     link.closed(1, CloseCode.BANNED, "banned", True)
     with pytest.raises(Refused, match="0000") as refused:
-        await link.wait_up(PATIENCE)
+        await link.wait_up(TIMEOUT)
     assert refused.value.close_code == CloseCode.BANNED
     await link.close()
 
@@ -259,7 +259,7 @@ async def test_a_registration_that_the_hub_refuses_is_no_lost_connection() -> No
     fake = FakeEndpoint()
     link = link_to_a_hub(fake)
     link.closed(1, CloseCode.BAD_REGISTRATION, "hub.register: name is not a string", True)
-    for raises in (link.wait_up(PATIENCE), link.wait_closed(False)):
+    for raises in (link.wait_up(TIMEOUT), link.wait_closed(False)):
         with pytest.raises(Refused, match=r"refused this spoke: hub\.register: name is not a string$"):
             await raises
 

@@ -8,7 +8,7 @@ import logging
 import pytest
 
 from broker.errors import Closed, ConnectError, ExecutionFailed, HubAway
-from tests.rig import PATIENCE, a_hub, serving, spokes, until
+from tests.rig import TIMEOUT, a_hub, serving, spokes, until
 
 
 async def test_a_ban_of_a_connected_spoke_is_reported(caplog: pytest.LogCaptureFixture) -> None:
@@ -19,7 +19,7 @@ async def test_a_ban_of_a_connected_spoke_is_reported(caplog: pytest.LogCaptureF
         await asyncio.Event().wait()
 
     async with a_hub() as hub, serving(hub.ticket, "s", t__waits=waits), spokes(hub.ticket, "c") as (caller,):
-        asking = asyncio.create_task(caller.call("t.waits", timeout=PATIENCE))
+        asking = asyncio.create_task(caller.call("t.waits", timeout=TIMEOUT))
         await begun.wait()
         hub.router.admission.ban(caller.node_id)
         for call in (asking, caller.call("t.waits")):  # both the call in flight and later calls

@@ -11,7 +11,7 @@ import pytest
 from broker import connect
 from broker.events import Event
 from broker.protocol.topics.positions import WATERMARKS_KEY
-from tests.rig import PATIENCE, a_hub, details, spokes, take
+from tests.rig import TIMEOUT, a_hub, details, spokes, take
 from tests.spoke.topics.rig import INCARNATION, A, E, FakeHub, T, read
 
 B, F = "b" * 64, "1" * 16
@@ -71,7 +71,7 @@ async def test_the_hub_is_sent_one_epoch_per_publisher():
 
 async def consume(spoke, since, count):
     async with spoke.subscribe(T, since=since) as events:
-        await events.settle(PATIENCE)
+        await events.settle(TIMEOUT)
         return details(await take(events, min(count, events.queued))), events.positions()
 
 
@@ -83,7 +83,7 @@ async def test_the_backlog_of_a_publisher_with_many_epochs_is_read_over_several_
         for number in range(6):
             async with connect(hub.ticket, secret=secret) as publisher:
                 await publisher.publish(T, number)
-                await publisher.flush(PATIENCE)
+                await publisher.flush(TIMEOUT)
         for expected in ([0, 1], [2, 3], [4, 5], []):
             got, since = await consume(reader, since, 2)
             assert got == expected
@@ -99,10 +99,10 @@ async def test_the_older_of_two_programs_with_one_key_publishes_while_the_consum
     ):
         for number, publisher in enumerate((older, newer, newer)):
             await publisher.publish(T, number)
-            await publisher.flush(PATIENCE)
+            await publisher.flush(TIMEOUT)
         got, since = await consume(reader, "start", 2)
         assert got == [0, 1]
         assert WATERMARKS_KEY not in since
         await older.publish(T, 3)
-        await older.flush(PATIENCE)
+        await older.flush(TIMEOUT)
         assert (await consume(reader, since, 9))[0] == [2, 3]

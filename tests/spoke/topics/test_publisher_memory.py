@@ -10,7 +10,7 @@ from broker.errors import CallTimeout
 from broker.protocol.topics.publication import Publication
 from broker.protocol.topics.retained import RetentionBudget
 from broker.spoke.topics import outbox
-from tests.rig import PATIENCE, a_hub, spokes, until
+from tests.rig import TIMEOUT, a_hub, spokes, until
 from tests.spoke.topics.rig import retained_bytes
 
 KB = "x" * 1000
@@ -62,7 +62,7 @@ async def test_events_that_neither_hub_nor_publisher_has_are_reported_as_lost(mo
             await pub.call("hub.topics")
             async with spokes(second.ticket, "sub") as (sub,), sub.subscribe("t", since=positions) as events:
                 if budget:
-                    assert await events.settle(PATIENCE) == "lost([2, 17])"
+                    assert await events.settle(TIMEOUT) == "lost([2, 17])"
                 else:  # no later event shows the hub that these will not come; the subscriber gives up after 31 s
                     await until(lambda: any(one.missing for one in events.verdicts))
                     assert (events.verdict, events.verdicts[0].missing) == ("pending", ((2, 20),))

@@ -9,7 +9,7 @@ from broker import Spoke
 from broker.errors import SlowConsumer
 from broker.protocol.topics.sequence import Sequences
 from broker.spoke.topics.subscription import MIN_SPARE_BYTES
-from tests.rig import FAST, PATIENCE, a_hub, spokes, take, until
+from tests.rig import FAST, TIMEOUT, a_hub, spokes, take, until
 
 MIB = 1024 * 1024
 SIZE = MIB // 2
@@ -21,8 +21,8 @@ MAX_PAUSED = (4 * MIB + MIN_SPARE_BYTES) // SIZE + 1
 
 async def publish(spoke, count, **options):
     for _ in range(count):
-        await spoke.publish("a", PAYLOAD, timeout=PATIENCE, **options)
-    await spoke.flush(PATIENCE)
+        await spoke.publish("a", PAYLOAD, timeout=TIMEOUT, **options)
+    await spoke.flush(TIMEOUT)
 
 
 def numbers(events):
@@ -36,7 +36,7 @@ async def test_by_default_a_backlog_of_large_events_stays_at_the_hub(tmp_path):
             await until(lambda: events.paused or events.queued == 170)
             assert events.queued < 160
             assert numbers(await take(events, 170)) == list(range(1, 171))
-            assert await events.settle(PATIENCE) == "complete"
+            assert await events.settle(TIMEOUT) == "complete"
 
 
 @pytest.mark.parametrize("carrier", ["stream", "gossip"])
@@ -48,7 +48,7 @@ async def test_block_leaves_out_what_exceeds_the_limit_and_delivers_it_later(car
         subscriber.subscribe("a", carrier=carrier) as slow,
         subscriber.subscribe("a", carrier=carrier) as fast,
     ):
-        await asyncio.gather(slow.settle(PATIENCE), fast.settle(PATIENCE))
+        await asyncio.gather(slow.settle(TIMEOUT), fast.settle(TIMEOUT))
         await asyncio.gather(publish(publisher, 60, carrier=carrier), take(fast, 60))
         assert subscriber.carrier("a") == carrier
         assert slow.queued <= MAX_PAUSED
@@ -63,9 +63,9 @@ async def test_drop_oldest_keeps_the_newest_events_that_fit(carrier):
         spokes(hub.ticket, "publisher", "subscriber", options=SMALL_QUEUE) as (publisher, subscriber),
         subscriber.subscribe("a", policy="drop_oldest", carrier=carrier) as events,
     ):
-        await events.settle(PATIENCE)
+        await events.settle(TIMEOUT)
         await publish(publisher, 12, carrier=carrier)
-        assert await events.settle(PATIENCE) == "lost([1, 5])"
+        assert await events.settle(TIMEOUT) == "lost([1, 5])"
         assert (events.dropped, numbers(await take(events, 7))) == (5, list(range(6, 13)))
 
 
@@ -76,9 +76,9 @@ async def test_disconnect_ends_the_subscription_at_the_limit():
         spoke.subscribe("a", policy="disconnect") as events,
         spoke.subscribe("a", policy="drop_oldest") as other,
     ):
-        await events.settle(PATIENCE)
+        await events.settle(TIMEOUT)
         await publish(spoke, 12)
-        await other.settle(PATIENCE)
+        await other.settle(TIMEOUT)
         assert numbers(await take(events, 8)) == list(range(1, 9))
         with pytest.raises(SlowConsumer, match="8 events behind"):
             await take(events, 1)
@@ -91,11 +91,11 @@ async def test_an_event_larger_than_the_limit_is_delivered(policy):
         spokes(hub.ticket, "one", options=replace(FAST, subscription_bytes=1_000)) as (spoke,),
         spoke.subscribe("a", policy=policy) as events,
     ):
-        await events.settle(PATIENCE)
+        await events.settle(TIMEOUT)
         for seq in (1, 2):
             await publish(spoke, 1)
             assert numbers(await take(events, 1)) == [seq]
-        assert await events.settle(PATIENCE) == "complete"
+        assert await events.settle(TIMEOUT) == "complete"
 
 
 async def test_a_slow_listener_pauses_the_hub():

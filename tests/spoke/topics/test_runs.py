@@ -80,7 +80,7 @@ async def test_a_hundred_events_take_no_more_functions_than_two():
 @pytest.mark.parametrize(("seconds", "order"), [(-1.0, "aAbBcC"), (60.0, "abcABC")])
 def test_readers_get_a_turn_between_inboxes_that_take_long(monkeypatch, seconds, order):
     loop, done, arrivals = DrivingLoop(), [], [list("abc")]
-    monkeypatch.setattr("broker.runtime.loop.WAKE_SECONDS", seconds)
+    monkeypatch.setattr("broker.runtime.loop.MAX_DISPATCH_SECONDS", seconds)
     monkeypatch.setattr(ext, "drive", lambda *_: False)
     monkeypatch.setattr(ext, "arrived", lambda _: arrivals.pop() if arrivals else [])
     for name in "abc":

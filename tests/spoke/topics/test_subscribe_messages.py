@@ -8,7 +8,7 @@ import pytest
 
 from broker.errors import TopicError
 from broker.protocol.messages import MAX_PATTERNS_PER_MESSAGE
-from tests.rig import FAST, PATIENCE, a_hub, spokes, take, until
+from tests.rig import FAST, TIMEOUT, a_hub, spokes, take, until
 
 PATTERNS = [f"t.{number}" for number in range(MAX_PATTERNS_PER_MESSAGE + 1)]
 
@@ -31,7 +31,7 @@ async def test_the_hubs_max_block_applies_unless_the_program_gives_one(configure
     ):
         for options in given:
             events = await stack.enter_async_context(spoke.subscribe("a", **options))
-            await events.settle(PATIENCE)
+            await events.settle(TIMEOUT)
         assert [one.max_block for one in hub.router.topics.subscriptions.match("a").values()] == [expected]
 
 
@@ -40,7 +40,7 @@ async def test_a_subscription_with_too_many_patterns_fails_alone():
         with pytest.raises(TopicError, match="10000"):
             async with spoke.subscribe(*PATTERNS) as events:
                 await take(events, 1)
-        assert await other.settle(PATIENCE) == "complete"
+        assert await other.settle(TIMEOUT) == "complete"
         assert spoke.counts()["connects"] == 1
         assert not hub.router.topics.subscriptions.match(PATTERNS[0])
 
@@ -58,7 +58,7 @@ async def test_a_stalled_subscriber_with_default_options_delays_flush_only_if_th
         spokes(hub.ticket, "stalled", options=replace(FAST, subscription_events=64)) as (subscriber,),
         subscriber.subscribe("a") as events,
     ):
-        await events.settle(PATIENCE)
+        await events.settle(TIMEOUT)
         for number in range(64):
             await publisher.publish("a", number)
         topics = hub.router.topics.by_name

@@ -17,7 +17,7 @@ from broker import Spoke
 from broker.errors import CallTimeout, Closed, EventTooLarge, HubAway, OperationNotFound
 from broker.runtime import owner_loop
 from broker.spoke.topics import deferred
-from tests.rig import FAST, PATIENCE, a_hub, details, serving, spokes, take, until
+from tests.rig import FAST, TIMEOUT, a_hub, details, serving, spokes, take, until
 
 
 def elsewhere(coroutine):
@@ -52,7 +52,7 @@ async def on_its_own_loop(ticket):
 
     owner = asyncio.create_task(elsewhere(own()))
     try:
-        await spoke.wait_connected(PATIENCE)
+        await spoke.wait_connected(TIMEOUT)
         yield spoke, end_loop
     finally:
         await spoke.close(0)
@@ -86,7 +86,7 @@ async def test_every_event_published_from_threads_arrives_in_each_threads_order(
 
         async def publish(thread):
             numbers = [(await pub.publish("t", Numbered(thread=thread, number=number))).seq for number in range(100)]
-            await pub.flush(PATIENCE)
+            await pub.flush(TIMEOUT)
             return numbers
 
         numbers = await asyncio.gather(*(elsewhere(publish(thread)) for thread in range(4)))
@@ -114,12 +114,12 @@ async def test_calls_streams_roll_calls_and_receipts_work_from_another_loop():
                 await a.call("missing")
             assert [item async for item in a.stream("count", window=4)] == list(range(20))
             assert [item async for item in made_on_the_owner] == list(range(20))
-            roll = await a.roll_call("double", {"n": 3}, timeout=PATIENCE)
+            roll = await a.roll_call("double", {"n": 3}, timeout=TIMEOUT)
             assert [answer.output for answer in roll.answers] == [6]
             assert not await a.receipts("t", await a.publish("t", 1))
-            await a.direct("app", timeout=PATIENCE)
+            await a.direct("app", timeout=TIMEOUT)
             a.part("app")
-            assert await a.drain(PATIENCE) == 0
+            assert await a.drain(TIMEOUT) == 0
 
         await elsewhere(use())
 
@@ -204,7 +204,7 @@ async def test_giving_up_on_another_loop_cancels_the_handler(how):
             waiting.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await waiting
-        await asyncio.wait_for(endless.cancelled.wait(), PATIENCE)
+        await asyncio.wait_for(endless.cancelled.wait(), TIMEOUT)
 
 
 async def test_closing_the_spoke_ends_a_call_from_another_loop():

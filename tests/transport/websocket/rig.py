@@ -8,7 +8,7 @@ from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.web import Web
 from broker.monitoring.http import serve_http
 from broker.runtime.clock import SystemClock
-from broker.transport.base import Bounds
+from broker.transport.base import ConnectionLimits
 from broker.transport.websocket.client import WebSocketClient
 
 
@@ -29,7 +29,7 @@ async def a_server(node_id=None, **limits):
 
 
 def a_client():
-    return WebSocketClient(ext.generate_secret(), SystemClock(), Bounds())
+    return WebSocketClient(ext.generate_secret(), SystemClock(), ConnectionLimits())
 
 
 def end_ping_interval(socket):

@@ -13,7 +13,7 @@ import websockets
 from broker import _gossip_ext as ext
 from broker.keys import secret_of
 from broker.transport.websocket import framing, server
-from tests.rig import PATIENCE, Numbers, a_hub, spokes, until
+from tests.rig import TIMEOUT, MetricValues, a_hub, spokes, until
 from tests.transport.websocket.rig import end_ping_interval, has_shown_activity
 
 SECRET = bytes(range(32))
@@ -27,7 +27,7 @@ async def a_web_hub(**web):
     async with a_hub(http="127.0.0.1:0", web=web, limits={"max_frame_bytes": LIMIT}) as hub:
         yield hub
         await until(lambda: not hub.web.transport.sockets and not hub.router.sessions)
-        assert (hub.web.transport.connections_by_address, hub.web.transport.strangers) == ({}, set())
+        assert (hub.web.transport.connections_by_address, hub.web.transport.pending_logins) == ({}, set())
         async with spokes(hub.url, "good") as (good,):
             assert [row["name"] for row in await good.call("hub.spokes")] == ["good"]
 
@@ -50,7 +50,7 @@ async def send(client, type, detail):
 
 
 async def receive(client, type):
-    async with asyncio.timeout(PATIENCE):
+    async with asyncio.timeout(TIMEOUT):
         while (message := json.loads(await client.recv()))["type"] != type:
             pass
     return message["detail"]
@@ -123,8 +123,8 @@ async def test_a_wrong_login_is_refused_and_counted(hub, wrong):
         nonce = (await receive(client, "hub.challenge"))["nonce"]
         with pytest.raises(websockets.ConnectionClosed, match=r"4032.*bad login"):
             await log_in(client, WRONG[wrong](nonce, signed(nonce, hub.http_address)))
-    await until(lambda: Numbers(hub)("refused_total", reason="not_admitted") == 1)
-    assert Numbers(hub)("connects_total") == 0
+    await until(lambda: MetricValues(hub)("refused_total", reason="not_admitted") == 1)
+    assert MetricValues(hub)("connects_total") == 0
 
 
 async def test_a_message_before_the_login_closes_the_connection(hub):
@@ -132,7 +132,7 @@ async def test_a_message_before_the_login_closes_the_connection(hub):
     async with dial(hub) as client:
         client.transport.write(frame(0x81, b'{"type":"a.b","detail":1}') + frame(0x81, good.encode()))
         assert await wait_closed(client) == 4032
-    assert Numbers(hub)("connects_total") == 0
+    assert MetricValues(hub)("connects_total") == 0
 
 
 BAD = {
@@ -170,7 +170,7 @@ async def test_only_listed_pages_and_the_hubs_own_may_connect(hub):
     async with aiohttp.ClientSession() as session:
         with pytest.raises(aiohttp.WSServerHandshakeError, match="403"):
             await session.ws_connect(hub.url, headers=rebound)
-    assert Numbers(hub)("refused_total", reason="origin") == 5
+    assert MetricValues(hub)("refused_total", reason="origin") == 5
 
 
 async def test_a_wrong_subprotocol_or_plain_request_is_refused_and_can_upgrade_later(hub):
@@ -187,7 +187,7 @@ async def test_without_tls_neither_another_machine_nor_an_unlisted_proxy_is_serv
     with monkeypatch.context() as patch:
         patch.setattr("aiohttp.web.Request.remote", "192.0.2.1")
         assert await status(hub) == 403
-    assert Numbers(hub)("refused_total", reason="no_tls") == 2
+    assert MetricValues(hub)("refused_total", reason="no_tls") == 2
 
 
 async def test_a_forged_forwarded_header_does_not_evade_the_limit_per_address():
@@ -201,12 +201,12 @@ async def test_a_forged_forwarded_header_does_not_evade_the_limit_per_address():
 
 
 async def test_pending_logins_are_limited(monkeypatch):
-    monkeypatch.setattr(server, "LOGIN_SECONDS", PATIENCE)
+    monkeypatch.setattr(server, "LOGIN_SECONDS", TIMEOUT)
     async with a_web_hub(proxies=["127.0.0.1"]) as hub, AsyncExitStack() as stack:
         for address in range(4):
             clients = [await stack.enter_async_context(dial(hub, f"192.0.2.{address}")) for _ in range(16)]
             assert await status(hub, f"192.0.2.{address}") == 429
-        assert (await status(hub, "192.0.2.9"), Numbers(hub)("websocket_logins_pending")) == (429, 64)
+        assert (await status(hub, "192.0.2.9"), MetricValues(hub)("websocket_logins_pending")) == (429, 64)
         await log_in(clients[0])
         assert await status(hub, "192.0.2.9") == 101
 
@@ -231,7 +231,7 @@ async def test_a_client_stays_connected_only_while_it_answers_pings(hub):
         client.transport.pause_reading()
         end_ping_interval(socket)
         end_ping_interval(socket)
-        await until(lambda: Numbers(hub)("disconnects_total", reason="path_lost") == 1)
+        await until(lambda: MetricValues(hub)("disconnects_total", reason="path_lost") == 1)
 
 
 async def test_a_client_that_stops_reading_has_a_bounded_queue_and_later_gets_every_event(hub):
@@ -243,11 +243,11 @@ async def test_a_client_that_stops_reading_has_a_bounded_queue_and_later_gets_ev
         client.transport.pause_reading()
         for number in range(600):
             await publisher.publish("t", [number, "x" * 20_000])
-        await publisher.flush(PATIENCE)
-        assert 0 < Numbers(hub)("queue_bytes") < 1 << 20
-        assert Numbers(hub)("slow_consumers") == 1
-        assert Numbers(hub)("full_queues_total") > 0
+        await publisher.flush(TIMEOUT)
+        assert 0 < MetricValues(hub)("queue_bytes") < 1 << 20
+        assert MetricValues(hub)("slow_consumers") == 1
+        assert MetricValues(hub)("full_queues_total") > 0
         pong = await client.ping()
         client.transport.resume_reading()
         assert [(await receive(client, "t"))[0] for _ in range(600)] == list(range(600))
-        await asyncio.wait_for(pong, PATIENCE)
+        await asyncio.wait_for(pong, TIMEOUT)

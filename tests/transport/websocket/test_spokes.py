@@ -15,7 +15,7 @@ from broker.errors import AccessDenied, ConfigError, Refused, TicketError, Unrea
 from broker.lab.authority import Authority
 from broker.protocol.ticket import Ticket
 from broker.targets import CLOSE, Event, create_websocket_client_event_target
-from tests.rig import FAST, PATIENCE, Numbers, a_hub, cut, details, serving, spokes, take, until
+from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, cut, details, serving, spokes, take, until
 from tests.targets.rig import EventRecorder
 
 HTTP = "127.0.0.1:0"
@@ -32,7 +32,7 @@ async def count(to: int):
 
 
 async def names(where, **options):
-    async with connect(where, **{"name": "me", "timeout": PATIENCE, **options}) as spoke:
+    async with connect(where, **{"name": "me", "timeout": TIMEOUT, **options}) as spoke:
         return [row["name"] for row in await spoke.call("hub.spokes")]
 
 
@@ -53,7 +53,7 @@ async def test_calls_streams_events_and_datagrams_cross_the_transports(here, the
         await far.publish("t", "once", carrier="datagram")
         (once,) = await take(events, 1)
         assert (once.detail, once.meta["carrier"], once.meta["author"]) == ("once", "datagram", far.node_id)
-        assert Numbers(hub)("spokes_connected", transport="websocket") == (here, there).count("url")
+        assert MetricValues(hub)("spokes_connected", transport="websocket") == (here, there).count("url")
 
 
 async def test_a_websocket_spoke_uses_a_gossip_topic_by_stream():
@@ -84,7 +84,7 @@ async def test_what_a_broken_connection_missed_is_repaired():
                         socket.abort()
             assert details(await take(events, 300)) == list(range(300))
             await until(lambda: events.verdict.startswith(("complete", "repaired")))
-        assert Numbers(hub)("connects_total") == 4
+        assert MetricValues(hub)("connects_total") == 4
 
 
 async def test_a_spoke_reconnects_to_a_new_hub_at_the_same_url():
@@ -94,7 +94,7 @@ async def test_a_spoke_reconnects_to_a_new_hub_at_the_same_url():
         await first.__aexit__(None, None, None)
         await until(lambda: not far.connected)
         async with a_hub(http=hub.http_address) as hub, spokes(hub.ticket, "near") as (near,):
-            await far.wait_connected(PATIENCE)
+            await far.wait_connected(TIMEOUT)
             assert await near.call("m.add", {"a": 1, "b": 2}) == 3
 
 
@@ -171,7 +171,7 @@ async def test_the_client_uses_the_proxy_from_the_environment(tmp_path, monkeypa
     async with a_hub(http=HTTP, web=web) as hub, await asyncio.start_server(tunnel, "127.0.0.1", 0) as proxy:
         monkeypatch.setenv("https_proxy", f"http://127.0.0.1:{proxy.sockets[0].getsockname()[1]}")
         monkeypatch.setenv("no_proxy", "")
-        monkeypatch.setattr("broker.transport.websocket.client.on_this_machine", lambda *_: False)
+        monkeypatch.setattr("broker.transport.websocket.client.all_on_loopback", lambda *_: False)
         assert await names(hub.url, options=replace(FAST, hub_ca=authority.file)) == ["me"]
         await finished.wait()
     assert requests == [[b"CONNECT", hub.http_address.encode()]]
@@ -197,7 +197,7 @@ async def test_a_server_that_is_not_a_hub_is_unreachable(answer, caplog):
     async with await asyncio.start_server(serve, "127.0.0.1", 0) as other:
         url = f"ws://127.0.0.1:{other.sockets[0].getsockname()[1]}"
         with pytest.raises(Unreachable, match=url) as caught:
-            await create_websocket_client_event_target(url, dial_timeout=1 if answer is None else PATIENCE)
+            await create_websocket_client_event_target(url, dial_timeout=1 if answer is None else TIMEOUT)
         assert ("in time" in str(caught.value)) == (answer is None)
         await finished.wait()
     del caught

@@ -6,10 +6,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from broker.transport import CALLS, Group, Stats, Transport
+from broker.transport import CALLS, FanOutSet, Stats, Transport
 from broker.transport.websocket.connection import FIRST_NUMBER
 
-__all__ = ["Both"]
+__all__ = ["CombinedTransport"]
 
 
 class _LazyPackedFrames:
@@ -30,10 +30,10 @@ class _CombinedFanOutSet:
 
     __slots__ = ("_iroh", "_web")
 
-    def __init__(self, iroh: Group, web: Group) -> None:
+    def __init__(self, iroh: FanOutSet, web: FanOutSet) -> None:
         self._iroh, self._web = iroh, web
 
-    def _route(self, conn: int) -> Group:
+    def _route(self, conn: int) -> FanOutSet:
         """Return the fan-out set, of iroh or of WebSocket connections, to which the connection id ``conn`` belongs."""
         return self._iroh if conn < FIRST_NUMBER else self._web
 
@@ -61,7 +61,7 @@ class _CombinedFanOutSet:
         return iroh[0] + web[0], iroh[1] + web[1]
 
 
-class Both:
+class CombinedTransport:
     """A :class:`~broker.transport.Transport` that serves both iroh and WebSocket connections. It dials only
     with iroh."""
 
@@ -83,7 +83,7 @@ class Both:
     def pack(self, frames: Sequence[bytes]) -> Any:
         return _LazyPackedFrames(frames)
 
-    def group(self) -> Group:
+    def group(self) -> FanOutSet:
         return _CombinedFanOutSet(self._iroh.group(), self._web.group())
 
     def close_connection(self, conn: int, code: int, reason: str) -> None:

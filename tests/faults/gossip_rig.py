@@ -21,10 +21,10 @@ from typing import Any, Self
 from broker.lab.network import Network, check_privileges
 from tests.cli.processes import COMMAND, environment
 
-__all__ = ["TOPIC", "Place", "Program", "Subscriber", "a_network", "metric", "published", "until"]
+__all__ = ["TOPIC", "ProcessLauncher", "Program", "Subscriber", "a_network", "metric", "published", "until"]
 
 TOPIC = "flood.one"
-START = 60.0
+START_TIMEOUT = 60.0
 """Seconds that a process may take to report that it is ready, on a busy machine."""
 
 
@@ -77,9 +77,9 @@ class Program:
     def lines(self) -> int:
         return self.out.read_bytes().count(b"\n")
 
-    def says(self, words: str) -> None:
+    def wait_for_log(self, words: str) -> None:
         """Wait until the process has written this text to standard error."""
-        until(lambda: words in self.errors or not self.running, START, lambda: self.errors)
+        until(lambda: words in self.errors or not self.running, START_TIMEOUT, lambda: self.errors)
         assert words in self.errors, self.errors
 
     def send(self, number: signal.Signals) -> None:
@@ -131,7 +131,7 @@ def _check_verdict(verdict: Mapping[str, Any], got: list[int], count: int) -> in
     return len(lost)
 
 
-class Place:
+class ProcessLauncher:
     """Starts the processes of one test, on loopback or in a virtual network, and kills them on exit."""
 
     def __init__(self, folder: Path, network: Network | None = None) -> None:
@@ -175,7 +175,7 @@ class Place:
         hub = self.start(
             host, "hub", "--config", config, "--data", data, "--open", "--json", *where, *options, script=script, **env
         )
-        until(lambda: hub.lines() or not hub.running, START, lambda: hub.errors)
+        until(lambda: hub.lines() or not hub.running, START_TIMEOUT, lambda: hub.errors)
         assert hub.lines(), hub.errors
         return hub, hub.rows()[0]
 
@@ -185,7 +185,7 @@ class Place:
             host, "sub", ticket, *topics, "--carrier", "gossip", "--check", "--json", "--count", count,
             "--log-level", "info", *options,
         )  # fmt: skip
-        program.says("subscribed to")
+        program.wait_for_log("subscribed to")
         return Subscriber(program, count)
 
     def pub(self, host: str, ticket: str, count: int, *options: object, topic: str = TOPIC, **env: str) -> Program:
@@ -207,6 +207,6 @@ def published(publisher: Program, count: int, within: float) -> tuple[tuple[str,
 
 def metric(ready: Mapping[str, Any], name: str) -> float:
     """Scrape a hub, given its ready line, and return the sum of a metric's samples."""
-    with urllib.request.urlopen(f"http://{ready['http']}/metrics", timeout=START) as response:
+    with urllib.request.urlopen(f"http://{ready['http']}/metrics", timeout=START_TIMEOUT) as response:
         lines = response.read().decode().splitlines()
     return sum(float(line.rpartition(" ")[2]) for line in lines if line.startswith((f"{name}{{", f"{name} ")))
