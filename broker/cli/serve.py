@@ -264,7 +264,8 @@ class _Server:
         if self._json:
             await self._writer.json(row)
         else:
-            note(f"connected to hub {self._spoke.hub_node_id[:10]}…, offering {', '.join(offered) or 'nothing'}")
+            offering = f", offering {', '.join(offered)}" if offered else " (no RPC operations offered)"
+            note(f"connected to hub {self._spoke.hub_node_id[:10]}…{offering}")
 
     async def _drain(self) -> None:
         self._draining = True

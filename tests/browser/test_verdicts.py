@@ -136,7 +136,7 @@ class History:
     def lose(self):
         (topic, author, epoch), first = self.some()
         last = first + self.rng.randint(0, 2)
-        self.send("topic.lost", {"topic": topic, "author": author, "epoch": epoch, "from": first, "to": last})
+        self.say("topic.lost", {"topic": topic, "author": author, "epoch": epoch, "from": first, "to": last})
 
     def tell(self):
         self.say("topic.begin", {"at": self.rows(), "asked": self.rng.random() < 0.5})
