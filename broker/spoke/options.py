@@ -19,69 +19,70 @@ class _Default(int):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SpokeOptions:
-    """Settings of a spoke, passed as ``options=`` to `Spoke` or `connect`. Times are in seconds and sizes in bytes."""
+    """Settings of a spoke, passed as ``options=`` to `Spoke` or `connect`. Times are in seconds and sizes in bytes.
+
+    Args:
+        bind: The local UDP address, as ``host:port``. None binds to loopback if the ticket has only loopback addresses,
+            and otherwise to all interfaces.
+        accept: Whether a hub may dial this spoke. It needs the ticket that `Spoke.listen` returns, or must be listed in
+            ``hubs``.
+        hubs: The NodeIds of hubs that may dial this spoke without its ticket's secret, such as hubs of another
+            implementation.
+        address_book: A file in which the spoke saves the last addresses of its hub and of the cluster's other hubs, to
+            find them after a restart even if its ticket is out of date. None keeps them in memory only.
+        lookup: The URL of a pkarr discovery service, where the spoke looks up hubs with unknown addresses and, if it
+            listens, publishes its own.
+        max_frame_bytes: The largest message that this spoke sends. Unless the program sets it, the spoke adopts the
+            hub's ``limits.max_frame_bytes`` each time it connects, and uses 1 MiB before that. If the program sets it,
+            the lower of the two applies, and subscriptions skip a larger event from the hub and report it as lost.
+        dial_timeout: Seconds after which one attempt to connect fails.
+        idle_timeout: Seconds of silence after which a connection counts as dead, and so the time it takes to notice a
+            killed hub. With relays, a network path that is silent for a third of this time is replaced by another one.
+        backoff_first: The initial reconnect backoff. The n-th attempt waits a random time (full jitter) of up to
+            ``min(backoff_first * 2**n, backoff_most)`` seconds, and up to 3 s while the spoke is in a swarm.
+        backoff_most: The longest wait between two attempts to reconnect.
+        gossip: Whether the spoke joins the gossip swarms of its topics when the hub asks it to, and accepts their
+            members' connections.
+        direct: Whether calls may bypass the hub over automatic direct connections between spokes. False keeps calls
+            from and to this spoke at the hub. Otherwise it connects to spokes that it calls often. Other spokes may
+            connect to it if this is True, or if it is None and ``accept`` or ``gossip`` lets connections in anyway.
+            `Spoke.direct` requests a connection regardless of this option.
+        gossip_message_bytes: The largest gossip message, which must be the same in the whole cluster. None uses the
+            ticket's value (4,096 if it has none), or 32,768 for a spoke without a ticket, which a hub dials.
+        counts_gossip: Whether to skip decoding events that arrive by gossip, so that a benchmark measures the swarm and
+            not its reader. Such an event has its sequence number, and None as ``detail``; read them with
+            :meth:`Subscription.runs`. Order, repairs and verdicts are unchanged, and events that arrive by stream keep
+            their payload.
+        relays: The URLs of further relays through which the spoke is reachable. The ticket's relays are used
+            automatically.
+        relay_ca: A PEM file of the certificate authorities to trust for relays. None trusts those that browsers do.
+        hub_ca: A PEM file of the certificate authorities to trust for a ``wss://`` hub. None uses the system's, or
+            ``SSL_CERT_FILE``.
+        subscription_events: The number of unread events at which a subscription's queue is full, and its policy (block,
+            drop_oldest or disconnect) applies.
+        subscription_bytes: The size in bytes of unread events, as JSON, at which a subscription's queue is full and its
+            policy applies. None: 16 KiB for each of ``subscription_events``, and at least 64 MiB.
+    """
 
     bind: str | None = None
-    """The local UDP address, as ``host:port``. None binds to loopback if the ticket has only loopback addresses, and
-    otherwise to all interfaces."""
     accept: bool = False
-    """Whether a hub may dial this spoke. It needs the ticket that `Spoke.listen` returns, or must be listed in
-    ``hubs``."""
     hubs: tuple[str, ...] = ()
-    """The NodeIds of hubs that may dial this spoke without its ticket's secret, such as hubs of another
-    implementation."""
     address_book: Path | None = None
-    """A file in which the spoke saves the last addresses of its hub and of the cluster's other hubs, to find them after
-    a restart even if its ticket is out of date. None keeps them in memory only."""
     lookup: str | None = None
-    """The URL of a pkarr discovery service, where the spoke looks up hubs with unknown addresses and, if it listens,
-    publishes its own."""
     max_frame_bytes: int = _Default(MAX_FRAME_BYTES)
-    """The largest message that this spoke sends. Unless the program sets it, the spoke adopts the hub's
-    ``limits.max_frame_bytes`` each time it connects, and uses 1 MiB before that. If the program sets it, the lower of
-    the two applies, and subscriptions skip a larger event from the hub and report it as lost."""
     dial_timeout: float = 10.0
-    """Seconds after which one attempt to connect fails."""
     idle_timeout: float = 6.0
-    """Seconds of silence after which a connection counts as dead, and so the time it takes to notice a killed hub. With
-    relays, a network path that is silent for a third of this time is replaced by another one."""
     backoff_first: float = 0.2
-    """The initial reconnect backoff. The n-th attempt waits a random time (full jitter) of up to ``min(backoff_first *
-    2**n, backoff_most)`` seconds, and up to 3 s while the spoke is in a swarm."""
     backoff_most: float = 30.0
-    """The longest wait between two attempts to reconnect."""
     gossip: bool = True
-    """Whether the spoke joins the gossip swarms of its topics when the hub asks it to, and accepts their members'
-    connections."""
     direct: bool | None = None
-    """Whether calls may bypass the hub over automatic direct connections between spokes.
-
-    False keeps calls from and to this spoke at the hub. Otherwise it connects to spokes that it calls often. Other
-    spokes may connect to it if this is True, or if it is None and ``accept`` or ``gossip`` lets connections in anyway.
-    `Spoke.direct` requests a connection regardless of this option.
-    """
     gossip_message_bytes: int | None = None
-    """The largest gossip message, which must be the same in the whole cluster. None uses the ticket's value (4,096 if
-    it has none), or 32,768 for a spoke without a ticket, which a hub dials."""
     counts_gossip: bool = False
-    """Whether to skip decoding events that arrive by gossip, so that a benchmark measures the swarm and not its reader.
-
-    Such an event has its sequence number, and None as ``detail``; read them with :meth:`Subscription.runs`. Order,
-    repairs and verdicts are unchanged, and events that arrive by stream keep their payload.
-    """
     relays: tuple[str, ...] = ()
-    """The URLs of further relays through which the spoke is reachable. The ticket's relays are used automatically."""
     relay_ca: Path | str | None = None
-    """A PEM file of the certificate authorities to trust for relays. None trusts those that browsers do."""
     hub_ca: Path | str | None = None
-    """A PEM file of the certificate authorities to trust for a ``wss://`` hub. None uses the system's, or
-    ``SSL_CERT_FILE``."""
     subscription_events: int = 4_096
-    """The number of unread events at which a subscription's queue is full, and its policy (block, drop_oldest or
-    disconnect) applies."""
     subscription_bytes: int | None = None
-    """The size in bytes of unread events, as JSON, at which a subscription's queue is full and its policy applies.
-    None: 16 KiB for each of ``subscription_events``, and at least 64 MiB."""
 
     def message_bytes(self, ticket: Ticket | None) -> int:
         """Return the size limit of gossip messages, in bytes.

@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
+from pathlib import PurePath
 from random import Random, SystemRandom
 from typing import Any, Literal, TypeVar, overload
 
@@ -36,6 +37,7 @@ from broker.spoke.gossip.swarms import JOIN_TIMEOUT
 from broker.spoke.groups.presence import Will, is_crash
 from broker.spoke.groups.subscription import GroupSubscription
 from broker.spoke.link.network import Network, bind_for_ticket
+from broker.spoke.misuse import WrongTypeError
 from broker.spoke.options import SpokeOptions
 from broker.spoke.reports.receipts import Receipts, fetch_receipts
 from broker.spoke.runtime import SpokeRuntime
@@ -97,6 +99,8 @@ class Spoke(Offering):
         chance: Random | None = None,
     ) -> None:
         super().__init__()
+        if will and not hasattr(will, "presence"):
+            raise WrongTypeError(f"will must be a Will, such as Will(topic, detail); got {will!r:.80}")
         self.network, self._clock, self._rng = network, clock or SystemClock(), chance or SystemRandom()
         self.name = name
         self.options = options or SpokeOptions()
@@ -255,8 +259,16 @@ class Spoke(Offering):
             TicketError: The ticket or its file cannot be read.
             BindError: The local address cannot be bound.
             DeclarationError: The spoke's name or operations are invalid.
+            TypeError: The ticket is neither a string nor a Ticket.
             RuntimeError: The spoke is running with another hub, or is being closed.
         """
+        if not isinstance(ticket, str | Ticket):
+            hint = (
+                f"; to read the ticket from that file, pass {'@' + str(ticket)!r}"
+                if isinstance(ticket, PurePath)
+                else ""
+            )
+            raise WrongTypeError(f"ticket must be a string or a Ticket, not {type(ticket).__name__}{hint}")
         file = TicketFile.from_argument(ticket)
         parsed = file.read() if file else ticket if isinstance(ticket, Ticket) else Ticket.read(read_ticket(ticket))
         self._rebuild_if_closed()
@@ -624,6 +636,9 @@ class Spoke(Offering):
             ask = partial(self.receipts, topic, event, last, timeout=timeout, max_offline=max_offline)
             return await self._owner.run(ask)
         self._check_open()
+        for argument, value in (("event", event), ("last", last or event)):
+            if not hasattr(value, "seq"):
+                raise WrongTypeError(f"{argument} must be the Published that publish() returned; got {value!r:.80}")
         return await fetch_receipts(
             self._calls, self._runtime.reporter, topic, event, last or event, timeout=timeout, max_offline=max_offline
         )
@@ -681,8 +696,8 @@ class Spoke(Offering):
                 three, and uses the value only when the group is created.
             policy: What happens when unread events fill the queue: "block" (delay publishers), "drop_oldest" or
                 "disconnect". Not for consumer groups.
-            max_block: Seconds for which this subscriber may delay publishers under the policy "block". None uses the
-                hub's ``topics.max_block``.
+            max_block: Seconds for which this subscriber may delay publishers under the policy "block", from 0 to
+                60. None uses the hub's ``topics.max_block``.
             carrier: Delivery mode. "auto" lets the hub choose. "gossip" joins each topic's swarm before it starts, and
                 accepts no wildcards. "stream" keeps this spoke out of these swarms until it is closed. "datagram"
                 receives datagrams only; the other modes receive them too (see :attr:`Event.reliable`).

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from pydantic import ValidationError
+from pydantic import BaseModel, ValidationError
 
 from broker import config as module
 from broker.config import GroupsConfig, HubConfig, RetentionConfig, Table, TopicsConfig, describe_keys, load_config
@@ -116,8 +116,41 @@ def test_mistakes_with_old_names_are_explained(load, text, key, message):
 
 
 def test_a_constructor_rejects_both_names_together():
-    with pytest.raises(ValidationError):
+    with pytest.raises(ValidationError, match="tries is the old name of max_attempts, and both are set"):
         GroupsConfig(tries=1, max_attempts=2)
+    with pytest.raises(ValidationError, match="names is the old name of groups, and both are set"):
+        HubConfig(**{**HubConfig().model_dump(), "groups": {}})
+    with pytest.raises(ValidationError, match="most is the old name of max_groups") as caught:
+        HubConfig.model_validate({"names": {"most": 1, "max_groups": 2, "delay": -1}})
+    assert {one["loc"] for one in caught.value.errors()} == {("names", "most"), ("names", "delay")}
+
+
+def test_a_json_dump_can_be_validated_strictly():
+    assert HubConfig.model_validate_json(HubConfig().model_dump_json(), strict=True) == HubConfig()
+
+
+def test_the_loader_gives_the_line_of_a_key_that_is_set_twice(load):
+    with pytest.raises(ConfigError) as caught:
+        load("[topics]\nmax_block = 2\npatience = 1")
+    assert caught.value.line == 3
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ({"names"}, {"groups"}),
+        ({"topics": {"keep"}}, {"topics": {"retention"}}),
+        ({"topics": {"keep": {"keep"}}}, {"topics": {"retention": {"keep"}}}),
+        ({"names": {"tries": True}, "groups": {"most"}}, {"groups": {"max_attempts", "max_groups"}}),
+        ({"names": True, "groups": {"most"}}, {"groups"}),
+        ({"__all__": {"tries"}}, {"__all__": {"max_attempts"}}),
+    ],
+)
+@pytest.mark.parametrize("option", ["include", "exclude"])
+@pytest.mark.parametrize("method", ["model_dump", "model_dump_json"])
+def test_a_dump_selects_keys_by_their_old_names(old, new, option, method):
+    config = HubConfig(topics=TopicsConfig(retention={"keep": RetentionConfig(), "other": RetentionConfig()}))
+    assert getattr(config, method)(**{option: old}) == getattr(BaseModel, method)(config, **{option: new})
 
 
 def test_old_class_names_are_aliases():

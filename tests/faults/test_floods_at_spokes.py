@@ -144,7 +144,8 @@ async def test_calls_that_find_the_queue_to_the_hub_full() -> None:
         refused = [end for end in ends if isinstance(end, ExecutionFailed)]
         assert refused
         assert all(one.retryable for one in refused)
-        assert "t.size was not sent: the queue to the hub is full" in {one.message for one in refused}
+        expected = "t.size was not sent: the queue to the hub is full, or the connection is closing"
+        assert expected in {one.message for one in refused}
         answered = [end for end in ends if end not in refused]
         assert answered == [len(big)] * (40 - len(refused))
         assert 4_096 * KIB < max(queued) <= 8_192 * KIB

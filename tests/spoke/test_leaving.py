@@ -107,9 +107,12 @@ async def test_an_unresponsive_hub_is_waited_for_only_until_the_timeout(
         began = now()
         await spoke.close()
         assert LEAVE_TIMEOUT / 2 < now() - began < LEAVE_TIMEOUT + LATE
-    before, said = [one.getMessage() for one in caplog.records if "this spoke ends" in one.getMessage()]
-    assert before.endswith("may be lost: 1 (hurried 1 to 1)")
-    assert said.endswith(f"may be lost: {COUNT + 1} (orders 2 to {COUNT + 1}, bills 1 to 1)")
+    before, said = [one.getMessage() for one in caplog.records if "closing with" in one.getMessage()]
+    assert before == "closing with 1 unacknowledged event, which may be lost (topic 'hurried', seq 1 to 1)"
+    assert said == (
+        f"closing with {COUNT + 1} unacknowledged events, which may be lost "
+        f"(topic 'orders', seq 2 to {COUNT + 1}; topic 'bills', seq 1 to 1)"
+    )
 
 
 async def test_a_second_cancellation_closes_immediately(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -134,7 +137,7 @@ async def test_a_second_cancellation_closes_immediately(tmp_path: Path, caplog: 
         with pytest.raises(asyncio.CancelledError):
             await running
         assert now() - began < LATE
-    assert "orders 1 to 1" in caplog.text
+    assert "topic 'orders', seq 1 to 1" in caplog.text
 
 
 async def test_a_hub_that_returns_in_time_gets_the_remaining_events() -> None:

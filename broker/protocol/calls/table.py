@@ -485,7 +485,8 @@ class CallTable:
             if call.missing is not None:
                 self._end_roll_call(call, "TIMEOUT", now, effects)
             else:
-                self._fail(call, "TIMEOUT", f"no answer within {now - call.started:.3g} s", None, now, effects)
+                message = f"{call.operation}: no answer within {now - call.started:.3g} s"
+                self._fail(call, "TIMEOUT", message, None, now, effects)
         return effects
 
     def next_deadline(self) -> float | None:

@@ -14,6 +14,7 @@ from broker.errors import TopicError
 from broker.protocol.chunks import MORE, split_message
 from broker.protocol.codec import Message, compact, decode, encode
 from broker.protocol.messages import Schema
+from broker.protocol.text import format_count
 from broker.protocol.topics.retention import MAX_KEY_CHARS
 from broker.protocol.wire import DEAD_LETTER_PREFIX
 
@@ -227,7 +228,8 @@ def check_group_name(name: object) -> None:
 def describe_skipped(group: str, count: int) -> str:
     """Return the warning, logged by hub and member, that a new consumer group starts after stored events."""
     return (
-        f'new consumer group {group} skips {count} stored events; since="start" (--since start) includes them. '
+        f"new consumer group {group} skips {format_count(count, 'stored event')}; "
+        'since="start" (--since start) includes them. '
         f"To get them now, stop its members and run `broker group TICKET {group} --rewind start`"
     )
 

@@ -116,9 +116,9 @@ class Arguments:
             case _, ():
                 return f"the input must be an object (it takes {self._accepted_keys}), not {input!r:.40}"
             case "missing", (name,):
-                return f"{name} is missing: it takes {self._accepted_keys}"
+                return f"missing required argument {name!r} (the operation takes {self._accepted_keys})"
             case "extra_forbidden", (name,):
-                return f"{name} is not known: it takes {self._accepted_keys}"
+                return f"unknown argument {name!r} (the operation takes {self._accepted_keys})"
         return describe_validation_error(error)
 
 

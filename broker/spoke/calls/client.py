@@ -420,7 +420,9 @@ class CallClient(Component):
             if failure is not None:
                 reason = f"there is no connection to the hub: {failure}"
                 raise HubAway(f"{operation} was not sent, {reason}", retryable=failure.retryable)
-            raise ExecutionFailed(f"{operation} was not sent: the queue to the hub is full", retryable=True)
+            raise ExecutionFailed(
+                f"{operation} was not sent: the queue to the hub is full, or the connection is closing", retryable=True
+            )
         if parent is not None and (route is not None or parent.hub_request_id is None):
             parent.children[request_id] = self._abort_child
         if self._outgoing.last_deadline < self._alarm.due:

@@ -99,7 +99,7 @@ def validate_offer(offer: Offer, others: Collection[str]) -> Offer:
         text = operation.description.encode(errors="backslashreplace").decode()
         operation = replace(operation, description=text[:MAX_DESCRIPTION])
     if operation.id in others:
-        raise DeclarationError(f"{operation.id} is offered already")
+        raise DeclarationError(f"operation {operation.id!r} is already registered; choose another id")
     if len(others) == MAX_OPERATIONS:
         log.warning(
             "hubs accept %d operations per spoke, which is the limit: offer %s and later ones from another spoke",

@@ -21,6 +21,7 @@ from broker.errors import BrokerError, CallTimeout, Closed, Retry
 from broker.events import Event
 from broker.protocol.groups.member import GroupMember, Job
 from broker.protocol.groups.messages import GroupJoin, GroupStatus, MemberReport, describe_skipped
+from broker.protocol.text import format_count
 from broker.runtime.clock import Alarm, Clock, Timer
 from broker.runtime.owner_loop import OwnerLoop
 from broker.runtime.signals import Stopped
@@ -160,7 +161,7 @@ class GroupSubscription:
     attempt if an exception leaves the ``async with`` block or if the subscription is read again.
 
     Attributes:
-        name: The consumer group's name.
+        name: Alias of :attr:`group`.
         patterns: The group's topic patterns.
         id: This member's random id.
     """
@@ -193,6 +194,11 @@ class GroupSubscription:
         self._logged_lost = 0
 
     # For programs.
+
+    @property
+    def group(self) -> str:
+        """The consumer group's name."""
+        return self.name
 
     @property
     def verdict(self) -> str:
@@ -423,7 +429,10 @@ class GroupSubscription:
         if more_lost and (now := self._clock.monotonic()) >= self._logged_lost_at + LOSS_LOG_INTERVAL:
             self._logged_lost, self._logged_lost_at = standing.lost, now
             log.warning(
-                "consumer group %s has lost %d events so far; the last: %s", self.name, standing.lost, standing.why
+                "consumer group %s has lost %s so far; the last: %s",
+                self.name,
+                format_count(standing.lost, "event"),
+                standing.why,
             )
 
     def moved(self) -> None:
@@ -556,7 +565,7 @@ class GroupSubscription:
 
     def _warn_of_threads(self, count: int, timeout: float) -> None:
         log.warning(
-            "consumer group %s: %d executor calls of failed or cancelled jobs still run; "
+            "consumer group %s: %d executor call(s) of failed or cancelled jobs still run; "
             "holding their keys for up to %.0f s",
             self.name, count, timeout,
         )  # fmt: skip

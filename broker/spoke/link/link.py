@@ -133,6 +133,8 @@ class Link:
 
     def configure(self, secret: bytes, options: SpokeOptions) -> None:
         """Replace the spoke's secret key and options. This must happen before :meth:`bind`."""
+        if not isinstance(secret, bytes | bytearray | memoryview):  # the value is never shown
+            raise TypeError(f"secret must be a key of 32 bytes, not {type(secret).__name__}")
         self._secret, self.options = secret, options
         self.max_frame_bytes = options.max_frame_bytes
         """The largest frame to send to the hub: the smaller of this spoke's own limit and the one that the hub
@@ -188,7 +190,7 @@ class Link:
                     await self._change.wait()
         except TimeoutError:
             raise self._failure or Unreachable(
-                f"the hub did not answer within {timeout} s; "
+                f"the hub did not answer within {round(timeout or 0, 2):g} s; "
                 "is it running, and does the ticket have its current address?"
             ) from None
 
@@ -549,6 +551,9 @@ def is_refusal(code: int | None, *, registered: bool) -> bool:
 
 def refusal_error(code: int | None, reason: str, node_id: str) -> Refused:
     """Build the Refused error for a hub's close code and reason, with advice if the spoke was not admitted."""
-    advice = f" (code {code}); its NodeId is {node_id}: ask whoever runs the hub to admit it"
-    text = f"the hub refused this spoke: {reason}{advice if code in ADMISSION_CODES else ''}"
+    text = f"the hub refused this spoke: {reason}"
+    if code in ADMISSION_CODES:
+        # The transport words its reason for any kind of endpoint, and includes the NodeId.
+        text = text.replace(f"NodeId {node_id} is not on this node's", "it is not on the hub's")
+        text += f" (code {code}); its NodeId is {node_id}: ask whoever runs the hub to admit it"
     return Refused(text, close_code=code or 0, reason=reason)

@@ -18,6 +18,7 @@ from typing import Any, Final, NamedTuple
 import orjson
 
 from broker.errors import BrokerError, CallTimeout, EventTooLarge
+from broker.protocol.text import format_count
 from broker.protocol.topics.patterns import check_topic
 from broker.protocol.values import dumps
 from broker.runtime.owner_loop import NotStarted, OwnerLoop
@@ -106,7 +107,9 @@ class DeferredEvents(Component):
         """Wait until the events that other threads queued while the event loop was blocked are published. Raises
         CallTimeout."""
         if (task := self._start()) is not None and not (await asyncio.wait([task], timeout=timeout))[0]:
-            raise CallTimeout(f"{len(self.queue)} events from other threads are still queued after {timeout} s")
+            raise CallTimeout(
+                f"{format_count(len(self.queue), 'event')} from other threads still queued after {timeout} s"
+            )
 
     def _start(self) -> asyncio.Task[None] | None:
         with self._lock:
@@ -134,4 +137,6 @@ class DeferredEvents(Component):
         if self._task is not None:
             self._task.cancel()
         if self.queue:
-            log.warning("this spoke ends; %d events that other threads published were not sent", len(self.queue))
+            log.warning(
+                "closing without sending %s that other threads published", format_count(len(self.queue), "event")
+            )

@@ -49,6 +49,15 @@ class TopicListeners(Component):
             raise TypeError(f"a listener must be an async function, and {listener!r} is not")
         if join_group is not None:
             check_handler(listener)
+        else:
+            try:
+                check_handler(listener)
+            except TypeError:  # only a warning, because the program's other handlers work
+                log.warning(
+                    "the listener %s of %s will fail on every event: it must take the event as its one argument",
+                    getattr(listener, "__qualname__", listener),
+                    pattern,
+                )
         run_listener = partial(self._deliver_events, pattern, listener, join_group)
         self._all.append((pattern, run_listener))
         self._start(pattern, run_listener)

@@ -77,6 +77,8 @@ class LossLog:
             if self._too_large:
                 skipped = "this spoke skips events larger than its SpokeOptions.max_frame_bytes"
                 reason = skipped if self._too_large >= count else f"{skipped}; of the others, {reason}"
-            log.warning("%d events of %s are lost: %s", count, ", ".join(self._patterns[:MAX_LISTED_PATTERNS]), reason)
+            noun, verb = ("event", "is") if count == 1 else ("events", "are")
+            patterns = ", ".join(self._patterns[:MAX_LISTED_PATTERNS])
+            log.warning("%d %s of %s %s lost: %s", count, noun, patterns, verb, reason)
             self._logged, self._fell_behind = lost, False
         self._too_large = 0

@@ -25,6 +25,7 @@ from typing import Any, NamedTuple, Protocol
 
 from broker.errors import AccessDenied, BrokerError, CallTimeout, Closed, EventTooLarge, TopicError
 from broker.protocol.messages import AckMessage
+from broker.protocol.text import format_count
 from broker.protocol.topics.patterns import check_topic
 from broker.protocol.topics.publication import Publication, PublicationLimits
 from broker.protocol.wire import GROUPS_CAPABILITY
@@ -196,11 +197,13 @@ class Publisher(Component):
             raise error_for(refused)
         if settled is None:
             raise self._timeout_error(
-                f"the hub has not acknowledged {self.unacknowledged} events within {timeout} s; "
+                f"the hub has not acknowledged {format_count(self.unacknowledged, 'event')} within {timeout} s; "
                 "they stay buffered, and this spoke keeps sending them while it runs"
             )
         if not settled:
-            raise Closed(f"the spoke was closed before the hub had acknowledged {self.unacknowledged} events")
+            raise Closed(
+                f"the spoke was closed before the hub had acknowledged {format_count(self.unacknowledged, 'event')}"
+            )
 
     def report_failure(self, topic: str, error: BrokerError) -> None:
         """Have the next flush report that one event was not published, because the ``publish`` call for it has already
@@ -403,13 +406,18 @@ class Publisher(Component):
         self._leaving = self._closed = True
         self._boxes.release_waiters()
         if refused := self._refusals.unreported():
-            log.warning("this spoke ends, and no flush has reported these refused events: %s", error_for(refused))
+            log.warning("closing, and no flush has reported these refused events: %s", error_for(refused))
         if left := [box.publication for box in self._boxes.unacked if box.refused is None]:
-            named = [f"{one.topic} {one.acked + 1} to {one.next_seq - 1}" for one in left[:MAX_LISTED_TOPICS]]
-            others = [f"{len(left) - MAX_LISTED_TOPICS} more topics"] if len(left) > MAX_LISTED_TOPICS else []
+            named = [
+                f"topic {one.topic!r}, seq {one.acked + 1} to {one.next_seq - 1}" for one in left[:MAX_LISTED_TOPICS]
+            ]
+            others = (
+                [format_count(len(left) - MAX_LISTED_TOPICS, "more topic")] if len(left) > MAX_LISTED_TOPICS else []
+            )
             log.warning(
-                "this spoke ends; events that the hub has not acknowledged and that may be lost: %d (%s)",
-                *(self.unacknowledged, ", ".join(named + others)),
+                "closing with %s, which may be lost (%s)",
+                format_count(self.unacknowledged, "unacknowledged event"),
+                "; ".join(named + others),
             )
 
     def on_hub_writable(self) -> None:
@@ -479,7 +487,8 @@ class Publisher(Component):
         if box.refused is not None:
             topic = box.publication.topic
             earlier = self._take_refusals(topic)
-            raise AccessDenied(f"{topic}: {box.refused}" + (f"\nearlier, {error_for(earlier)}" if earlier else ""))
+            reason = box.refused.removeprefix(f"{AccessDenied.code}: ")
+            raise AccessDenied(f"{topic}: {reason}" + (f"\nearlier, {error_for(earlier)}" if earlier else ""))
 
     def _end_recheck(self, box: Outbox) -> None:
         if box.rechecking:
@@ -550,7 +559,8 @@ class Publisher(Component):
         except TimeoutError:
             raise self._timeout_error(
                 f"the send buffer has no capacity for another {what} within {timeout} s: "
-                f"{self.unacknowledged} events wait for the hub's acknowledgement; "
+                f"{self.unacknowledged} {'event waits' if self.unacknowledged == 1 else 'events wait'} "
+                "for the hub's acknowledgement; "
                 "the hub is disconnected, or a slow subscriber is delaying publishers"
             ) from None
 

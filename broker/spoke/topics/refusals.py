@@ -19,6 +19,7 @@ from typing import Any, Final
 from weakref import WeakSet, ref
 
 from broker.errors import AccessDenied, BrokerError, EventTooLarge
+from broker.protocol.text import format_count
 from broker.protocol.topics.publication import MAX_UNACKED_EVENTS
 from broker.runtime.owner_loop import Caller, ForeignCaller
 
@@ -167,13 +168,15 @@ class Refusals:
 def error_for(shares: list[Share]) -> BrokerError:
     """Return one exception that describes all these refusals of published events. The first one decides its class."""
     lines = [
-        f"{count} events of {item.topic} were not accepted: {item.reason}"
+        f"{format_count(count, 'event')} of {item.topic} {'was' if count == 1 else 'were'} not accepted: "
+        + item.reason.removeprefix(f"{AccessDenied.code}: ")
         if isinstance(item.reason, str)
         else str(item.reason)
         for item, count in shares[:MAX_LISTED]
     ]
     if rest := shares[MAX_LISTED:]:
-        lines.append(f"{sum(count for _, count in rest)} more events were not accepted")
+        more = sum(count for _, count in rest)
+        lines.append(f"{format_count(more, 'more event')} {'was' if more == 1 else 'were'} not accepted")
     if isinstance(first := shares[0][0].reason, EventTooLarge):
         return EventTooLarge("\n".join(lines), size=first.size, limit=first.limit)
     return AccessDenied("\n".join(lines))

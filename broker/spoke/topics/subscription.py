@@ -19,18 +19,21 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import math
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from itertools import groupby
+from numbers import Real
 from types import TracebackType
 from typing import Any, Literal, Protocol, Self, get_args
 
-from broker.errors import BrokerError, SlowConsumer
+from broker.errors import BrokerError, SlowConsumer, TopicError
 from broker.events import Event
 from broker.protocol.codec import Run
 from broker.protocol.reports.positions import SequenceKey
 from broker.protocol.topics.handshake import CONFIRMED, Handshake, HubWatermark
+from broker.protocol.topics.patterns import MAX_BLOCK_SECONDS
 from broker.protocol.topics.positions import WATERMARKS_KEY, Positions, SequenceStart
 from broker.protocol.topics.sequence import Repair, Sequences, Summary, Verdict
 from broker.runtime.clock import Clock
@@ -39,6 +42,8 @@ from broker.spoke.topics.observer import Observer
 from broker.spoke.topics.unread import UnreadQueue, estimate_size
 
 __all__ = ["ONE_READER", "Policy", "Since", "Subscription"]
+
+log = logging.getLogger("broker.spoke")
 
 Policy = Literal["block", "drop_oldest", "disconnect"]
 Since = Literal["start", "last"] | int | Positions | None
@@ -107,6 +112,14 @@ class SubscriptionOwner(Protocol):
         so it restarts from the last positions."""
 
 
+def _max_block_problem(max_block: Any) -> str | None:
+    """Return why a hub refuses this value of ``max_block``, or None if it is valid."""
+    is_number = isinstance(max_block, Real) and not isinstance(max_block, bool)
+    if max_block is None or (is_number and 0 <= max_block <= MAX_BLOCK_SECONDS):
+        return None
+    return f"max_block must be from 0 to {MAX_BLOCK_SECONDS:g} seconds; got {max_block!r}"
+
+
 class Subscription:
     """A stream of the events whose topics match a set of patterns. Create one with :meth:`Spoke.subscribe`.
 
@@ -119,6 +132,14 @@ class Subscription:
     The events of one publisher on one topic arrive in order and without duplicates. :attr:`verdict` reports whether
     any were missed. Iteration raises SlowConsumer under the policy ``disconnect``, and AccessDenied or TopicError if
     the hub refuses a pattern.
+
+    These members are for programs. All others are called by the spoke, and are internal to it.
+
+    * Reading in bulk: :meth:`batches`, :meth:`details` and :meth:`runs`.
+    * Delivery status: :meth:`settle`, :attr:`verdict`, :attr:`verdicts`, :attr:`why` and :attr:`summary`.
+    * Resuming later: :meth:`positions`.
+    * The queue: :attr:`queued`, :attr:`paused`, ``dropped``, ``datagrams`` and ``datagrams_dropped``.
+    * The options: ``patterns``, ``since``, ``policy`` and :attr:`max_block`.
     """
 
     def __init__(
@@ -161,6 +182,10 @@ class Subscription:
             raise ValueError(f"since must be a sequence number, 'start', 'last', positions or None, not {since!r}")
         self.patterns = tuple(dict.fromkeys(patterns))
         self.policy, self.patience = policy, patience
+        if problem := _max_block_problem(patience):
+            # Not an error yet: it is not sent while another subscription to the pattern is stricter, and hubs of other
+            # implementations ignore it.
+            log.warning("the subscription to %s fails if the hub checks its options: %s", patterns[0], problem)
         self.only_datagrams = only_datagrams
         self.dropped = 0
         """The number of events discarded because the subscription's queue was full. Under ``block`` they are requested
@@ -217,6 +242,11 @@ class Subscription:
         self._last_verdict = "complete"
 
     # The interface for programs.
+
+    @property
+    def max_block(self) -> float | None:
+        """The seconds for which this subscriber may delay publishers, or None if it uses the hub's default."""
+        return self.patience
 
     @property
     def verdicts(self) -> list[Verdict]:
@@ -429,6 +459,8 @@ class Subscription:
 
     def finish(self, error: BrokerError | None) -> None:
         """End the subscription. The queued events can still be read; after them, ``error`` is raised if given."""
+        if error is not None and error.code == "BAD_PATTERN" and (problem := _max_block_problem(self.patience)):
+            error = TopicError(problem, code=error.code)  # the hub's message does not say which option is wrong
         if not self._ended:
             self._last_verdict = self.verdict
             self._ended, self._error = True, error

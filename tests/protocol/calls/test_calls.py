@@ -248,9 +248,9 @@ def test_the_hub_times_a_call_out_and_aborts_its_leg(talk: TableRig) -> None:
     assert talk.table.next_deadline() == 1_001.5
     assert talk.table.tick(1_001.4) == []
     assert talk.table.tick(1_001.5) == [
-        error(ANN, "1", "TIMEOUT", "no answer within 1.5 s"),
+        error(ANN, "1", "TIMEOUT", "get: no answer within 1.5 s"),
         ended("get", "TIMEOUT", ANN, BOB, 1.5),
-        aborted(BOB, leg, "no answer within 1.5 s"),
+        aborted(BOB, leg, "get: no answer within 1.5 s"),
     ]
     assert talk.table.tick(9_999.0) == []
     assert talk.empty()

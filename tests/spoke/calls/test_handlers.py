@@ -324,9 +324,9 @@ async def test_any_name_can_be_an_argument() -> None:
     ("input", "says"),
     [
         ("a", r"the input must be an object \(it takes sku, n\), not 'a'"),
-        ({}, "sku is missing: it takes sku, n"),
-        (None, "sku is missing: it takes sku, n"),
-        ({"sku": "a", "colour": 1}, "colour is not known: it takes sku, n"),
+        ({}, r"missing required argument 'sku' \(the operation takes sku, n\)"),
+        (None, r"missing required argument 'sku' \(the operation takes sku, n\)"),
+        ({"sku": "a", "colour": 1}, r"unknown argument 'colour' \(the operation takes sku, n\)"),
         ({"sku": "a", "n": 0}, "n: Input should be greater than 0"),
     ],
 )

@@ -43,7 +43,7 @@ async def test_a_refusal_is_raised_once():
         await spoke.publish("no.a", 1)
         await spoke.publish("no.a", 2)
         await spoke.publish("no.b", 3)
-        with pytest.raises(AccessDenied, match=r"2 events of no\.a .*\n1 events of no\.b"):
+        with pytest.raises(AccessDenied, match=r"2 events of no\.a .*\n1 event of no\.b"):
             await spoke.flush()
         await spoke.flush()
         await publish_allowed(spoke)
@@ -52,7 +52,7 @@ async def test_a_refusal_is_raised_once():
 async def test_a_refusal_that_publish_reported_is_not_raised_again():
     async with restricted() as (_, spoke):
         await spoke.publish("no.a", 1)
-        with pytest.raises(AccessDenied, match=r"earlier, \d+ events of no\.a"):  # noqa: PT012
+        with pytest.raises(AccessDenied, match=r"earlier, \d+ events? of no\.a"):  # noqa: PT012
             while True:
                 await spoke.call("hub.topics")
                 await spoke.publish("no.a", 2)
@@ -98,7 +98,7 @@ async def test_each_task_is_told_of_its_own_events_only():
                 await spoke.publish("no.a", number)
             await published.wait()
             await go.wait()
-            with pytest.raises(AccessDenied, match=f"^{count} events"):
+            with pytest.raises(AccessDenied, match=f"^{count} events? "):
                 await spoke.flush()
             await spoke.flush()
 
@@ -156,7 +156,7 @@ async def test_a_task_that_only_flushes_is_told_of_the_events_of_others():
 
 
 async def test_leaving_the_block_raises_an_unreported_refusal():
-    with pytest.raises(AccessDenied, match=r"1 events of no\.a"):
+    with pytest.raises(AccessDenied, match=r"1 event of no\.a"):
         async with restricted() as (_, spoke):
             await spoke.publish("no.a", 1)
 
@@ -166,7 +166,7 @@ async def test_an_unreported_refusal_is_logged_and_hides_no_other_exception(capl
         async with restricted() as (_, spoke):
             await spoke.publish("no.a", 1)
             raise KeyError
-    assert "no flush has reported these refused events: 1 events of no.a" in caplog.text
+    assert "no flush has reported these refused events: 1 event of no.a" in caplog.text
 
 
 async def test_refusals_beyond_the_bound_are_still_counted(monkeypatch):

@@ -255,4 +255,4 @@ async def test_losses_are_logged_in_batches(caplog: pytest.LogCaptureFixture) ->
     assert caplog.messages == [f"3 events of {T} are lost: the hub no longer has them"]
     hub.manager.on_lost({"topic": T, "author": A, "epoch": E, "from": 6, "to": 6})
     subscription.finish(None)
-    assert caplog.messages[1:] == [f"1 events of {T} are lost: the hub no longer has them"]
+    assert caplog.messages[1:] == [f"1 event of {T} is lost: the hub no longer has them"]
