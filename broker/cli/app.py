@@ -20,6 +20,7 @@ from broker.cli import admit, bench, bridge, call, check, demo, group, hub, key,
 from broker.cli.options import CommandWithOldFlags
 from broker.cli.output import error_lines, print_stderr
 from broker.cli.running import INTERRUPTED
+from broker.cli.usage import describe_usage_error
 from broker.errors import BrokerError, CallError, CallTimeout, HubAway, Refused
 from broker.version import VERSION
 
@@ -96,13 +97,12 @@ app.add_typer(lab.app, rich_help_panel="Tools")
 def main(args: Sequence[str] | None = None) -> int:
     """Run a ``broker`` command line, by default that of this process, and return its exit status."""
     args = list(sys.argv[1:] if args is None else args)
-    command = args[0] if args else ""
     try:
-        status = app(args=args, prog_name="broker", standalone_mode=False)
+        status = app(args=list(args), prog_name="broker", standalone_mode=False)
         sys.stdout.flush()
         return status if isinstance(status, int) else 0
     except BaseException as error:
-        return _report_failure(_innermost(error), command)
+        return _report_failure(_innermost(error), args)
 
 
 def _innermost(error: BaseException) -> BaseException:
@@ -114,7 +114,7 @@ def _innermost(error: BaseException) -> BaseException:
     return error
 
 
-def _report_failure(error: BaseException, command: str) -> int:
+def _report_failure(error: BaseException, args: Sequence[str]) -> int:
     """Print the message for an exception that ended a command, and return the exit status."""
     if logging.getLogger("broker").getEffectiveLevel() <= logging.DEBUG:
         traceback.print_exception(error)
@@ -130,11 +130,11 @@ def _report_failure(error: BaseException, command: str) -> int:
         case typer.Exit(exit_code=status):
             return status
         case typer.TyperException():
-            return _report_usage_error(error)
+            return _report_usage_error(error, args)
         case BrokerError():
             code = _remote_error_code(error)
             advice = ADVICE.get(code or "", "")
-            if code == "TIMEOUT" and command in COMMANDS_WITH_TIMEOUT:
+            if code == "TIMEOUT" and args[0] in COMMANDS_WITH_TIMEOUT:
                 advice = f"--timeout S waits longer; {advice}"
             _print_error("\n".join(filter(None, [str(error), advice])), code)
             return TIMED_OUT if isinstance(error, CallTimeout) else error.exit_status
@@ -152,13 +152,13 @@ def _remote_error_code(error: BrokerError) -> str | None:
     return error.code if isinstance(error, CallError | Refused) and not isinstance(error, HubAway) else None
 
 
-def _report_usage_error(error: typer.TyperException) -> int:
+def _report_usage_error(error: typer.TyperException, args: Sequence[str]) -> int:
     context = getattr(error, "ctx", None)
     if type(error).__name__ == "NoArgsIsHelpError":
         Console(stderr=True).print(error.format_message())
         return 2
     command = context.command_path if context is not None else "broker"
-    _print_error(f"{error.format_message()}\n`{command} --help` shows how it is used")
+    _print_error(f"{describe_usage_error(error, args)}\n`{command} --help` shows how it is used")
     return 2
 
 

@@ -11,6 +11,7 @@ from rich.console import Console
 from broker.cli.options import Json
 from broker.cli.output import dumps, table
 from broker.config import ENVIRONMENT_PREFIX, HubConfig, KeyDescription, Table, describe_keys, load
+from broker.config.loading import describe_old_keys
 from broker.discovery.relays import read_authorities
 from broker.errors import UsageError
 from broker.runtime.identity import load as read_identity
@@ -34,7 +35,9 @@ def check(
     model: type[Table]
     model, prefix = (RelayConfig, RELAY_PREFIX) if relay else (HubConfig, ENVIRONMENT_PREFIX)
     if keys:
-        _list_keys("relay" if relay else "hub", describe_keys(model, prefix), json)
+        # Scripts look keys up in the JSON output, some of them by an old name.
+        old = describe_old_keys(model, prefix) if json else []
+        _list_keys("relay" if relay else "hub", [*describe_keys(model, prefix), *old], json)
     elif file is None:
         raise UsageError("no FILE is given: give a config file to validate, or --keys to list the config keys")
     else:
@@ -61,6 +64,5 @@ def _list_keys(program: str, described: list[KeyDescription], json: bool) -> Non
             typer.echo(dumps(row), nl=False)
         return
     columns = {header: (lambda row, header=header: row[header]) for header in ("key", "variable", "default")}
-    Console().print(
-        table(f"Keys of a {program}'s config", {**columns, "description": lambda row: row["description"]}, rows)
-    )
+    description = {"description": lambda row: row["description"].replace("``", "")}
+    Console().print(table(f"Keys of a {program}'s config", {**columns, **description}, rows))

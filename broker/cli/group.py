@@ -112,16 +112,16 @@ async def _change(common: ClientOptions, ticket: str, input: dict[str, Any]) -> 
 
 def _describe(answer: dict[str, Any]) -> str:
     group, count = answer["name"], answer.get("dropped")  # an older hub does not count
-    dropped = f"; {count} unacknowledged events were dropped" if count else ""
+    dropped = f"; dropped {count} unacknowledged event(s)" if count else ""
     match answer:
         case {"accepted": accepted}:
             target = group or "all consumer groups"
             return f"the loss is accepted for {target}" if accepted else "the hub knows of no loss to accept"
         case {"retried": retried}:
-            return f"{group} gets {retried} dead letters again"
+            return f"{group} gets {retried} dead letter(s) again"
         case {"waiting": waiting}:
             undo = "; --rewind to an earlier time delivers them" if count else ""
-            return f"{group} restarts with {waiting} events{dropped}{undo}"
+            return f"{group} restarts with {waiting} event(s){dropped}{undo}"
         case _:
             undo = "; a new group with --since start gets them, and the acknowledged ones too" if count else ""
             return f"{group} is deleted, and its topics keep their events{dropped}{undo}"

@@ -87,7 +87,10 @@ def hub(
     open_: Annotated[
         bool | None,
         typer.Option(
-            "--open/--closed", help="Admit every NodeId that is not denied. \\[BROKER_OPEN]", show_default=False
+            "--open/--closed",
+            help="--open admits every NodeId that is not denied; --closed admits only those that are allowed or "
+            "invited. \\[BROKER_OPEN]",
+            show_default=False,
         ),
     ] = None,
     name: Annotated[str | None, _flag("--name", "NAME", "Display name of the hub.")] = None,

@@ -60,7 +60,9 @@ COLUMNS: dict[Kind, Columns] = {
         "group": lambda row: row["name"],
         "patterns": lambda row: " ".join(row["patterns"]) + " (in order)" * row["inOrder"],
         "members": lambda row: row["connected"],
-        **{count: itemgetter(count) for count in ("waiting", "out", "failed", "dead", "lost")},
+        "waiting": itemgetter("waiting"),
+        "in flight": itemgetter("out"),
+        **{count: itemgetter(count) for count in ("failed", "dead", "lost")},
         "oldest s": lambda row: round(row["oldest"]),
     },
 }

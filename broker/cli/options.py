@@ -5,8 +5,9 @@ from __future__ import annotations
 import functools
 import inspect
 import logging
+import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from pathlib import Path
@@ -195,8 +196,33 @@ class ClientOptions:
 class CommandWithOldFlags(TyperCommand):
     """A command with renamed options: ``typer.Option("--new", "--old", envvar=["NEW", "OLD"])``.
 
-    The old flag and variable keep working, but the help shows only the new ones.
+    The old flag and variable keep working, but the help shows only the new ones. If both are given, the command warns
+    and says which one it uses.
     """
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        ctx.meta["conflicts"] = list(self._describe_conflicts(args))
+        return super().parse_args(ctx, args)
+
+    def invoke(self, ctx: Any) -> Any:
+        for conflict in ctx.meta["conflicts"]:
+            start_logging(ctx.params.get("log_level") or "warning", ctx.params.get("log_format") or "text")
+            log.warning("%s", conflict)
+        return super().invoke(ctx)
+
+    def _describe_conflicts(self, args: list[str]) -> Iterator[str]:
+        """Yield a warning for each option that is given by both of its flags, or by two variables that differ."""
+        flags = [arg.partition("=")[0] for arg in args]
+        for option in self.params:
+            if not isinstance(option.envvar, list):
+                continue
+            typed = [flag for flag in flags if flag in option.opts]
+            if len(set(typed)) > 1:
+                new, old = option.opts
+                yield f"{old} is the old name of {new}, and both are given; using the last one, {typed[-1]}"
+            elif not typed and len({os.environ.get(name) or None for name in option.envvar} - {None}) > 1:
+                new, old = option.envvar
+                yield f"{old} is the old name of {new}, and both are set; using {new}"
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
         for option in self.params:  # typer builds the command anew for each run, and the help ends the run

@@ -252,6 +252,6 @@ async def _finish(
         )
         return
     await writer.text(
-        f"{publishing.count:,} events on {publishing.topic}, acknowledged by the hub in {seconds:.2f} s "
+        f"{publishing.count:,} event(s) on {publishing.topic}, acknowledged by the hub in {seconds:.2f} s "
         f"({publishing.count / seconds:,.0f}/s): seq {publishing.first} to {publishing.last}, epoch {publishing.epoch}"
     )

@@ -193,7 +193,7 @@ def _import(name: str) -> Any:
     except ModuleNotFoundError as error:
         missing = error.name or name
         if name == missing or name.startswith(f"{missing}."):
-            raise UsageError(f"there is no module {name}, looked for here ({Path.cwd()}) and on sys.path") from None
+            raise UsageError(f"module {name!r} was not found in {Path.cwd()} or on sys.path") from None
         raise UsageError(f"{name} needs the module {missing}, which is not installed") from None
     except Exception as error:
         frame = traceback.extract_tb(error.__traceback__)[-1]
@@ -270,7 +270,7 @@ class _Server:
     async def _drain(self) -> None:
         self._draining = True
         cancelled = await self._spoke.drain(self._drain_timeout)
-        note(f"dropped: {cancelled} calls or jobs that were running" if cancelled else "drained; nothing was dropped")
+        note(f"dropped: {cancelled} running call(s) or job(s)" if cancelled else "drained; nothing was dropped")
 
     def _http(self, address: str) -> Any:
         from broker.cli.spoke_http import spoke_http

@@ -72,7 +72,7 @@ def store(
             if fault is not None:
                 raise typer.Exit(1)
             events = sum(one.next - one.first for one in state.topics.values())
-            report(f"{path} is intact: {events} events", event="sound", events=events)
+            report(f"{path} is intact: {events} event(s)", event="sound", events=events)
         if copy is not None:
             _copy(opened, state, copy)
             report(f"copied to {copy}", event="copied", file=str(copy))
@@ -123,7 +123,7 @@ def _find_topic_damage(opened: SqliteStore, name: str, topic: TopicRow) -> Itera
                 yield f"{name}: events {run.first} to {run.last} of {run.publisher[:10]} are damaged"
         index = runs[-1].end
     if missing > 0:
-        yield f"{name}: {missing} events are missing"
+        yield f"{name}: {missing} event(s) missing"
 
 
 def _check_space(source: Path, state: StoreState, target: Path) -> None:

@@ -59,7 +59,8 @@ def sub(
             "--count",
             metavar="N",
             min=1,
-            help="Stop after N events. Exit with status 1 if fewer arrive because the others were lost.",
+            help="Stop after N events. Exit with status 1 if fewer arrive because the others were lost. "
+            "With --concurrency, more than N commands may run.",
             show_default=False,
         ),
     ] = None,
@@ -288,7 +289,7 @@ class _EventPrinter:
             for row in _datagram_rows(events):
                 note(f"{row['datagrams']} datagrams arrived; {row['dropped']} were dropped for slow reading")
         if lost := _count_lost(verdicts):
-            note(f"{lost} events are lost: {LOSS_CAUSES}")
+            note(f"{lost} event(s) lost: {LOSS_CAUSES}")
         elif status == "pending" and not self._count_reached():
             note("pending: the hub is disconnected or has not reported its newest events; more may have been sent")
         elif events.why:

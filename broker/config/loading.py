@@ -27,7 +27,16 @@ from broker.protocol.values import as_utf8
 from broker.redis import SCHEMES
 from broker.runtime.files import read_whole
 
-__all__ = ["ENTRY_MODELS", "ENVIRONMENT_PREFIX", "KeyDescription", "describe_keys", "load", "load_config", "spellings"]
+__all__ = [
+    "ENTRY_MODELS",
+    "ENVIRONMENT_PREFIX",
+    "KeyDescription",
+    "describe_keys",
+    "describe_old_keys",
+    "load",
+    "load_config",
+    "spellings",
+]
 
 ENVIRONMENT_PREFIX: Final = "BROKER_"
 """The prefix of the environment variables that configure a hub."""
@@ -224,6 +233,15 @@ def describe_keys(model: type[Table] = HubConfig, prefix: str = ENVIRONMENT_PREF
     ]
 
 
+def describe_old_keys(model: type[Table], prefix: str) -> list[KeyDescription]:
+    """Describe every renamed key of a config model under its old name and old variable."""
+    return [
+        KeyDescription(old, _variable_name(prefix, old), one.default, f"Old name of {one.key}. {one.description}")
+        for one in describe_keys(model, prefix)
+        if (old := spellings(model, one.key)[-1]) != one.key
+    ]
+
+
 def _variable_name(prefix: str, key: str) -> str:
     return prefix + key.upper().replace(".", "_")
 
@@ -252,7 +270,7 @@ def _parse_variable(text: str, annotation: Any) -> Any:
     if tuple in kinds:
         return [part.strip() for part in text.split(",") if part.strip()]
     if dict in kinds:
-        return orjson.loads(text)  # its errors are ValueErrors
+        return _parse_object(text)
     if bool in kinds:
         return _parse_boolean(text)
     for kind, noun in ((int, "a whole number"), (float, "a number")):
@@ -271,6 +289,16 @@ def _plain_types(annotation: Any) -> set[Any]:
     return set().union(
         *(_plain_types(part) for part in get_args(annotation) if isinstance(part, type) or get_origin(part))
     )
+
+
+def _parse_object(text: str) -> Any:
+    try:
+        value = orjson.loads(text)
+    except ValueError as error:
+        raise ValueError(f"must be a JSON object, but is not valid JSON: {error}") from None
+    if not isinstance(value, dict):
+        raise ValueError(f"must be a JSON object, not {text:.80}")
+    return value
 
 
 def _parse_boolean(text: str) -> bool:
@@ -332,11 +360,14 @@ def _explain(kind: str, message: str, value: Any, names: list[str], model: type[
 
 def _suggestion(key: str, last_part: str, model: type[Table]) -> str:
     """Return a hint for an unknown dotted config key: the current name of the most similar known key, if
-    there is one."""
-    known = {spelling: leaf for leaf, _ in _leaf_fields(model) for spelling in spellings(model, leaf)}
+    there is one, and the valid keys of a retention rule or scope."""
     for parent, entry_model in ENTRY_MODELS.items():
         if key.startswith(f"{parent}."):
-            known = {(leaf := key.removesuffix(last_part) + name): leaf for name in entry_model.model_fields}
+            # Compare only the last part: the long common prefix would make every key look similar.
+            near = difflib.get_close_matches(last_part, entry_model.model_fields, n=1)
+            valid = f"valid keys are {', '.join(entry_model.model_fields)}"
+            return f"; did you mean {key.removesuffix(last_part)}{near[0]}? The {valid}" if near else f"; the {valid}"
+    known = {spelling: leaf for leaf, _ in _leaf_fields(model) for spelling in spellings(model, leaf)}
     tables = {spelling.partition(".")[0]: leaf.partition(".")[0] for spelling, leaf in known.items() if "." in leaf}
     candidates = known | tables
     near = difflib.get_close_matches(key, candidates, n=1)

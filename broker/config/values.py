@@ -215,7 +215,9 @@ def _store_engine(text: str) -> str:
         try:
             redact_url(text)
         except UsageError as error:
-            raise ValueError(f"neither sqlite nor memory, and {error}") from None
+            # The value is not quoted, because it may contain a password.
+            detail = f": {error}" if ":" in text else ", such as redis://HOST:6379"
+            raise ValueError(f"must be sqlite, memory or a Redis URL{detail}") from None
     return text
 
 

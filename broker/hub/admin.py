@@ -28,8 +28,8 @@ __all__ = ["add_admin_operations"]
 log = logging.getLogger("broker.hub")
 
 ADMINS_ONLY: Final = (
-    "{} is for administrators: the NodeIds in the hub's config (admission.admins) and the identity in admin.key of its "
-    "data directory (--key DATA/admin.key), and those whom they invite with --scopes admin"
+    "only administrators may {action} ({id}): pass --key DATA/admin.key, where DATA is the hub's data directory. "
+    "The NodeIds in admission.admins and those invited with --scopes admin are administrators too"
 )
 
 _NODE_ID: Final = re.compile(r"[0-9a-f]{64}")
@@ -140,11 +140,11 @@ def add_admin_operations(
 
         def checked(input: Any, caller: str) -> Any:
             if not admission.policy.is_admin(caller):
-                raise AccessDenied(ADMINS_ONLY.format(id))
+                raise AccessDenied(ADMINS_ONLY.format(action=description[0].lower() + description[1:], id=id))
             if read is not None:
                 input = read(input)
                 # Log only the parsed input, because the raw one may contain a secret. A Ticket hides its own.
-                log.info("%s by %s: %s", id, caller[:10], input)
+                log.info("administrator %s called %s with input %s", caller[:10], id, input)
             return handler(input, caller)
 
         kind: Kind = "query" if read is None else "mutation"

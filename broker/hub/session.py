@@ -67,3 +67,9 @@ class Session:
     def name(self) -> str:
         """The spoke's name for logs: the registered name, or else the start of its NodeId."""
         return self.registration.name or self.node_id[:10]
+
+    @property
+    def label(self) -> str:
+        """The spoke's name and abbreviated NodeId for a log message, or only the NodeId if it has no name."""
+        name, node_id = self.name, self.node_id[:10]
+        return name if name == node_id else f"{name} ({node_id})"

@@ -110,8 +110,9 @@ class Sessions(dict[int, Session]):
         """Log that a slow subscriber has delayed publishers for as long as it may, so that they no longer
         wait for it."""
         if (session := self.get(peer)) is not None:
-            label = f"{session.name} ({session.node_id[:10]})"
-            log.warning("%s is %d events behind on %s, and no longer delays its publishers", label, behind, topic)
+            log.warning(
+                "%s is %d event(s) behind on %s, and no longer delays its publishers", session.label, behind, topic
+            )
 
     def count_lost(self, peer: int, count: int) -> None:
         """Count events that were reported as lost to a subscriber."""

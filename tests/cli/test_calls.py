@@ -238,7 +238,7 @@ def test_an_app_is_served(start: Start, hub: Running, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("app", "says"),
     [
-        ("nothing.here:app", "there is no module nothing.here"),
+        ("nothing.here:app", "module 'nothing.here' was not found in"),
         ("shop", "is not MODULE:APP"),
         ("shop:none", "has no none; its Spokes are app"),
         ("shop:not_a_spoke", "is a int, not a Spoke"),

@@ -117,7 +117,7 @@ def test_commands_on_a_terminal(start: Start, tmp_path: Path) -> None:
     file = tmp_path / "e.ndjson"
     file.write_text("".join(f'{{"n": {n}}}\n' for n in range(1_000)))
     status, shown = on_terminal("pub", ticket, "a.b", "--file", file, env=env)
-    assert (status, "1,000 events on a.b" in shown) == (0, True)
+    assert (status, "1,000 event(s) on a.b" in shown) == (0, True)
     status, shown = on_terminal("sub", ticket, "a.*", "--since", "start", "--count", 3, "--check", env=env)
     assert status == 0
     assert "Verdicts" in shown

@@ -62,3 +62,28 @@ def test_a_consumer_group_is_used_listed_and_deleted(start, tmp_path, flag, list
     done = broker(command, ticket, "workers", "--key", tmp_path / "data/admin.key", **forget)
     assert [(row["event"], row["name"]) for row in rows(done.stdout)] == [("name", "workers")], done.stderr
     assert broker("ls", ticket, listing, "--json").stdout == ""
+
+
+def test_giving_both_names_warns_and_says_which_is_used():
+    done = broker("sub", "x", "t", "--group", "g", "--name=h", BROKER_SUB_PATIENCE="1", BROKER_SUB_MAX_BLOCK="2")
+    assert "--name is the old name of --group, and both are given; using the last one, --name" in done.stderr
+    assert "both are set; using BROKER_SUB_MAX_BLOCK" in done.stderr
+    assert "old name" not in broker("sub", "x", "t", "--name", "h", BROKER_SUB_PATIENCE="1").stderr
+
+
+def test_an_invalid_variable_is_named_as_it_was_set(capfd, monkeypatch):
+    monkeypatch.setenv("BROKER_SUB_AT_ONCE", "many")
+    assert main(["sub", "x", "t"]) == 2
+    assert "'--concurrency' (from BROKER_SUB_AT_ONCE): must be a whole number" in capfd.readouterr().err
+
+
+def test_old_config_keys_are_listed_only_as_json(capfd):
+    assert main(["check", "--keys", "--json"]) == 0
+    keys = {row["key"]: row for row in rows(capfd.readouterr().out)}
+    assert {"topics.keep", "names.grace", "groups.grace"} <= set(keys)
+    old = keys["names.tries"]
+    assert (old["variable"], old["default"]) == ("BROKER_NAMES_TRIES", keys["groups.max_attempts"]["default"])
+    assert old["description"].startswith("Old name of groups.max_attempts. ")
+    assert main(["check", "--keys"]) == 0
+    text = capfd.readouterr().out
+    assert ("Old name" in text, "``" in text) == (False, False)

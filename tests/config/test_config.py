@@ -336,3 +336,9 @@ def test_an_address_that_nobody_can_dial_is_not_advertised(address: str, says: s
         load_config(None, {}, {"advertise": [address]})
     assert "(from --advertise)" in str(caught.value)
     assert load_config(None, {"BROKER_ADVERTISE": "hub.example:1, [::1]:2"}).advertise == ("hub.example:1", "[::1]:2")
+
+
+@pytest.mark.parametrize("text", ["x", "[1]"])
+def test_the_variable_of_a_table_must_be_a_json_object(text: str) -> None:
+    with pytest.raises(ConfigError, match=r"must be a JSON object.*from BROKER_TOPICS_RETENTION"):
+        load_config(env={"BROKER_TOPICS_RETENTION": text})

@@ -77,11 +77,11 @@ class Listings:
         self.lists: dict[str, Rows] = {}
         self.add(
             "operations",
-            "list the operations that can be called, and the spokes that provide them",
+            "List the operations that can be called, and the spokes that provide them",
             self._operation_rows,
         )
-        self.add("spokes", "list the connected spokes, with their transport and backlog", self._spoke_rows)
-        self.add("topics", "list the topics that have events or subscribers", self._topic_rows)
+        self.add("spokes", "List the connected spokes, with their transport and backlog", self._spoke_rows)
+        self.add("topics", "List the topics that have events or subscribers", self._topic_rows)
 
     def add(self, name: str, description: str, rows: Rows) -> None:
         """Register a listing, which becomes the operation ``hub.<name>`` and can be followed with ``hub.watch``."""

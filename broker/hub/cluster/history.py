@@ -105,8 +105,8 @@ class HistoryExchange:
             inherited.joining = False
         if self._topics.watermarks.inherit(unknown) and inherited.unknown_history_reason([">"]) == "inherited":
             log.warning(
-                "hub %s cannot tell whether earlier events of %s topics are missing, so subscribers that ask for them "
-                "get the verdict unknown here too",
+                "hub %s cannot tell whether earlier events of %s topic(s) are missing, so subscribers that ask for "
+                "them get the verdict unknown here too",
                 *(hub.node_id[:10], "its" if unknown.all else "some"),
             )
 

@@ -97,7 +97,9 @@ class _JoinHandler:
                 if reason == NEEDS_SHARED_STORE
                 else "it needs an invite made with `broker invite TICKET --scopes realm` by an administrator"
             )
-            message = f"the cluster's hub refused this one: {cause}\n{advice}"
+            message = f"the cluster's hub refused this one: {cause}"
+            if "--scopes realm" not in cause:  # otherwise the other hub has given the advice already
+                message += f"\n{advice}"
             self._fail(Refused(message, close_code=code or 0, reason=reason))
 
     def drained(self, conn: int) -> None: ...

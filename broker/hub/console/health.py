@@ -48,7 +48,7 @@ class AlertRule(NamedTuple):
 RULES: Final = (
     AlertRule(
         "EventsLost", "page", 0,
-        lambda _, increase: increase["lost"] and f"{increase['lost']:,.0f} events lost in the last 3 minutes",
+        lambda _, increase: increase["lost"] and f"{increase['lost']:,.0f} event(s) lost in the last 3 minutes",
         "The hub removed them before a subscriber read them. Make the subscriber faster, or raise topics.retention or "
         "topics.ring_events.",
         "spokes",
@@ -76,21 +76,21 @@ RULES: Final = (
     AlertRule(
         "SubscribersMissEvents", "warn", 0,
         lambda _, increase: increase["missed"]
-        and f"subscribers dropped or lost {increase['missed']:,.0f} events in the last 3 minutes",
+        and f"subscribers dropped or lost {increase['missed']:,.0f} event(s) in the last 3 minutes",
         "A program reads too slowly under the policy drop_oldest, or a gap could not be repaired.",
         "spokes",
     ),
     AlertRule(
         "GossipIneffective", "warn", 120,
         lambda now, _: now["ineffective"]
-        and f"gossip saves no bandwidth ({now['ineffective']:,.0f} topics)",
+        and f"gossip saves no bandwidth ({now['ineffective']:,.0f} topic(s))",
         "The log names the topics. Check that subscribers can reach each other, or use streams (topics.carriers).",
         "topics",
     ),
     AlertRule(
         "CallsSlow", "warn", 60,
         lambda _, increase: increase["slow_calls"] > max(MIN_BAD_CALLS, 0.01 * increase["calls"])
-        and f"{increase['slow_calls']:,.0f} calls took over a second in the last 3 minutes",
+        and f"{increase['slow_calls']:,.0f} call(s) took over a second in the last 3 minutes",
         "If the hub's event loop is not lagging, the time is spent in the spoke that handles the calls.",
         "operations",
     ),
@@ -110,7 +110,7 @@ RULES: Final = (
     AlertRule(
         "ConnectionsRefused", "warn", 30,
         lambda _, increase: increase["refused"] > 0.2 * WINDOW
-        and f"{increase['refused']:,.0f} connections refused in the last 3 minutes",
+        and f"{increase['refused']:,.0f} connection(s) refused in the last 3 minutes",
         "A peer that is banned or not admitted keeps trying to connect. If it should have access, invite it.",
         "access",
     ),
@@ -142,7 +142,7 @@ RULES: Final = (
     ),
     AlertRule(
         "StoreFull", "warn", 0,
-        lambda _, increase: increase["evicted"] and f"{increase['evicted']:,.0f} stored events were evicted early",
+        lambda _, increase: increase["evicted"] and f"{increase['evicted']:,.0f} stored event(s) evicted early",
         "The hub has reached store.bytes, store.free_bytes or topics.max_topics.",
         "topics",
     ),
@@ -155,7 +155,7 @@ RULES: Final = (
     AlertRule(
         "NameLoses", "page", 0,
         lambda _, increase: increase["name_lost"] > 0
-        and f"consumer groups lost {increase['name_lost']:,.0f} events in the last 3 minutes",
+        and f"consumer groups lost {increase['name_lost']:,.0f} event(s) in the last 3 minutes",
         "They were removed or expired before a member acknowledged them. Add members, or raise topics.retention.",
         "topics",
     ),
@@ -169,13 +169,13 @@ RULES: Final = (
     AlertRule(
         "NameUnattended", "warn", 300,
         lambda now, _: now["unattended"]
-        and f"{now['unattended']:,.0f} events are waiting for consumer groups that have no member",
+        and f"{now['unattended']:,.0f} event(s) waiting for consumer groups that have no member",
         "Start their workers, or delete groups that are no longer needed with “broker group --forget”.",
         "topics",
     ),
     AlertRule(
         "DeadLetters", "warn", 0,
-        lambda _, increase: increase["dead"] > 0 and f"{increase['dead']:,.0f} events became dead letters",
+        lambda _, increase: increase["dead"] > 0 and f"{increase['dead']:,.0f} event(s) became dead letters",
         "They failed their last attempt. Fix the handler, then redeliver them with “broker group --retry-dead”.",
         "topics",
     ),

@@ -104,7 +104,7 @@ class ConsoleWatch(Component):
         schema = {"type": "object", "properties": {"list": {"enum": sorted(self._lists)}}, "required": ["list"]}
         operations.add(
             "hub.watch",
-            "Stream one of the hub's lists: all rows first, then changes.",
+            "Stream one of the hub's lists: all rows first, then changes",
             self._on_watch,
             kind="subscription",
             input_schema=schema,

@@ -216,7 +216,9 @@ class SwarmFeed:
             if rate is None or uplink.is_known(now) or membership.progress.mostly_repairs:
                 return rate
             self._probe = StreamProbe(membership.overlay.joined(), rate, now)
-            log.info("%s: gossip is slow; measuring streams with %d members", self._state.topic, len(self._probe.peers))
+            log.info(
+                "%s: gossip is slow; measuring streams with %d member(s)", self._state.topic, len(self._probe.peers)
+            )
             for peer in self._probe.peers:
                 membership.step(overlay.MemberLagged(peer, slow=False), now)
             self._serve_streams()

@@ -70,10 +70,10 @@ class GroupHandler(Component):
         self._admission, self._has_independent_hubs = admission, has_independent_hubs
         self._connections: dict[int, _LocalConnection] = {}
         self.controls = {"topic.join": self._on_join, "topic.handled": self._on_report}
-        listings.add("names", "consumer groups and their backlogs", lambda after: rows_from_dict(groups.rows())(after))
-        description = (
-            "rewinds or deletes a consumer group, redelivers its dead letters, or accepts a loss (administrators)"
+        listings.add(
+            "names", "List the consumer groups and their backlogs", lambda after: rows_from_dict(groups.rows())(after)
         )
+        description = "Rewind or delete a consumer group, redeliver its dead letters, or accept a loss (administrators)"
         operations.add("hub.name", description, self._change, kind="mutation")
 
     def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
@@ -116,7 +116,7 @@ class GroupHandler(Component):
 
     def _change(self, input: Any, caller: str) -> Any:
         if not self._admission.policy.is_admin(caller):
-            raise AccessDenied(ADMINS_ONLY.format("hub.name"))
+            raise AccessDenied(ADMINS_ONLY.format(action="change or delete a consumer group", id="hub.name"))
         answer = self._groups.change(input)
-        log.info("hub.name by %s: %s", caller[:10], input)
+        log.info("administrator %s called hub.name with input %s", caller[:10], input)
         return answer

@@ -101,7 +101,7 @@ class ReceiptService(Component):
                     subscriber.node_id, subscriber.name, subscriber.patterns, clock.monotonic() - age
                 )
             )
-        operations.add(RECEIPTS, "which subscribers have received an event", self._answer)
+        operations.add(RECEIPTS, "Report which subscribers have received an event", self._answer)
 
     def record(self, session: Session, row: SequenceReport, now: float) -> None:
         """Record, for delivery receipts, how far a subscriber reports having received one publisher's events on

@@ -115,7 +115,7 @@ class Introductions(Component):
         """The permissions for direct calls between spokes that the hub has issued, by the NodeIds of
         (caller, callee)."""
         self.controls = {"hub.introduced": self._on_introduced}
-        description = "get another spoke's addresses and a grant to call it directly"
+        description = "Get another spoke's addresses and a grant to call it directly"
         operations.add("hub.introduce", description, self._introduce, kind="mutation", input_schema=_INPUT_SCHEMA)
 
     # Introductions.

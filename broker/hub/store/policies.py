@@ -109,13 +109,13 @@ class Policies:
         self._rules, self.shortened = {**{rule: last[rule] for rule in missing}, **configured}, shortened
         for rule, count in missing.items():
             log.warning(
-                'topics.retention no longer has the rule "%s" = %s. It stays in force, so that its %d stored topics '
-                'lose no events. Restore the rule, or set "%s" = true for the default retention',
+                'topics.retention no longer has the rule "%s" = %s. It stays in force, so that its %d stored topic(s) '
+                'will lose no events. Restore the rule, or set "%s" = true for the default retention',
                 *(rule, _describe(last[rule]), count, rule),
             )
         for rule, count in changed.items():
             log.warning(
-                'the rule "%s" = %s of topics.retention shortens the retention of %d stored topics',
+                'the rule "%s" = %s of topics.retention shortens the retention of %d stored topic(s)',
                 *(rule, _describe(configured[rule]), count),
             )
 

@@ -187,7 +187,7 @@ class Retention:
         if deleted or groups:
             self._report_at = self._clock.monotonic() + REPORT_INTERVAL
         if deleted:
-            log.warning("retention deleted %d events: %s", deleted.total(), _format_largest(deleted))
+            log.warning("retention deleted %d event(s): %s", deleted.total(), _format_largest(deleted))
         if groups:
             log.warning(
                 "retention deleted events that consumer groups had not acknowledged: %s", _format_largest(groups)

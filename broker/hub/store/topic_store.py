@@ -428,7 +428,7 @@ class TopicStore:
         found = sum(run.from_index(begin).events for run in runs if run.end > begin)
         if (missing := (runs[-1].end if runs else end) - begin - found) > 0:
             self.damaged += 1
-            log.error("%s: %d stored events are missing or unreadable, and are reported as lost", topic, missing)
+            log.error("%s: %d stored event(s) missing or unreadable, and reported as lost", topic, missing)
 
     def report_damaged(self, runs: list[StoredRun]) -> list[StoredRun]:
         """Count and log the damaged ones among rows of events read from the store, and return all rows unchanged."""

@@ -339,7 +339,7 @@ class Topics(Component, StoreListener):
         for topic, row in saved.topics.items():
             if self.store.policy_for(topic) is None:
                 log.warning(
-                    "topics.retention now excludes %s: its %d stored events are deleted", topic, row.next - row.first
+                    "topics.retention now excludes %s: deleting its %d stored event(s)", topic, row.next - row.first
                 )
                 self.dropped_at_start[topic] = row.next
                 self.store.delete(topic)

@@ -134,7 +134,7 @@ async def test_administration_is_for_administrators_and_the_error_says_who_that_
     tmp_path: Path, operation: str
 ) -> None:
     async with closed_hub(tmp_path, open=True) as hub, spokes(hub.ticket, "one", "two") as (one, two):
-        with pytest.raises(AccessDenied, match=r"admission\.admins.*admin\.key"):
+        with pytest.raises(AccessDenied, match=r"only administrators may .*--key DATA/admin\.key.*admission\.admins"):
             await one.call(operation, {"node_id": two.node_id})
         assert hub.router.admission.policy.deny == frozenset()
         assert len(hub.router.sessions) == 2

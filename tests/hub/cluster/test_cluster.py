@@ -261,7 +261,9 @@ async def test_a_hub_of_one_cluster_does_not_join_another(tmp_path: Path) -> Non
 
 async def test_without_an_invite_nobody_joins(tmp_path: Path) -> None:
     async with Hub(HubConfig(data=tmp_path / "one", **FAST)) as one:
-        with pytest.raises(Refused, match="broker invite TICKET --scopes realm"):
+        with pytest.raises(
+            Refused, match=r"(?s)^(?!(.*--scopes realm){2}).*broker invite TICKET --scopes realm"
+        ):  # once
             async with Hub(HubConfig(data=tmp_path / "two", join=one.ticket, **FAST)):
                 pass
         assert not one.router.swarms.cluster.others

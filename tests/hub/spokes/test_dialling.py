@@ -203,7 +203,7 @@ async def test_administrators_dial_and_nobody_else_and_no_secret_is_logged(
                     for id in ("hub.dial", "hub.undial", "hub.kick", "hub.invite"):
                         with suppress(ValidationFailed):
                             await admin.call(id, misplaced)
-            assert f"hub.dial by {admin.node_id[:10]}" in caplog.text
+            assert f"administrator {admin.node_id[:10]} called hub.dial" in caplog.text
             assert app.node_id in caplog.text
             assert ticket.encode() not in caplog.text
             assert ticket.secret not in caplog.text

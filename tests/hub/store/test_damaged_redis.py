@@ -60,7 +60,7 @@ async def test_a_group_reports_an_undecodable_entry_as_lost_and_goes_on(tmp_path
             await got[-1].ack(TIMEOUT)
             assert (details(got), await events.settle(TIMEOUT)) == ([*intact, "new"], "lost(1)")
         assert await read(hub, "jobs.a") == (intact, f"lost([{position + 1}, {position + 1}])")
-    assert "jobs.a: 1 stored events are missing" in caplog.text
+    assert "jobs.a: 1 stored event(s) missing" in caplog.text
 
 
 def test_any_damage_to_entries_costs_only_their_own_events(server):

@@ -25,7 +25,9 @@ def test_a_rule_is_a_table_or_a_switch(tmp_path):
         ('[topics.keep]\n">.a" = false', "last token"),
         ("[store]\nbytes = 10", "store.bytes"),
         ('[store]\nengine = "sqlite"', "needs a data directory"),
-        ('[store]\nengine = "rdis://:hush@localhost"', "neither sqlite nor memory"),
+        ('[store]\nengine = "rdis://:hush@localhost"', "must be sqlite, memory or a Redis URL: invalid Redis URL"),
+        ('[store]\nengine = "postgres"', "must be sqlite, memory or a Redis URL, such as"),
+        ('[topics.keep]\n"a.>" = {days = 3}', "unknown key; the valid keys are .*age"),
     ],
 )
 def test_a_config_error_names_the_mistake(tmp_path, text, says):
