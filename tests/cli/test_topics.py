@@ -297,7 +297,7 @@ def test_a_publisher_waits_for_a_frozen_hub_until_its_timeout(start: Start, hub:
         assert time.monotonic() - began < LEAVE_TIMEOUT
     finally:
         hub.process.send_signal(signal.SIGCONT)
-    assert "may be lost: 2 (a.b 2 to 3)" in pub.errors
+    assert "closing with 2 unacknowledged events, which may be lost (topic 'a.b', seq 2 to 3)" in pub.errors
     assert "Traceback" not in pub.errors
 
 

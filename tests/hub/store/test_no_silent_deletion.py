@@ -66,7 +66,7 @@ async def test_a_missing_rule_stays_in_force_until_another_replaces_it(start_hub
             assert await read(hub, "audit.>") == ([0, 1, 2], "complete")
         assert 'no longer has the rule "audit.>"' in caplog.text
     async with start_hub({"audit.>": {"age": DAY}}) as hub:
-        await until(lambda: "deleted 3 events: 3 of audit.login (age)" in caplog.text)
+        await until(lambda: "deleted 3 event(s): 3 of audit.login (age)" in caplog.text)
         assert await read(hub, "audit.>") == ([], "lost([1, 3])")
     assert "shortens the retention" in caplog.text
 
