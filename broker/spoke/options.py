@@ -106,8 +106,9 @@ def own_frame_limit(options: SpokeOptions) -> int | None:
 
 
 def transport_frame_limit(options: SpokeOptions) -> int:
-    """Return the frame limit of a spoke's connection to its hub.
+    """Return the size in bytes of the largest frame that a spoke's transport accepts from the hub.
 
-    A transport closes the connection at a larger frame, and the hub would send that frame again on the next one. So
-    this connection accepts whatever a hub can send, and the spoke applies lower limits itself."""
+    This is at least the largest frame that any hub can send; the spoke applies lower limits itself. A transport closes
+    the connection when a frame is too large, and the hub would send the same frame again after the reconnect.
+    """
     return max(options.max_frame_bytes, MAX_HUB_FRAME_BYTES)

@@ -43,10 +43,10 @@ TYPED_DICT_ADVICE: Final = "before Python 3.12, use typing_extensions.TypedDict 
 
 
 class Arguments:
-    """The mapping from a caller's JSON input to the parameters of one function.
+    """Validates a caller's JSON input and turns it into the keyword arguments of an operation's handler.
 
-    A caller cannot set a parameter that a partial has bound, one that is marked with ``Depends``, or one that receives
-    the call, because it is named ``call`` or annotated with ``call_type``.
+    A caller cannot set three kinds of parameter: those bound by a partial, those marked with ``Depends``, and those
+    that receive the call's context. The last kind is named ``call`` or annotated with ``call_type``.
     """
 
     def __init__(self, function: HandlerFunction, id: str, call_type: type) -> None:

@@ -39,8 +39,11 @@ from broker.spoke.link.link import Link
 __all__ = ["Answer", "CallClient", "CallReporter", "DirectRoute", "Missing", "RollCall"]
 
 MAX_RESUMED_STREAM_BYTES: Final = 4_194_304
-"""Maximum bytes in flight for all streams of a lost direct connection that resume through the hub: half of a hub's send
-queue for one connection. A full direct connection pauses a stream, but a full hub queue ends it."""
+"""Maximum bytes in flight for all streaming calls that move to the hub after one direct connection is lost.
+
+This is half of the hub's send queue for one connection. The hub ends a stream if that queue fills up, whereas a direct
+connection only pauses it.
+"""
 
 MAX_BURST: Final = 32
 """The number of consecutive RPC calls after which their queued requests are sent without waiting for the end of the
@@ -148,11 +151,11 @@ class CallClient(Component):
         self.started_count = 0
         """The number of calls, streams and scatter-gather calls started so far."""
         self._burst = 0
-        """The number of calls started since a response last arrived or queued requests were last flushed. At
-        `MAX_BURST` they are flushed."""
+        """The number of calls started in a row, without a response arriving or the queued requests being sent. At
+        `MAX_BURST` the requests are sent immediately."""
         self._alarm = Alarm(link.clock, self._tick)
-        """The timer that fails outgoing calls at their local deadlines. These are late by design, so that the hub's
-        TIMEOUT normally arrives first."""
+        """The timer that fails outgoing calls which have had no response in time. It fires after a call's timeout by
+        design, so that the hub's TIMEOUT error normally arrives first."""
         self.hub_supports_roll_call = True
         """Whether the connected hub supports scatter-gather calls."""
         self.direct_count = self.resumed_count = 0
@@ -201,8 +204,11 @@ class CallClient(Component):
         find_route: Callable[[], DirectRoute | None],
         result: Any = None,
     ) -> AsyncGenerator[Any, None]:
-        """Call a streaming operation and yield its outputs. It may be read on another event loop than the spoke's; that
-        is checked here, because only the first read reveals the loop."""
+        """Call a streaming operation and yield its outputs.
+
+        The stream may be read on another event loop than the spoke's. That case is detected here, because the reader's
+        loop is unknown until the first read.
+        """
         if self._owner.is_foreign():
             same = self.stream(
                 operation, input, timeout=timeout, window=window, parent=parent, find_route=find_route, result=result
@@ -370,8 +376,11 @@ class CallClient(Component):
     # Starting and ending calls.
 
     def _release_round_trips(self, route: DirectRoute | None) -> None:
-        """Wake the `round_trip` callers that wait for a reply on a lost connection (None is the hub's). Call it after
-        that connection's calls have been failed or resumed."""
+        """Wake the tasks that wait for the reply to a probe request (`round_trip`) on a connection that was lost.
+
+        ``route`` is a direct connection, or None for the hub. Call this after that connection's calls have been failed
+        or resumed.
+        """
         for request_id in [one for one in self._results if self._routes.get(one) is route]:
             self._apply([caller.CallResolved(request_id, None)])
 

@@ -1,15 +1,17 @@
 """Converts the result of a typed operation to JSON, limited to the fields that its return type declares.
 
-Pydantic leaves undeclared fields out only while a value matches its type; a dict in place of a model is written whole.
-So the written JSON is filtered, by a tree of nodes built from pydantic's core schema. It is not validated: that would
-convert values, fill in defaults and run validators, and would give no result at all when one field is invalid.
+Pydantic alone is not enough: it leaves undeclared fields out only while a value matches its type, and writes a dict in
+place of a model whole. So a result goes through three steps:
 
-An earlier pass prepares the mappings and sequences of the result; it does not look inside instances. Each mapping
-becomes a dict, since pydantic would read the attributes of any other. If the type has custom serializers, that pass
-also filters, because what they write cannot be told from what they passed through. A field's serializer is not applied
-to a dict: that may come from ``model_dump()``, and would be serialized twice.
+1. Its mappings and sequences are prepared, without looking inside instances. Each mapping becomes a dict, since
+   pydantic would read the attributes of any other. If the type has custom serializers, undeclared fields are removed
+   here too, because afterwards a serializer's own output cannot be told from what it passed through.
+2. Pydantic serializes it. A field's serializer is not applied to a dict, which may come from ``model_dump()`` and
+   would then be serialized twice.
+3. A tree of filters, built from pydantic's core schema, removes undeclared fields from the JSON.
 
-arguments.py builds the schemas, and serializers.py finds custom serializers.
+The result is not validated: that would convert values, fill in defaults and run validators, and would give no result at
+all when one field is invalid. arguments.py builds the schemas, and serializers.py finds custom serializers.
 """
 
 from __future__ import annotations
@@ -101,8 +103,11 @@ class _Findings:
     """A cache of the union member that best fits a value, keyed by the object ids of union and value. It holds the
     value so that its id is not reused. Without the cache, a recursive union takes exponential time."""
     problems: dict[str, bool] = field(default_factory=dict)
-    """The description of each mismatch between a result and its declared type. It maps to True if it must be logged
-    from the pass before serializing, because the JSON will not show it."""
+    """The messages that describe how an operation's result differs from its declared type.
+
+    A result is checked before and after it is serialized. A message maps to True if the first check must log it,
+    because the JSON will no longer show the problem.
+    """
     misplaced: int = 0
     """The number of JSON objects and arrays found in a result where its return type declares something else."""
     wrong_tags: int = 0
@@ -134,8 +139,8 @@ class _TypeNode:
 
     def __init__(self, *accepts: type) -> None:
         self.accepts = accepts
-        """The Python types whose values match this part of the return type as they are, and need no check for
-        undeclared fields. Callers test this first, which saves a call for most values."""
+        """The Python types whose values need no filtering at this place in an operation's result. Such a value matches
+        the declared type as it is. Callers test this first, which saves a call for most values."""
 
     def filter(self, value: Any, where: str, findings: _Findings) -> Any:
         """Return ``value`` without the fields that this node's type does not declare, and record mismatches in
@@ -161,8 +166,8 @@ class _Literal(_TypeNode):
 
 
 class _Secret(_TypeNode):
-    """The result filter for a pydantic secret type such as ``SecretStr``, applied before serializing. It wraps a bare
-    value so that it is masked."""
+    """Masks a plain value that an operation returns where its type declares a pydantic secret, such as ``SecretStr``.
+    This filter runs before the result is serialized."""
 
     def filter(self, value: Any, where: str, findings: _Findings) -> Any:
         if value is None or hasattr(value, "get_secret_value"):
@@ -174,8 +179,8 @@ class _Secret(_TypeNode):
 
 
 class _AnyModel(_TypeNode):
-    """The result filter for a value that is declared as a bare ``BaseModel``, applied after serializing. It stands for
-    any model, so it removes nothing."""
+    """Checks a serialized value in an operation's result whose declared type is a bare ``BaseModel``. Any model is
+    allowed there, so no fields are removed."""
 
     def filter(self, value: Any, where: str, findings: _Findings) -> Any:
         if type(value) is not dict:
@@ -187,8 +192,10 @@ class _AnyModel(_TypeNode):
 
 
 class _Array(_TypeNode):
-    """The result filter for a list, set or tuple, which removes undeclared fields from each item. ``first`` has the
-    nodes of a tuple's leading items, and ``rest`` that of all other items."""
+    """Removes undeclared fields from each item of a list, set or tuple in an operation's result.
+
+    ``first`` has the filters for a tuple's leading items, and ``rest`` is the filter for all other items.
+    """
 
     def __init__(self, rest: _TypeNode, first: tuple[_TypeNode, ...] = ()) -> None:
         super().__init__(*([list] if rest is ANY and not first else []))
@@ -220,14 +227,17 @@ class _Field(NamedTuple):
 
 
 class _Object(_TypeNode):
-    """The result filter for a model, dataclass, TypedDict or dict, which removes undeclared fields. The values of a
-    dict are all filtered by ``extra``."""
+    """Removes undeclared fields from a model, dataclass, TypedDict or dict in an operation's result.
+
+    ``extra`` is the filter for the values of keys that are not declared fields, such as all keys of a dict. If it is
+    None, those keys are removed.
+    """
 
     def __init__(self, name: str, extra: _TypeNode | None = None, *, keeps_class: bool = False) -> None:
         super().__init__()
         self.keeps_class = keeps_class
-        """Whether a mapping that needs no filtering is returned as it is instead of as a plain dict: a custom
-        serializer may need its class."""
+        """Whether a mapping in an operation's result keeps its class if filtering changes nothing in it. Otherwise it
+        becomes a plain dict. A custom serializer may need the class."""
         self.name, self.extra = name, extra
         self.fields: dict[str, _Field | None] = {}
         """The declared fields of a model, dataclass or TypedDict, by name and by alias. None marks a field that is
@@ -296,14 +306,17 @@ class _Union(_TypeNode):
 
 
 class _Recursion(_TypeNode):
-    """A placeholder in the tree of result filters for a type that contains itself. ``filter`` is replaced by that
-    type's once it is built."""
+    """A placeholder that lets a recursive return type refer to its own filter, which removes undeclared fields, while
+    that filter is still being built. Afterwards the placeholder's ``filter`` method is replaced by the real one."""
 
 
 class _Builder:
-    """Builds, from a pydantic core schema, the tree of filters that remove undeclared fields from an operation's
-    result. Unknown schema types are treated as ``Any``. With ``written`` the filters describe the output of custom
-    serializers, otherwise their input. They remove fields only if ``removes`` is set."""
+    """Builds the tree of filters that remove undeclared fields from an operation's result, given a pydantic core
+    schema.
+
+    With ``written`` the filters are for the serialized JSON, and otherwise for the result before it is serialized. They
+    remove fields only if ``removes`` is set. Unknown schema types are treated as ``Any``.
+    """
 
     def __init__(self, *, written: bool, removes: bool) -> None:
         self._written, self._removes = written, removes
@@ -422,10 +435,10 @@ def _annotations(cls: Any) -> dict[str, Any]:
 
 
 def _uses_bounds(hint: Any) -> bool:
-    """Return whether a type annotation has a TypeVar whose bound limits which fields are serialized, and no
-    ``SerializeAsAny``.
+    """Return whether a type annotation limits the serialized fields through a bound TypeVar.
 
-    A model without fields, such as an application's common base class, limits nothing.
+    The answer is False if the annotation also contains ``SerializeAsAny``. A bound without fields, such as an
+    application's common base model, limits nothing.
     """
     parts = [hint]
     for part in parts:

@@ -63,8 +63,11 @@ class RunningHandler:
         self.timed_out = False
         """Whether the task was cancelled because the call's deadline passed."""
         self.children: dict[str, Callable[[str], None]] = {}
-        """Abort callbacks, by request id, for the calls that this handler has made and that the hub cannot abort,
-        because they or the handler's own call use a direct connection."""
+        """The callbacks that abort the nested calls made by this handler, by request id.
+
+        Only calls that the hub cannot abort are listed: those where the nested call, or the handler's own, uses a
+        direct connection.
+        """
 
     @property
     def hub_request_id(self) -> str | None:
@@ -186,8 +189,10 @@ class CallServer(Component):
         self._incoming.on_connection_lost()
 
     def suspend(self) -> None:
-        """Keep handlers running after a direct connection has ended, so that calls can be resumed. Streams wait for new
-        credit."""
+        """Pause the streaming calls of a direct connection that has ended, without cancelling any handler.
+
+        The caller may resume its calls through the hub. A stream continues when it gets new flow-control credit.
+        """
         self._incoming.pause_streams()
         self.on_drained()  # outputs that waited for the send queue now go to the result cache
 
@@ -261,8 +266,10 @@ class CallServer(Component):
     # Inline handlers.
 
     def _try_inline(self, inline: InlineHandler, call: Call, start: answering.StartCall) -> bool:
-        """Run an operation's handler synchronously, without a task of its own. Return False if a task is currently
-        running, which the handler must not see as its own."""
+        """Run an operation's handler synchronously, without a task of its own, and return whether that was possible.
+
+        It is not possible from inside an asyncio task, which the handler would mistake for its own.
+        """
         try:
             _enter_task(self._loop, self._placeholder_task)
         except RuntimeError:
@@ -377,8 +384,8 @@ class CallServer(Component):
         return "OK"
 
     def _cancel(self, task: asyncio.Task[None]) -> None:
-        """Cancel a handler's task after its first step. A task cancelled earlier would never run its cleanup and
-        counting."""
+        """Cancel a handler's task on the next iteration of the event loop, so that the task has started by then. A task
+        that is cancelled before it starts would never clean up or count its call."""
         self._loop.call_soon(task.cancel)
 
     # Failures.
@@ -434,5 +441,5 @@ def _safe_str(value: object) -> str:
 
 
 async def _nothing() -> None:
-    """Return immediately; this is the body of the finished task that stands in as the current task for handlers that
-    run without one."""
+    """Do nothing. This coroutine is used to create the placeholder task that ``asyncio.current_task()`` returns in
+    handlers that run without a task."""

@@ -120,8 +120,8 @@ class DirectLink:
         assert hub.transport is not None
         self._transport = hub.transport
         self._max_frame = self._max_shortcut_frame = hub.peer_frame_bytes
-        """The largest frame to send on this direct connection, in bytes. If it was set up automatically, the hub's
-        limit applies too (``_max_shortcut_frame``)."""
+        """The largest frame to send on this direct connection, in bytes. ``_max_shortcut_frame`` is the limit for
+        automatic direct connections, which must respect the hub's limit too."""
         self._backlog: deque[tuple[bytes, str | None] | asyncio.Future[None]] = deque()
         """Frames that wait to be sent, each with the request id if it is a response, and futures that block the frames
         behind them."""
@@ -154,8 +154,8 @@ class DirectLink:
 
     @property
     def resume_info(self) -> dict[str, Any]:
-        """The fields that identify this direct connection, and count its responses, when its calls are resumed through
-        the hub. They are sent in the request's ``again`` field."""
+        """The data needed to resume this direct connection's calls through the hub: the peer's NodeId, the connection's
+        id and the number of responses received. It is sent in the ``again`` field of each resumed request."""
         return {"id": self.node_id, "connection": self._connection_id, "heard": self._responses_received}
 
     def _response_handler(self, type: str) -> Callable[[Any], None]:

@@ -166,8 +166,8 @@ class DirectManager(Component):
             peer.signal()
 
     def on_peer_error(self, node_id: str, message: str) -> None:
-        """Record an error from a directly connected spoke, usually a rejection of this spoke's permission to call it,
-        as the reason why connecting failed."""
+        """Record another spoke's error message as the reason why setting up a direct connection to it failed. Usually
+        it has rejected this spoke's permission to call it."""
         if (peer := self.peers.by_id.get(node_id)) is not None and not peer.usable:
             peer.failure = Refused(f"{peer} refuses: {message}", reason=message)
             peer.signal()

@@ -45,8 +45,8 @@ log = logging.getLogger("broker.spoke")
 MAX_PEERS: Final = 64
 """Maximum number of other spokes with which one spoke has direct connections, callers and callees together."""
 MAX_SHORTCUTS: Final = 32
-"""The number of directly connected spokes at which no further direct connection is set up automatically, leaving the
-rest for those that programs ask for."""
+"""The limit on automatic direct connections: none is set up once a spoke has this many direct peers. The remaining
+capacity is reserved for connections that programs ask for."""
 HEAD_START: Final = 0.15
 """Seconds that the called spoke waits before it dials the caller too, when a direct connection is set up. If no NAT is
 in the way, the caller's dial has succeeded by then."""
@@ -86,11 +86,11 @@ class DirectPeer:
         self.token = 0
         """The id of the connection attempt to this peer that is in progress, or 0 if there is none."""
         self.wanted = False
-        """Whether the program currently wants the direct connection to this peer, so that its permission is renewed and
-        it is redialled."""
+        """Whether the direct connection to this peer should be kept up. If so, the hub's permission for it is renewed,
+        and the peer is redialled after a disconnect."""
         self.explicit = False
-        """Whether the program has ever asked for the direct connection to this peer, so that calls of all permitted
-        operations use it."""
+        """Whether the program has ever asked for a direct connection to this peer (`Spoke.direct`). If so, calls of all
+        permitted operations use the connection."""
         self.shortcut_allowed = self.shortcut_active = frozenset[str]()
         """The operations that the hub allows this spoke to call at this peer over an automatic direct connection.
         ``shortcut_active`` has those that use it already."""
@@ -178,8 +178,8 @@ class DirectPeers:
     # The hub.
 
     def on_hub_up(self, hub: Registration, node_id: str) -> None:
-        """Tell a newly connected hub which spokes this one has direct connections with, so that it can revoke them, and
-        schedule the renewal of their permissions."""
+        """Tell a newly connected hub about this spoke's direct connections, so that it can revoke them. Also schedule
+        the renewal of the permissions for them."""
         self._hubs = tuple(dict.fromkeys((node_id, *hub.hubs)))
         self.hub_introduces = DIRECT in hub.capabilities
         if self.hub_introduces and self.by_id:
@@ -215,8 +215,8 @@ class DirectPeers:
         self._link.clock.call_later(HEAD_START, self._dial, peer)
 
     def _check_introduction(self, introduction: Introduction) -> int:
-        """Check the hub's request that this spoke accept direct calls from another, and return when the caller's
-        permission expires. Raise BadGrant with the reason for refusing it."""
+        """Check whether to accept direct calls from a spoke that the hub introduces. Return when that spoke's
+        permission expires, in Unix milliseconds, or raise BadGrant with the reason for refusing."""
         if not self._link.options.introduced:
             raise BadGrant("takes_none", "it does not accept direct connections (SpokeOptions.direct)")
         if self.stopping:

@@ -68,8 +68,8 @@ class CallResumer:
         return results
 
     def on_link_ended(self, results: ConnectionResults, link: ResumableLink, *, permanently: bool) -> None:
-        """Keep an ended direct connection's cached call results for a limited time or, if ``permanently``, cancel its
-        calls and discard the results."""
+        """Handle the end of a direct connection: keep its cached results for a limited time, so that its calls can be
+        resumed. With ``permanently``, cancel the calls and discard the results instead."""
         if permanently:
             link.server.on_connection_lost()
             self._forget(results)
@@ -139,10 +139,11 @@ class CallResumer:
         return items
 
     async def _next_response(self, call: CallResults, link: ResumableLink) -> tuple[str, Any]:
-        """Wait for the next response of a resumed call that its caller missed when the direct connection was lost, and
-        return its type and payload.
+        """Wait for the next response of a direct call that was resumed through the hub, and return its message type and
+        payload.
 
-        A stream's generator gets new credit only after all of its cached items have been delivered.
+        Cached responses that the caller missed come first. A stream's generator gets new flow-control credit only after
+        all of them have been delivered.
         """
         while (found := self.cache.pop_response(call)) is None:
             waiter = self._waiting[call] = asyncio.get_running_loop().create_future()

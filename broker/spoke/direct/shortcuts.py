@@ -47,8 +47,11 @@ POLL_INTERVAL: Final = 0.5
 """Seconds between health checks of an automatic direct connection, and the longest delay before its calls are reported
 to the hub."""
 MAX_SILENT_POLLS: Final = 3
-"""The number of health checks of an automatic direct connection without a packet from a callee that owes a reply, after
-which calls return to the hub. QUIC's own timeout would take 6 s."""
+"""The number of consecutive failed health checks after which an automatic direct connection is given up, and calls
+return to the hub.
+
+A check fails if a reply is due and no packet has arrived. QUIC's own timeout would take 6 s.
+"""
 MAX_CALLS_PER_REPORT: Final = 256
 """Maximum number of finished direct calls that one ``hub.called`` message reports to the hub."""
 
@@ -206,9 +209,10 @@ class Shortcuts(Component):
             await asyncio.sleep(POLL_INTERVAL)
 
     async def _activate(self, peer: DirectPeer, link: DirectLink) -> None:
-        """Start sending the allowed operations' calls over an automatic direct connection, without reordering calls.
+        """Start sending calls over an automatic direct connection, for the operations that the hub allows there.
 
-        The first direct calls wait for a request that follows the earlier calls through the hub to the callee.
+        Direct calls must not overtake earlier calls that went through the hub. So one more request is sent to the
+        callee through the hub, and direct calls are held back until it is answered.
         """
         link.hold_until(passed := asyncio.get_running_loop().create_future())
         link.report = self._record_call

@@ -197,8 +197,8 @@ class PeerRepair(Component):
         self._restart_idle_timer(member)
 
     def _claim(self, topic: str, member: _RepairPeer) -> dict[str, str]:
-        """Return the topic, and the proof that this spoke is in its gossip swarm, to send to another member with a
-        request. The proof is empty if this spoke is not in that swarm."""
+        """Return the ``topic`` and ``proof`` fields for a request to another spoke for missed events. The proof shows
+        that this spoke is in the topic's gossip swarm, and is empty if it is not."""
         ids = self._swarms.ids(topic)
         return {"topic": topic, "proof": membership_proof(ids[0], self._own_id(), member.node_id) if ids else ""}
 
@@ -264,8 +264,8 @@ class PeerRepair(Component):
         self._incoming[conn] = node_id, end
 
     def on_peers(self, detail: Any) -> None:
-        """Close the connections for fetching missed events to and from the NodeIds that the hub has removed from the
-        allowed gossip peers (``hub.peers``)."""
+        """Disconnect the spokes that the hub no longer allows as gossip peers (``hub.peers``). This closes the
+        connections, incoming and outgoing, that are used to fetch missed events."""
         if not self._incoming and not self._outgoing:
             return
         message = PeerList.read(detail)

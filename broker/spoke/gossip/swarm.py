@@ -46,12 +46,11 @@ class SwarmTopic:
         """Whether the attempt to join the topic's gossip swarm is over: this spoke has joined it, or the hub sends it
         the events instead."""
         self.unreported: dict[tuple[str, str], GossipedSequence] = {}
-        """The publishers, keyed with their epoch, whose newest sequence number seen by gossip has not been reported to
-        the hub."""
+        """The progress that this spoke has yet to report to the hub for a gossip topic. It holds the newest sequence
+        number seen from each publisher, keyed by NodeId and epoch (the id of one run of its numbering)."""
         self.unreported_since = 0.0
         self.unreported_bytes = 0
-        """The bytes of events received by gossip since ``unreported_since`` whose arrival has not been reported to the
-        hub."""
+        """The bytes of this topic's events that have arrived by gossip and have not been reported to the hub yet."""
 
     def record(self, publisher: str, epoch: str, newest: int) -> GossipedSequence:
         """Record that the gossip swarm has carried a publisher's events up to sequence number ``newest``, and return

@@ -40,12 +40,18 @@ log = logging.getLogger("broker.spoke")
 MAX_SWARMS: Final = 1_000
 """The most topics whose gossip swarms one spoke joins. It receives further topics from the hub, by stream."""
 MAX_HEADS: Final = 256
-"""The most event sequences (publisher and epoch) of a gossip topic whose newest sequence numbers are reported to the
-hub together. After a reconnect these are the most recently active."""
+"""The most publishers of one gossip topic for which a spoke reports its progress (newest sequence number seen) to the
+hub at one time.
+
+Each epoch (run of a publisher's numbering) counts separately. After a reconnect, the most recently active are reported.
+"""
 REPAIR_DELAY_RANGE: Final = (0.25, 0.5)
-"""The range of seconds from which each gossip topic draws its random delay before missing events are requested. A swarm
-reorders batches and recovers what its tree missed in 0.2 s, and a thousand spokes with the same gap should not all ask
-together."""
+"""The shortest and longest seconds that a spoke waits before it requests events that are missing from a gossip topic.
+Each topic draws a random delay from this range.
+
+A swarm reorders batches, and recovers by itself in 0.2 s what its broadcast tree missed. The delay is random so that a
+thousand spokes with the same gap do not all ask together.
+"""
 REPAIR_DELAY_ROUND_TRIPS: Final = 12
 """The number of round-trip times to the hub that are added to the delay before a gossip topic's missing events are
 requested. A swarm waits for ten before it repairs its tree (gossip_ext/src/wire/tree.rs)."""
@@ -63,13 +69,14 @@ Its timeouts are whole seconds, so it need not see every event."""
 JOIN_TIMEOUT: Final = 10.0
 """Seconds that a program which asks for gossip waits to join the topic's swarm."""
 Batch = list[Frame] | Parts | int
-"""The contents of a verified gossip batch: its frames, its events in compact form (`Parts`), or only their count."""
+"""The events of one gossip message whose signature has been verified. They come as encoded frames, in a compact form
+without their shared fields (`Parts`), or only as a count."""
 
 
 @dataclass(slots=True)
 class _Handle:
-    """The topic and swarm id behind one of the Rust extension's gossip swarm handles, and when the membership state
-    machine was last told of traffic in that swarm."""
+    """Identifies the topic and swarm to which a gossip swarm handle of the Rust extension belongs. ``notified_at`` is
+    when traffic in that swarm was last reported to the topic's membership state machine."""
 
     topic: SwarmTopic
     id: str
@@ -161,8 +168,8 @@ class SpokeSwarms(Component):
                 yield from ((entry.name, *event) for event in swarm.arriving(CHUNK_TIMEOUT))
 
     def join_finished(self, topic: str) -> bool:
-        """Return whether a publisher need not wait to join a topic's gossip swarm: it has joined, or sends its events
-        to the hub instead."""
+        """Return whether the attempt to join a topic's gossip swarm is over, so that a publisher need not wait for it.
+        This spoke has then either joined, or sends its events to the hub instead."""
         return topic in self._denied or ((entry := self._topics.get(topic)) is not None and entry.join_finished)
 
     def use_stream_only(self, pattern: str) -> None:
@@ -269,8 +276,8 @@ class SpokeSwarms(Component):
                     self._report(entry, publisher, epoch, sequence)
 
     def _require_direct_paths(self, required: bool) -> None:
-        """Forbid or allow gossip through relays. While a hub can serve every spoke by stream, relaying only
-        costs more."""
+        """Restrict gossip to direct network paths if ``required``, and otherwise allow relays too. Relayed gossip only
+        adds cost while a hub can send the events to every spoke itself."""
         if self._link.endpoint is not None:
             self._link.endpoint.gossip_direct_only(required)
 

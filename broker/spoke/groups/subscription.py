@@ -43,11 +43,14 @@ SETTLE_POLL_INTERVAL: Final = 0.1
 LOSS_LOG_INTERVAL: Final = 60.0
 """The shortest time between two log lines about a consumer group's lost events, in seconds."""
 THREAD_WAIT_ON_FAILURE: Final = 30.0
-"""Seconds for which a consumer group member keeps an event's ordering key locked while a thread of its failed handler
-still runs. This is short because a handler may use a timeout to get past a thread that hangs."""
+"""Maximum seconds that a consumer group member waits for the threads that a failed event handler left running.
+
+Meanwhile no other event with the same ordering key starts. The wait is short because a handler may use a timeout to get
+past a thread that hangs.
+"""
 THREAD_WAIT_ON_LEAVE: Final = 600.0
-"""Seconds for which a member leaving a consumer group keeps an event's ordering key locked while a thread of its
-cancelled handler still runs."""
+"""Maximum seconds that a member leaving a consumer group waits for the threads that a cancelled event handler left
+running. Meanwhile no other event with the same ordering key starts."""
 
 _handler_job: ContextVar[Job | None] = ContextVar("handler_job", default=None)
 
@@ -88,8 +91,8 @@ def _list_jobs(jobs: Iterable[Job]) -> str:
 
 
 def _exit_caused_by(job: Job) -> SystemExit | None:
-    """Return the SystemExit that is ending the program, if the handler of this consumer group event started the task
-    that raised it."""
+    """Return the SystemExit that is ending the program if processing this consumer group event caused it, and otherwise
+    None. That is so if the event's handler started the task that raised it."""
     if (found := exit_in_progress()) is None:
         return None
     error, context = found
@@ -179,8 +182,8 @@ class GroupSubscription:
         ``anext(events)``."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._executor_work: dict[int, ExecutorWork] = {}
-        """The ``run_in_executor`` calls made for each event that is being processed and has an ordering key, by
-        `Job.order`."""
+        """The thread pool calls (``run_in_executor``) made by each event's handler, keyed by the event's local number
+        (`Job.order`). Only events that have an ordering key are tracked."""
         self._held_failures: dict[int, _HeldFailure] = {}
         self._in_handler: set[int] = set()
         """The events, identified by `Job.order`, whose handler function has not returned yet."""
@@ -376,9 +379,11 @@ class GroupSubscription:
             self._leave_now()
 
     def _leave_now(self) -> None:
-        """Leave the consumer group without waiting, so that unfinished events count no failed attempt. If a thread
-        still works on an event with an ordering key, do not tell the hub: it then keeps that key locked until this
-        member times out."""
+        """Leave the consumer group without waiting for the hub or for running threads.
+
+        Normally the hub is told, so that unfinished events count no failed attempt. It is not told if a thread still
+        works on an event with an ordering key. The hub then keeps that key locked until this member times out.
+        """
         if not any(work.abandoned() for work in self._executor_work.values()):
             self.member.leave()
         self._send_report()
@@ -491,8 +496,11 @@ class GroupSubscription:
         return len(self.member.running) + sum(job is not caller for job in self.member.finishing.values())
 
     async def _advance(self, reader: object, source: object) -> Event:
-        """Acknowledge or fail the consumer group's previous event, and return the next one to ``reader``, an iterator
-        that was made from ``source``."""
+        """Do one step of iteration over a consumer group: acknowledge or fail the previous event, then wait for the
+        next and return it.
+
+        ``reader`` is the iterator that asks, and ``source`` is the object from which it was made.
+        """
         self._end_current(reader, source)
         if (job := await self._next_job()) is None:
             raise StopAsyncIteration
@@ -500,8 +508,11 @@ class GroupSubscription:
         return self._start(job)
 
     def _record(self, job: Job, error: BaseException | None) -> None:
-        """Report an event as acknowledged, or as failed with ``error``, which lets the next event with its ordering key
-        start. A handler keeps its slot until it returns."""
+        """Mark a consumer group event as acknowledged, or as failed with ``error``, and schedule the report to the hub.
+
+        The next event with the same ordering key may then start. A handler that is still running counts towards the
+        concurrency limit until it returns.
+        """
         self._executor_work.pop(job.order, None)
         if job.order in self._in_handler:
             self.member.retain_slot(job)
@@ -512,11 +523,11 @@ class GroupSubscription:
         self.moved()
 
     def _end_current(self, reader: object, source: object) -> None:
-        """Acknowledge the event that iteration returned last, if the same loop asks for the next one; otherwise count a
-        failed attempt.
+        """Acknowledge or fail the event that iteration over the consumer group returned last.
 
-        An iterator cannot see whether its loop ended by ``break`` or by an exception. Both count an attempt, or an
-        event that always raises would come back without delay and for ever.
+        It is acknowledged if the same loop asks for the next event. If another loop asks, the first one has ended
+        early, and the attempt has failed. An iterator cannot see whether that was by ``break`` or by an exception. Both
+        count as a failure, or an event that always raises would come back without delay and for ever.
         """
         if (job := self._current) is None:
             return
@@ -574,8 +585,11 @@ class GroupSubscription:
         log.warning("consumer group %s: releasing keys although their executor calls still run", self.name)
 
     def _start(self, job: Job) -> Event:
-        """Return the `Event` to hand to the program for a consumer group job, and start tracking its executor calls if
-        it has an ordering key. Call it in the task that will process the event."""
+        """Begin processing a consumer group event, and return the `Event` object for the program.
+
+        If the event has an ordering key, its thread pool calls are tracked from now on. Call this in the task that will
+        process the event.
+        """
         if job.key is not None:
             work = self._executor_work[job.order] = ExecutorWork(partial(self._on_call_end, job))
             work.track()

@@ -64,7 +64,8 @@ class PeerConnections:
 
     @property
     def has_unanswered_dials(self) -> bool:
-        """Whether closing the endpoint would wait for a dialled peer that has not answered."""
+        """Whether a dial to a peer is in progress, or failed so recently that QUIC may still keep its handshake.
+        Closing the endpoint would wait for such a dial."""
         return bool(self._dials) or self._clock.monotonic() < self._failed_at + HANDSHAKE_LINGER
 
     # Used by handlers.
@@ -131,8 +132,8 @@ class PeerConnections:
         return True
 
     def on_frames(self, conn: int, frames: list[bytes]) -> None:
-        """Pass frames to the connection's handler. A pending connection's first frame admits it, as a peer or as the
-        hub, or closes it."""
+        """Pass received frames to their connection's handler. If the connection is not admitted yet, its first frame
+        decides whether it is accepted, as a peer or as the hub, or closed."""
         if conn in self.incoming:
             node_id, accept = self.incoming.on_first_frame(conn, frames[0])
             if accept is None:

@@ -240,8 +240,10 @@ class Link:
     # Sending.
 
     def coalesce(self, send: Callable[[], None]) -> None:
-        """Call ``send`` once before the next outgoing message, or after a short delay, so that a burst of changes is
-        announced only a few times."""
+        """Postpone announcing the spoke's changed operations, so that a burst of changes needs only a few messages.
+
+        ``send`` makes the announcement. It is called once, before the next outgoing message or after a short delay.
+        """
         if self._coalesced is None:
             self.clock.call_later(COALESCE_DELAY, self._flush_coalesced)
         self._coalesced = send
@@ -281,9 +283,11 @@ class Link:
             self.send_control_frame(encode(type, detail))
 
     def send_topic_control(self, type: str, detail: dict[str, Any]) -> None:
-        """Send the hub a control message about topics, such as a subscribe request, split into chunks if its ``topics``
-        exceed a frame or the number that a hub accepts in one message. Only the last chunk carries the request's id
-        (``tag``)."""
+        """Send the hub a control message about topics, such as a subscribe request.
+
+        The message is split into chunks if its ``topics`` list exceeds a frame, or has more entries than a hub accepts
+        at once. Only the last chunk carries the request's id (``tag``).
+        """
         if "topics" not in detail:
             self.control(type, detail)
         elif self._conn is not None:
@@ -541,10 +545,11 @@ class Link:
 
 
 def is_refusal(code: int | None, *, registered: bool) -> bool:
-    """Return whether a close code means that reconnecting would fail in the same way.
+    """Return whether a connection's close code means that the hub refuses this spoke, so that reconnecting would fail
+    in the same way.
 
-    A protocol error counts only before the hub has ``registered``, when its cause can only be this spoke's
-    ``hub.register``.
+    A protocol error counts only until the hub has sent its registration (``registered``). Before that, its only
+    possible cause is this spoke's own ``hub.register``.
     """
     return code in ADMISSION_CODES or (code in PROTOCOL_ERROR_CODES and not registered)
 

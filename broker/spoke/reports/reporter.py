@@ -36,8 +36,8 @@ CLOCK_INTERVAL: Final = 60.0
 """Seconds between the empty delivery reports that an active publisher sends, so that the hub can estimate the offset of
 its clock."""
 MAX_PENDING: Final = MAX_TRACKERS
-"""The most event sequences (topic, publisher, epoch) whose delivery status waits to be reported to the hub. The limit
-applies separately to those with and without new events."""
+"""The most event sequences (one publisher's events on one topic) that can wait for the next delivery report to the hub.
+Sequences with new events, and those with only a change of status, each have this limit."""
 MAX_FINAL_SEQUENCES: Final = 4 * MAX_ROWS
 """The most event sequences (topic, publisher, epoch) whose delivery status is reported to the hub when a subscription
 or the spoke closes. This stays within the hub's rate limit."""
@@ -208,8 +208,8 @@ class Reporter(Component, Observer):
         return readings
 
     def _prune(self) -> None:
-        """Discard the reporting state of the event sequences that no subscription tracks any more, once that table has
-        doubled in size."""
+        """Free the memory used for delivery reports about event sequences that no subscription tracks any more. This
+        does nothing until the number of stored sequences has doubled since the last cleanup."""
         if len(self._tallies) > self._prune_at:
             matching = self._subscriptions.matching
             self._tallies = {

@@ -48,8 +48,8 @@ MAX_CACHED_ROUTES = 10_000
 """The number of topics whose matching subscriptions are cached. The cache is cleared when it is full."""
 
 MAX_RUN_EVENTS = 1_024
-"""The most consecutive events that are decoded together: enough to amortize the overhead, and few compared with a
-queue."""
+"""The most consecutive events from the hub that a subscriber decodes in one step. This is enough to amortize the
+overhead, and small compared with a subscription's queue."""
 
 MAX_REASON_CHARS = 16
 """The length to which the hub's reason code for lost events is truncated."""
@@ -111,15 +111,18 @@ class SubscriptionManager(Component):
         self._alarm = Alarm(clock, self._on_repair_timer)
         self._connected = self._hub_reports_starts = self._hub_has_last_values = self._hub_syncs = False
         self._sync_deadline: float | None = None
-        """The time until which the hub's reply to the ``topic.sync`` barrier is awaited before missing events are
-        requested, or None if no barrier is outstanding."""
+        """The deadline for the hub's reply to a ``topic.sync`` request, or None if no reply is awaited.
+
+        The hub replies after all events that it has already sent. Missing events are not requested before that, as they
+        may only be late.
+        """
         self._hub = ""
         self._request_count = 0
         self._requests: dict[str, Subscription] = {}
         """The subscription that waits for each unanswered request to the hub, keyed by the request's tag."""
         self._listed_so_far: dict[str, set[tuple[str, str, str]]] = {}
-        """For each reply to a subscribe request that arrives in several chunks, the event sequences (topic, publisher,
-        epoch) listed so far, keyed by the request's tag."""
+        """The event sequences (topic, publisher, epoch) that the hub has named so far in each unfinished reply to a
+        subscribe request, by request id. A long reply arrives in several chunks."""
         self.controls = {
             "topic.begin": self.on_begin,
             "topic.head": self.on_head,
@@ -205,11 +208,12 @@ class SubscriptionManager(Component):
         self._schedule_repairs()
 
     def _update_pauses(self, patterns: Iterable[str], resumed: Subscription | None = None) -> None:
-        """Ask the hub to stop sending those of ``patterns`` whose subscriptions all have full queues, and to resume the
-        others.
+        """Ask the hub to pause or resume each of these topic patterns, depending on whether its subscriptions can take
+        more events.
 
-        One slow subscription therefore never stops another. ``resumed`` is the subscription that gets the hub's reply
-        about the events that were withheld.
+        A pattern is paused only while all its subscriptions have full queues, so one slow subscription never stops
+        another. ``resumed`` is the subscription that gets the hub's reply, which says what was published during the
+        pause.
         """
         if not self._connected:
             return
@@ -262,9 +266,10 @@ class SubscriptionManager(Component):
         self.resubscribe_all(hub.node_id, begins=BEGIN in hub.registration.capabilities)
 
     def resubscribe_all(self, hub: str = "", *, begins: bool = False) -> None:
-        """Send every subscription to a newly connected hub, resuming after the events that it has already received.
+        """Send every subscription to a newly connected hub. Each resumes after the events that it has already received.
 
-        ``begins`` tells whether that hub reports where sequences start.
+        ``hub`` is the hub's NodeId. ``begins`` is True if that hub tells a subscription at which sequence numbers it
+        starts (``topic.begin``), which old hubs do not.
         """
         self._connected, self._hub, self._hub_reports_starts = True, hub, begins
         self._paused.clear()
@@ -287,11 +292,11 @@ class SubscriptionManager(Component):
         self._schedule_repairs()
 
     def on_event(self, event: Event, frames: list[bytes], at: int) -> int:
-        """Deliver ``event``, decoded from ``frames[at]``, to the matching subscriptions, together with the following
-        frames that hold the same publisher's next events on the topic.
+        """Deliver an event from the hub to the matching subscriptions, and return the number of frames consumed.
 
-        The extension finds those frames, and they are decoded as one text without their shared fields. Returns the
-        number of frames consumed.
+        ``event`` was decoded from ``frames[at]``. If the following frames hold the same publisher's next events on the
+        topic, they are delivered too. The Rust extension finds them, and they are decoded as one text without their
+        shared fields.
         """
         topic, detail, meta = event
         route, now = self._routes.get(topic) or self._route(topic), self.clock.monotonic()
@@ -362,8 +367,8 @@ class SubscriptionManager(Component):
         """Deliver consecutive events of one publisher, received from a topic's gossip swarm, to the matching
         subscriptions.
 
-        A subscription whose start is not confirmed yet only notes that they exist. ``size`` is their size as stream
-        frames.
+        A subscription that the hub has not yet told where to start only notes that the events exist. ``size`` is the
+        bytes that they would take if the hub had sent them.
         """
         now = self.clock.monotonic() if now is None else now
         self.received += len(events)
@@ -387,7 +392,7 @@ class SubscriptionManager(Component):
         """Tell the subscriptions a publisher's newest sequence number, as announced in the topic's gossip swarm, so
         that they notice missing events.
 
-        This also announces events that are only available by stream.
+        This is also how they learn of events that are too large for gossip.
         """
         now = self.clock.monotonic()
         for subscription in self._route(topic):
@@ -411,10 +416,11 @@ class SubscriptionManager(Component):
         self._schedule_repairs()
 
     def on_begin(self, detail: Any) -> None:
-        """Handle a ``topic.begin`` message, in which the hub gives each publisher's starting and newest sequence
-        numbers, a point to resume from (watermark), or both.
+        """Handle a ``topic.begin`` message, in which the hub tells subscriptions where their events start.
 
-        A message with a tag is the reply to one subscription's request. Any other applies to all subscriptions.
+        The message has the first and newest sequence number of each publisher, or a watermark (the hub-wide counter
+        from which subscribers resume), or both. If it has a request id (``tag``), it is the reply to one subscription.
+        Otherwise it applies to all.
         """
         message = BeginMessage.read(detail)
         rows, tag = message.at or [], message.tag
@@ -459,8 +465,9 @@ class SubscriptionManager(Component):
         self._to_wake[requester] = None
 
     def on_head(self, detail: Any) -> None:
-        """Handle a ``topic.head`` message, which announces a publisher's newest sequence number. It is used only if the
-        hub does not report where sequences start."""
+        """Handle a ``topic.head`` message, in which the hub announces a publisher's newest sequence number, so that
+        subscriptions notice missing events. It is ignored unless the hub is too old to send ``topic.begin``, which has
+        that number too."""
         if self._hub_reports_starts:
             return
         message, now = HeadMessage.read(detail), self.clock.monotonic()
@@ -501,11 +508,11 @@ class SubscriptionManager(Component):
     def _subscribe_from_position(
         self, subscription: Subscription, patterns: Iterable[str] | None = None, *, exact: bool = False
     ) -> None:
-        """Send the hub a subscribe request for a subscription, resuming after the events that it has received, or else
-        from its requested start (``since``).
+        """Send the hub a subscription's subscribe request, saying where to start.
 
-        ``patterns`` restricts the request to some of its patterns. With ``exact`` it carries the positions in all
-        topics.
+        A subscription that has already started resumes after the events that it has received, and a new one starts at
+        its ``since``. ``patterns`` restricts the request to some of its patterns. With ``exact``, the request gives the
+        sequence numbers reached in all topics, not only in those that arrive by gossip.
         """
         if (
             subscription.since == "last"

@@ -18,11 +18,11 @@ from broker.spoke.topics.refusals import Origins, Refusal
 __all__ = ["MAX_TOPICS", "Outbox", "Outboxes"]
 
 MAX_TOPICS: Final = 10_000
-"""The most topics for which a publishing spoke keeps a send buffer (outbox). Each retains its newest events to refill a
-restarted hub."""
+"""The most topics for which a publishing spoke keeps a send buffer (outbox). Each buffer also holds its topic's newest
+events, so that they can be resent to a hub that has restarted."""
 MAX_UNACKED_BYTES: Final = 256 * 1024 * 1024
-"""The limit on the bytes of a spoke's published events that the hub has not acknowledged, over all topics. One topic
-can fill only a 32nd, so a few slow ones block no others."""
+"""The most bytes of published events, over all topics of a spoke, that may wait for the hub's acknowledgement. One
+topic can use only 1/32 of this, so a few slow topics do not block the others."""
 
 
 class Outbox:
@@ -59,11 +59,10 @@ class Outbox:
         # Bounded by the publication: only unacknowledged or retained events are ever in here.
         self.unsent: deque[bytes] = deque()
         self.live = False
-        """Whether this topic's events may be sent on the current connection, because the hub has said from which
-        sequence number to continue."""
+        """Whether this topic's events may be sent on the current connection to the hub. After a connect, they wait
+        until the hub has said from which sequence number to continue."""
         self.by_swarm = False
-        """Whether this topic's events are sent to its gossip swarm, starting at sequence number ``next_for_swarm``.
-        Otherwise ``unsent`` goes to the hub."""
+        """Whether this topic's events are currently sent to its gossip swarm, rather than straight to the hub."""
         self.next_for_swarm = 1
         self.gossiped = 0
         """The highest sequence number of this topic's events that was sent by gossip."""
@@ -82,8 +81,8 @@ class Outbox:
         (``carrier="stream"``)."""
         self.acked_at = self.swarm_barred_until = 0.0
         self.held_from: int | None = None
-        """While the topic switches to gossip, the first sequence number that is held back until the hub has
-        acknowledged all earlier events; otherwise None."""
+        """The sequence number from which events are held back while the topic switches to gossip; None at other times.
+        They wait until the hub has acknowledged all earlier events."""
         self.waiters: deque[asyncio.Future[None]] = deque()
         self.refused: str | None = None
         """The hub's reason for refusing events published on this topic, or None if it accepts them."""
@@ -94,8 +93,8 @@ class Outbox:
         """Whether the publisher is waiting for the hub to say if it still refuses events on this topic."""
         self.origins = Origins()
         self.counted_bytes = 0
-        """The bytes of this topic's unacknowledged events that are counted in the total for all topics,
-        `Outboxes.unacked_bytes`."""
+        """This topic's current share of `Outboxes.unacked_bytes`, the total size of the published events that the hub
+        has not acknowledged."""
 
     def is_ready(self) -> bool:
         """Return whether ``publish`` can stop waiting: the buffer has capacity, or the hub refuses the topic."""
@@ -152,17 +151,17 @@ class Outboxes(dict[str, Outbox]):
         return bool(self._flushes)
 
     def retain(self, box: Outbox, *, durable: bool) -> None:
-        """Count the acknowledged events that a topic keeps for resending against the shared memory budget for durable
-        topics, or the one for other topics."""
+        """Charge a topic's acknowledged events, which are kept for resending, to a memory budget that topics share.
+        Durable topics have one budget, and all other topics have another."""
         (self._retained if durable else self._retained_durable).remove(box.publication)
         (self._retained_durable if durable else self._retained).update(box.publication)
 
     def refresh(self, box: Outbox) -> None:
-        """Update the totals of unacknowledged and idle topics after one topic's send buffer has changed, and wake the
-        ``publish`` and ``flush`` calls that can now continue.
+        """Update the shared accounting after one topic's send buffer has changed, and wake the ``publish`` and
+        ``flush`` calls that can now continue.
 
-        Call this when it gets its first unacknowledged event, after an acknowledgement, and when a refusal starts or
-        ends.
+        The accounting covers the unacknowledged bytes, and which topics are idle. Call this when the buffer gets its
+        first unacknowledged event, after an acknowledgement, and when the hub starts or stops refusing the topic.
         """
         publication = box.publication
         if self.get(publication.topic) is not box:

@@ -44,10 +44,10 @@ MAX_SEND_BATCH = 256
 a 1 MiB queue."""
 
 SWARM_ACK_TIMEOUT = 4.0
-"""Seconds without an acknowledgement from the hub after which a publisher stops gossiping a topic, and sends its events
-straight to the hub (by stream).
+"""Seconds that a publisher waits for the hub to acknowledge gossiped events, before it sends that topic straight to the
+hub instead.
 
-It exceeds the 2 s for which a hub withholds acknowledgements for a slow subscriber by default.
+This exceeds the 2 s for which a hub, by default, delays acknowledgements to slow publishers down for a slow subscriber.
 """
 SWARM_BAR_SECONDS = 30.0
 """Seconds for which a publisher avoids gossip for a topic after its gossiped events went unacknowledged, as the swarm
@@ -206,8 +206,8 @@ class Publisher(Component):
             )
 
     def report_failure(self, topic: str, error: BrokerError) -> None:
-        """Have the next flush report that one event was not published, because the ``publish`` call for it has already
-        returned."""
+        """Record that publishing one event has failed, so that the next flush raises the error. This is for an event
+        whose ``publish`` call has already returned."""
         reason = error if isinstance(error, EventTooLarge) else str(error)
         self._refusals.add(Refusal(topic, reason, Counter[Caller]([None])))
 
@@ -449,10 +449,11 @@ class Publisher(Component):
             self._boxes.refresh(box)
 
     def _drop_refused(self, box: Outbox) -> Outbox:
-        """Discard the buffered events of a topic that the hub refuses, if it has any, and return the send buffer to use
+        """Discard the unacknowledged events of a topic that the hub refuses, and return the topic's send buffer to use
         from now on.
 
-        That begins a new epoch, so subscribers see no gap for events that the hub never accepted.
+        If any were discarded, the buffer is new and its sequence numbers restart under a new id (epoch). So subscribers
+        see no gap for events that the hub never accepted.
         """
         if not box.publication.unacked:
             return box
@@ -602,9 +603,10 @@ class Publisher(Component):
     def _pump_swarm(self, box: Outbox) -> None:
         """Hand a topic's unsent events to its gossip swarm.
 
-        Events that do not fit into the swarm's queue wait for `update_route`, and those beyond the hub's window wait
-        for an acknowledgement. While acknowledgements are late (protocol/gossip/batching.py), events that do not fill a
-        message wait for the next one or for a short timer.
+        Events that do not fit into the swarm's queue wait for `update_route`. Those beyond the hub's limit on
+        unacknowledged events wait for an acknowledgement. While acknowledgements are late
+        (protocol/gossip/batching.py), events that do not fill a gossip message wait for the next event or for a short
+        timer.
         """
         publication, topic, before = box.publication, box.publication.topic, box.next_for_swarm
         newest, now = publication.next_seq - 1, self._clock.monotonic()
@@ -634,11 +636,10 @@ class Publisher(Component):
         self._schedule(box)
 
     def _send_large(self, box: Outbox, first: int, frames: list[bytes]) -> None:
-        """Send straight to the hub the events that are too large for gossip, which carries only their hashes
-        (references).
+        """Send the hub those events in ``frames`` that are too large for gossip, which carries only their hashes.
 
-        All earlier unacknowledged events are sent first, because a hub that has left the swarm would otherwise accept
-        the large one across a gap. If the connection is full, the hub requests the rest itself.
+        All earlier unacknowledged events are sent first. Otherwise a hub that has left the swarm would accept the large
+        event while it lacks those. If the connection is full, the hub requests the rest itself.
         """
         publication = box.publication
         limit = self._swarms.max_event_bytes(publication.topic)

@@ -26,8 +26,8 @@ from broker.runtime.owner_loop import Caller, ForeignCaller
 __all__ = ["Origins", "Refusal", "Refusals", "Share", "error_for", "remember_publishing_task"]
 
 MAX_REFUSALS: Final = 1_024
-"""The most records of events refused by the hub that are kept in full until they are reported to the program. Of older
-ones only the number of events is remembered."""
+"""The most refusals of published events by the hub that a spoke stores until it can report them to the program. For
+older refusals, only the number of events is kept."""
 MAX_LISTED: Final = 5
 """The most refusals of published events that one error message describes. The rest are only counted."""
 OTHER_TOPICS: Final = "other topics"
@@ -36,8 +36,8 @@ _publishing_task: ContextVar[ref[asyncio.Task[Any]] | None] = ContextVar("publis
 
 
 def remember_publishing_task() -> None:
-    """Mark the current task as a publisher in a context variable, so that the tasks it creates from now on are told of
-    its refused events on its behalf."""
+    """Record in a context variable that the current task publishes events. If the hub refuses them, the error can then
+    also be raised in a child task that flushes for it, as under ``wait_for``."""
     if (task := asyncio.current_task()) is not None:
         _publishing_task.set(ref(task))
 
@@ -79,12 +79,13 @@ class Refusal:
     unreported_by_caller: Counter[Caller]
     """The number of refused events for each publishing task or thread that has not been told of them yet."""
     reported: bool = False
-    """Whether the program has been told that all these events were refused, even if not in the task that published
-    each."""
+    """Whether the program has been told that the hub refused these events. It may have been told in another task than
+    those that published them."""
 
 
 Share = tuple[Refusal, int]
-"""A record of events that the hub refused, and how many of them one error raised to the program covers."""
+"""The part of a refusal by the hub that is reported to one caller: the record of the refused events, and the number of
+them that the caller's exception covers."""
 
 
 class Refusals:
@@ -96,8 +97,8 @@ class Refusals:
         self._publishers: WeakSet[object] = WeakSet()
         """The tasks and threads that have published."""
         self._flushes: dict[object, list[Share]] = {}
-        """For each flush in progress, the refused events whose publishing task has ended and that were reported to
-        another caller meanwhile."""
+        """The additional refusals by the hub that each flush in progress must report. They concern events whose
+        publishing task has ended, and that were reported to another caller during the flush."""
 
     def on_publish(self, caller: Caller) -> None:
         if isinstance(caller, ForeignCaller):
@@ -121,10 +122,10 @@ class Refusals:
 
     @contextmanager
     def flushing(self) -> Iterator[list[Share]]:
-        """Collect, during a flush, the refused events whose publishing task has ended and that are reported to other
-        callers.
+        """Yield a list that collects, while a flush runs, additional refusals by the hub that the flush must report.
 
-        Those events may be the flusher's own, so it is told as well.
+        If the task that published a refused event has ended, the error goes to whichever caller comes next. The event
+        may belong to the flushing caller, though, so that one is told as well.
         """
         key = object()
         try:
@@ -183,7 +184,8 @@ def error_for(shares: list[Share]) -> BrokerError:
 
 
 def _acting_for(caller: Caller) -> Caller:
-    """Return the running task that published in the current context: the caller itself or an ancestor, if any."""
+    """Return the task on whose behalf ``caller`` is told of events that the hub refused. This is the ancestor task that
+    published, if it is still running, and otherwise the caller itself."""
     known = _publishing_task.get()
     if known is None or (task := known()) is None or task.done():
         return caller

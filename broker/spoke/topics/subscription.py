@@ -63,22 +63,23 @@ DEFAULT_BYTES_PER_EVENT = 16 * 1024
 events."""
 
 MIN_SPARE_BYTES = 16 * 1024 * 1024
-"""The lower bound for two allowances of a subscription: the extra bytes that its full queue accepts after asking the
-hub to pause, and the bytes of events held back until missing earlier ones arrive.
+"""The minimum bytes of events that a subscription may buffer beyond its queue's limit.
 
-Both normally equal the queue's byte limit. This minimum exceeds what is in transit when the hub is asked to pause.
+There are two such buffers: one for events that arrive after the hub was asked to pause, and one for events that wait
+for missing earlier ones. Each normally holds as much as the queue. This minimum exceeds what is in transit when the hub
+is asked to pause.
 """
 
 MAX_UNREAD_DATAGRAMS = 1_024
 """The most unread datagrams that a subscription holds: about one second's worth on a busy topic."""
 
 MAX_UNSEQUENCED_TOPICS = 16_384
-"""The most topics for which a subscription assigns sequence numbers itself, because their events arrive without any.
-Beyond it, numbering restarts in a new epoch."""
+"""The most topics for which a subscription numbers events itself, because the hub sends them without sequence numbers.
+Beyond this limit, the numbering of all of them restarts under a new id (epoch)."""
 
 MAX_PENDING_WATERMARKS = 64
-"""The most resume points from the hub (watermarks) that a subscription holds until the program has read the events
-before them. A further one replaces the newest."""
+"""The most watermarks (hub-wide counter values from which a subscriber can resume) that a subscription queues. Each
+waits until the program has read the events before it. At the limit, a new one replaces the newest."""
 
 ONE_READER = "a subscription can have only one reader at a time; subscribe a second time for a second reader"
 
@@ -108,8 +109,8 @@ class SubscriptionOwner(Protocol):
         """Ask the hub to stop sending a subscription's events, because its queue is full."""
 
     def resume(self, subscription: Subscription, *, again: bool) -> None:
-        """Ask the hub to continue sending the events of a paused subscription. With ``again``, events were discarded,
-        so it restarts from the last positions."""
+        """Ask the hub to continue sending the events of a paused subscription. ``again`` means that events were
+        discarded during the pause, so the hub must resend from the last ones that were kept."""
 
 
 def _max_block_problem(max_block: Any) -> str | None:
@@ -227,12 +228,14 @@ class Subscription:
         self._queued_total = 0
         """The number of events that were ever put into the subscription's queue of unread events."""
         self._checkpoints: deque[tuple[int, HubWatermark, float]] = deque()
-        """The hub's resume points (watermarks) that cannot be saved yet, because earlier events are unread: (events
-        queued before it, watermark, arrival time)."""
+        """The watermarks (hub-wide counter values from which a subscriber can resume) that wait for the program to read
+        earlier events. Each entry is (number of events queued before it, watermark, arrival time)."""
         self._consumed_watermarks = dict(self.handshake.watermarks)
-        """For each hub, the latest resume point (watermark) before which the program has read all events."""
+        """The point from which the program could resume at each hub without skipping an unread event, by NodeId. Each
+        is a watermark: the id of the hub's history, and a hub-wide counter."""
         self._consumed_at = -math.inf
-        """The arrival time of the latest resume point (watermark) before which the program has read all events."""
+        """The time at which the hub's latest usable watermark (counter from which subscribers resume) arrived. A
+        watermark is usable once the program has read all events before it."""
 
         self._waiter: asyncio.Future[None] | None = None
         self._settling: list[asyncio.Future[None]] = []
@@ -545,8 +548,8 @@ class Subscription:
         self._datagrams.append(event)
 
     def _count_overflow(self) -> bool:
-        """Return whether the subscription's full queue has also used up its allowance for events in transit, and if so
-        count one discarded event."""
+        """Return whether an arriving event must be discarded, and if so count it as dropped. That happens when the
+        queue is full and has also used up its extra space for events in transit."""
         if len(self._unread) < self._hard_bound and self._unread.bytes < self._hard_max_bytes:
             return False
         self.dropped += 1
@@ -612,17 +615,18 @@ class Subscription:
     # Control messages. The handshake and the trackers decide; these methods carry out the effects.
 
     def listed(self, topic: str, row: SequenceStart, now: float, *, answer: bool, asked: bool) -> None:
-        """Apply the hub's statement of the sequence number at which this subscription starts for one publisher and
-        topic, and queue the events that were waiting for it."""
+        """Record the sequence number at which the hub starts this subscription for one publisher and topic. Events that
+        arrived before this was known are then queued for reading."""
         if (ready := self.handshake.on_start(topic, row, now, is_reply=answer, asked=asked)) is not None:
             self._deliver(ready)
             self.observer.on_change((topic, row.publisher, row.epoch))
 
     def answered(self, mark: HubWatermark, named: set[tuple[str, str, str]], now: float, *, gap: bool) -> None:
-        """Handle the end of the hub's reply to a subscribe or resume request. The reply listed the event sequences
-        (topic, publisher, epoch) in ``named``.
+        """Handle the end of the hub's reply to a subscribe or resume request.
 
-        ``gap`` means that the hub cannot tell whether other sequences have changed.
+        ``mark`` is the hub-wide counter from which the subscription can later resume (watermark). ``named`` has the
+        event sequences (topic, publisher, epoch) that the reply mentioned. ``gap`` means that the hub cannot tell
+        whether other sequences have changed.
         """
         changed, checkpoint = self.handshake.on_reply(mark, named, now, unknown_history=gap)
         for key in changed:
@@ -695,16 +699,19 @@ class Subscription:
     # Positions.
 
     def _add_checkpoint(self, watermark: HubWatermark, now: float) -> None:
-        """Remember a resume point from the hub (watermark), which :meth:`positions` may return once all events queued
-        so far are read."""
+        """Queue a watermark (the hub-wide counter from which subscribers resume) until the program has read all events
+        received so far. From then on it is part of the offsets that :meth:`positions` returns."""
         if len(self._checkpoints) >= MAX_PENDING_WATERMARKS:
             self._checkpoints.pop()
         self._checkpoints.append((self._queued_total, watermark, now))
         self._consume_checkpoints()
 
     def _consume_checkpoints(self) -> None:
-        """Make the hub's resume points (watermarks) available to :meth:`positions` once the program has read all events
-        before them."""
+        """Advance the point from which the program can later resume, according to the events that it has read.
+
+        That point is the newest watermark (a hub-wide counter) with no unread event before it. :meth:`positions`
+        returns it.
+        """
         consumed = self._queued_total - len(self._unread)
         while self._checkpoints and self._checkpoints[0][0] <= consumed:
             _, watermark, self._consumed_at = self._checkpoints.popleft()
@@ -719,8 +726,10 @@ class Subscription:
         return unread
 
     def known(self, max_bytes: int) -> dict[str, dict[str, tuple[str, int]]]:
-        """Return the offsets up to which events were received, cut to about ``max_bytes``, for resubscribing at a hub
-        that issues no resume points (watermarks)."""
+        """Return the sequence number reached for each topic and publisher, in a form that fits in about ``max_bytes``.
+
+        This is sent when resubscribing at an old hub, which has no hub-wide counter (watermark) to resume from.
+        """
         return self._sequences.positions(max_bytes)
 
     # Delivery reports to the hub.
@@ -736,8 +745,11 @@ class Subscription:
         return self._first_unread() if self.policy == "drop_oldest" else {}
 
     def optional_to(self, key: SequenceKey) -> int:
-        """Return the sequence number up to which a publisher's events are history that ``since="start"`` asked for only
-        if the hub still had it; 0 for any other ``since``."""
+        """Return the sequence number of a publisher's last old event that is replayed for ``since="start"``; 0 for any
+        other ``since``.
+
+        Events up to that number are optional: the subscription asked only for those that the hub still had.
+        """
         return self.handshake.replayed_up_to.get(key, 0) if self.since == "start" else 0
 
     def replays(self, event: Event) -> bool:
@@ -771,8 +783,8 @@ class Subscription:
 
     @property
     def marks(self) -> dict[str, tuple[str, int]]:
-        """The subscription's latest resume point (watermark) from each hub, keyed by the hub's NodeId: the id of that
-        hub's history, and a counter within it."""
+        """The latest watermark (the point from which the subscription can resume) from each hub, by NodeId. A watermark
+        is the id of the hub's history and a hub-wide event counter."""
         return self.handshake.watermarks
 
     def asks(self, *, exact: bool = False) -> tuple[Any, bool]:
@@ -781,8 +793,8 @@ class Subscription:
         return self.handshake.subscribe_position(exact=exact)
 
     def takes(self, topic: str) -> bool:
-        """Return whether the subscription can accept events of ``topic``, because it knows from which event it starts
-        there."""
+        """Return whether the subscription is ready to accept events of ``topic``. It is ready once it knows from which
+        event it starts there."""
         return self.handshake.accepts(topic)
 
     def doubts(self, gap: str) -> None:

@@ -28,14 +28,14 @@ class UnreadQueue:
 
     def __init__(self) -> None:
         self.next: deque[Event] = deque()
-        """The events to be read next: the rest of the group of consecutive events (run) that was unpacked last. When it
-        is empty, `refill` unpacks the next run."""
+        """The unread events at the front of the queue, ready to be read one by one. Later events stay in the batches in
+        which they arrived, until `refill` moves the next batch here."""
         self._runs: deque[Sequence[Event]] = deque()
         self._sizes: deque[int] = deque()
-        """The size in bytes of each queued group of consecutive events in ``_runs``."""
+        """The size in bytes of each batch of events in the unread queue, oldest first."""
         self._later = self._later_bytes = 0
         self._next_size = 0
-        """The average size in bytes of the unpacked events that are read next (`next`)."""
+        """The average size in bytes of an event in the batch that is currently being read one by one."""
 
     def __len__(self) -> int:
         return len(self.next) + self._later
@@ -55,8 +55,8 @@ class UnreadQueue:
             self._later_bytes += size
 
     def refill(self) -> bool:
-        """Unpack the oldest queued group of consecutive events into the deque `next` if that is empty, and return
-        whether an event is ready there."""
+        """Prepare the oldest unread events for reading one by one, and return whether there are any. If the deque
+        `next` is empty, this moves the oldest batch into it."""
         if not self.next and self._runs:
             self._next_size = self._sizes[0] // len(self._runs[0])
             self.next.extend(self.pop_run())
