@@ -70,21 +70,25 @@ def event_hash(message: bytes) -> bytes:
 def run_parts(
     frames: list[bytes], start: int, stop: int, sequence: tuple[str, str, str], first: int
 ) -> tuple[int, bytes]:
-    """Strip the topic, publisher and other common fields from consecutive event frames, so that they can be decoded as
-    one JSON list.
+    """Combine consecutive event frames into one JSON list without their common fields (topic, publisher and so on), so
+    that they can be decoded in one step.
 
-    This takes the longest prefix of ``frames[start:stop]`` whose frames are the events of ``sequence`` (topic,
-    publisher, epoch) numbered from ``first``, have the layout that orjson gives them, and are at most 16 KiB each.
+    This takes frames from the start of ``frames[start:stop]`` for as long as they qualify. They must be the events of
+    ``sequence`` (topic, publisher, epoch) numbered from ``first``, have the layout that orjson gives them, and be at
+    most 16 KiB each.
 
     Returns:
-        The number of frames taken, and their parts in the form that a swarm delivers.
+        The number of frames taken, and the JSON list, which has the payload and then the extra ``meta`` members of each
+        event. A swarm that was joined with ``events="parts"`` delivers the same form.
     """
 
 def open_batch(
     topic: str, data: bytes, hubs: Sequence[str] = ...
 ) -> tuple[str, str, int, list[bytes | tuple[int, bytes]]]:
-    """Verify and decode a signed batch of a topic's events, in the gossip format, that did not arrive by gossip.
-    ``hubs`` may sign for other publishers.
+    """Verify the signature of a batch of a topic's events, and decode it.
+
+    This is for a batch in the gossip format that arrived by another route. ``hubs`` are the NodeIds that may sign on
+    behalf of other publishers.
 
     Returns:
         The publisher, the epoch, the first sequence number and the events.
@@ -100,10 +104,10 @@ def start_thread() -> None:
 def drive(fd: int, timeout: float | None, keep: bool = False) -> bool:
     """Run the extension's network (tokio) runtime on this thread, without the GIL, until Python has something to do.
 
-    It returns when items arrive in an inbox (or a drain left some), ``fd`` is readable, a signal arrives or the timeout
-    expires, and may also return earlier. An inbox that nobody drains ends only one call. To notice signals, it installs
-    its own descriptor with ``signal.set_wakeup_fd`` unless another is installed. An exception from a signal handler
-    propagates from this call.
+    It returns when an endpoint has new input (or :meth:`Endpoint.drain` left some), ``fd`` is readable, a signal
+    arrives or the timeout expires, and may also return earlier. Input that nobody takes ends only one call. To notice
+    signals, it installs its own descriptor with ``signal.set_wakeup_fd`` unless another is installed. An exception from
+    a signal handler propagates from this call.
 
     Args:
         fd: An epoll descriptor, which must stay open for the whole call.
@@ -121,8 +125,8 @@ def forget(fd: int) -> None:
     """Unregister from the tokio runtime a file descriptor that was passed to :func:`drive` with ``keep=True``."""
 
 def arrived(endpoints: dict[Endpoint, Any]) -> list[Endpoint]:
-    """Return the endpoints among the dictionary's keys whose inbox (the queue of received input for Python) has items,
-    in the dictionary's order."""
+    """Return those of the endpoints (the dictionary's keys) that have received input waiting for Python, in the
+    dictionary's order."""
 
 def runtime_stats() -> dict[str, float]:
     """Return statistics of the tokio runtime, which all endpoints share.
@@ -287,7 +291,8 @@ class Endpoint:
         """Replace the connections to all relays with new ones. Does nothing if the endpoint has no relays."""
 
     def rebuild(self) -> None:
-        """Start moving relay traffic and dialling to a new socket, with the same identity and a free port.
+        """Start moving this endpoint's relay traffic and new outgoing connections to a new UDP socket, on a free port.
+        The NodeId stays the same.
 
         Direct connections stay on the first socket, whose port can still be dialled. Relayed connections are closed,
         with a reason, once the new socket is connected to a relay. A later call replaces the new socket and closes its
@@ -405,9 +410,10 @@ class Endpoint:
         """Count a connection's incoming frames (``ConnectionStats.frames_received``) and drop them, for benchmarks."""
 
     def write_at_once(self, conn: int) -> None:
-        """Disable write throttling for a connection whose peer tolerates any number of small unread writes.
+        """Send a connection's small writes immediately. Use this if the peer tolerates any number of small unread
+        writes.
 
-        Otherwise small writes to a peer that sends nothing are combined for 5 ms.
+        By default, small writes to a peer that sends nothing are combined for 5 ms.
         """
 
     def set_receive_limit(self, conn: int, limit: int) -> None:
@@ -659,8 +665,8 @@ class Swarm:
         """
 
     def head(self, epoch: str, seq: int, *, author: str | None = None) -> None:
-        """Broadcast to the gossip swarm a publisher's latest sequence number, signed, after the events that are already
-        queued."""
+        """Announce the sequence number of a publisher's newest event to the gossip swarm. The announcement is signed,
+        and is sent after the events that are already queued."""
 
     def relay(self, message: bytes) -> None:
         """Broadcast an already signed message, such as a batch from :meth:`batches`, unchanged to the gossip swarm.
@@ -678,8 +684,12 @@ class Swarm:
         (None allows all) may publish their own."""
 
     def batches(self, author: str, epoch: str, a: int, b: int, max_bytes: int = 262_144) -> list[bytes]:
-        """Return, in order, the signed gossip messages in the cache that hold any of a publisher's events with the
-        sequence numbers ``a`` to ``b``. The cache has both sent and received messages."""
+        """Return the cached gossip messages that contain any of a publisher's events with the sequence numbers ``a`` to
+        ``b``.
+
+        The messages are signed batches, and are returned in order. The swarm caches the recent messages that it has
+        sent or received.
+        """
 
     def neighbours(self) -> list[str]: ...
     def message_bytes(self) -> int:

@@ -80,8 +80,8 @@ class Event(Message):
 
     @property
     def reliable(self) -> bool:
-        """Whether the event has a sequence number, so that its loss would be detected and show in the subscription's
-        verdict. False for a datagram."""
+        """Whether the event has a sequence number, which lets a subscription detect and report its loss. False for a
+        datagram."""
         return "seq" in self.meta
 
     # Consumer groups override the following. Other subscriptions neither acknowledge nor redeliver events.
@@ -101,8 +101,8 @@ class Event(Message):
     async def ack(self, timeout: float | None = 30.0) -> None:
         """Acknowledge this event and wait until the hub has stored that. Does nothing outside a consumer group.
 
-        The event's key is free from then on. A handler still counts towards ``concurrency``, and a drain waits for it,
-        until it returns.
+        From then on, the next event with the same ordering key can be processed. Until the handler returns, it still
+        counts towards ``concurrency``, and a graceful shutdown (drain) waits for it.
 
         Args:
             timeout: Seconds to wait for the hub's confirmation; None waits indefinitely.

@@ -46,7 +46,8 @@ __all__ = [
 
 
 def __getattr__(name: str) -> Any:
-    """Import the data directory's names on first use, so that a spoke that loads a key does not import the hub."""
+    """Import the helpers for a hub's data directory on first use, so that a spoke that only loads a key does not import
+    the hub."""
     if name in __all__:
         return getattr(import_module("broker.hub.data_dir"), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

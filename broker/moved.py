@@ -1,4 +1,4 @@
-"""Old import paths of internal modules: importing one gives the module that replaced it.
+"""Keeps the old import paths of moved internal modules working, by redirecting each to the module that replaced it.
 
 That module may lack names that the old one had, and an internal module that moves needs no new entry. Public modules
 (tests/public_api.py lists them) are never redirected here: type checkers and the API check see only real files.
@@ -125,8 +125,8 @@ RENAMED: Final = {
     "broker.hub.holes": {"Holes": "RepairRequests"},
     "broker.hub.places": {"Places": "Reservations"},
 }
-"""For some old import paths, the old and current names of renamed classes and functions. Importing the path
-adds them."""
+"""Aliases for renamed classes and functions, as ``{old module path: {old name: current name}}``. Importing the old path
+adds the old names to the module that replaced it."""
 
 
 class _Finder(MetaPathFinder, Loader):

@@ -37,7 +37,8 @@ class Broadcast(NamedTuple):
     received: int
     confirmed_ms: float
     gossip_bytes: int
-    """The bytes that subscribers received by gossip alone, which the hub would otherwise have sent."""
+    """The bytes of the demo's broadcasts that subscribers received only by gossip. Without gossip, the hub would have
+    had to send them."""
     hub_bytes: int
     """The bytes of all gossip messages that the hub sent, including forwarding and the swarm's upkeep."""
 

@@ -51,7 +51,8 @@ class Command:
 
     @property
     def program(self) -> str:
-        """The program's file name, which is all that peers are told: arguments and paths may be confidential."""
+        """The file name of the external command's program. Peers are told only this, because arguments and paths may be
+        confidential."""
         return Path(self.argv[0]).name
 
     @staticmethod
@@ -65,9 +66,11 @@ class Command:
 
     @staticmethod
     def from_command_line(operation: str, line: str, where: str, before: str = "") -> Command:
-        """Split a command line by shell rules. Raises UsageError if it is malformed or the program is not found.
+        """Build a Command by splitting ``line`` by shell rules. Raises UsageError if it is malformed or the program is
+        not found.
 
-        Error messages name the option ``where``, and put ``before`` in front of the command in their example.
+        ``where`` is the option that error messages name. ``before`` is a prefix, such as ``NAME=``, for the example
+        command in those messages.
         """
         try:
             argv = tuple(shlex.split(line))

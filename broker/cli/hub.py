@@ -27,7 +27,10 @@ log = logging.getLogger("broker.cli")
 
 
 def _flag(name: str, metavar: str, text: str, key: str = "") -> Any:
-    """Declare an option that is also a config key. The config loader reads its variable, so the help only names it."""
+    """Declare a ``broker hub`` option that overrides a config key.
+
+    The help text names the key's environment variable, but typer does not read it, because the config loader does.
+    """
     variable = "BROKER_" + (key or name.removeprefix("--").replace("-", "_")).upper()
     return typer.Option(name, metavar=metavar, help=f"{text} \\[{variable}]", show_default=False)
 
@@ -184,7 +187,8 @@ async def _announce(hub: Hub, writer: LineWriter, json: bool) -> None:
 
 
 def _console_lines(hub: Hub) -> list[str]:
-    """Return the lines with the console link. Print them only to a terminal: the link is an administrator's invite."""
+    """Return the start-up output lines with the link to the hub's web console. Print them only to a terminal, because
+    the link grants administrator access."""
     try:
         link = hub.console_link()
     except ExecutionFailed as error:

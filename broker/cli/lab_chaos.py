@@ -29,8 +29,8 @@ if TYPE_CHECKING:
 __all__ = ["DIRECTORY", "Directory", "chaos", "columns", "havoc"]
 
 IDLE_POLL_INTERVAL = 1.0
-"""Seconds between the checks, by ``broker lab havoc``, of whether this container's hub has become the one with the most
-spokes."""
+"""Seconds that ``broker lab havoc`` waits before it checks again whether its hub has the most spokes. It injects faults
+only into the hub that does."""
 DIRECTORY = Path(tempfile.gettempdir()) / "broker-lab"
 
 Directory = Annotated[

@@ -194,10 +194,9 @@ class ClientOptions:
 
 
 class CommandWithOldFlags(TyperCommand):
-    """A command with renamed options: ``typer.Option("--new", "--old", envvar=["NEW", "OLD"])``.
+    """A typer command that accepts the old names of its renamed options, but hides them from the help.
 
-    The old flag and variable keep working, but the help shows only the new ones. If both are given, the command warns
-    and says which one it uses.
+    Declare such an option as ``typer.Option("--new", "--old", envvar=["NEW", "OLD"])``.
     """
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:

@@ -162,8 +162,8 @@ class _Publishing:
             await asyncio.sleep(0)
 
     def unacknowledged_error(self, error: CallTimeout, trouble: str | None) -> CallTimeout | ConnectionLost:
-        """Build the error for events that the hub has not acknowledged. ``trouble`` is why it is disconnected, if it
-        is."""
+        """Build the error that reports how many published events the hub has not acknowledged. ``trouble`` is the
+        reason why the spoke is disconnected, or None if it is connected."""
         left = error.details["unacknowledged"]
         message = (
             f"{left:,} of {self.count:,} events on {self.topic} are not acknowledged and may be lost: "

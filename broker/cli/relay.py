@@ -21,7 +21,10 @@ __all__ = ["relay"]
 
 
 def _flag(name: str, metavar: str, text: str) -> Any:
-    """Declare an option that is also a config key. The config loader reads its variable, so the help only names it."""
+    """Declare a ``broker relay`` option that overrides a config key.
+
+    The help text names the key's environment variable, but typer does not read it, because the config loader does.
+    """
     variable = "BROKER_RELAY_" + name.removeprefix("--").replace("-", "_").upper()
     return typer.Option(name, metavar=metavar, help=f"{text} \\[{variable}]", show_default=False)
 

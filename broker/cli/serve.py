@@ -46,8 +46,11 @@ POLL_INTERVAL: Final = 0.25
 
 
 def _commands_option(flag: str, text: str) -> Any:
-    """Declare a repeatable ``NAME=COMMAND`` option. Its variable has one command per line; typer would
-    split at spaces."""
+    """Declare a repeatable ``NAME=COMMAND`` option of ``broker serve``.
+
+    The option's environment variable holds one command per line. It is parsed here, because typer would split it at
+    spaces.
+    """
     variable = "BROKER_SERVE_" + flag.removeprefix("--").replace("-", "_").upper()
 
     def given(commands: list[str] | None) -> list[str]:

@@ -81,8 +81,11 @@ def store(
 
 
 def _is_stale(directory: Path, state: StoreState) -> bool:
-    """Return whether the store is out of date: the last hub that ran in the directory recorded a different incarnation
-    id (the id of a hub's unbroken history) from the store's."""
+    """Return whether the store in a data directory is out of date, because the last hub that ran there did not use it.
+
+    This compares the incarnation id (the id of a hub's unbroken history) that this hub recorded with the one in the
+    store.
+    """
     from broker.hub.store import INCARNATION_RECORD
 
     try:

@@ -35,8 +35,8 @@ __all__ = ["sub"]
 log = logging.getLogger("broker.cli")
 
 LOST = 1
-"""The exit status of ``broker sub`` when events were or may have been lost: with ``--check``, or when losses keep
-``--count`` from being reached."""
+"""The exit status of ``broker sub`` when events were or may have been lost. It is used with ``--check``, and when fewer
+than ``--count`` events arrived because the rest were lost."""
 SETTLE_TIMEOUT = 5.0
 """Seconds that ``broker sub --check`` waits at the end for the hub to report the newest events, and for those to
 arrive."""
@@ -244,8 +244,10 @@ class _EventPrinter:
             await self._writer.text(Text("\n").join(map(_pretty, batch)))
 
     async def _settle(self) -> None:
-        """Ask the hub for everything published so far and print it, in case this process was paused past its time
-        limit."""
+        """Wait for the events that the hub already has but that have not arrived yet, and print them.
+
+        Some can be outstanding if this process was paused past its time limit.
+        """
         self._deadline = None
         await self._read(asyncio.create_task(self._events.settle(SETTLE_TIMEOUT)))
         if self._events.queued:
@@ -335,8 +337,10 @@ def _verdict_row(verdict: Verdict, printed: Mapping[tuple[str, str, str], int]) 
 
 
 def _datagram_rows(events: Subscription) -> list[dict[str, Any]]:
-    """Return the row of the ``broker sub --check`` report that counts received and dropped datagrams, which have no
-    sequence numbers. Return no row if none arrived and the subscription is not only for datagrams."""
+    """Return the row of the ``broker sub --check`` report that counts received and dropped datagrams.
+
+    The list is empty if no datagram arrived, unless the subscription is only for datagrams.
+    """
     if not events.datagrams and not events.only_datagrams:
         return []
     return [{"event": "datagrams", "datagrams": events.datagrams, "dropped": events.datagrams_dropped}]

@@ -185,8 +185,10 @@ def _current_key(model: type[BaseModel], parts: Sequence[str]) -> str:
 
 
 def spellings(model: type[BaseModel], key: str) -> list[str]:
-    """Return every accepted spelling of a dotted config key whose parts may have been renamed, from all current names
-    (first) to all old names (last)."""
+    """Return every accepted spelling of a dotted config key, combining the current and the old names of its parts.
+
+    The first spelling has only current names, and the last only old ones.
+    """
     return [".".join(parts) for parts in itertools.product(*_names_along(model, key.split(".")))]
 
 

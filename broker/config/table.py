@@ -143,8 +143,7 @@ def _as_mapping(selection: Collection[Any]) -> Mapping[Any, Any]:
 
 
 def renamed(old: str, *, to: str) -> Any:
-    """Return the pydantic annotation for the renamed config field ``to`` that makes validation accept the name ``old``
-    as well."""
+    """Return a pydantic annotation that lets the config field ``to`` also be set under its former name ``old``."""
     return Field(validation_alias=AliasChoices(to, old), serialization_alias=old)
 
 

@@ -181,8 +181,8 @@ def scope_name(text: str) -> str:
 
 
 def _definable_scope(text: str) -> str:
-    """Validate the name of a scope (a named set of permissions) that a config defines or assigns. The scope of a
-    cluster's hubs is reserved."""
+    """Validate the name of a scope (a named set of permissions) in a config. Reject the name that is reserved for the
+    hubs of a cluster."""
     if scope_name(text) == CLUSTER_SCOPE:
         raise ValueError(f"{CLUSTER_SCOPE!r} is reserved for the hubs of a cluster; choose another name")
     return text

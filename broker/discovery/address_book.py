@@ -80,8 +80,8 @@ class AddressBook:
         return entry.address
 
     def set_pinned(self, node_id: str, pinned: bool) -> bool:
-        """Pin or unpin an address book entry, which sets whether the hub dials this peer after a restart too. Returns
-        whether that changed anything."""
+        """Set whether a peer is pinned, which makes the hub dial it again after a restart. Return whether the address
+        book changed."""
         entry = self._entries.get(node_id)
         if entry is None or entry.pinned is pinned:
             return False

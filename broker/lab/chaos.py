@@ -1,11 +1,11 @@
-"""Runs a fault scenario on a testbed, and checks the outcome through Prometheus and the observer's metrics.
+"""Runs a fault scenario on a testbed, and checks the outcome through Prometheus.
 
 A scenario passes if all of these hold:
 
 1. Traffic flows before it starts.
-2. Each ``see`` query becomes true in time, and the first one is false before any fault is injected.
-3. After all faults are undone, traffic flows again, the observer's verdicts are those that the scenario promises, and
-they account for every published event.
+2. The Prometheus query of each ``see`` step becomes true in time. The first one is false before any fault is injected.
+3. After all faults are undone, traffic flows again. The observer (a subscriber that checks delivery) reports no loss
+   that the scenario does not allow, and accounts for every published event.
 
 A query without data never satisfies a check. The scenarios are in scenarios.toml. faults.py injects faults into a lab
 of processes, and container.py into one of containers.
@@ -62,10 +62,11 @@ UNACCOUNTED: Final = (
 """A Prometheus query for the published events that the testbed's observing subscriber has neither received nor reported
 as lost. Normally they are in flight."""
 IN_FLIGHT_TOLERANCE: Final = '5 * sum(rate(broker_spoke_events_published_total{job="spoke"}[30s]))'
-"""A Prometheus query for how much the number of events neither received nor reported as lost (UNACCOUNTED) may change
-during a fault scenario.
+"""A Prometheus query for the tolerance of the check that a fault scenario lost no events silently: five seconds' worth
+of published events.
 
-It allows for events in flight, and for nodes and observer being scraped at different moments (every 1 to 2 s).
+The number of events neither received nor reported as lost may change by this much. That allows for events in flight,
+and for publishers and subscriber being scraped at different moments (every 1 to 2 s).
 """
 
 
@@ -124,8 +125,10 @@ class Faults(Protocol):
 
 
 def draw_spokes(spokes: Iterable[str], seed: int) -> dict[str, list[str]]:
-    """Choose, at random from ``seed``, the spokes that a fault scenario means when it targets "one", "half" or the
-    "rest"."""
+    """Choose at random, from ``seed``, the spokes into which a scenario injects faults.
+
+    The result has a single spoke under ``one``, half of the spokes under ``half``, and the other half under ``rest``.
+    """
     drawn = list(spokes)
     random.Random(seed).shuffle(drawn)
     middle = len(drawn) // 2
@@ -223,8 +226,10 @@ class Chaos:
             self._wait(POLL_INTERVAL)
 
     def _check_not_yet_true(self) -> None:
-        """Raise CheckFailed if the Prometheus query that is to detect the scenario's fault (its first ``see`` step) is
-        already true before any fault is injected."""
+        """Raise CheckFailed if the scenario's fault appears to be present before it has been injected.
+
+        This evaluates the first Prometheus query with which the scenario detects its fault (its first ``see`` step).
+        """
         first = next(step.see for step in self._scenario.steps if step.see is not None)
         if any(self._query(first)):
             raise CheckFailed(f"already true before any fault was injected: {first}")

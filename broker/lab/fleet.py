@@ -31,7 +31,8 @@ class FleetError(BrokerError):
 
 
 class Burst(NamedTuple):
-    """The numbers and the start time of the test events that one :meth:`Fleet.publish` call published."""
+    """The result of publishing a series of test events: the serial number that each event carries, and the monotonic
+    time at which publishing began."""
 
     numbers: list[int]
     started_at: float

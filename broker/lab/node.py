@@ -46,7 +46,8 @@ def topic_of(name: str) -> str:
 
 
 def make_node(name: str, secret: bytes | None = None, *, relay_ca: Path | None = None) -> Spoke:
-    """Create a spoke that offers the host statistics in READINGS as operations. The caller connects it."""
+    """Create a testbed spoke that offers this host's statistics, such as load and memory, as operations. The caller
+    connects it."""
     spoke = Spoke(name, secret=secret, options=SpokeOptions(relay_ca=relay_ca, direct=False))  # the hub is under test
     for operation, reading in READINGS.items():
         spoke.offer(operation, _make_handler(reading), kind="query", description=reading.__doc__)

@@ -229,7 +229,8 @@ class ProcessLab:
         shutil.rmtree(backup)
 
     def invite(self, hub: str) -> Path:
-        """Get an invite with which ``hub`` can join hub1's cluster, and return the file that holds its ticket."""
+        """Ask the lab's first hub (hub1) for an invite with which ``hub`` can join its cluster. Return the file that
+        holds the invite."""
         _wait_for_ticket(self.ticket("hub1"))
         key, file = self.data("hub1") / "admin.key", self.directory / "tickets" / f"{hub}.invite"
         command = ["invite", f"@{self.ticket('hub1')}", "--key", str(key), "--scopes", CLUSTER_SCOPE, "--json"]

@@ -50,7 +50,8 @@ class Rounds:
         )  # fmt: skip
         faults = ContainerFaults(hub, seed, prometheus)
         self.restore = faults.restore
-        """Undoes the faults that an earlier process left behind if it was killed during a scenario."""
+        """A function that undoes all faults injected into the hub, including those left by an earlier run that was
+        killed during a scenario."""
         self._scenarios = list(_supported_scenarios(chosen, faults))
         for one in self._scenarios:
             self._active.labels(one.name)

@@ -116,7 +116,8 @@ class Scenario(BaseModel):
         return self
 
     def for_hub(self, hub: str) -> Scenario:
-        """Return a copy of the fault scenario that targets ``hub`` in place of hub1, by swapping the two names."""
+        """Return a copy of the fault scenario that targets ``hub``. Scenarios are written for the hub named hub1, so
+        the two names are swapped."""
         text = self.model_dump_json(by_alias=True, exclude_unset=True)
         return self.model_validate_json(text.replace("hub1", "\0").replace(hub, "hub1").replace("\0", hub))
 

@@ -56,8 +56,10 @@ class SystemClock:
 
 
 class Alarm:
-    """A single timer for the earliest of many deadlines. ``callback`` is called once, and must set the next
-    deadline."""
+    """A timer that calls ``callback`` at the earliest of the deadlines that were set on it.
+
+    Later deadlines are not remembered, so the callback must set the next one again.
+    """
 
     __slots__ = ("_callback", "_clock", "_timer", "due")
 
@@ -67,8 +69,8 @@ class Alarm:
         self.due = math.inf
 
     def set(self, due: float | None) -> None:
-        """Schedule the callback for the monotonic time ``due``, unless it is scheduled earlier. None
-        changes nothing."""
+        """Make the timer fire at the monotonic time ``due``, unless it is already set to fire earlier. Does nothing if
+        ``due`` is None."""
         if due is not None and due < self.due:
             self.cancel()
             self._timer = self._clock.call_later(max(due - self._clock.monotonic(), 0.0), self._on_timer)

@@ -1,4 +1,5 @@
-"""The Python side of the FFI boundary: passes the items that the Rust extension has queued to their handlers.
+"""Passes the network input that the Rust extension has queued to Python handlers. This is the Python side of the FFI
+boundary.
 
 Each endpoint has one handler. Its methods are called synchronously, in order of arrival for each connection.
 ``batch_done`` follows each batch, which is when a handler sends the output that it has collected.
@@ -43,23 +44,26 @@ class Handler(Protocol):
         """Handle one received datagram."""
 
     def batch_done(self, size: int) -> None:
-        """Finish a batch, after ``size`` items have been passed to the other methods."""
+        """Handle the end of a batch of ``size`` items of network input. This is when a handler sends the output that it
+        collected during the batch."""
 
 
 class SwarmHandler(Protocol):
-    """Receives the gossip events of one endpoint's swarms. ``swarm`` is ``ext.Swarm.id``."""
+    """Receives the messages and neighbour changes of the gossip swarms that one endpoint has joined. In each method,
+    ``swarm`` is the swarm's number (``ext.Swarm.id``)."""
 
     def neighbour(self, swarm: int, node_id: str, up: bool) -> None:
         """Handle a gossip neighbour that has connected (``up``) or disconnected."""
 
     def gossiped(self, swarm: int, author: str, epoch: str, first_seq: int, events: Any) -> None:
-        """Handle a verified batch of consecutive events.
+        """Handle a batch of one publisher's consecutive events that arrived by gossip and has been verified.
 
-        ``events`` holds their frames, or their parts or only their count if the swarm was joined with that option.
+        ``events`` is normally a list of their frames. Depending on how the swarm was joined, it can instead be their
+        payloads and extra metadata as one JSON list (``codec.Parts``), or only their number.
         """
 
     def headed(self, swarm: int, author: str, epoch: str, seq: int) -> None:
-        """Handle a signed announcement of a publisher's newest sequence number."""
+        """Handle a signed gossip message that announces the sequence number of a publisher's newest event."""
 
     def lagged(self, swarm: int) -> None:
         """Handle a receive queue overflow, in which an unknown set of gossip messages was dropped."""
@@ -69,7 +73,11 @@ class SwarmHandler(Protocol):
 
 
 def explain(message: str) -> str:
-    """Return a dial error in the user's terms: a TLS certificate error means that the peer has a different NodeId."""
+    """Reword the error message of a failed connection attempt for the user.
+
+    A TLS certificate error is explained as the peer having a different NodeId from the ticket's. Other messages are
+    returned unchanged.
+    """
     if "invalid peer certificate" not in message:
         return message
     return (

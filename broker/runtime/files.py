@@ -14,7 +14,10 @@ from broker.protocol.wire import MAX_HUB_FRAME_BYTES
 __all__ = ["MAX_FILE_BYTES", "FileWatcher", "read_whole", "sync_directory", "write_atomically"]
 
 MAX_FILE_BYTES: Final = 2 * MAX_HUB_FRAME_BYTES
-"""Twice the largest frame that a hub can be configured to accept, which leaves room for indentation."""
+"""Maximum size in bytes of an input file that is read whole, such as a config file or a JSON argument.
+
+It is twice the largest frame that a hub can be configured to accept, which leaves room for indentation.
+"""
 CHUNK_BYTES: Final = 2**20
 
 

@@ -29,32 +29,41 @@ T = TypeVar("T")
 
 DEFAULT_GC_THRESHOLD = 700
 GC_THRESHOLD = 50_000
-"""The garbage collector threshold that `run` sets. One batch from the inbox creates about ten thousand objects that
-live until they are read, and at Python's default the collector scans them repeatedly: measured in batches of 512, 4.1
-us per event instead of 1.5 us."""
+"""The garbage collector's first threshold, which `run` raises to this value so that collections are less frequent.
+
+One batch of received events creates about ten thousand objects that live until they are read, and at Python's default
+the collector scans them repeatedly. Measured in batches of 512, that costs 4.1 us per event instead of 1.5 us.
+"""
 
 MAX_DISPATCH_SECONDS = 0.001
-"""Longest time spent emptying inboxes before consumers get a turn. With many spokes in a process, the events decoded
-for the first would otherwise have left the processor's cache by the time the last is done."""
+"""Maximum seconds that the event loop spends handling received network input before it lets the application's tasks
+run.
+
+With many spokes in a process, the events decoded for the first would otherwise have left the processor's cache by the
+time the last is done.
+"""
 
 _driver_lock = threading.Lock()
-"""Held by the one `DrivingSelector` that runs the extension's runtime, until it is closed."""
+"""A lock that lets only one event loop in the process run the Rust extension's network runtime. That loop's selector
+holds it until it is closed."""
 
 
 class DrivingSelector(selectors.BaseSelector):
-    """An epoll selector that runs the extension's runtime while it waits.
+    """An asyncio selector, based on epoll, that runs the Rust extension's network runtime while it waits for I/O.
 
-    It also polls the endpoints' inboxes directly, which saves the three system calls of an eventfd for each arrival.
+    It also polls each endpoint's queue of received input directly, which saves the three system calls of an eventfd for
+    each arrival.
     """
 
     def __init__(self) -> None:
         self._inner = selectors.EpollSelector()
         self.drives = _driver_lock.acquire(blocking=False)
-        """Whether this selector runs the extension's runtime. Only one selector in a process can."""
+        """Whether this selector is the one that runs the Rust extension's network runtime. Only one selector in a
+        process can."""
         self.inboxes: dict[ext.Endpoint, Callable[[], None]] = {}
         self.call_soon: Callable[..., object]
         self._arrived: OrderedDict[ext.Endpoint, None] = OrderedDict()
-        """Endpoints whose inboxes have items that are not dispatched yet, oldest first."""
+        """The iroh endpoints with received input that has not been passed to their handlers yet, oldest first."""
         self._woke = False
 
     def register(self, fileobj: FileDescriptorLike, events: int, data: Any = None) -> selectors.SelectorKey:
@@ -76,7 +85,8 @@ class DrivingSelector(selectors.BaseSelector):
         return self._inner.select(0) if self.drive(timeout) else []
 
     def drive(self, timeout: float | None) -> bool:
-        """Run the network for up to ``timeout`` seconds, and return whether a file descriptor may be ready.
+        """Run the Rust extension's network runtime for up to ``timeout`` seconds, and return whether one of asyncio's
+        file descriptors may be ready.
 
         A ready descriptor that nobody reads is reported again by the next call.
         """
@@ -119,7 +129,8 @@ class DrivingLoop(asyncio.SelectorEventLoop):
 
 
 def watch(loop: asyncio.AbstractEventLoop, endpoint: ext.Endpoint, wake: Callable[[], None]) -> Callable[[], None]:
-    """Call ``wake`` on ``loop`` whenever the endpoint's inbox has items, and make sure that the network runtime runs.
+    """Call ``wake`` on ``loop`` whenever an iroh endpoint has received input, and make sure that the Rust extension's
+    network runtime runs.
 
     Returns:
         A function that stops the calls.
@@ -133,15 +144,17 @@ def watch(loop: asyncio.AbstractEventLoop, endpoint: ext.Endpoint, wake: Callabl
 
 
 def run_network(loop: asyncio.AbstractEventLoop) -> None:
-    """Make sure that the extension's network runtime runs: on ``loop`` if it can drive it, otherwise on a thread."""
+    """Make sure that the Rust extension's network runtime is running. A `DrivingLoop` runs it itself; for any other
+    ``loop``, start a background thread."""
     if not isinstance(loop, DrivingLoop):
         ext.start_thread()
 
 
 def push() -> None:
-    """Send queued frames now, instead of after the running loop's ready callbacks.
+    """Write the queued outgoing frames to the network now, without waiting for the event loop to finish its ready
+    callbacks.
 
-    Does nothing if the network runs on the extension's own thread, which sends without being asked.
+    Does nothing if the network runs on the Rust extension's own thread, which sends without being asked.
     """
     if isinstance(loop := asyncio.get_running_loop(), DrivingLoop):
         loop.driving.drive(0)
@@ -155,7 +168,8 @@ def _unwatch(loop: asyncio.AbstractEventLoop, endpoint: ext.Endpoint) -> None:
 
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
-    """Create an event loop that runs the network on its own thread.
+    """Create an asyncio event loop that also runs the Rust extension's network I/O, so that no background thread is
+    needed.
 
     Only one loop can do that at a time. While another such loop is open, this returns a plain asyncio loop.
     """

@@ -1,7 +1,8 @@
-"""Hands calls from other threads and event loops to the loop that owns an object.
+"""Lets any thread or event loop call an object that belongs to one event loop, by forwarding the call to that loop.
 
-The state of a spoke or an event target is changed by one event loop only, so it needs no locks. An entry point checks
-`OwnerLoop.is_foreign` and, if so, calls itself again on the owner through `OwnerLoop.run` or `OwnerLoop.call`.
+The state of a spoke or an event target is changed by one event loop only, its owner, so it needs no locks. An entry
+point checks `OwnerLoop.is_foreign` and, if so, calls itself again on the owner through `OwnerLoop.run` or
+`OwnerLoop.call`.
 """
 
 from __future__ import annotations
@@ -25,51 +26,61 @@ __all__ = ["Caller", "ForeignCaller", "NotStarted", "OwnerLoop"]
 T = TypeVar("T")
 
 CHECK_INTERVAL: Final = 0.25
-"""Seconds between a waiting caller's checks that the owner still runs. A loop does not announce that it closes."""
+"""Seconds between checks that an event loop is still running, while another thread waits for a call that it forwarded
+to that loop. Polling is needed because a loop does not announce that it closes."""
 STALL_TIMEOUT: Final = 30.0
-"""Seconds for which the owner may be blocked or stopped before a waiting caller gives up."""
+"""Seconds for which an event loop may be blocked or stopped before a call forwarded to it from another thread raises
+CallTimeout."""
 LOCK_INTERVAL: Final = 0.001
-"""Seconds between a caller's attempts to take the place of an owner that has ended."""
+"""Seconds between attempts to take the lock that lets one thread at a time use an object whose event loop has ended."""
 
 _END: Final[Any] = object()
 
 
 class ForeignCaller(NamedTuple):
-    """A task on another event loop, and its thread."""
+    """The task and thread that called an object from outside the event loop that owns the object."""
 
     task: asyncio.Task[Any] | None
     thread: threading.Thread
 
 
 Caller = asyncio.Task[Any] | ForeignCaller | None
-"""The origin of a call: a task on the owning loop, a task elsewhere, or unknown."""
+"""The task that called a method of an object that belongs to one event loop: a task on that loop, a `ForeignCaller` for
+a task on another loop, or None if unknown."""
 
 
 class NotStarted(Exception):
-    """The owner did not start a call within its ``start_timeout``, and never will."""
+    """Raised when a call that was forwarded to another event loop did not start within ``start_timeout`` seconds. The
+    call is cancelled and will never run."""
 
 
 class OwnerLoop:
-    """The event loop that owns an object. ``subject`` names the object in errors."""
+    """Records which event loop owns an object, such as a spoke, and forwards calls from other threads and loops to it.
+
+    Only that loop changes the object, so the object needs no locks. ``subject`` names the object in error messages.
+    """
 
     def __init__(self, subject: str) -> None:
         self._subject = subject
         self._loop: asyncio.AbstractEventLoop | None = None
         self._process = self._thread = 0
         self._callers: dict[Caller, Caller] = {}
-        """The origin of each task that runs a handed-over call."""
+        """Maps each task that runs a call forwarded from another thread or event loop to the original caller."""
         self._substitute: asyncio.Task[Any] | None = None
-        """The task that is running a call because the owning loop has ended. It holds ``_substitute_lock``."""
+        """The task that currently uses the object from another event loop, because the object's own loop has ended;
+        None if there is none. That task holds ``_substitute_lock``."""
         self._substitute_lock = threading.Lock()
 
     def claim(self) -> Self:
-        """Make the running loop, if there is one, the owner."""
+        """Record the running event loop, if there is one, as the loop to which calls from other threads are
+        forwarded."""
         self._process, self._thread = os.getpid(), get_ident()
         self._loop = asyncio._get_running_loop()
         return self
 
     def release(self) -> None:
-        """Stop handing calls over, because the object is closed."""
+        """Stop forwarding calls from other threads to the event loop that owns the object. Call this when the object is
+        closed."""
         self._loop = None
 
     @property
@@ -78,11 +89,16 @@ class OwnerLoop:
 
     @property
     def ended(self) -> bool:
-        """Whether no owner will take another call from this thread."""
+        """Whether the event loop that owns the object can no longer run calls from this thread.
+
+        That is the case if no loop owns it, if the loop is closed, or if it is stopped and only this thread could
+        restart it.
+        """
         return (loop := self._loop) is None or self._has_ended(loop)
 
     def is_foreign(self) -> bool:
-        """Return whether the current call has to be handed to the owner."""
+        """Return whether the caller is outside the event loop that owns the object, so that its call must be forwarded
+        to that loop."""
         loop = self._loop
         # Asking for the running loop is a system call up to Python 3.11; asyncio's own loops know their thread.
         if loop is None or getattr(loop, "_thread_id", None) == get_ident():
@@ -93,17 +109,20 @@ class OwnerLoop:
         return running is None or self._substitute is None or asyncio.current_task() is not self._substitute
 
     def caller(self) -> Caller:
-        """Return the origin of the call that is running on the owner."""
+        """Return the task that made the current call. For a call forwarded from another event loop, return the original
+        task and its thread."""
         task = asyncio.current_task(self._loop)
         return self._callers.get(task, task)
 
     async def run(self, function: Callable[[], Awaitable[T]], *, start_timeout: float = math.inf) -> T:
-        """Await ``function()`` on the owner, in a copy of the caller's context. Cancelling the caller cancels it.
+        """Await ``function()`` on the event loop that owns the object, from any event loop, and return its result.
+
+        The function runs in a copy of the caller's context. Cancelling the caller cancels it.
 
         Raises:
-            Closed: The owner has ended, or ends before the call does.
-            CallTimeout: The owner was blocked or stopped for `STALL_TIMEOUT` seconds.
-            NotStarted: The owner did not start the call within ``start_timeout`` seconds.
+            Closed: The owning loop has ended, or ends before the call does.
+            CallTimeout: The owning loop was blocked or stopped for `STALL_TIMEOUT` seconds.
+            NotStarted: The owning loop did not start the call within ``start_timeout`` seconds.
         """
         if (loop := self._loop) is None or not self.is_foreign():
             return await function()
@@ -130,9 +149,11 @@ class OwnerLoop:
     async def run_anywhere(
         self, function: Callable[[], Awaitable[T]], *, may_wait: bool, start_timeout: float = math.inf
     ) -> T:
-        """Like `run`, but if the owner has ended, run the call on the caller's loop, one caller at a time.
+        """Await ``function()`` on the event loop that owns the object, or on the caller's loop if the owning loop has
+        ended.
 
-        Nothing is received without the owner. Unless ``may_wait`` is set, a call that would wait raises Closed.
+        In the first case this behaves like `run`. In the second, callers run one at a time, and nothing is received
+        from the network. A function that would have to wait then raises Closed, unless ``may_wait`` is set.
         """
         if (loop := self._loop) is None or not self._has_ended(loop):
             return await self.run(function, start_timeout=start_timeout)
@@ -151,9 +172,10 @@ class OwnerLoop:
         return result
 
     def call(self, function: Callable[[], T]) -> T:
-        """Call a plain function on the owner and block until it returns; call it here if the owner is not running.
+        """Run a synchronous function on the event loop that owns the object, block until it ends, and return its
+        result.
 
-        Raises the same errors as `run`.
+        If that loop is not running, the function runs in the current thread. Raises the same errors as `run`.
         """
         loop = self._loop
         if loop is None or not self.is_foreign() or not loop.is_running():
@@ -170,18 +192,24 @@ class OwnerLoop:
         return result
 
     def post(self, function: Callable[[], object]) -> None:
-        """Like `call`, but do not wait for the function."""
+        """Run a function on the event loop that owns the object, without waiting for it.
+
+        If the caller is already on that loop, or the loop is not running, the function runs immediately in the current
+        thread.
+        """
         loop = self._loop
         if loop is None or not (self.is_foreign() and loop.is_running() and _post(loop, function)):
             function()
 
     def schedule(self, function: Callable[[], object]) -> None:
-        """Call a function at the owner's next turn, and never here. Raises Closed if the owner has ended."""
+        """Schedule a function for the next iteration of the event loop that owns the object, even if the caller is on
+        that loop. Raise Closed if the loop has ended."""
         if (loop := self._loop) is None or not _post(loop, function):
             raise _ended(self._subject)
 
     async def iterate(self, items: AsyncGenerator[T, None]) -> AsyncGenerator[T, None]:
-        """Yield the items of a generator that is advanced, and in the end closed, on the owner."""
+        """Iterate over an async generator from any event loop. The generator itself runs, and is finally closed, on the
+        event loop that owns the object."""
         try:
             while (item := await self.run(partial(anext, items, _END))) is not _END:
                 yield item
@@ -190,7 +218,8 @@ class OwnerLoop:
                 _post(loop, self._start, partial(_close, items), None)
 
     def _has_ended(self, loop: asyncio.AbstractEventLoop) -> bool:
-        """Return whether the owning loop is closed, or is stopped and only the current thread could restart it."""
+        """Return whether an event loop can no longer run calls from this thread: it is closed, or it is stopped and
+        only this thread could restart it."""
         return loop.is_closed() or (not loop.is_running() and get_ident() == self._thread)
 
     def _start(self, function: Callable[[], Awaitable[T]], caller: Caller) -> asyncio.Task[T]:
@@ -204,14 +233,15 @@ class OwnerLoop:
 
 
 class _Handover:
-    """One call that another thread has handed to the owning event loop, and the future for its result."""
+    """A call that one thread has forwarded to an event loop in another thread, with the future for its result."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, subject: str) -> None:
         self.outcome: concurrent.futures.Future[Any] = concurrent.futures.Future()
         self._loop, self._subject = loop, subject
         self._task: asyncio.Task[Any] | None = None
         self._unanswered_since: float | None = monotonic()
-        """When the owner was given a callback that it has not run yet."""
+        """The monotonic time at which the other thread's event loop was sent a callback that it has not run yet, or
+        None if it has run the last one. It is used to detect a blocked loop."""
 
     # In the caller's thread.
 
@@ -220,7 +250,11 @@ class _Handover:
             raise _ended(self._subject)
 
     def check(self) -> None:
-        """Raise if the outcome cannot be expected any more."""
+        """Check that the event loop to which this call was forwarded still responds.
+
+        Raise Closed if the loop is closed, and CallTimeout if it has been blocked or stopped for `STALL_TIMEOUT`
+        seconds.
+        """
         closed, since = self._loop.is_closed(), self._unanswered_since
         if self.outcome.done():
             return
@@ -243,7 +277,7 @@ class _Handover:
     # On the owner.
 
     def follow(self, task: asyncio.Task[Any]) -> None:
-        """Complete the call with the result of ``task`` when that ends."""
+        """Pass the result or exception of ``task``, once it ends, to the thread that waits for this forwarded call."""
         self._task = task
         task.add_done_callback(self._on_task_done)
 
@@ -272,7 +306,7 @@ class _Handover:
 
 
 def _post(loop: asyncio.AbstractEventLoop, callback: Callable[..., object], *args: Any) -> bool:
-    """Schedule a callback from any thread. Return False if the loop is closed."""
+    """Schedule a callback on an event loop from any thread. Return False if the loop is closed."""
     with suppress(RuntimeError):
         loop.call_soon_threadsafe(callback, *args)
         return True

@@ -56,8 +56,8 @@ def exit_exception(number: signal.Signals) -> BaseException:
 def install_handlers(*, force: bool = False) -> list[signal.Signals]:
     """Install handlers for SIGINT and SIGTERM, and return the signals that are now handled.
 
-    A signal that the program or its parent has already set a handler for, or ignores, is left alone unless ``anyway``
-    is set.
+    A signal that the program or its parent has already set a handler for, or ignores, is left alone unless ``force`` is
+    set.
     """
     if threading.current_thread() is not threading.main_thread():
         return []
@@ -76,8 +76,10 @@ def restore_handlers(numbers: list[signal.Signals]) -> None:
 
 @contextmanager
 def listening(listener: Listener) -> Iterator[None]:
-    """Send signals to ``listener`` within the block. It interrupts the main thread at any point, and may
-    raise there."""
+    """Call ``listener`` for each SIGINT or SIGTERM that arrives during the ``with`` block.
+
+    The listener interrupts the main thread at any point, and may raise an exception there.
+    """
     _listeners.append(listener)
     try:
         yield

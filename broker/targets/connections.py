@@ -339,15 +339,16 @@ class Connections:
     # Methods called by the endpoint's connections.
 
     def hold(self, size: int) -> bool:
-        """Reserve ``size`` bytes of the buffer for connections without a listener, and return False if they
-        do not fit."""
+        """Reserve ``size`` bytes in the endpoint's buffer for input that arrives before a connection has a listener.
+        Return False if they do not fit."""
         if self._buffered + size > MAX_BUFFERED_BYTES:
             return False
         self._buffered += size
         return True
 
     def release(self, size: int) -> None:
-        """Free ``size`` bytes of the buffer that :meth:`hold` reserved."""
+        """Free ``size`` reserved bytes in the endpoint's buffer for input that arrives before a connection has a
+        listener."""
         self._buffered -= size
 
     # Callbacks from the transport (broker.runtime.ffi.Handler).

@@ -2,7 +2,7 @@
 
 Events are encoded as on the wire, ``{"type", "detail", "meta"?}``. This module implements the listeners, the send queue
 and reconnection; broker/redis/channels.py implements Pub/Sub, and broker/redis/stream.py Redis Streams. There are no
-verdicts, because those require a hub.
+verdicts (a subscription's reports of whether it missed events), because those require a hub.
 """
 
 from __future__ import annotations

@@ -1,10 +1,13 @@
 """The Redis bridge behind ``broker bridge``: a spoke that forwards events from a hub to Redis (outbound) and from Redis
 to the hub (inbound), over Pub/Sub or a stream.
 
-Among the bridges with one name, the holder of a lease is active, and resumes from positions stored in Redis. Outbound,
-one script writes both the events and the position, so there are no duplicates. Inbound, the position is stored after
-the hub's acknowledgement, and a duplicate has the same ``meta.id`` as the original. Events cannot loop: those with a
-``meta.author`` are not forwarded to the hub, and those with this bridge's id prefix are not forwarded to Redis.
+Among the bridges with one name, only the holder of a Redis lease is active. It resumes from offsets in Redis, which
+record how far events have been forwarded. Outbound, one script writes both the events and the offset, so there are no
+duplicates. Inbound, the offset is stored after the hub's acknowledgement, and a duplicate has the same ``meta.id`` as
+the original.
+
+Events cannot loop: those with a ``meta.author`` are not forwarded to the hub, and those with this bridge's id prefix
+are not forwarded to Redis.
 """
 
 from __future__ import annotations
@@ -47,8 +50,8 @@ ENTRY_OVERHEAD_BYTES: Final = 200
 WARNING_INTERVAL: Final = 10.0
 """Minimum number of seconds between two log warnings of the same kind."""
 POSITION_INTERVAL: Final = 1.0
-"""Seconds after which the bridge saves its changed offset in the hub's topics to Redis even though no event has
-arrived."""
+"""Maximum seconds that the Redis bridge waits for an event from the hub. It then saves its offset (the point from which
+it resumes after a restart) to Redis anyway, if that has changed."""
 
 # Batches are numbered. The script skips a batch that Redis already has. If Redis has lost the previous batch, it
 # returns nil, which ends the term.
@@ -65,8 +68,10 @@ _INBOUND_SCRIPT: Final = f"{FENCE}return redis.call('HSET', KEYS[2], 'in', ARGV[
 
 
 class _LeaseLost(Exception):
-    """Raised when another bridge may be active or Redis has lost writes, so that this bridge must reread from Redis the
-    offsets at which it resumes forwarding."""
+    """Raised when this Redis bridge can no longer be sure that it is the active one, or when Redis has lost its writes.
+
+    The bridge must then acquire its lease again, and reread from Redis how far events have been forwarded.
+    """
 
 
 class RedisBridge:
@@ -108,8 +113,11 @@ class RedisBridge:
         losses of unknown size."""
 
     async def run(self) -> None:
-        """Compete for the Redis lease that selects the active bridge, and forward events between the hub and Redis
-        while holding it, until cancelled or refused by the hub or Redis."""
+        """Forward events between the hub and Redis, until cancelled or refused by either.
+
+        Only the bridge that holds a lease in Redis forwards. While another bridge holds it, this one stands by and
+        keeps trying to acquire it.
+        """
         try:
             while True:
                 if not await self._retry(self._lease.acquire):
@@ -177,8 +185,11 @@ class RedisBridge:
             await asyncio.sleep(next(delays))
 
     async def _run_script(self, text: str, *arguments: Argument, grows: bool) -> None:
-        """Run a Lua script on Redis that checks that this bridge still holds the lease, and raise _LeaseLost if it
-        returns nil. Unless it ``grows`` the data, it may run even when Redis is out of memory."""
+        """Run a Lua script that writes to Redis only if this bridge is still the active one (holds the lease). Raise
+        _LeaseLost if the script returns nil.
+
+        ``grows`` tells whether the script adds data. If not, it may run even when Redis is out of memory.
+        """
         head = "#!lua\n" if grows else "#!lua flags=allow-oom\n"
         command = script(head + text, [self._lease.key, self._key, self._stream], self._lease.token, *arguments)
         if await self._retry(partial(self._server.execute, command)) is None:
@@ -187,8 +198,11 @@ class RedisBridge:
     # Outbound: from the hub to Redis.
 
     async def _forward_outbound(self, events: Subscription, position_saved: asyncio.Event) -> None:
-        """Forward a subscription's events to Redis in batches. Set ``position_saved`` once the subscription's offset is
-        saved in Redis, after which no new event can be skipped."""
+        """Forward the events of a hub subscription to Redis in batches.
+
+        ``position_saved`` is set once the subscription's offset (the point from which it resumes after a restart) is
+        saved in Redis. After that, no new event can be skipped.
+        """
         lost, reason, arguments = 0, "", list[Argument]()
         await events.settle(POSITION_INTERVAL)
         while True:

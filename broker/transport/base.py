@@ -228,8 +228,8 @@ class BaseTransport(ABC):
         """Whether :meth:`process_batch` (which handles the queued input and writes the send queues) is scheduled or
         running."""
         self.wrote_to_many = False
-        """Whether handling the last batch of input wrote to more than two connections, in which case it pays to collect
-        input from several peers into the next one."""
+        """Whether the transport wrote to more than two connections after its last batch of input. If so, it pays to
+        collect input from several peers before handling the next batch."""
         self.lane_full = 0
         """The number of sends that were refused because a send queue was full."""
         self._numbers = itertools.count(first_number)

@@ -238,8 +238,11 @@ class FramedSocket(WSListener):
         return len(memoryview(protocol.get_buffer(-1)))
 
     def _send_heartbeat(self) -> None:
-        """Send an extra WebSocket ping as a keep-alive while a frame from the peer may still be arriving. If a proxy
-        has buffered that frame, our pings are its sender's only sign of life, and one per interval could just miss the
-        sender's interval."""
+        """Send an extra WebSocket ping, so that a peer that may still be sending a frame does not consider this side
+        dead.
+
+        If a proxy has buffered that frame, our pings are the peer's only sign of life. One ping per interval could just
+        miss the peer's own interval.
+        """
         if self._close_info is None:
             self.ws.send_ping()
