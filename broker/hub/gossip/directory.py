@@ -40,8 +40,10 @@ class GossipDirectory:
         self._alone_at = now
 
     def note_alone(self, now: float) -> None:
-        """Record that the hub had no connected spokes until now, which restarts the time that publishers get to
-        reconnect before they count as gone."""
+        """Restart the grace period in which disconnected publishers may reconnect before they count as gone.
+
+        Call it when a spoke registers at a hub that had none: after an outage, the others are still reconnecting.
+        """
         self._alone_at = now
 
     # -- capabilities and permissions

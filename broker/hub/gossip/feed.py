@@ -59,8 +59,12 @@ class SwarmFeed:
         self.queue = ForwardQueue()
         self._heads = HeadTimers(max_sequences)
         self._left_out_announced = 0
-        """The forwarding queue's count of discarded events when the hub last finished announcing publishers' newest
-        sequence numbers. A higher count means that swarm members may lack events without knowing it."""
+        """How many events the hub had dropped from its full gossip queue when it last finished announcing publishers'
+        newest sequence numbers.
+
+        Those announcements let swarm members detect the missing events. Events dropped since then may still be
+        unnoticed.
+        """
         self._swarm_first_until: float | None = None
         """The time until which delivery by stream is paused in favour of a burst that is entering the gossip swarm;
         None once it has entered."""
@@ -115,7 +119,8 @@ class SwarmFeed:
             self._serve_streams()  # before the ring overwrites the events that they wait for
 
     def flush(self) -> None:
-        """Send queued events into the gossip swarm. Withhold the topic's acknowledgements while some have to wait."""
+        """Send queued events into the gossip swarm. While some do not fit, slow the publishers down by not
+        acknowledging their events."""
         membership = self._membership
         handle = membership.handle
         if handle is None or not self.queue:
@@ -163,10 +168,11 @@ class SwarmFeed:
                 self._left_out_announced = self.queue.left_out
 
     def _send_heads(self, heads: list[tuple[Key, int]]) -> None:
-        """Announce publishers' newest sequence numbers (*heads*) to the other hubs and, unless every member is known to
-        have all events, to the gossip swarm.
+        """Announce publishers' newest sequence numbers, so that other hubs and gossip swarm members can detect missing
+        events.
 
-        Members are not expected to confirm events that the queue discarded, so only a head reveals those.
+        The swarm is skipped if every member is known to have all events. That is not known after the hub's queue has
+        discarded events, because members are not expected to confirm those.
         """
         membership = self._membership
         if (handle := membership.handle) is None or not heads:
@@ -205,10 +211,10 @@ class SwarmFeed:
                 self._swarm_first_until = None
 
     def _failing_rate(self, now: float) -> float | None:
-        """Return the gossip swarm's delivery rate in bytes a second if direct streams from the hub are known to be
-        faster, else None.
+        """Check whether gossip is slower than direct streams from the hub. If it is known to be, return the swarm's
+        delivery rate in bytes a second, otherwise None.
 
-        If the uplink's bandwidth is only assumed, this first measures it with a `StreamProbe`, over several calls.
+        If the hub's bandwidth is only assumed, this first measures it with a `StreamProbe`, over several calls.
         """
         membership, uplink = self._membership, self._context.uplink
         if self._probe is None:

@@ -125,11 +125,14 @@ class HeadTimers:
         self._known: dict[Key, _Head] = {}
 
     def on_event(self, key: Key, seq: int, now: float, *, in_swarm: bool) -> list[tuple[Key, int]]:
-        """Restart the timer for announcing a publisher's newest sequence number, after its event ``seq``. If that
-        evicts another publisher's timer, return its key and sequence number, which must be announced now.
+        """Restart the timer for announcing a publisher's newest sequence number, which is now ``seq``.
 
         Args:
-            in_swarm: Whether the publisher is a member, and so announces its own heads too.
+            in_swarm: Whether the publisher is a gossip swarm member, and so also sends such announcements itself.
+
+        Returns:
+            The (publisher, epoch) and sequence number of any timer that was evicted to make room. The caller must
+            announce that number now.
         """
         evicted: list[tuple[Key, int]] = []
         head = self._known.get(key)

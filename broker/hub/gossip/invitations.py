@@ -81,8 +81,11 @@ class Invitations:
             del self._pending[key]
 
     def send_pending(self, now: float) -> None:
-        """Send the changes to the list of allowed gossip peers and then, if none is left, the queued invitations to
-        swarms."""
+        """Send the queued invitations to join gossip swarms.
+
+        Changes to the list of allowed gossip peers are sent first. The invitations wait while additions to that list
+        are unsent.
+        """
         peers = self._directory.peers
         if peers.changed:
             peers.flush(now)

@@ -166,8 +166,8 @@ class SwarmMembers(Component):
         self._wake_at(now)
 
     def adopt_generations(self, banned: frozenset[str]) -> None:
-        """Move the gossip swarms to the new ids (generations) that another hub has announced, leaving the ``banned``
-        NodeIds behind."""
+        """Switch the gossip swarms to the new ids (generations) that another hub has announced. The ``banned`` NodeIds
+        are not told the new ids, which shuts them out."""
         now, cluster = self._clock.monotonic(), self._cluster
         self.peers.set_hubs(cluster.hubs, now)
         for swarm in list(self._swarms.values()):

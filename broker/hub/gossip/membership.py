@@ -208,11 +208,12 @@ class SwarmMembership:
             self._touch()
 
     def _admit_event(self, peer: int, *, subscribes: bool, requested: bool = False) -> overlay.Admit | None:
-        """Build the state machine input that admits a connection to the gossip swarm, or return None if the hub must
-        keep sending it the topic directly.
+        """Build the request to admit a connection to the gossip swarm, as input for the membership state machine.
+        Return None if the connection is not eligible.
 
-        No spoke is admitted to a swarm that exists only for the cluster's hubs. A legacy spoke (one without
-        ``gossip/2``) forwards through relays and at any speed, so it is admitted only where gossip was asked for.
+        The hub then keeps sending it the topic directly. No spoke is admitted to a swarm that exists only for the
+        cluster's hubs. A legacy spoke (one without the capability ``gossip/2``) forwards through relays and at any
+        speed, so it is admitted only where gossip was asked for.
         """
         if not self._directory.may_join(peer, self._topic):
             return None
@@ -255,10 +256,11 @@ class SwarmMembership:
         self.on_neighbours_changed()
 
     def repair_sources(self, key: Key) -> tuple[int | None, list[int], list[int]]:
-        """Return the connections from which the hub can request a publisher's missing events: the publisher, gossip
-        swarm members and other hubs.
+        """Return the connections that the hub can ask for a publisher's missing events, as (publisher, gossip swarm
+        members, other hubs).
 
-        If the publisher is connected and holds those events, no members are listed. Otherwise the publisher is None.
+        If the publisher is connected and holds those events, the list of members is empty. Otherwise the first item is
+        None.
         """
         sessions = self._context.sessions
         peer = self._state.publishers.get(key)

@@ -48,14 +48,15 @@ class SwarmTotals:
     def __init__(self) -> None:
         self.repairs_asked = self.repairs_served = self.repairs_merged = self.left_out = self.contradicted = 0
         self.left_behind = 0
-        """Times that a slow gossip swarm member had delayed publishers for as long as it may, so that they stopped
-        waiting for it."""
+        """Number of times that publishers stopped waiting for a slow gossip swarm member, because it had delayed them
+        for the maximum time allowed."""
         self.demoted = 0
         """Number of gossip swarm members that were moved to stream delivery because they lagged."""
         self.failed_moves = 0
         """Topics that were moved back to stream delivery because gossip did not help."""
         self.mismatched = 0
-        """Events received by stream whose hash differs from the one that a gossip batch had announced."""
+        """Number of events that the hub dropped because they did not match the hash that a signed gossip message had
+        announced for them."""
         self.switches = {"gossip": 0, "stream": 0}
         self.joins = {"hub": 0, "member": 0}
         """Number of gossip swarm joins, by who joined: this hub or a member. A member that has joined no longer

@@ -122,8 +122,11 @@ class RepairRequests:
     def on_denial(
         self, key: Key, peer: int, first: int, last: int, enough: Callable[[set[int]], bool]
     ) -> tuple[int, int] | None:
-        """Record a peer's reply that it lacks the requested events ``first`` to ``last``. If ``enough`` accepts the set
-        of peers that lack them, return the range that is now lost."""
+        """Record that a peer does not have the missing events ``first`` to ``last`` that the hub asked it for.
+
+        ``enough`` is given all peers that have replied so, and decides whether to give up. If it does, return the range
+        of sequence numbers that now counts as lost, otherwise None.
+        """
         a, b, peers = self._denied.get(key, (first, last, set()))
         a, b = max(a, first), min(b, last)
         if a > b:
@@ -138,8 +141,11 @@ class RepairRequests:
     # -- refills, from what members report after a hub restart
 
     def on_report(self, key: Key, peer: int, seq: int, newest: int, now: float) -> None:
-        """Record that a gossip swarm member has a publisher's events up to ``seq``, and plan to fetch them if the hub
-        has them only up to ``newest``."""
+        """Plan to fetch a publisher's events from a gossip swarm member, if the member reports newer ones than the hub
+        has.
+
+        ``seq`` is the member's newest sequence number of that publisher, and ``newest`` is the hub's.
+        """
         if seq <= newest:
             return
         if (refill := self._refills.get(key)) is None:

@@ -110,8 +110,11 @@ class TopicSwarm(IngressHandler):
         self._gossiped: dict[Key, int] = {}
         """The newest sequence number that the hub has seen in the gossip swarm, by publisher and epoch."""
         self._acked_early: dict[Key, int] = {}
-        """By (publisher, epoch), the sequence number up to which the hub acknowledges events although earlier ones are
-        still missing. The publisher has sent all that it has up to there."""
+        """The sequence number up to which the hub acknowledges each publisher's events even though some of them are
+        still missing, by (publisher, epoch).
+
+        The publisher has sent all that it has up to that number, so it need not wait for the missing ones.
+        """
         self._early = EarlyEvents(context.topics.store, self.topic)
         self._reack: dict[Key, None] = {}
         """Each (publisher, epoch) that sent a duplicate event, and so is sent its acknowledgement and send window again
@@ -153,8 +156,12 @@ class TopicSwarm(IngressHandler):
 
     @property
     def may_stand_by(self) -> bool:
-        """Whether the gossip swarm can be made idle immediately, with its members staying connected. That requires that
-        only the hub sends into it, no event is missing, and no member lacks ``gossip/2``."""
+        """Whether the gossip swarm can stop carrying the topic's events immediately and become idle, with its members
+        staying connected.
+
+        That requires that only the hub sends into it, that no event is missing, and that no member is a legacy spoke
+        (one without the capability ``gossip/2``).
+        """
         return self.overlay.mode == "hub" and self.sequences.is_gapless and not self.overlay.has_legacy_members
 
     @property
@@ -331,8 +338,8 @@ class TopicSwarm(IngressHandler):
         return not self.references.known or all(map(self._matches_reference, ids, run))
 
     def _matches_reference(self, event_id: EventId, frame: bytes) -> bool:
-        """Return whether an event has the size and hash that a signed gossip message announced for it, if any; log a
-        mismatch."""
+        """Check an event against the size and hash that a signed gossip message announced for it. Return True if they
+        match or none were announced; log a mismatch."""
         if self.references.verify(event_id, frame):
             return True
         self._context.totals.mismatched += 1
@@ -398,15 +405,19 @@ class TopicSwarm(IngressHandler):
         return max(0 if verdict is None else verdict.known, self.state.ring.newest(*key))
 
     def heads_beyond_ring(self) -> dict[Key, int]:
-        """Return the newest known sequence number of each (publisher, epoch) whose later events cannot enter the
-        topic's ring buffer because earlier ones are missing."""
+        """Return the newest known sequence number of each (publisher, epoch) from which the hub is still missing
+        events.
+
+        The events after a missing one cannot enter the topic's ring buffer yet, so the ring does not know these
+        numbers.
+        """
         return {(publisher, epoch): known for publisher, epoch, known in self.sequences.heads_with_gaps()}
 
     def read_beyond_ring(self, publisher: str, epoch: str, first: int, last: int) -> RangeResult:
-        """Return, for a subscriber that requests them, those events of a range that the hub holds outside the ring
-        buffer because earlier ones are missing (a gap).
+        """Read a publisher's out-of-order events between ``first`` and ``last``, for a subscriber that requests them.
 
-        The hub may go on requesting that gap for as long as the subscriber goes on requesting this range.
+        Such events wait outside the topic's ring buffer until the missing earlier ones arrive. The hub may go on
+        requesting those earlier events for as long as the subscriber goes on requesting this range.
         """
         items, lost, following = self.sequences.held_and_lost(
             self.topic, publisher, epoch, first, last, MAX_HELD_EVENTS_PER_REPAIR
@@ -446,9 +457,10 @@ class TopicSwarm(IngressHandler):
             self.on_events_expected(key, self.newest_known(key))
 
     def _announce_lost_start(self, key: Key, first: int) -> None:
-        """Tell stream subscribers at which sequence number a publisher began, if its events before ``first`` are lost.
+        """If a publisher's earliest events are lost, tell stream subscribers its true first sequence number, so that
+        they notice the loss.
 
-        They would otherwise take the first event that they receive for the beginning, and see no gap.
+        ``first`` is the first event that is not lost. Subscribers would otherwise take it for the beginning.
         """
         if self.state.ring.newest(*key):
             return
@@ -459,10 +471,11 @@ class TopicSwarm(IngressHandler):
     # -- acknowledgements and flow control
 
     def ack_past_gap(self, key: Key, first: int, last: int) -> None:
-        """Acknowledge a publisher's events that follow the missing range ``first`` to ``last``, which it cannot resend.
+        """Acknowledge a publisher's later events although its events ``first`` to ``last`` are missing, because it
+        cannot resend those.
 
-        Another hub may still have ``first`` to ``last``, so the later events keep waiting here. Their publisher need
-        not wait with them.
+        Another hub may still have the missing events, so this hub does not deliver the later ones yet. The
+        acknowledgement spares the publisher that wait.
         """
         _, acked_elsewhere, _ = self.state.announced.get(key, (0, 0, 0))  # by another hub
         seq = max(self.state.ring.newest(*key), acked_elsewhere, self._acked_early.get(key, 0))
@@ -472,8 +485,11 @@ class TopicSwarm(IngressHandler):
         self._ack_waiting(key, force=True)
 
     def _ack_waiting(self, key: Key, *, force: bool = False) -> None:
-        """Acknowledge a publisher's further events that are held behind a gap which it cannot fill (see
-        `ack_past_gap`). A durable topic stores them first."""
+        """Acknowledge a publisher's events that cannot be delivered yet because earlier ones, which it cannot resend,
+        are missing.
+
+        A durable topic stores them first. This does nothing unless `ack_past_gap` was called for the publisher.
+        """
         if (seq := self._acked_early.get(key)) is None:
             return
         if seq <= self.state.ring.newest(*key):
@@ -492,8 +508,11 @@ class TopicSwarm(IngressHandler):
             self._context.send_ack(peer, self.topic, key[1], seq)
 
     def pace_for_member(self, peer: int, key: Key, seq: int) -> None:
-        """Apply backpressure to a publisher for a gossip swarm member that has received its events only up to ``seq``,
-        if that member's slow-consumer policy is ``block``."""
+        """Slow a publisher down so that a lagging gossip swarm member can keep up.
+
+        ``seq`` is the newest of the publisher's events that the member has received. This applies only to a member with
+        the slow-consumer policy ``block``.
+        """
         topics, now = self._topics, self._clock.monotonic()
         options = topics.subscriptions.match(self.topic).get(peer)
         if options and options.policy == "block" and self.pacing.on_report(key, peer, seq, options.max_block, now):

@@ -78,8 +78,8 @@ MIN_TICK_INTERVAL: Final = 0.005
 
 
 class SwarmManager(Component):
-    """Opens, drives and closes the gossip swarms of a hub, and receives their events from the extension
-    (`SwarmHandler`)."""
+    """Opens, runs and closes all gossip swarms of a hub. It implements `SwarmHandler`, through which the Rust extension
+    delivers what arrives from the swarms."""
 
     def __init__(
         self,

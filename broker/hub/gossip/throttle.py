@@ -40,8 +40,11 @@ MAX_BACKLOG_BYTES: Final = 64 * 1024 * 1024
 """The most bytes of incoming events that the hub delays, over all topics, to fit its outgoing bandwidth: the full send
 windows of eight publishers. The backlog of a topic that exceeds it is released unthrottled."""
 UNTHROTTLED_BYTES: Final = 4 * 1024 * 1024
-"""The bytes of incoming events that a topic may accept between two throttling checks, when the hub's outgoing bandwidth
-is not the bottleneck. By then a slow subscriber is being served from the ring."""
+"""The bytes of incoming events that a topic may accept before the hub checks again whether to throttle it. This applies
+while the hub's outgoing bandwidth is not the bottleneck.
+
+After that many bytes, a slow subscriber is already catching up from the topic's ring buffer.
+"""
 STREAM_POLL_INTERVAL: Final = 0.004
 """Seconds between attempts to release a topic's throttled events while they wait for bandwidth on the subscribers'
 streams."""
@@ -54,11 +57,11 @@ MAX_JOIN_WAIT: Final = 20.0
 """The most seconds in total for which the hub holds a burst of events so that subscribers can join the topic's gossip
 swarm."""
 MIN_BURST_TO_MOVE: Final = 0.25
-"""Seconds that a burst of events would need by stream, above which the hub sends it through the topic's already formed
-gossip swarm."""
+"""The size from which a burst of events is sent by gossip, if the topic's swarm has already formed. It is measured in
+the seconds that delivery by stream would take."""
 MIN_BURST_TO_FORM: Final = 1.0
-"""Seconds that a burst of events would need by stream, above which the hub holds it until a new gossip swarm has
-formed."""
+"""The size from which a burst of events is held until a new gossip swarm has formed to carry it. It is measured in the
+seconds that delivery by stream would take."""
 BURST_DETECTION_TIME: Final = 0.3
 """Seconds for which the hub holds all but the first events after an idle period, to see whether they start a burst that
 the topic's standby gossip swarm should carry."""
@@ -84,9 +87,9 @@ class _Backlog:
 
 
 class IngressThrottle(Component, IngressHandler):
-    """Holds a topic's incoming events while the hub's outgoing bandwidth or the topic's gossip swarm cannot take them.
+    """Delays a topic's incoming events while the hub's outgoing bandwidth or the topic's gossip swarm is saturated.
 
-    It is given an event only when the topic has used up its `TopicState.credit`.
+    Events bypass it until the topic has used up its allowance of unchecked bytes (`TopicState.credit`).
     """
 
     def __init__(

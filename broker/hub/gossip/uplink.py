@@ -94,8 +94,8 @@ class HubUplink:
     def may_try_gossip(self, state: TopicState, now: float, *, measured: bool = False) -> bool:
         """Return whether the hub may automatically move a topic from stream delivery to gossip.
 
-        During the backoff after a failed move it may only if the streams were just ``measured`` to be less than half as
-        fast as gossip was.
+        It may not if gossip has recently failed to help this topic. The exception is when the streams were just
+        ``measured`` to be less than half as fast as gossip was then.
         """
         rate = self.failures.rate(state.topic, now)
         return rate is None or (measured and 2 * self.bandwidth(now) < rate * len(state.fan_out_set))

@@ -47,8 +47,8 @@ subscribers."""
 
 @dataclass(frozen=True)
 class _Query:
-    """The input of the operation ``hub.receipts``, which asks which subscribers have received an event, apart from the
-    paging fields."""
+    """The arguments of ``hub.receipts``, the operation that lists which subscribers have received an event. The paging
+    arguments are not included."""
 
     topic: str
     epoch: Name
@@ -60,10 +60,10 @@ class _Query:
 
 
 class ReceiptService(Component):
-    """Answers ``hub.receipts``, which tells a publisher which subscribers have received an event, from the subscribers'
-    reported positions and ended subscriptions.
+    """Serves the operation ``hub.receipts``, which tells a publisher which subscribers have received an event.
 
-    It must precede the topics in the router's list of components, to see the patterns of a connection that has closed.
+    It answers from subscribers' reports of how far they have received, and from its record of ended subscriptions. It
+    must precede the topics in the router's list of components, to see the patterns of a connection that has closed.
     """
 
     def __init__(

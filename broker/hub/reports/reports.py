@@ -53,8 +53,11 @@ class _Claim:
     """The reported latency samples in seconds, corrected for clock offsets."""
     expires_at: float
     checked_events: int = 0
-    """The hub's own count of events under this topic's metric label when it last tried to add the subscriber's reported
-    counts to the metrics."""
+    """The hub's own event count for the topic's metric label at the last attempt to add a subscriber's reported counts
+    to the metrics.
+
+    Reported counts are capped at the hub's own, so the attempt is repeated only once that count has changed.
+    """
 
 
 class ReportHandler(Component):

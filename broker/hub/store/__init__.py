@@ -42,8 +42,11 @@ __all__ = [
 ]
 
 INCARNATION_RECORD: Final = ("marks", "life")
-"""Kind and key of the stored record that holds the id of the hub's unbroken history (incarnation id) and the state of
-its resume counter (watermark)."""
+"""The (kind, key) of the stored record that lets subscribers resume after a hub restart.
+
+It holds the id of the hub's unbroken history (incarnation id), and the state of the hub-wide counter from which
+subscribers resume (watermark).
+"""
 
 
 class StoreLost(StoreError):
@@ -55,14 +58,14 @@ class StoreLost(StoreError):
 
 
 class StoredRun(NamedTuple):
-    """A run: consecutive events of one publisher on one topic, which are stored as one row.
+    """Consecutive events of one publisher on one topic (a *run*), which are stored as one row.
 
     Attributes:
-        start: Topic index of the first event.
+        start: Position of the first event in the topic's log (its topic index).
         first: The publisher's sequence number of the first event.
         events: Number of events.
         size: Total size of the frames in bytes.
-        watermark: The hub's newest watermark when the last event arrived.
+        watermark: Value of the hub-wide counter from which subscribers resume, when the last event arrived.
         at: Arrival time, in seconds since 1970.
         expires: Expiry time, in seconds since 1970; 0 for never.
         frames: The events as wire frames. Empty if they are damaged or were not requested.
@@ -104,14 +107,14 @@ class StoredRun(NamedTuple):
 
 
 class TopicRow(NamedTuple):
-    """The stored metadata of one topic.
+    """The stored metadata of one topic. A *topic index* is an event's position in the topic's log, from 0.
 
     Attributes:
         first: Topic index of the oldest retained event.
         next: Topic index that the next event will get.
         size: Bytes of the stored events.
         removal_reason: Why retention last removed events.
-        forgot: Newest topic index that belongs to a forgotten sequence; -1 if there is none.
+        forgot: Topic index of the newest event whose publisher and epoch the hub no longer tracks; -1 if none.
         expires: When the newest event expires, in seconds since 1970; 0 for never.
     """
 
@@ -124,9 +127,14 @@ class TopicRow(NamedTuple):
 
 
 class SequenceRow(NamedTuple):
-    """The stored range of sequence numbers, ``first`` to ``newest``, of one publisher and epoch on one topic.
+    """The stored range of sequence numbers of one publisher and epoch on one topic.
 
-    Retention has deleted the events up to ``removed``. ``newest_index`` and ``watermark`` belong to the newest event.
+    Attributes:
+        first: The first sequence number.
+        newest: The newest sequence number.
+        removed: The sequence number up to which retention has deleted the events.
+        newest_index: Position of the newest event in the topic's log.
+        watermark: Value of the hub-wide counter from which subscribers resume, when the newest event arrived.
     """
 
     first: int

@@ -56,8 +56,12 @@ class EarlyEvents:
 
 
 def append_early_events(opened: OpenedStore, store: TopicStore, watermark: int) -> None:
-    """At startup, append to their topics' logs the stored events that were still waiting for missing earlier ones,
-    which now count as lost. The appended events are stamped with ``watermark``."""
+    """At startup, append to each topic's log the events that the previous run received out of order and stored
+    separately.
+
+    The missing earlier events for which they were waiting now count as lost. The appended events are stamped with
+    ``watermark``, a value of the hub-wide counter from which subscribers resume.
+    """
     engine, _, state = opened
     batch, now = WriteBatch(), store.now()
     for name, (topic, publisher, epoch, seq, text, at) in sorted(

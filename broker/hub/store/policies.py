@@ -40,7 +40,8 @@ class StoreLimits(NamedTuple):
 
 
 class Policies:
-    """Decides how long each topic is retained. ``persistent``: the store outlives the process."""
+    """Decides which retention policy applies to each topic. ``persistent`` says whether the store outlives
+    the process."""
 
     def __init__(self, config: HubConfig, state: StoreState, *, persistent: bool) -> None:
         self._default = RetentionPolicy() if persistent else RetentionPolicy(bytes=config.topics.ring_bytes)

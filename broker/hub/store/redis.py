@@ -50,13 +50,19 @@ FORMAT: Final = 1
 HUBS_KEY: Final = "broker:hubs"
 """Redis key of the set of NodeIds of all hubs that have written to this Redis."""
 LEASE_KEY, COORDINATOR_KEY = "broker:names:lease", "broker:names:dealer"
-"""Redis keys of the lease that makes a hub the consumer group coordinator, and of the NodeId of the hub whose stored
-consumer groups are current."""
+"""The Redis keys for choosing the one hub of a cluster that runs all consumer groups (the coordinator).
+
+``LEASE_KEY`` is the expiring lock that the coordinator holds. ``COORDINATOR_KEY`` holds the NodeId of the hub whose
+stored consumer groups are current.
+"""
 GROUP_RECORDS: Final = "name"
 """Kind of the stored records that hold consumer groups."""
 TERM_RECORD: Final = ("term", "")
-"""Kind and key of the stored record that holds the token of the Redis lease which makes this hub the consumer group
-coordinator. A transaction with a new token contains all group records."""
+"""The (kind, key) of the stored record that holds this hub's token for the Redis lease (an expiring lock) on running
+the cluster's consumer groups.
+
+A transaction with a new token contains all consumer group records.
+"""
 REPLICATION_TIMEOUT: Final = 5.0
 """Seconds that a commit waits for the Redis replicas to confirm it."""
 MAX_DELETED_TOPICS: Final = 10_000
@@ -301,8 +307,11 @@ class RedisStore:
         return state
 
     async def _record_rollback(self) -> None:
-        """Record that Redis has lost confirmed commits, and continue as after a restore from a backup. Watermarks and
-        group positions that were issued since then will be issued again."""
+        """Record that Redis has lost confirmed commits, and continue as after a restore from a backup.
+
+        The counters from which subscribers and consumer groups resume have gone back too, so values issued since the
+        lost commits will be issued again.
+        """
         log.error(
             "%s has lost confirmed writes: consumer groups and earlier history report `unknown`", self._server.name
         )

@@ -39,8 +39,8 @@ REPORT_INTERVAL: Final = 60.0
 MAX_REPORTED: Final = 5
 """Maximum number of topics or consumer groups that one log line about deleted events lists."""
 MANY_EVENTS, LARGE_SHARE = 1_000, 0.1
-"""The number of events, or share of all stored events, from which the hub warns that it deleted them at its start
-because they were too old."""
+"""The thresholds for warning that the hub deleted unusually many old events at startup: a number of events, and a
+share of all stored events."""
 
 
 class _Store(Protocol):

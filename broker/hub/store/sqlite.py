@@ -61,11 +61,14 @@ default for ``secure_delete`` makes deleting ten times slower."""
 ROWS_PER_STATEMENT: Final = 64
 """Maximum number of rows that one SQL statement writes."""
 FEW_RUNS, MAX_RUNS = 8, 512
-"""Numbers of event rows whose headers one SQLite read fetches: in its first query, and in a second if those rows were
-too small to reach the read's byte limit."""
+"""The row limits of the two SQL queries with which a read fetches the headers of stored events.
+
+The first query takes ``FEW_RUNS`` rows. If their events do not reach the read's byte limit, a second takes
+``MAX_RUNS``.
+"""
 SPARE_PAGES: Final = 4_096
-"""Number of free pages that stay in the database file, and the most that are returned to the file system at a time: 16
-MiB."""
+"""Number of free pages (16 MiB) that the SQLite file keeps when it shrinks. It is also the most that are returned to
+the file system at a time."""
 LARGE_WAL: Final = 8 << 20
 """Size in bytes of SQLite's write-ahead log beyond which another program's read may be preventing checkpoints. SQLite
 starts those at half this size."""
@@ -101,8 +104,11 @@ class SqliteStore:
         self._inodes: tuple[int | None, int | None] = None, None
         """The inodes of the open database and its write-ahead log."""
         self._refusing = False
-        """Whether the last check of the database files (`_check_files`) failed, so that the next write must repeat it
-        before committing."""
+        """Whether writes are being refused because the last check of the database files failed, for example because
+        they were removed.
+
+        The next write must repeat that check (`_check_files`) before committing.
+        """
         self._undeletable: dict[str, int] = {}
         """By topic, the log position up to which deleted events remain in the SQLite file, because a damaged page
         prevents their removal."""

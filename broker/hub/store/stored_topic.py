@@ -70,7 +70,9 @@ class StoredTopic:
 
     def collect_runs(self, at: float, watermark: int) -> None:
         """Group the topic's new events into database rows for the next commit, stamped with the arrival time ``at``.
-        ``watermark`` is the hub's newest."""
+
+        ``watermark`` is the current value of the hub-wide counter from which subscribers resume.
+        """
         ring = self.ring
         taken = self._runs[-1].end if self._runs else ring.stored
         for index, sequence, first, all_frames in ring.runs(taken, MAX_RUN_EVENTS, MAX_RUN_BYTES):

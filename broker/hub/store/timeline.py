@@ -33,9 +33,12 @@ MAX_DATES: Final = 8
 """Maximum number of clock jumps that are recorded for one process."""
 
 Process = tuple[int, Sequence[tuple[float, float]]]
-"""The jumps of the system clock during one hub process, as stored to correct its events' timestamps. It holds the
-watermark after which the process's events begin, and the dates that the clock showed before its first jump and after
-each, with their distance from the jump-free clock (`Timeline`). Processes without a jump share one row, without dates.
+"""The stored record of the system clock's jumps during one run of the hub, used to correct the timestamps of that run's
+events.
+
+The first item identifies those events: they come after this value of the hub-wide resume counter (watermark). The
+second lists the dates that the clock showed before its first jump and after each jump. Each date is paired with its
+distance in seconds from the jump-free clock (`Timeline`). Runs without a jump share one record, without dates.
 """
 
 
@@ -48,23 +51,30 @@ class Corrections:
         self._seconds = [0.0, *(_correction(dates, today) for _, dates in processes)]
 
     def seconds(self, watermark: float) -> float:
-        """Return the seconds to add to stored events' timestamps to correct for clock jumps. ``watermark`` identifies
-        the hub process that stored them."""
+        """Return the seconds to add to a stored event's timestamps to correct for jumps of the system clock.
+
+        ``watermark`` is the value of the hub-wide resume counter that was stored with the event. It shows which run of
+        the hub wrote the event.
+        """
         return self._seconds[bisect_left(self._starts, watermark)]
 
 
 def _correction(dates: Sequence[tuple[float, float]], today: float) -> float:
-    """Return the seconds to add to the timestamps of a hub process whose system clock jumped. Of the clock settings
-    that were not ahead of ``today``, choose the one that makes its events youngest."""
+    """Return the seconds to add to the timestamps from a run of the hub during which the system clock jumped.
+
+    ``dates`` has each date that the clock showed, with its offset from the run's timestamps. Dates ahead of ``today``
+    are passed over. Of the remaining offsets the largest is chosen, which makes the events youngest.
+    """
     earliest = min((jump for _, jump in dates), default=0.0)
     return max((jump for date, jump in dates if date <= today + MAX_STEP), default=earliest)
 
 
 class Timeline:
-    """A clock for stored events that ignores jumps of the system clock. Calling it returns seconds since 1970.
+    """A clock for the age of stored events, which ignores jumps of the system clock. Calling it returns seconds since
+    1970.
 
-    ``save`` stores the record `JUMPS_RECORD`. ``on_trusted`` is called when the timestamps of earlier processes have
-    moved.
+    ``save`` is called to store the list of jumps. ``on_trusted`` is called once a jumped date has lasted long enough to
+    be assumed correct, which can shift the timestamps from earlier runs of the hub.
     """
 
     def __init__(
@@ -97,8 +107,11 @@ class Timeline:
         return bool(self._earlier)
 
     def begin(self) -> None:
-        """Store where this hub process's events begin, if earlier processes saw clock jumps, so that their corrections
-        are not applied to its timestamps."""
+        """Record in the store that a new run of the hub begins, so that corrections for earlier runs' clock jumps are
+        not applied to its events.
+
+        This does nothing if no jump has been recorded.
+        """
         if self._recorded:
             self._record()
 
@@ -130,8 +143,11 @@ class Timeline:
         self._save([*self._earlier, (self._start, self._dates)] if needs_row else self._earlier or None)
 
     def from_date(self, date: float) -> float:
-        """Convert a past system time to the jump-free clock by which stored events age. After a jump either clock may
-        be right: take the younger result."""
+        """Convert a past system time to the time scale of stored events, which ignores jumps of the system clock.
+
+        After a jump, ``date`` may have been read before or after it. Of the two possible results, the later one that is
+        not in the future is preferred.
+        """
         candidates, latest = (date, date - self.jump), self() + MAX_STEP
         return max((one for one in candidates if one <= latest), default=min(candidates))
 

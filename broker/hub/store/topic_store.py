@@ -59,7 +59,7 @@ MAX_CONCURRENT_READS: Final = 4
 """Maximum number of reads submitted to the engine at a time, and so the most that a commit has to wait behind."""
 COMMIT_BUCKETS: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.1, 0.25, 1.0, 2.5, 10.0)
 LOSS_RECORD: Final = ("loss", "")
-"""Kind and key of the stored record that holds `TopicStore.last_loss`."""
+"""The (kind, key) of the stored record that holds the time at which the store was last found to have lost events."""
 
 
 class OpenedStore(NamedTuple):
@@ -187,7 +187,8 @@ class TopicStore:
     def policy_for(self, topic: str, *, required: bool = False) -> RetentionPolicy | None:
         """Return a topic's retention policy, or None if the topic is not stored.
 
-        A store that is not persistent holds only the topics that have a rule or are required.
+        An in-memory store holds a topic only if it has a retention rule, if ``required`` is true, or if it matches a
+        pattern that was passed to `require`.
         """
         needed = self.persistent or required or self._policies.has_rule(topic) or self.is_required(topic)
         return self._policies.policy_for(topic) if needed else None
@@ -245,10 +246,12 @@ class TopicStore:
         self._listeners.append(listener)
 
     def on_appended(self, topic: StoredTopic, *, fanned_out: bool = True) -> None:
-        """Schedule a commit of a topic's new events. ``fanned_out``: subscribers are being sent them.
+        """Schedule a commit of a topic's new events, either immediately or after a short delay that gathers more.
 
-        An idle store does not wait for more events, unless that lets a fan-out go first and no publisher seems to
-        wait. A store that got events during its last commit is under load, and gathers them."""
+        An idle store commits immediately. The exception is when the events are being sent to subscribers
+        (``fanned_out``) and no publisher seems to be waiting: the sending then goes first. A store that got events
+        during its last commit is under load, and gathers them.
+        """
         ring, idle_since = topic.ring, self._idle_since
         self._next.topics[topic] = None
         self._count_waiting(topic, ring.bytes_from(ring.stored))
@@ -401,11 +404,11 @@ class TopicStore:
     # Reading.
 
     def read(self, topic: str, index: int, then: Callable[[list[StoredRun]], object]) -> None:
-        """Read a batch of a topic's stored events from log position ``index`` on, or from its oldest if that is later,
-        and pass them to ``then``.
+        """Read a batch of a topic's stored events, and pass them to the callback ``then``.
 
-        Indexes that the runs skip are lost. If there is no run, so is everything from ``index`` on that was stored at
-        the time of the call.
+        Reading starts at position ``index`` in the topic's log, or at the oldest stored event if that is later. Events
+        that the result skips are lost. An empty result means that all events from ``index`` on that were stored at the
+        time of the call are lost.
         """
         one = self.topics.get(topic)
         begin, end = (index, index) if one is None else (max(index, one.first), one.stored)

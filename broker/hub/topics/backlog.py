@@ -39,12 +39,15 @@ class _Gap(NamedTuple):
 
 @dataclass(slots=True)
 class _SeekTarget:
-    """A subscriber's requested start on a topic, which must be looked up in the store to get a position in the topic's
-    log. The earliest of its candidates wins."""
+    """The point at which a subscriber asked to start on a topic, while its position in the stored log has yet to be
+    looked up.
+
+    If the fields give several starting points, the earliest is used.
+    """
 
     watermark: tuple[int, int] | None = None
-    """The resume position (watermark) after which a subscriber starts, with the lowest position in the topic's log that
-    it can correspond to."""
+    """The value of the hub-wide resume counter (watermark) after which a subscriber wants to start, paired with a lower
+    bound for the matching position in the topic's log."""
     first_seqs: dict[tuple[str, str], int] = field(default_factory=dict)
     """The sequence number at which a subscriber starts, by (publisher, epoch)."""
 
@@ -76,11 +79,11 @@ class Backlog(LaggingSubscribers):
     def rewind_into_store(
         self, state: TopicState, peer: int, since: RingSince, after: int | None, watermark: int | None
     ) -> None:
-        """Move a subscriber's read position (cursor) back into the stored log, if it asked to start before the events
-        in the topic's ring buffer.
+        """Make a subscriber read from the store first, if it asked for events that have already left the topic's
+        in-memory ring buffer.
 
-        The cursor was set in the ring by ``since``, or else at the topic index ``after``. With a ``watermark``,
-        ``after`` is only a lower bound.
+        The caller has set its read position in the ring from ``since``, or else to the log position ``after``. If it
+        resumes from a ``watermark`` (a value of the hub-wide resume counter), ``after`` is only a lower bound.
         """
         ring = state.ring
         if not ring.durable:

@@ -117,8 +117,11 @@ class FanOut:
         self._registry.account(state)
 
     def release_acks(self, state: TopicState) -> None:
-        """Send a topic's withheld acknowledgements if nothing blocks them any more, for example because a lagging
-        subscriber has read on or left."""
+        """Send a topic's publishers the acknowledgements that the hub held back to slow them down, if that is no longer
+        necessary.
+
+        That is the case, for example, when a slow subscriber has read on or left.
+        """
         if state.unacked:
             self.check_lagging(state)
             self._send_acks(state)
@@ -128,7 +131,12 @@ class FanOut:
         self._blocked.pop(state, None)
 
     def next_deadline(self, now: float, idle_deadline: Callable[[], float | None]) -> float | None:
-        """Return when `tick` is next due. If no acknowledgement is waiting, ``idle_deadline()`` counts too."""
+        """Return the next time at which delayed acknowledgements must be sent, or publishers must stop waiting for a
+        slow subscriber.
+
+        If no delayed acknowledgement is pending, the caller's own deadline ``idle_deadline()`` is returned if it is
+        earlier. None means that nothing is due.
+        """
         due = now + ACK_DELAY if self._acks_due else idle_deadline()
         for state in self._blocked:
             due = earliest(due, state.ring.next_deadline())

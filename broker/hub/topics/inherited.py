@@ -1,7 +1,7 @@
-"""Tracks the history that may be incomplete at this hub because it is incomplete at other hubs of the cluster.
+"""Tracks the topics whose past events may be missing at this hub because they are missing at other hubs of the cluster.
 
-It concerns only subscribers that ask for earlier events without a watermark of this hub. Hubs exchange it in
-cluster/history.py; what this hub itself has forgotten is in watermarks.py.
+This concerns only subscribers that ask for past events without a watermark (resume position) issued by this hub. Hubs
+exchange the information in cluster/history.py. What this hub itself has forgotten is tracked in watermarks.py.
 """
 
 from __future__ import annotations
@@ -20,14 +20,22 @@ __all__ = ["InheritedHistory", "UnknownHistory"]
 
 MAX_TOPICS: Final = 4_096
 MAX_RULE_SETS: Final = 16
-"""The most sets of retention rules in an `UnknownHistory`. Beyond this or `MAX_TOPICS`, all history counts
-as unknown."""
+"""The most configurations of retention rules that a hub lists to describe which topics' past events may be missing.
+
+With more, or with more than `MAX_TOPICS` listed topics, the past events of all topics count as possibly missing.
+"""
 
 
 @dataclass(frozen=True)
 class UnknownHistory:
-    """The topics whose earlier events may be missing: ``all``, those that a set of ``rules`` does not store, and the
-    listed ``topics``."""
+    """Describes the topics whose past events may be missing at a hub.
+
+    Attributes:
+        all: Whether every topic is affected.
+        rules: Configurations of retention rules, each saying by topic pattern whether events are stored. A topic is
+            affected if any of the configurations does not store it.
+        topics: Further affected topics, by name.
+    """
 
     all: bool = False
     rules: Annotated[list[dict[str, bool]], FailFast()] = field(default_factory=list)
@@ -52,19 +60,25 @@ class InheritedHistory:
         self.joining = False
         """Whether this hub has no history of its own, and has not learned yet which events the other hubs have."""
         self.copied_rules: Mapping[str, bool] | None = None
-        """This hub's retention rules if it shares a Redis store, from which it copies durable topics before it starts;
-        else None."""
+        """Which topics this hub copies from a Redis store shared with other hubs before it starts, given as its
+        retention rules (by topic pattern, whether it is stored). None if it shares no store."""
         self._topics = TopicTrie()
 
     def add(self, unknown: UnknownHistory) -> bool:
-        """Take over another hub's unknown history, whose topics are valid. Return whether any of it is new."""
+        """Merge in another hub's report of the topics whose past events may be missing, and return whether it adds
+        anything. The topic names must be valid."""
         before, self.unknown = self.unknown, self.unknown | unknown
         for topic in set(self.unknown.topics).difference(before.topics):
             self._topics.add(topic)
         return self.unknown != before
 
     def unknown_history_reason(self, patterns: Sequence[str]) -> Literal["inherited", "joining"] | None:
-        """Return why earlier events that match valid patterns may be missing, or None."""
+        """Return why past events on topics that match the patterns may be missing at this hub, or None if no reason is
+        known.
+
+        "inherited" means that another hub has reported them as possibly missing. "joining" means that this hub is new,
+        and has not learned yet which events the others have. The patterns must be valid.
+        """
         unknown, copied = self.unknown, self.copied_rules
         if not (unknown or self.joining):
             return None

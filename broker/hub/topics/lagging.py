@@ -94,13 +94,20 @@ class LaggingSubscribers:
         """Whether any encoded events are cached for resending to subscribers, so that `expire_caches` has
         work to do."""
         self.topics: dict[TopicState, None] = {}
-        """The topics that have lagging subscribers, or hold positions for disconnected ones, so that the time for which
-        those delay publishers must be checked."""
+        """The topics on which some subscriber is behind, including a disconnected one for which the hub keeps unread
+        events.
+
+        Such subscribers may delay publishers only for a limited time, so these topics must be checked.
+        """
         self.behind: dict[int, set[TopicState]] = {}
         """By connection, the topics on which it still has events to read."""
         self.progressed: dict[TopicState, None] = {}
-        """The topics on which a lagging subscriber has advanced or left since the last flush, so that withheld
-        acknowledgements may now be sent. `release_acks` checks each once."""
+        """The topics on which a slow subscriber has read on or left, so that publishers who were waiting for it may be
+        able to continue.
+
+        `release_acks` checks each once, and sends the acknowledgements that the hub held back to slow those publishers
+        down.
+        """
 
     # Live events, and the control messages that are ordered with them.
 
@@ -133,7 +140,8 @@ class LaggingSubscribers:
         """Tell all subscribers of a topic (live, lagging and gossip) the first and newest sequence number of the
         publishers in ``rows``.
 
-        ``pending`` is the number of events in the ring that the fan-out set will get after the announcement.
+        ``pending`` is the number of events that are already in the topic's ring buffer, but that live subscribers will
+        be sent only after this announcement.
         """
         sent = state.without_unsent(rows)  # see `rows_for`
         if sent != rows:  # send the full ranges first: events that a later range adds would count as repaired
@@ -347,8 +355,9 @@ class LaggingSubscribers:
     ) -> None:
         """Tell subscribers the first and newest sequence number of each publisher in ``rows``.
 
-        The message goes ahead of what they have yet to read from the ring, but after what they have been sent, which
-        may predate such a beginning. ``with_baseline`` means that they may not know these sequences yet.
+        The message is queued ahead of the events that they have yet to read from the topic's ring buffer. It follows
+        the events already sent to them, which may be older than the announced first number. ``with_baseline`` means
+        that the subscribers may not know these publishers and epochs yet.
         """
         if not rows:
             return
@@ -360,9 +369,11 @@ class LaggingSubscribers:
             self.send_in_order(peer, frames if peer in self.last_watermarks else heads)
 
     def rows_for(self, state: TopicState, peer: int, rows: Sequence[SequenceStart]) -> Sequence[SequenceStart]:
-        """Adapt publishers' ranges of sequence numbers for announcing to one subscriber. A subscriber without
-        ``topic.pending`` would give up on an event that is slow to reach the hub, so it is not told of events that have
-        never left their publisher."""
+        """Return the publishers' ranges of sequence numbers in ``rows`` as they should be announced to one subscriber.
+
+        A subscriber that does not understand ``topic.pending`` (the reply "still on its way") would give up on an event
+        that is slow to reach the hub. Its ranges therefore omit the events that have never left their publisher.
+        """
         return rows if peer in self.supports_pending else state.without_unsent(rows)
 
     def _lost_frames(self, state: TopicState, peer: int, ranges: Sequence[tuple[str, str, int, int]]) -> list[bytes]:
@@ -485,9 +496,11 @@ class LaggingSubscribers:
         self.has_caches = bool(self._packed or self._repair_cache)
 
     def release_acks(self) -> None:
-        """Send publishers the withheld acknowledgements that lagging subscribers no longer block.
+        """Let publishers continue where slow subscribers have read on or left, by sending the acknowledgements that the
+        hub held back as backpressure.
 
-        The check visits every lagging subscriber of a topic, so it runs once per batch rather than after each read.
+        The check visits every lagging subscriber of a topic, so it runs once per batch of input rather than after each
+        read.
         """
         progressed, self.progressed = self.progressed, {}
         for state in progressed:

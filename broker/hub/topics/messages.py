@@ -129,10 +129,11 @@ class TopicMessages(Component):
             self._sessions.send_error(session.peer, error.code, str(error), topic)
 
     def _admit_to_store(self, session: Session, topic: str, meta: dict[str, Any] | None) -> bool:
-        """Return whether to accept an event that has a ttl, or that arrives while the store's write backlog is full.
+        """Return whether a published event can be accepted, given how far the store is behind with its writes.
 
-        A ttl makes its topic stored if the rules allow that. A full backlog closes the connection that publishes to a
-        stored topic.
+        If the topic is stored and the store's write backlog is full, close the publisher's connection and return False.
+        An event with a ttl first makes its topic stored, if the retention rules allow that. This is called only for
+        such events, or while the backlog is full.
         """
         state, expires = self.topics.get_or_open(topic), ttl_of(meta or {}) is not None
         if self.topics.ensure_stored(state, required=expires):

@@ -26,7 +26,8 @@ __all__ = ["LOG_INTERVAL", "REASONS", "MissingTopics", "Reason"]
 log = logging.getLogger("broker.hub")
 
 Reason = Literal["no_gossip", "no_swarm", "not_copied"]
-"""The code for why another hub's events are missing, sent to subscribers as the ``gap`` of ``topic.begin``."""
+"""The code for why events published at another hub do not reach this one. Subscribers receive it in the ``gap`` field
+of the ``topic.begin`` message."""
 
 REASONS: Final[dict[Reason, str]] = {
     "no_gossip": "one of the two hubs has gossip.enabled = false, or their gossip.message_bytes differ",
@@ -62,7 +63,8 @@ class MissingTopics:
         """By (reason, topic), the other hubs whose events on that topic do not reach this hub."""
         self._indexes = {reason: TopicTrie() for reason in REASONS}
         self._hubs: dict[str, Reason] = {}
-        """The other hubs whose events may not reach this hub on any topic, each with the reason."""
+        """The other hubs from which this hub may be missing events on all topics rather than on particular ones, each
+        with the cause."""
         self._log_after = clock.monotonic()
 
     def reason(self, patterns: Sequence[str]) -> Reason | None:
@@ -71,14 +73,21 @@ class MissingTopics:
         return next((reason for reason in REASONS if self.lacks(patterns, reason)), None)
 
     def lacks(self, patterns: Sequence[str], reason: Reason) -> bool:
-        """Return whether, for the given reason, other hubs' events on topics that match the patterns may not reach this
-        hub. The patterns must be valid."""
+        """Return whether this hub may be missing events from other hubs on a topic that matches the patterns.
+
+        Only problems with the cause ``reason`` count. The patterns must be valid.
+        """
         if self.has_hub(reason) and any(self._affects(reason, pattern) for pattern in patterns):
             return True
         return bool(self._topics) and any(map(self._indexes[reason].topics_matching, patterns))
 
     def has_hub(self, reason: Reason) -> bool:
-        """Return whether, for the given reason, some other hub's events may not reach this hub on any topic."""
+        """Return whether this hub is cut off from the events of an entire other hub of the cluster, rather than of
+        particular topics.
+
+        Only problems with the cause ``reason`` count. For example, "no_gossip" asks whether there is a hub with which
+        this one cannot gossip.
+        """
         return reason in self._hubs.values()
 
     def add(self, hub: str, topics: Sequence[str], reason: Reason) -> None:
@@ -115,7 +124,7 @@ class MissingTopics:
                     index.remove(topic)
 
     def add_hub(self, hub: str, reason: Reason) -> None:
-        """Record that another hub's events may not reach this hub on any topic, and notify the subscribers."""
+        """Record that this hub may be missing another hub's events on all topics, and warn the subscribers."""
         if self._hubs.get(hub) in (reason, "not_copied"):
             return
         self._hubs[hub] = reason
@@ -135,8 +144,12 @@ class MissingTopics:
             self._hubs.pop(hub, None)
 
     def _affects(self, reason: Reason, pattern: str | None) -> bool:
-        """Return whether subscribers of a pattern miss events when another hub's events do not arrive for ``reason``.
-        They do not if a shared Redis carries those topics. None stands for any stored topic."""
+        """Return whether being cut off from another hub, with the cause ``reason``, makes subscribers of a pattern miss
+        events.
+
+        It does not if the pattern's topics still arrive through a shared Redis. A ``pattern`` of None stands for any
+        stored topic.
+        """
         if pattern is not None and pattern.startswith(HUB_TOPIC_PREFIXES):
             return False
         copied = self._cluster.shares_store and reason != "not_copied"

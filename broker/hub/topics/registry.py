@@ -92,8 +92,12 @@ class TopicRegistry:
             self._buffered.move_to_end(state)
 
     def add_watermark(self, number: int) -> None:
-        """Record the hub's new resume position (watermark) in the ring buffer of each topic that has had events since
-        the previous one."""
+        """Mark the current end of each recently active topic's ring buffer with ``number``, so that subscribers can
+        resume from there.
+
+        ``number`` is the new value of the hub-wide resume counter (watermark). Only topics that have had events since
+        its previous value are marked.
+        """
         for state in self.changed:
             state.ring.add_watermark(number)
         self.changed.clear()
@@ -119,8 +123,8 @@ class TopicRegistry:
     def evict_events(self) -> list[TopicState]:
         """Evict events from the least recently active topics until all ring buffers together fit in ``max_bytes``.
 
-        Returns the topics that were visited; the caller must have each accounted again. Topics that have no events in
-        memory, or that need not give up any, are not visited.
+        Return the topics from which eviction was attempted. The caller must pass each to `account`, which updates the
+        memory total. Topics that have no events in memory, or that need not give up any, are not visited.
         """
         self._record_limit("log_bytes")
         excess, visited = self.bytes - self.max_bytes, []

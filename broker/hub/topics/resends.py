@@ -36,10 +36,12 @@ class Resends:
     def record(
         self, state: TopicState, peer: int, publisher: str, head: ProgressMessage, acked: int, *, only_source: bool
     ) -> None:
-        """Record which events a reconnected publisher will resend, from its announcement ``head`` and the hub's
-        acknowledgement up to ``acked``.
+        """Record which events a reconnected publisher is about to resend.
 
-        ``only_source`` means that no other hub or store has the events that this hub lacks.
+        Args:
+            head: The publisher's announcement of the sequence numbers that it has.
+            acked: The sequence number up to which the hub has acknowledged its events.
+            only_source: Whether no other hub or store has the events that this hub lacks.
         """
         key = publisher, head.epoch
         state.resends.pop(key, None)

@@ -31,8 +31,8 @@ class _Reservation(NamedTuple):
     monotonic time ``until``."""
 
     node_id: str
-    """The NodeId of the disconnected subscriber whose position is held; empty if a restarted hub holds it on behalf of
-    all subscribers."""
+    """The NodeId of the disconnected subscriber whose unread events the hub keeps; empty if a restarted hub keeps
+    events for all subscribers."""
     until: float
     topics: dict[str, float]
     """By topic, the seconds for which the disconnected subscriber may still delay publishers."""
@@ -77,8 +77,12 @@ class Reservations(Component):
             self._add(_Reservation("", self._expected_until, {state.topic: self._expected_until - now}), now)
 
     def reserve(self, peer: int, node_id: str) -> None:
-        """Hold the position of a subscriber whose connection broke in each of its topics, for the time that it may
-        still delay publishers there. Disconnecting does not renew that time."""
+        """Keep a disconnected subscriber's unread events from being overwritten for a while, so that it can reconnect
+        without losing any.
+
+        Publishers wait for it as for a slow subscriber. In each topic that lasts for the rest of the time for which it
+        may delay them. Disconnecting does not renew that time.
+        """
         topics: dict[str, float] = {}
         for state in self._registry.by_name.values() if self._subscriptions.patterns(peer) else ():
             options = self._subscriptions.match(state.topic).get(peer)
@@ -119,8 +123,11 @@ class Reservations(Component):
             self._release(id)
 
     def tick(self, now: float) -> None:
-        """Release the expired positions held for disconnected subscribers, and have the topics flushed, because other
-        subscribers may now be the ones that delay publishers."""
+        """Stop keeping unread events for the disconnected subscribers that have not reconnected in time.
+
+        Also schedule the topics' next round of sending. Publishers that waited for those subscribers may now have to
+        wait for other slow ones instead.
+        """
         self._scheduler.schedule_flush(self._topics)
         for id in [id for id, reservation in self._reservations.items() if reservation.until <= now]:
             self._release(id)

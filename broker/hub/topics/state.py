@@ -58,8 +58,11 @@ class Resend:
     gossiped: int
     """The newest sequence number that the publisher has sent by gossip."""
     only_source: bool
-    """Whether no other hub or store can have the publisher's events before ``first``, so that those which the hub lacks
-    are lost."""
+    """Whether the reconnected publisher is the only possible source of the events that the hub lacks: no other hub or
+    store can have them.
+
+    If so, those that are older than what it can resend are lost.
+    """
     received: int
     """The newest sequence number that the hub had from the resending publisher when ``deadline`` was set, used to
     detect progress."""
@@ -159,8 +162,8 @@ class TopicState:
         self.accounted_bytes = 0
         """The size in bytes of the topic's ring buffer, as last added to the hub's memory total."""
         self.accounted_forgotten = 0
-        """The number of publishers that the topic had stopped tracking at the last memory accounting, so that an
-        increase can be counted in the metrics."""
+        """How many publishers the topic had stopped tracking when the hub last updated its memory totals. The metrics
+        count only the increase since then."""
         self.published = self.published_bytes = 0
         self.gossip_bytes = 0
         """Bytes that subscribers report as received by gossip alone."""
@@ -177,8 +180,12 @@ class TopicState:
         """By (publisher, epoch), the connection that last published those events, and so gets their
         acknowledgements."""
         self.announced: dict[tuple[str, str], tuple[int, int, int]] = {}
-        """By (publisher, epoch), the sequence numbers (assumed, acked, newest) of reconnected publishers that have not
-        resent all their events yet. Existing subscribers are assumed to have the events up to ``assumed``."""
+        """The sequence numbers of each reconnected publisher that has announced events which the hub has not all
+        received yet, by (publisher, epoch).
+
+        Each value is (assumed, acked, newest). Existing subscribers are assumed to have the events up to ``assumed``.
+        Some hub has acknowledged those up to ``acked``. The publisher has published up to ``newest``.
+        """
         self.resends: dict[tuple[str, str], Resend] = {}
         """By (publisher, epoch), the range of events that a reconnected publisher is resending to the hub. An entry is
         valid only while its key is in ``announced``."""
@@ -199,7 +206,8 @@ class TopicState:
         """The subscribers that lag only because the hub paused their stream in favour of the topic's gossip swarm. What
         they read is not counted as repaired."""
         self.acks_withheld = False
-        """Whether acknowledgements are withheld because the topic's gossip queue is full."""
+        """Whether the hub has stopped acknowledging the topic's events, to slow its publishers down while the queue
+        into its gossip swarm is full."""
 
     def remember_publisher(self, key: tuple[str, str], peer: int) -> None:
         """Record the connection to which acknowledgements for the (publisher, epoch) ``key`` are sent. The table is
@@ -210,10 +218,10 @@ class TopicState:
         self.publishers[key] = peer
 
     def expected_ranges(self) -> list[SequenceStart]:
-        """Return the ranges of sequence numbers that reconnected publishers have announced and not fully resent, and
-        forget the completed ones.
+        """Return the ranges of sequence numbers that reconnected publishers have announced but not fully resent yet.
 
-        A subscriber that does not know such a sequence begins after the events that it is assumed to have.
+        Ranges that have arrived completely are forgotten. Each range starts after the events that existing subscribers
+        are assumed to have, which is where a subscriber that does not know the publisher begins.
         """
         newest = self.ring.newest
         for key in [key for key, (*_, seq) in self.announced.items() if newest(*key) >= seq]:
@@ -223,11 +231,16 @@ class TopicState:
     def beginnings(
         self, since: RingSince, after: int | None = None, *, changed_only: bool = False
     ) -> list[SequenceStart]:
-        """Return, for each publisher and epoch on the topic, the sequence number at which a subscriber starting at
-        ``since`` begins, and the newest one.
+        """Return the range of sequence numbers that a subscriber should expect from each publisher and epoch on the
+        topic.
 
-        If ``after`` is given, the subscriber has all events before that topic index, except in sequences that ``since``
-        lists. ``changed_only`` omits the sequences that have had no event since then.
+        Each range runs from the subscriber's first event to the newest one.
+
+        Args:
+            since: Where the subscriber asked to start.
+            after: A position in the topic's log before which the subscriber has all events. It does not apply to the
+                publishers and epochs that ``since`` lists.
+            changed_only: Omit the publishers and epochs that have had no event since ``after``.
         """
         ring, rows = self.ring, dict[tuple[str, str], SequenceStart]()
         heads = self.ingress.heads_beyond_ring()

@@ -352,8 +352,8 @@ class Topics(Component, StoreListener):
     def ensure_stored(self, state: TopicState, row: TopicRow | None = None, *, required: bool = False) -> bool:
         """Start storing a topic if the retention rules call for it, and return whether it is stored.
 
-        ``required`` stores it even on the memory engine, unless a rule excludes it. ``row`` is the stored row from
-        which its ring was restored.
+        An in-memory store normally skips topics without a rule; ``required`` overrides that, unless a rule excludes the
+        topic. ``row`` is the topic's stored metadata, if the topic was restored from the store.
         """
         if state.stored is None and (policy := self.store.policy_for(state.topic, required=required)):
             state.stored = self.store.add(state.topic, state.ring, policy, row)
@@ -567,13 +567,16 @@ class Topics(Component, StoreListener):
         state.counters = self._metrics.topic(state.topic, state.ingress.name)
 
     def send_window_update(self, state: TopicState, publisher: str, epoch: str) -> None:
-        """Repeat a publisher's acknowledgement so that it learns its new send window, unless acknowledgements are
-        withheld."""
+        """Tell a publisher how many more events it may send (its send window), by repeating its latest acknowledgement.
+
+        Nothing is sent while the hub holds back acknowledgements because the topic's gossip queue is full.
+        """
         if not state.acks_withheld:
             self._fan_out.ack(state, publisher, epoch, state.ring.ackable(publisher, epoch))
 
     def release_acks(self, state: TopicState) -> None:
-        """Send publishers a topic's acknowledgements, which were withheld while its gossip queue was full."""
+        """Send a topic's publishers the acknowledgements that the hub held back to slow them down while its gossip
+        queue was full."""
         self._fan_out.release_acks(state)
 
     def unsubscribe(self, peer: int, patterns: Sequence[str]) -> list[str]:

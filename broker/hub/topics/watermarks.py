@@ -43,9 +43,12 @@ WATERMARK_INTERVAL: Final = 1.0
 """Seconds between the resume positions (watermarks) that the hub sends to subscribers. Up to this much of a stream is
 sent twice after a connection breaks."""
 INTERVALS_PER_SWARM_WATERMARK: Final = 10
-"""How many `WATERMARK_INTERVAL` periods pass between the resume positions (watermarks) sent to subscribers that receive
-a topic by gossip. These also need each publisher's newest sequence number, because the hub cannot see what they have
-received."""
+"""How many times less often gossip subscribers are sent a resume position (watermark) than stream subscribers, who get
+one every `WATERMARK_INTERVAL`.
+
+Gossip subscribers need each publisher's newest sequence number with it, because the hub cannot see what they have
+received.
+"""
 MAX_SWARM_ROWS: Final = 1_000
 """Maximum number of a topic's publishers whose newest sequence numbers are sent to gossip subscribers together with a
 resume position (watermark). If more have changed, those subscribers keep their old watermark."""
@@ -67,14 +70,14 @@ The oldest is dropped, since the spoke no longer waits for it."""
 
 
 class StartPosition(NamedTuple):
-    """The position at which a subscriber starts or resumes on one topic.
+    """Where in one topic's events a subscriber starts or resumes.
 
     Attributes:
-        since: The position in the ring's own terms.
-        after: If given, a topic index before which the subscriber knows all events. It corresponds to ``watermark``, or
-            without one is the index of the topic's last event.
+        since: The requested start, in the form that the topic's ring buffer accepts.
+        after: If given, a position in the topic's log before which the subscriber knows all events. It corresponds to
+            ``watermark``, or without one is the position of the topic's last event.
         push: Whether the hub sends the events from ``after`` on. Otherwise the subscriber requests them.
-        watermark: The watermark that the subscriber resumes from.
+        watermark: The value of the hub-wide resume counter that the subscriber resumes from, if any.
     """
 
     since: RingSince
@@ -111,29 +114,38 @@ class Watermarks:
         self.incarnation, self._number, self._forgotten_through = rng.randbytes(8).hex(), 1, -1
         self._store = store
         self._rule_sets: list[tuple[dict[str, bool], int]] = []
-        """The hub's past and current configurations of retention rules, the current one last. Each has the watermark up
-        to which the topics that it did not store are forgotten."""
+        """The configurations of retention rules that the hub has run with, the current one last. They show which topics
+        were not stored, and so lost their events in a restart.
+
+        Each is paired with the value of the hub-wide resume counter (watermark) up to which those topics' events are
+        forgotten.
+        """
         self._evicted: dict[str, int] = {}
-        """For each evicted topic, the last resume position (watermark) before its newest event. A subscriber that
-        resumes from there or earlier may have missed events."""
+        """The topics that the hub has evicted, remembered to warn resuming subscribers that they may have missed events
+        there.
+
+        Each maps to the last value of the hub-wide resume counter (watermark) before the topic's newest event.
+        Subscribers that resume from that value or an earlier one are warned.
+        """
         self.inherited = InheritedHistory()
         self._evicting: dict[TopicState, list[SequenceStart]] = {}
         """The evicted topics whose deletion is not committed yet, each with its publishers' last sequence numbers. A
         crash would bring their events back, so a new subscriber is told that it begins after them."""
         self.awaiting_catch_up: dict[int, dict[str, None]] = {}
-        """By connection, the tags of the subscriber's requests that the hub answers with a resume position (watermark)
-        once it has caught up."""
+        """The connections that wait to be told when they have caught up on past events, each with the tags that
+        identify its requests."""
         self._sent_at = self._clock.monotonic()
         self._intervals = 0
         self._any_stale = False
         """Whether some subscriber has not yet been sent the hub's current resume position (watermark)."""
 
     def restart_without_store(self, last: tuple[str, int] | None) -> None:
-        """Initialise the hub's resume counter (watermark) after a restart without a persistent store, marking all
-        earlier events as forgotten.
+        """Initialise the hub-wide counter from which subscribers resume (watermark), after a restart without a
+        persistent store.
 
-        ``last`` is the previous run's incarnation id and final watermark, or None if it crashed. Watermark 1 means that
-        the hub has never received an event.
+        All earlier events are marked as forgotten. ``last`` is the id of the previous run's history (incarnation id)
+        with its final watermark, or None if that run crashed. Watermark 1 means that the hub has never received an
+        event.
         """
         if last is None:
             self._number = 2
@@ -166,9 +178,12 @@ class Watermarks:
         self._save()
 
     def _report_loss(self, saved_state: HubState, *, has_incarnation: bool, has_events: bool) -> None:
-        """Log and record a data loss if the store is not the one that the hub last ran with and may lack data, for
-        example a backup or an empty one. A hub's first store is no loss. The record is committed together with the new
-        incarnation id, so no restart can forget it."""
+        """Log and record a possible data loss if the hub starts with a different store than last time, such as a backup
+        or an empty one.
+
+        A hub's first store is no loss. The loss is committed together with the id of the hub's new history (incarnation
+        id), so no restart can forget it.
+        """
         has_groups = bool(self._store.records(GROUP_RECORDS))
         if not has_incarnation and (has_events or has_groups):
             cause = "was restored from a backup"
@@ -248,8 +263,11 @@ class Watermarks:
             self._lagging.send_now(peer, [encode("topic.begin", {"gap": "forgot"})])
 
     def _forget(self, name: str, watermark: int) -> None:
-        """Record that subscribers which resume from ``watermark`` or earlier may have missed events on a topic, which
-        the hub cannot list."""
+        """Record that the hub no longer knows the past events of the topic ``name``.
+
+        Subscribers that resume from ``watermark`` (a value of the hub-wide resume counter) or earlier will be warned
+        that they may have missed some.
+        """
         self._evicted[name] = max(self._evicted.pop(name, -1), watermark)
         changed = [name]
         if len(self._evicted) > MAX_EVICTED_TOPICS:
@@ -261,9 +279,12 @@ class Watermarks:
                 self._store.put(EVICTED_RECORDS, topic, self._evicted.get(topic))
 
     def watermark_of(self, since: Any) -> int | None:
-        """Extract this hub's resume position (watermark) from a subscriber's ``since``. Return 0 if it has no
-        watermarks and so asks for the whole history, and None if it has none from this hub's current unbroken history
-        (incarnation)."""
+        """Return the value of this hub's resume counter (watermark) that a subscriber sent in the ``since`` of its
+        subscribe request.
+
+        Return 0 if ``since`` has no watermarks at all, which asks for the whole history. Return None if none of them is
+        valid here, for example because the hub has lost its history since it issued one.
+        """
         if not isinstance(since, Mapping) or WATERMARKS_KEY not in since:
             return 0
         incarnation, number = since[WATERMARKS_KEY].get(self._node_id, ("", 0))
@@ -296,11 +317,15 @@ class Watermarks:
         patterns: Sequence[str],
         refused: bool,
     ) -> None:
-        """Queue the reply to a subscribe request (``topic.begin``), which tells the subscriber its first sequence
-        number for each publisher, and whether it may have missed events that the hub cannot list.
+        """Queue the reply to a subscribe request (``topic.begin``).
 
-        ``resubscribe`` means that it already knows the sequences that existed at its watermark. ``refused`` means that
-        some of its patterns were refused.
+        The reply gives the sequence number at which the subscriber starts for each publisher. It also says whether the
+        subscriber may have missed events that the hub no longer knows of.
+
+        Args:
+            resubscribe: Whether the subscriber already knows the publishers that existed at the point from which it
+                resumes.
+            refused: Whether some of its patterns were refused.
         """
         number, known = self.advance(), self.watermark_of(since)
         last_sent = self._lagging.last_watermarks.setdefault(peer, number)
@@ -330,8 +355,10 @@ class Watermarks:
     def _has_forgotten_since(
         self, peer: int, patterns: Sequence[str], states: Sequence[TopicState], watermark: int
     ) -> bool:
-        """Return whether a subscriber that resumes from ``watermark`` may have missed events on its patterns that the
-        hub no longer knows of."""
+        """Return whether the hub has forgotten events that a resuming subscriber may have missed on its patterns.
+
+        ``watermark`` is the value of the hub-wide resume counter that the subscriber resumes from.
+        """
         return (
             self._forgotten_through >= watermark
             or any(
