@@ -21,15 +21,20 @@ the number of providers.
 
 
 class OperationRow(NamedTuple):
-    """One operation in a listing: its first provider's description of it, and the (NodeId, name) of every provider."""
+    """An available RPC operation, with the (NodeId, name) of every spoke that provides it.
+
+    The description in ``operation`` is that of the first provider.
+    """
 
     operation: Operation
     spokes: list[tuple[str, str | None]]
 
 
 class Provider:
-    """A connected peer as the load balancer sees it: its operations, and by id the requests that it is working on
-    (``legs``)."""
+    """A connected peer that can serve RPC calls, as the load balancer sees it.
+
+    ``legs`` holds the requests that it is working on, by id.
+    """
 
     __slots__ = ("legs", "name", "node_id", "operations")
 

@@ -156,8 +156,10 @@ class _OutgoingCall:
         upper limit."""
 
     def credit_limit(self) -> int:
-        """Return how many items of a streaming call its provider may be allowed to send now, given those that the
-        program has not consumed yet."""
+        """Return the most items that the provider of a streaming call may now be allowed to send.
+
+        Items that the program has not consumed yet count against the flow control window.
+        """
         return max(min(self.max_credit, self.window - self.unconsumed), 0)
 
 

@@ -44,9 +44,9 @@ MAX_FINISHED_CALLS: Final = MAX_CALLS
 MAX_BYTES: Final = 33_554_432
 """Maximum total size of the call responses that a callee caches for all its direct (spoke-to-spoke) connections.
 
-Beyond it, a stream that holds more than its share evicts its own oldest item; otherwise the call that has gone longest
-without a response loses its oldest one. Both are the most likely to have been received, and no stream crowds out other
-calls.
+Beyond it, a stream that holds more than its share evicts its own oldest item, so that it cannot crowd out other calls.
+Otherwise the call that has gone longest without a response loses its oldest one. In both cases the evicted response is
+the most likely to have been received.
 """
 FRAME_OVERHEAD_BYTES: Final = 128
 """Bytes of bookkeeping that are charged for each cached response, because a stream can have very many small items."""
@@ -85,17 +85,23 @@ class CallResults:
         self.connection, self.request_id, self.operation, self.stream = connection, request_id, operation, stream
         self.running = True
         self.frames: list[tuple[float, bytes]] = []
-        """The call's cached responses, encoded, each with its number among all responses sent on the connection.
+        """The call's cached responses, as (serial number, encoded response).
 
-        The final response has the number ``inf``, because a caller that received it does not resume the call.
+        A direct connection numbers all its responses in the order sent. A call's final response gets ``inf`` instead,
+        because a caller that received it does not resume the call.
         """
         self.bytes = 0
         self.last_evicted: float = 0
-        """The number, counted over all responses on the connection, of this call's newest response that has left the
-        cache."""
+        """The serial number of this call's newest response that has left the cache.
+
+        A direct connection numbers all its responses in the order sent. A caller that has received fewer cannot resume
+        the call.
+        """
         self.items = self.confirmed = 0
-        """The number of items that a streaming call has produced. ``confirmed`` counts those for which the caller has
-        given credit."""
+        """The number of items that a streaming call has produced.
+
+        ``confirmed`` counts those whose receipt the caller has confirmed by a flow control message.
+        """
         self.resumed = self.lost = False
         """Whether the caller has resumed the call through the hub after losing the direct connection.
 
@@ -113,12 +119,17 @@ class ConnectionResults:
         self.caller, self.connection_id = caller, connection_id
         self.calls: dict[str, CallResults] = {}
         self.finished: deque[tuple[int, str]] = deque()
-        """The connection's finished calls that are still cached, oldest first, as (number of the final response,
-        request id)."""
+        """The connection's finished calls whose responses are still cached, oldest first.
+
+        Each entry is (the number of responses sent on the connection when the call finished, request id).
+        """
         self.sent = 0
         self.last_dropped = 0
-        """The number, counted over all responses on the connection, of the newest final response whose call was evicted
-        from ``finished``."""
+        """The number of responses that a caller must have received to be sure that it missed no call that the cache has
+        evicted.
+
+        The count covers all calls on the direct connection, up to the final response of the last evicted call.
+        """
         self.sealed = False
         self.closed_at: float | None = None
 
@@ -196,8 +207,11 @@ class ResultCache:
             self._evict(call, call.confirmed - (call.items - kept))
 
     def on_sent(self, results: ConnectionResults, request_id: str | None) -> None:
-        """Count a sent response other than a stream item: the final response of a cached call, or an error about
-        another request."""
+        """Count one response as sent on a direct connection, and evict the oldest finished call if too many are cached.
+
+        Call this for a call's final response, or for an error about a request that is not cached. Stream items are
+        counted by `add_item`.
+        """
         results.sent += 1
         call = None if request_id is None else results.calls.get(request_id)
         if call is not None and not call.running:

@@ -61,10 +61,10 @@ __all__ = [
 ]
 
 MAX_REMEMBERED_ABORTS = 4_096
-"""Number of aborted requests to providers that the hub remembers, in order to reject nested calls that their handlers
-make late.
+"""The number of recently aborted RPC requests that the hub remembers.
 
-It is more than one batch of messages can hold.
+A handler may still make a nested call after its request was aborted, and the hub rejects that call. The number is more
+than one batch of messages can hold.
 """
 MAX_CODE_LENGTH = 64
 """Maximum characters of a provider's error code that the hub forwards to the caller; a longer one becomes
@@ -213,8 +213,11 @@ class RoutedCall:
         """Whether the call's responses are subject to flow control, which applies when it streams from a subscription
         operation."""
         self.auto_window = 0
-        """The flow control window, in responses, that the hub maintains for a streaming call whose caller sends no
-        credit; otherwise 0."""
+        """The most stream items that a provider may have in flight when the hub does flow control on the caller's
+        behalf.
+
+        It is 0 unless this is a streaming call whose caller sends no flow control messages (``call.credit``).
+        """
 
     def missing_responders(self) -> list[dict[str, Any]]:
         """Return the providers that have not responded to a scatter-gather call: the disconnected ones, then the late
@@ -565,9 +568,11 @@ class CallTable:
         return effects
 
     def _select_providers(self, operation: str, again: dict[str, Any] | None) -> list[CallPeer]:
-        """Return the providers for a scatter-gather or resumed call, or raise CallRefused if there are none.
+        """Return the spokes to which a scatter-gather call or a resumed call is forwarded, or raise CallRefused if
+        there are none.
 
-        A resumed call (``again``) goes only to its original callee, because no other spoke knows whether it has run.
+        A caller resumes a call (``again``) after losing its direct connection. That call goes only to its original
+        callee, because no other spoke knows whether it has run.
         """
         offering = self._balancer.providers_of(operation)
         if again is not None:

@@ -15,7 +15,8 @@ __all__ = ["HEARTBEAT_INTERVAL", "MIN_INTERVAL", "HeadSchedule", "HeartbeatSched
 HEARTBEAT_INTERVAL: Final = 2.0
 """Seconds between the hub's heartbeats in a gossip swarm that no spoke is joining.
 
-A legacy spoke that receives nothing for five seconds asks for new bootstrap peers.
+An older spoke (without the capability ``gossip/2``) asks for new bootstrap peers if it receives nothing for five
+seconds.
 """
 HEARTBEAT_LINGER: Final = 2.5 * HEARTBEAT_INTERVAL
 """Seconds for which the hub continues its heartbeats after a gossip swarm has changed, so that the broadcast tree has
@@ -32,16 +33,16 @@ MAX_CONVERGING_INTERVAL: Final = 0.25
 It lets a heartbeat reach every member before the next, even where it had to be requested (gossip_ext/src/wire/tree.rs).
 """
 CONVERGING_INTERVAL_PER_MEMBER: Final = 0.01
-"""Seconds that each member adds to the base interval between the hub's heartbeats while spokes are joining a gossip
-swarm.
+"""Seconds per member between the hub's heartbeats while spokes are joining a gossip swarm.
 
-A handful of members are all each other's neighbours and request nothing, so their interval can be short.
+The product is capped at `MAX_CONVERGING_INTERVAL`. A handful of members are all each other's neighbours and never have
+to request a heartbeat, so their interval can be short.
 """
 EXTRA_INTERVAL_PER_MEMBER: Final = 0.002
-"""Seconds that each member adds to the hub's heartbeat interval while spokes are joining a gossip swarm, on top of the
-capped base interval.
+"""Extra seconds per member between the hub's heartbeats while spokes are joining a gossip swarm.
 
-The first heartbeat takes this long if all members run on one machine.
+This part of the interval is not subject to `MAX_CONVERGING_INTERVAL`. The first heartbeat takes this long for each
+member if all run on one machine.
 """
 
 FIRST_HEAD_DELAYS: Final = (1.0, 1.0, 2.0, 4.0)

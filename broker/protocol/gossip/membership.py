@@ -53,11 +53,11 @@ __all__ = [
 ]
 
 HEARTBEATS_TO_JOIN: Final = 2
-"""The number of hub heartbeats that a spoke must receive after its last new gossip neighbour before it counts as having
-joined the swarm.
+"""The number of hub heartbeats that a spoke must receive by gossip before it counts as having joined a swarm.
 
-Plumtree sends over all new edges and prunes those that deliver a duplicate. A burst at that moment prunes too many, and
-events then arrive half a second late (docs/decisions/0006).
+The count restarts with a new neighbour, because the broadcast tree must converge again. Plumtree sends over all new
+edges and prunes those that deliver a duplicate. A burst at that moment prunes too many, and events then arrive half a
+second late (docs/decisions/0006).
 """
 NEIGHBOUR_RESET_PERIOD: Final = 5.0
 """Seconds after a spoke enters a gossip swarm during which each new neighbour restarts its count towards
@@ -258,9 +258,10 @@ class _Generation:
         self.bootstrap: tuple[str, ...] = ()
         self.hubs = invitation.hubs
         self.managed = self.needs_spoke = False
-        """Whether the hub tracks the progress of the gossip swarm's members, so that silence is no sign of failure.
+        """Whether the hub itself detects lagging members of this gossip swarm, so that the spoke need not treat silence
+        as a failure.
 
-        ``needs_spoke`` is whether only other spokes, and not hubs, count as neighbours (rule 7 of this module).
+        ``needs_spoke`` is whether the spoke counts as isolated when its only neighbours are hubs.
         """
         self.neighbours: dict[str, None] = {}
         self.since = now
@@ -348,8 +349,11 @@ class Membership:
         self.wanted = False
         """Whether the program has asked for gossip delivery of the topic."""
         self.mode: Mode | None = None
-        """Who feeds the gossip swarm, as the hub last announced: the publishers (``gossip``), the hub (``hub``) or
-        nobody (``standby``)."""
+        """How the topic's events enter its gossip swarm, as the hub last announced.
+
+        With ``gossip`` the publishers send them in, with ``hub`` the hub does, and with ``standby`` the swarm carries
+        none.
+        """
         self._reserve: Invited | None = None
 
     # -- queries
@@ -367,11 +371,11 @@ class Membership:
 
     @property
     def ids(self) -> tuple[str, ...]:
-        """The ids of the gossip swarms to publish into: the one that the spoke has joined, and its replacement once the
-        spoke has a neighbour there.
+        """The ids of the gossip swarms into which the spoke should publish the topic's events.
 
-        While the hub is disconnected a neighbour is enough: there is no better route, and the hub's absence may explain
-        the silence.
+        Normally that is the one swarm that it has joined. While that swarm is being replaced after a ban, the new one
+        is included once the spoke has a neighbour there. While the hub is disconnected, a neighbour counts as having
+        joined: there is no better route, and the hub's absence may explain a silent swarm.
         """
         if self._current is None or not self._current.neighbours or (self._hub_connected and not self.joined):
             return ()
@@ -459,8 +463,11 @@ class Membership:
 
     @property
     def _linked(self) -> bool:
-        """Whether another spoke is a neighbour in the topic's newest gossip swarm. Always false for a legacy hub, which
-        does not ask."""
+        """Whether the spoke should tell the hub that it has another spoke as a neighbour in the topic's newest gossip
+        swarm.
+
+        It is always false with an older hub, which does not use that information.
+        """
         swarm = self._next or self._current
         return swarm is not None and swarm.managed and swarm.linked
 

@@ -32,11 +32,16 @@ MIN_SUBSCRIBERS: Final = 8
 Below that it saves nothing, since a sender in a swarm serves five neighbours itself.
 """
 MIN_COST: Final = 0.01
-"""The fraction of the hub's delivery budget (`StreamBudget`) below which a topic is too cheap to move to gossip,
-whatever the other topics cost."""
+"""The smallest share of the hub's sending capacity that a topic must use before the hub moves it to gossip.
+
+The capacity is a `StreamBudget`. The limit applies however much the other topics use.
+"""
 RETURN_DIVISOR: Final = 3.0
-"""The hysteresis factor for leaving gossip: a topic returns to delivery by the hub when the hub's total load would then
-be below its `StreamBudget` divided by this."""
+"""The hysteresis factor that keeps a topic from flapping between gossip and delivery by the hub.
+
+A topic leaves gossip when the hub's total load would then be below its sending capacity (`StreamBudget`) divided by
+this.
+"""
 RETURN_DELAY: Final = 10.0
 """Seconds for which a gossip topic's traffic must stay low before the hub delivers it by stream again."""
 
@@ -130,7 +135,7 @@ class ModeSelector:
         self._sharing_hubs.discard(peer)
 
     def share_with_hub(self, peer: int | None) -> None:
-        """Keep the topic on gossip while another hub of the cluster has it too, whatever is configured for spokes.
+        """Switch the topic to gossip because another hub of the cluster shares it, whatever is configured for spokes.
 
         Args:
             peer: The other hub's connection, or None if no other hub is connected at the moment.
@@ -147,8 +152,10 @@ class ModeSelector:
             self._switch(True)
 
     def limit_uplink(self, bandwidth: float) -> None:
-        """Switch the topic to gossip until sending it to each subscriber would fit a hub uplink of ``bandwidth`` bytes
-        a second."""
+        """Switch the topic to gossip because the hub's outgoing link is saturated at ``bandwidth`` bytes a second.
+
+        The topic stays on gossip until a copy for each subscriber would fit that bandwidth.
+        """
         self._budget = replace(
             self._configured_budget, uplink_bytes=min(bandwidth, self._configured_budget.uplink_bytes)
         )

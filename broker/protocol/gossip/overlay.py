@@ -100,7 +100,7 @@ After each backoff it gets one more attempt.
 JOIN_ATTEMPT_TIME: Final = 3.0
 """Seconds after its invitation to a gossip swarm in which a spoke is assumed to be still looking for neighbours."""
 READY_RATIO: Final = 10
-"""The number of joined members, for each one that is still joining, at which a gossip swarm counts as formed."""
+"""The ratio of joined subscribers to those still joining at which the hub considers a gossip swarm ready for use."""
 REJOIN_BACKOFF: Final = (4.0, 16.0, 64.0, 256.0, 600.0)
 """Seconds before each new invitation to a gossip swarm, for a spoke that lagged in it or failed to join.
 
@@ -195,11 +195,16 @@ class Banned:
 
     node_ids: frozenset[str]
     generation: int
-    """The number of the gossip swarm that replaces the current one to shut out the banned NodeIds. It is started only
-    if a banned NodeId knew the current one."""
+    """The serial number for the new gossip swarm that shuts out the banned NodeIds.
+
+    Unless the cluster has ``agreed`` on it, the hub starts that swarm only if a banned NodeId may know the current
+    one's secret id.
+    """
     agreed: bool = False
-    """Whether the cluster has already moved to the replacement gossip swarm, so that this hub must follow
-    in any case."""
+    """Whether the cluster has already replaced the topic's gossip swarm because of this ban.
+
+    The hub must then replace it too, even if it told no banned NodeId about the current one.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -375,7 +380,10 @@ class Overlay:
         self._hub, self._choose = hub, choose
         self.generation = generation
         self.entered: list[int] = []
-        """The numbers (generations) of the topic's gossip swarms that the hub is in; the current one is last."""
+        """The serial numbers of the topic's gossip swarms that the hub is in, with the current one last.
+
+        A ban replaces the swarm, and the hub is in both while the members move.
+        """
         self.ending = False
         self._members: dict[int, _OverlayMember] = {}
         self._informed: set[str] = set()
@@ -433,8 +441,10 @@ class Overlay:
         return any(member.kind == "released" and member.joined_generation for member in self._members.values())
 
     def is_forming(self, now: float) -> bool:
-        """Return whether enough subscribers are still joining the gossip swarm to be worth waiting for: more than one
-        per `READY_RATIO` joined."""
+        """Return whether the gossip swarm is still forming, so that the hub should wait for more subscribers to join.
+
+        That is so while more than one subscriber is joining for every `READY_RATIO` that have joined.
+        """
         subscribers = [member for member in self._members.values() if member.subscribes]
         waiting = (
             member for member in subscribers if not member.joined_generation and (member.linked or not member.attempts)
@@ -443,8 +453,10 @@ class Overlay:
         return joining * READY_RATIO > sum(bool(member.joined_generation) for member in subscribers)
 
     def is_converging(self, now: float) -> bool:
-        """Return whether a spoke that is joining the gossip swarm waits for the hub's heartbeats, and can be reached by
-        them."""
+        """Return whether some spoke still needs heartbeats from the hub to finish joining the gossip swarm.
+
+        Only spokes that the heartbeats can reach count.
+        """
         waiting = (
             member
             for member in self._members.values()
@@ -579,10 +591,11 @@ class Overlay:
         return [self._invite(peer, now)]
 
     def _suspend(self, peer: int, now: float, *, slow: bool) -> list[Effect]:
-        """Suspend a spoke from the gossip swarm for a backoff period, in which the hub serves it by stream.
+        """Suspend a spoke from the gossip swarm for a backoff period, in which the hub sends it the topic's events
+        directly.
 
-        A current spoke is told that it is in reserve. A legacy spoke has no such state, so its requests are just
-        ignored.
+        The spoke is told to join only during a hub outage. An older spoke (without ``gossip/2``) cannot be told that,
+        so its requests are just ignored.
         """
         member = self._members[peer]
         if member.joined_generation and now > member.joined_at + REJOIN_BACKOFF[-1]:
@@ -684,8 +697,11 @@ class Overlay:
         return [self._invitation(peer, pools, now) for peer in peers]
 
     def _bootstrap_pools(self, now: float) -> tuple[list[str], ...]:
-        """Return the pools of NodeIds to draw gossip bootstrap peers from, best first: recently joined members, spokes
-        that have found each other, and spokes that are looking for neighbours."""
+        """Return three lists of NodeIds through which a newcomer could join the gossip swarm, best first.
+
+        They hold the members that joined most recently, the joining spokes that have another spoke as a neighbour, and
+        the spokes that are still looking for one.
+        """
         spokes = [member for member in self._members.values() if member.kind != "hub" and not self._in_reserve(member)]
         joined = [
             member

@@ -57,8 +57,11 @@ OVERRUN_COOLDOWN: Final = 0.2
 """Seconds for which gossip publishers' send window stays fixed after a member's receive queue overflowed, so that one
 wave of overflows counts once."""
 GROWTH_FACTOR: Final = 1.12
-"""The factor of one step by which a gossip publisher's send window grows, or its allowed lead over the slowest member
-changes."""
+"""The factor by which the hub adjusts a gossip publisher's flow control limits in one step.
+
+The send window grows by it. The number of events by which the publisher may be ahead of the slowest member grows or
+shrinks by it.
+"""
 REPORT_EVENTS: Final = 512
 """The number of events that a gossip swarm member receives between its progress reports to the hub.
 
@@ -71,15 +74,16 @@ It is less than iroh-gossip waits before it requests a message (gossip_ext/src/w
 request what is merely queued.
 """
 LATE_REPORT_DIVISOR: Final = 4
-"""The hub reduces a gossip publisher's allowed lead over the swarm's members when one in this many of their progress
-reports is late.
+"""The threshold for slowing a gossip publisher down: one in this many of the swarm members' progress reports is late.
 
-With one in two, members requested queued messages and received a quarter of all messages twice in some floods.
+A report is late if it shows that events were queued for more than `MAX_QUEUE_DELAY`. With one in two, members requested
+queued messages and received a quarter of all messages twice in some floods.
 """
 MIN_LEAD: Final = 2 * REPORT_EVENTS
-"""The lower bound on how many events a gossip publisher is allowed to be ahead of the slowest swarm member.
+"""The initial limit on how many events a gossip publisher may be ahead of the slowest swarm member.
 
-It is two reports' worth, so that the publisher need not wait while one is in transit.
+Late progress reports never reduce the limit below this. It spans two of a member's progress reports, so that the
+publisher need not wait while one is in transit.
 """
 MAX_ACK_TIMES: Final = 64
 """The most acknowledgement times that the hub remembers for one gossip publisher, to measure how late swarm members
@@ -96,9 +100,9 @@ A member that receives fewer within its budget is left behind.
 CHECK_INTERVAL: Final = 0.25
 """Seconds between the hub's checks of the slow gossip swarm members that are blocking a publisher."""
 MAX_SEQUENCES: Final = 64
-"""The most publishers (counting each epoch) of one gossip topic that slow swarm members can hold back.
+"""The most publishers of one gossip topic that the hub slows down for the sake of slow swarm members.
 
-They are those on which members have reported most recently.
+A restarted publisher counts as a new one. The hub keeps those on which members have reported most recently.
 """
 
 Key = tuple[str, str]
@@ -106,10 +110,11 @@ Key = tuple[str, str]
 
 
 class _PacedMember:
-    """How far one gossip swarm member has received a publisher's events, and how much of its backpressure budget it has
-    ``spent``.
+    """The hub's record of how far one gossip swarm member has received one publisher's events.
 
-    ``path_delay`` is the fewest seconds by which it has reported an event later than the hub received it.
+    Attributes:
+        spent: The seconds that it has used of the time for which it may block the publisher (``max_block``).
+        path_delay: The shortest time seen between the hub receiving an event and this member reporting it.
     """
 
     __slots__ = ("left_behind", "max_block", "path_delay", "seq", "spent")
@@ -168,8 +173,10 @@ class _PacedSequence:
         self.slowest_count = positions.count(self.slowest_seq) if self.slowest_seq is not None else 0
 
     def on_report(self, peer: Peer, seq: int, max_block: float, now: float) -> bool:
-        """Record that a gossip swarm member has the publisher's events up to ``seq``, and return whether the slowest
-        position has advanced."""
+        """Record that a gossip swarm member has the publisher's events up to the sequence number ``seq``.
+
+        Return whether the lowest sequence number among the members has thereby risen.
+        """
         member = self.members.get(peer)
         if member is None:
             self.members[peer] = _PacedMember(seq, max_block)
@@ -203,10 +210,11 @@ class _PacedSequence:
         return True
 
     def _adjust_lead(self, member: _PacedMember, now: float) -> None:
-        """Adapt how far a gossip publisher may run ahead of the swarm's members to the queueing delay that their
-        reports show.
+        """Adjust how many events a gossip publisher may be ahead of the swarm's members, using one member's progress
+        report.
 
-        Each call measures one report. The lead changes after as many reports as there are members.
+        The limit shrinks if the reports show long queues, and otherwise grows if it is blocking the publisher. It
+        changes after as many reports as there are members.
         """
         index = bisect_left(self.ack_times, member.seq, key=_acked)
         if index == len(self.ack_times):  # the hub does not have this event yet
@@ -282,8 +290,11 @@ class Pacing:
             self._size = min(float(MAX_WINDOW), self._size * GROWTH_FACTOR)
 
     def window(self, key: Key, acked: int, now: float) -> int:
-        """Return how many events after the sequence number ``acked`` a gossip publisher may send. Less than `size`
-        means that members are blocking it."""
+        """Return how many unacknowledged events a gossip publisher may send, counted from the sequence number
+        ``acked``.
+
+        The result is below the normal window (`size`) while slow swarm members hold the publisher back.
+        """
         size, sequence = self.size, self._sequences.get(key)
         if sequence is None:
             return size
@@ -308,10 +319,10 @@ class Pacing:
     # -- members
 
     def on_report(self, key: Key, peer: Peer, seq: int, max_block: float, now: float) -> bool:
-        """Record that a gossip swarm member has a publisher's events up to ``seq``, and return whether that publisher
-        was blocked and should be sent a new `window`.
+        """Record that a gossip swarm member has a publisher's events up to the sequence number ``seq``.
 
-        The position can be beyond the hub's own if the hub was disconnected.
+        Return whether that lets a blocked publisher continue, in which case it should be sent its new `window`. ``seq``
+        can exceed what the hub itself has if the hub was disconnected.
         """
         sequence = self._sequences.pop(key, None) or _PacedSequence()
         while len(self._sequences) >= MAX_SEQUENCES:
@@ -320,8 +331,10 @@ class Pacing:
         return sequence.on_report(peer, seq, max_block, now) and key in self._blocked
 
     def member_positions(self, key: Key) -> dict[Peer, int]:
-        """Return the sequence number that each gossip swarm member has reached in a publisher's events, for the members
-        that it waits for."""
+        """Return the newest sequence number that each gossip swarm member has reported for one publisher.
+
+        Members that were so slow that the publisher no longer waits for them are left out.
+        """
         sequence = self._sequences.get(key)
         return (
             {}
@@ -349,10 +362,10 @@ class Pacing:
         return self._due if self._blocked else None
 
     def check(self, now: float) -> list[Key]:
-        """Stop waiting for gossip swarm members whose backpressure budget is spent, and return the keys of the blocked
-        publishers. Call this at `next_due`.
+        """Stop waiting for the gossip swarm members that have blocked a publisher for as long as they may.
 
-        The publisher of each returned sequence should be sent its `window` again.
+        Call this at `next_due`. Return the (NodeId, epoch) of each blocked publisher, which should be sent its `window`
+        again.
         """
         if not self._blocked or now < self._due:
             return []

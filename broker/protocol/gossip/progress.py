@@ -50,34 +50,41 @@ them.
 Beyond that, the newest checkpoint keeps growing.
 """
 MAX_SEQUENCES: Final = 1_024
-"""The most publishers for which the hub holds a gossip swarm member's reported sequence number until it matches a
-tracked group of events (a checkpoint).
+"""The most publishers for which the hub remembers what one gossip swarm member has reported as received.
 
-Evicting one makes the member look late.
+A report is kept until the hub has matched it with the events that entered the swarm. Evicting one makes the member look
+late.
 """
 MAX_LAG: Final = 3.0
 """Seconds that a member may lag behind half of its gossip swarm before the hub serves it by stream instead. Pauses of 2
 s are common."""
 MAX_SILENCE: Final = 5.0
-"""Seconds in which no gossip swarm member confirms a group of events, after which those that lack it count
-as cut off."""
+"""Seconds after which the hub considers gossip swarm members cut off if they lack some events and no further member has
+confirmed those."""
 MIN_RATE: Final = 25_000.0
 """The lowest network speed that the hub's timeouts for gossip swarm members allow for, in bytes a second."""
 LEADERS: Final = 2
-"""The number of gossip swarm members, the first to confirm some events, that are assumed to be the hub's direct
-neighbours."""
-SLACK: Final = 1.5
-"""Seconds by which gossip may fall further behind the estimated stream delivery during a burst before the hub judges it
-too slow."""
-BACKLOG_SLACK_SHARE: Final = 0.15
-"""The extra delay that the hub tolerates from gossip on top of `SLACK`, as a fraction of the time that streams would
-still need for the burst.
+"""The number of fastest gossip swarm members that the hub assumes to be its direct neighbours.
 
-The more data remains, the more a wrong return to streams costs.
+If even they receive events late, the hub's own bandwidth is the limit, and not gossip.
+"""
+SLACK: Final = 1.5
+"""Seconds of extra delay that the hub tolerates from gossip during a burst, before it judges gossip too slow.
+
+The delay is measured against an estimate of when the hub's own streams would have delivered the events.
+"""
+BACKLOG_SLACK_SHARE: Final = 0.15
+"""The fraction of a burst's remaining duration that the hub adds to its tolerance for late gossip delivery.
+
+The duration is the time that the hub's own streams would still need. The more data remains, the more a wrong return to
+streams costs.
 """
 SLACK_FACTOR: Final = 1.5
-"""The factor by which half of a gossip swarm may take longer to receive events than its fastest members (`LEADERS`),
-where the hub's uplink is the limit."""
+"""How many times as long as its fastest members half of a gossip swarm may take to receive events, without gossip
+counting as too slow.
+
+This applies where the hub's own bandwidth is the limit.
+"""
 
 
 def report_due(since: float, unreported_bytes: int) -> float:
@@ -115,8 +122,10 @@ class _Checkpoint:
     half_at: float | None = None
 
     def update_times(self, now: float) -> None:
-        """Record ``now`` as the time when the first members (``leaders_at``) or half of the gossip swarm (``half_at``)
-        confirmed this group of events, if they just have."""
+        """Record the time at which enough gossip swarm members have first confirmed this group of events.
+
+        There are two thresholds: the first `LEADERS` members (``leaders_at``), and half of the swarm (``half_at``).
+        """
         if self.leaders_at is None and (self.confirmed >= LEADERS or not self.waiting):
             self.leaders_at = now
         if self.half_at is None and self.confirmed >= self.waiting:
@@ -125,11 +134,12 @@ class _Checkpoint:
 
 @dataclass(slots=True)
 class _MemberProgress:
-    """The hub's record of how far one gossip swarm member has confirmed the swarm's events, which are grouped into
-    checkpoints.
+    """The hub's record of which events one gossip swarm member has confirmed as received.
 
-    ``next`` is the number of its first unconfirmed checkpoint, ``moved_at`` is when it last confirmed one, and
-    ``repaired`` is the bytes that it has fetched as repairs since the swarm was last idle.
+    Attributes:
+        next: The serial number of the first group of events (checkpoint) that it has not confirmed.
+        moved_at: The time at which it last confirmed a group.
+        repaired: The bytes that it has asked the hub to resend since the swarm was last idle.
     """
 
     node_id: str
@@ -150,18 +160,22 @@ class SwarmProgress:
         self.uplink = uplink
         self._members: dict[int, _MemberProgress] = {}
         self._early: dict[int, dict[Key, int]] = {}
-        """The sequence numbers reported by gossip swarm members that the hub does not `follow` yet. They are kept
-        because members never repeat a report."""
+        """The progress reports of gossip swarm members that arrived before the hub began to track those members.
+
+        They are kept because members never repeat a report.
+        """
         self._closed: deque[_Checkpoint] = deque()
         self._first = 0
-        """The serial number of the oldest group of gossip events (checkpoint) in ``_closed``, which some member has yet
-        to confirm."""
+        """The serial number of the oldest group of gossip events (checkpoint) that some swarm member has yet to
+        confirm."""
         self._open: _Checkpoint | None = None
         self._bytes = 0
         self._busy_offset = 0
         self._busy_since = 0.0
-        """The time at which the current burst of gossip events began; ``_busy_offset`` is the value of
-        ``_bytes`` then."""
+        """The time at which the current burst of gossip events began.
+
+        ``_busy_offset`` is the total number of bytes that had entered the swarm by then.
+        """
         self._path_delay: float | None = None
         """Seconds by which gossip delivered the start of the current burst later than streams would have.
 
@@ -298,8 +312,11 @@ class SwarmProgress:
     # -- internals
 
     def _expected(self, checkpoint: _Checkpoint) -> float:
-        """Return the time by which gossip should have delivered a group of events: when streams would have, or later if
-        the hub's uplink is slower than assumed."""
+        """Return the time by which gossip should have delivered a group of events, to be as fast as the hub's own
+        streams.
+
+        The time is later if the hub's bandwidth turns out to be lower than assumed.
+        """
         if checkpoint.leaders_at is None:
             uplink_at = checkpoint.at + (checkpoint.offset + checkpoint.size - self._busy_offset) / MIN_RATE
         else:
@@ -313,8 +330,11 @@ class SwarmProgress:
             self._open = None
 
     def _advance(self, member: _MemberProgress, now: float) -> None:
-        """Mark the groups of events (checkpoints) that a gossip swarm member has fully reported as confirmed by it. Its
-        own events need no confirmation."""
+        """Apply a gossip swarm member's reports: mark each group of events that it has completely received as confirmed
+        by it.
+
+        Events that the member published itself need no confirmation.
+        """
         while (index := member.next - self._first) < len(self._closed):
             checkpoint = self._closed[index]
             for key, seq in checkpoint.newest.items():

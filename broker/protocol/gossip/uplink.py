@@ -29,13 +29,13 @@ LOSS_WINDOW: Final = 2.0
 """Seconds within which the hub's outgoing link is expected to lose packets if it is saturated, even if it has a long
 queue. Earlier losses are ignored."""
 FAST_STREAM_RATE: Final = 2_000_000.0
-"""The stream rate, in bytes a second to each subscriber, from which gossip would be no faster."""
+"""The bytes a second to each subscriber above which the hub never treats its outgoing link as saturated, since gossip
+would be no faster."""
 IDLE_TIME: Final = 1.0
 """Seconds without an update of a topic's bandwidth estimate, and so almost without events, after which new events may
 be the start of a burst."""
 PACING_INTERVAL: Final = 0.025
-"""The largest burst that the hub sends to subscribers while it rate-limits a topic, in seconds' worth of bytes at that
-rate."""
+"""Seconds' worth of traffic that the hub may send in one burst while it rate-limits a topic."""
 MIN_TOPIC_SHARE: Final = 0.05
 """The fraction of the traffic on the hub's saturated outgoing link that a topic must have to count as the cause."""
 
@@ -97,8 +97,8 @@ class UplinkEstimator:
         self.busy_since = -math.inf
         """The time at which the topic's current burst began: the first update after an idle period of `IDLE_TIME`."""
         self.ring_index = 0
-        """The position in the topic's log that its ring buffer had reached at the last `update`. The caller maintains
-        it."""
+        """The end of the topic's event log, as an index, when the bandwidth estimate was last updated. The caller
+        maintains it."""
 
     @property
     def capacity(self) -> int:

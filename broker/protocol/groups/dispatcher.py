@@ -98,8 +98,8 @@ class MemberState:
     in_flight: dict[EventId, _OpenEvent] = field(default_factory=dict)
     queue_count: int = 0
     extendable: dict[_KeyQueue, None] = field(default_factory=dict)
-    """The per-key event queues assigned to this consumer group member that have further events which may be
-    sent to it."""
+    """The ordering keys that this consumer group member is working on and of which it may be sent further events, each
+    as its queue."""
     claimed: set[EventId] = field(default_factory=set)
     """The events that the consumer group member says it is processing, collected from the chunks of its
     current report."""
@@ -127,9 +127,9 @@ class _KeyQueue:
     member: MemberState | None = None
     in_flight: int = 0
     is_retrying: bool = False
-    """Whether this ordering key's event that a member is processing has failed before.
+    """Whether the event of this ordering key that a member is processing now is a retry.
 
-    No event is sent behind it, so that it is not blamed for a crash that the next one causes.
+    Later events of the key are then held back, so that the retry is not blamed for a crash that one of them causes.
     """
 
 
@@ -179,14 +179,16 @@ class Dispatcher:
         self._reserved_until = 0.0
         self._no_expiry_until = -math.inf
         self._reserved: dict[TopicProgress, int] = {}
-        """The length that each topic's log had when the hub restarted, while it waits for the consumer group's earlier
-        members.
+        """The length of each topic's log when the hub restarted; empty once the hub has stopped waiting for the group's
+        earlier members.
 
-        They may still be processing any event before that position.
+        Those members may still be processing any event that was in the log by then.
         """
         self._claimed_keys: set[str | None] = set()
-        """The ordering keys being processed by consumer group members that have returned after the hub's restart, while
-        others are still expected."""
+        """The ordering keys that consumer group members have reported working on since the hub restarted.
+
+        Events of these keys need not wait for the members that have not reconnected yet.
+        """
         self._open: dict[EventId, _OpenEvent] = {}
         self._bytes = self._counter = 0
         self._key_queues: dict[str, _KeyQueue] = {}
@@ -206,11 +208,11 @@ class Dispatcher:
     # Members.
 
     def expect(self, members: Iterable[str], now: float, until: float = 0.0) -> None:
-        """Hold back dispatching after a hub restart until the consumer group's earlier members return, since they may
-        have begun any stored event.
+        """Hold back dispatching after a hub restart until the consumer group's earlier ``members`` have reconnected.
 
-        Nothing is dispatched during the grace. From then to ``until`` only keys with an unacknowledged event from
-        before the restart wait, unless a member that is back holds them.
+        They may have begun any stored event. Nothing is dispatched during the reconnect grace period
+        (`GroupRules.grace`). From then to the time ``until``, only the ordering keys with an unacknowledged event from
+        before the restart wait, unless a reconnected member is working on them.
         """
         self._reserved_until = max(until, now + self._rules.grace)
         for id in members:
@@ -320,11 +322,11 @@ class Dispatcher:
             self.progress.unload()
 
     def _reportable_track(self, id: EventId) -> TopicProgress | None:
-        """Return the consumer group's progress in the topic of an event that a member reports on, or None if the report
-        about it must be ignored.
+        """Check that a member's report about an event may be accepted, and return the consumer group's progress in that
+        event's topic.
 
-        That is so if the event was never dispatched, or if recording it would exceed the bound on what members can make
-        the hub remember.
+        Return None if the event was never dispatched, or if recording it would exceed the bound on what members can
+        make the hub remember.
         """
         topic, generation, index = id
         track = self.progress.tracks.get(topic)
@@ -337,7 +339,8 @@ class Dispatcher:
     def _on_outcome(self, member: MemberState, id: EventId) -> None:
         """Unassign an event that a consumer group member has reported as acknowledged or failed.
 
-        If another member holds it by now, its key stays there until that member has finished it too.
+        If the event has meanwhile been assigned to another member, its ordering key stays with that member until it has
+        finished the event too.
         """
         if (item := self._open.get(id)) is None:
             return
@@ -452,9 +455,11 @@ class Dispatcher:
         return None
 
     def _first_due(self, heap: list[tuple[int, _OpenEvent]], now: float) -> _KeyQueue | None:
-        """Return the per-key queue of the oldest event in ``heap`` that may be dispatched now, or None.
+        """Return the queue (one per ordering key) that holds the oldest event in ``heap`` that may be dispatched now,
+        or None.
 
-        ``heap`` is ``_free`` or ``_suspects``. Entries that belong in another heap are moved there first.
+        There are separate heaps for ordinary events, delayed ones and those suspected of causing crashes. Entries found
+        in the wrong heap are moved.
         """
         while heap:
             item = heap[0][1]
@@ -544,9 +549,10 @@ class Dispatcher:
             self._schedule(queue)
 
     def _settle_if_finished(self, item: _OpenEvent) -> bool:
-        """Return whether the consumer group is finished with an unassigned event.
+        """Give up on an unassigned event if it cannot be processed, and return whether the consumer group is finished
+        with it.
 
-        An event that is out of attempts first becomes a dead letter, and one that the store lacks is counted as lost.
+        An event that is out of attempts becomes a dead letter, and one that the store lacks is counted as lost.
         """
         track, index = item.track, item.id[2]
         if index in track.settled:

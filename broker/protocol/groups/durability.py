@@ -19,8 +19,10 @@ DurabilityRules = Mapping[str, bool]
 
 
 def rules_for(rules: DurabilityRules, patterns: Sequence[str]) -> dict[str, bool]:
-    """Return the rules on which topics are durable that a consumer group must store to detect a later change: none if
-    all its topics are durable."""
+    """Return the copy of the durability rules (pattern to whether it is durable) to store with a consumer group.
+
+    The copy lets the hub detect a later change of the rules. It is empty if all the group's topics are durable.
+    """
     return {} if all(all_durable(rules, pattern) for pattern in patterns) else dict(rules)
 
 
@@ -51,7 +53,10 @@ def _is_durable(rules: DurabilityRules, topic: str) -> bool:
 
 
 def _common_topics(patterns: Sequence[str], depth: int) -> Iterator[str]:
-    """Yield, for each length up to ``depth``, the topic that matches all these patterns and the fewest others."""
+    """Yield example topic names that match all ``patterns``, at most one for each number of tokens up to ``depth``.
+
+    A token that no pattern names is `OTHER_TOKEN`, so that the example matches as few other patterns as possible.
+    """
     named = {at: token for one in patterns for at, token in enumerate(one.split(".")) if token not in ("*", ">")}
     for length in range(1, depth + 1):
         topic = ".".join(named.get(at, OTHER_TOKEN) for at in range(length))

@@ -29,14 +29,17 @@ class ConsumerGroup:
         self.dispatcher = Dispatcher(self.progress, rules, in_order=in_order)
         self.dead_count = 0
         self.accepted_loss = 0.0
-        """The time of the latest data loss in the hub's store that an operator has accepted for this consumer group
-        alone.
+        """The time of the latest data loss in the hub's store that an operator has told this consumer group to
+        disregard, or 0.
 
-        Rewinding the group after a loss counts too. A new group has none, since it may replace one that was lost.
+        Rewinding the group after a loss has the same effect. A new group starts with 0, since it may replace one that
+        was lost.
         """
         self.durability_rules: dict[str, bool] | None = None
-        """The retention rules that the consumer group last ran with (`durability.rules_for`); None if an earlier
-        release stored it."""
+        """The rules on which topics are durable, as they were when the consumer group last ran, to detect a change.
+
+        They come from `durability.rules_for`, and are None if an earlier release stored the group.
+        """
         self.bypassed = False
         """Whether the consumer group may have missed events because its topics were not durable for some time, and no
         operator has accepted that."""
@@ -49,8 +52,10 @@ class ConsumerGroup:
         return self.progress.tracks[topic]
 
     def on_events_removed(self, topic: str, first: int, reason: str) -> None:
-        """Count as lost the events that the store has removed from a topic, up to the log position ``first``, before
-        the consumer group finished them."""
+        """Record that the store has removed a topic's events before the log index ``first``.
+
+        Those that the consumer group had not finished count as lost.
+        """
         track, lost = self.track(topic), self.progress.lost
         self.progress.remove(track, first, reason)
         if self.progress.lost > lost:
@@ -66,11 +71,10 @@ class ConsumerGroup:
         self.dispatcher.drop_lost()
 
     def mark_restored(self, generation: int) -> None:
-        """Treat the consumer group as restored from a backup: mark its events as redelivered, and invalidate earlier
-        event ids.
+        """Adjust the consumer group after the hub's store was restored from a backup.
 
-        The ids get a new ``generation``, because members may hold other events under log positions that will now be
-        used again.
+        Its events will be marked as redelivered. Their ids get a new ``generation`` number, which invalidates the ids
+        that members still hold: the same log indexes will now be used for other events.
         """
         self._generation = generation
         for track in self.progress.tracks.values():

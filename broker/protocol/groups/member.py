@@ -46,7 +46,7 @@ MAX_ACK_DELAY: Final = 0.005
 """Seconds for which a consumer group member may delay an acknowledgement to batch it with others. Only jobs that end at
 shorter intervals are batched."""
 LATE_BATCH: Final = 0.1
-"""Seconds by which a consumer group member's batch of acknowledgements may be overdue before it pauses batching.
+"""Seconds of timer delay at which a consumer group member temporarily stops batching its acknowledgements.
 
 Such a delay shows that a handler blocks the event loop and its timers.
 """
@@ -92,7 +92,8 @@ class GroupMember:
         self._paused = False
         """Whether this consumer group member has told the hub to send no events until a concurrency slot is free.
 
-        That is needed because the hub counts the slots in ``finishing`` as free.
+        A handler can keep running after it has acknowledged its event, and the hub would otherwise count its slot as
+        free.
         """
         self._batch_due, self._batch_from = math.inf, -math.inf
         """When the member must send its batched acknowledgements to the hub, and from when it may batch them."""
@@ -163,8 +164,10 @@ class GroupMember:
                 self._key_queues[key] = deque()
 
     def on_status(self, status: GroupStatus) -> None:
-        """Apply the consumer group's status from the hub, which confirms earlier reports and extends the time in which
-        jobs may start."""
+        """Apply a status message from the hub, which confirms that this consumer group member's reports are stored.
+
+        A confirmation also shows that the member's session is alive, which extends the time in which it may start jobs.
+        """
         previous = self.status or status
         if (status.accepted or 0) > (previous.accepted or 0):  # an operator has accepted the loss
             self.unknown_history = status.unsure
@@ -190,6 +193,10 @@ class GroupMember:
         if now > self._batch_due + LATE_BATCH:
             self._batch_from = now + BATCHING_PAUSE
         self._batch_due = math.inf
+        """The time by which the consumer group member must send its batched acknowledgements to the hub.
+
+        ``_batch_from`` is the earliest time at which it may batch them.
+        """
         self._ref += 1
         self._sent.append((self._ref, now))
         self._report_due = now + (self.status or GroupStatus("")).silence / 3
@@ -325,8 +332,11 @@ class GroupMember:
             self._release_prefetched()
 
     def _prefetch_deadline(self) -> float:
-        """Return when the member must give its prefetched events back to the hub. Those that could start now are kept:
-        the hub would only send as many again."""
+        """Return the time at which the consumer group member must give its unstarted, prefetched events back to the
+        hub.
+
+        The time is infinite if the member has free slots for all of them, since the hub would only send as many again.
+        """
         finishing = 0 if self._join.in_order else len(self.finishing)  # no other member may take over
         ahead = len(self._arrived_at) + len(self.running) + finishing > self._join.at_once
         return next(iter(self._arrived_at.values())) + MAX_PREFETCH_AGE if ahead else math.inf

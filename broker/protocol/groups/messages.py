@@ -73,9 +73,10 @@ ShortId = Annotated[str, Field(max_length=64)]
 Key = Annotated[str, Field(max_length=MAX_KEY_CHARS)]
 
 EventId = tuple[str, Count, Count]
-"""Identifies an event within a consumer group by topic, generation and position in the topic's log.
+"""The id of an event within a consumer group: (topic, generation, index in the topic's log).
 
-The generation changes whenever indexes restart, so that a late report is never applied to another event.
+The generation is a number that changes whenever the indexes restart, so that a late report is never applied to another
+event.
 """
 
 
@@ -158,7 +159,9 @@ class MemberReport(Schema):
 class Work(Schema):
     """The ``topic.work`` message, which carries events from the hub to a consumer group member.
 
-    ``heard`` is the ``ref`` of the member's latest report at that time. ``part`` is a chunk of the next event's text.
+    Attributes:
+        heard: The serial number of the latest report that the hub had received from the member.
+        part: A chunk of the next event's text.
     """
 
     TYPE = "topic.work"

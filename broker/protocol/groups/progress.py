@@ -103,11 +103,12 @@ class TopicProgress:
     end: int = 0
     """The position in the topic's log after the last event that the consumer group has to process."""
     dispatched: int = 0
-    """The position in the topic's log from which on no consumer group member has received an event."""
+    """The index in the topic's log of the first event that certainly has not been sent to any consumer group member
+    yet."""
     first: int = 0
     removal_reason: str = ""
-    """The reason why the store removed the topic's events before the log position ``first``, which is reported with any
-    loss."""
+    """The reason why the store last removed old events of the topic. It is reported if the consumer group lost events
+    that way."""
     attempts: dict[int, Attempts] = field(default_factory=dict)
     in_flight: set[int] = field(default_factory=set)
     """The log positions of the topic's events that are currently assigned to consumer group members."""
@@ -268,8 +269,11 @@ class GroupProgress:
         return None if track is None or track.runs else StoreRead(track, track.read, track.end)
 
     def on_read(self, request: StoreRead, runs: Sequence[EventRun], until: int, *, has_members: bool) -> None:
-        """Buffer the events read from the store for the consumer group, which cover the log positions before ``until``.
-        Missing events are lost."""
+        """Buffer the events that a read from the store has returned for the consumer group.
+
+        The read covered the topic's log up to before the index ``until``. Events of that range that it did not return
+        count as lost.
+        """
         track, index, _ = request
         if self.tracks.get(track.topic) is not track or index != track.read or track.runs:
             return

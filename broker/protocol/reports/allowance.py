@@ -11,9 +11,10 @@ from broker.protocol.reports.message import Counts
 __all__ = ["MAX_ACCOUNTS", "Allowances"]
 
 MAX_ACCOUNTS: Final = 32_768
-"""The most pairs of subscriber and topic label for which the hub tracks reported delivery counts, in order to cap them.
+"""The most pairs of subscriber and topic (by metric label) whose reported delivery counts the hub remembers.
 
-The least recently used one is evicted, and starts from zero if it returns.
+The counts serve to keep false reports from inflating the metrics. The least recently used pair is evicted, and starts
+from zero if it returns.
 """
 
 _ZERO: Final = (0,) * len(Counts._fields)

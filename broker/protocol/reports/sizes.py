@@ -11,7 +11,10 @@ from broker.protocol.codec import Parts, encode
 __all__ = ["parts_bytes", "stream_bytes"]
 
 _ENVELOPE: Final = len(encode("", 0, {"author": "0" * 64, "epoch": "0" * 16, "seq": 0})) - len("00{},")
-"""The bytes of an event's frame that a compact batch (`Parts`) omits, apart from the topic and the sequence number."""
+"""The bytes of per-event overhead that an event has as a frame of its own, but not inside a batch (`Parts`).
+
+The topic name and the digits of the sequence number come on top.
+"""
 
 
 def parts_bytes(topic: str, first_seq: int, parts: Parts) -> int:

@@ -66,10 +66,9 @@ class SequenceView(NamedTuple):
     Events from there on are not reported as received yet.
     """
     optional_to: int = 0
-    """The last sequence number of the replayed history that the subscription asked for only as far as the hub still has
-    it.
+    """The sequence number up to which missing events are not reported to the hub as lost.
 
-    Events missing up to there are not counted as lost.
+    Those events are replayed history, of which the subscription asked only for what the hub still has.
     """
 
     @property
@@ -119,12 +118,18 @@ class Tally:
 
     def __init__(self) -> None:
         self._totals: dict[str, tuple[int | None, _Totals]] = {}
-        """Each subscription's event counts at the last delivery report, with its first sequence number once that can no
-        longer change."""
+        """Each subscription's event counts at the last delivery report, from which the next report's increments are
+        computed.
+
+        The counts are paired with the first sequence number that they cover, or None while that can still change.
+        """
         self._positions: list[tuple[int, int, tuple[Range, ...]]] = []
         self._duplicates = 0
-        """The number of duplicate events that arrived by stream. The hub counted them as deliveries, so they are
-        deducted from the events credited to gossip."""
+        """The number of duplicate events that came directly from the hub and have yet to be deducted from the count of
+        gossip deliveries.
+
+        They are deducted because the hub has already counted them as its own deliveries.
+        """
 
     def resend(self) -> None:
         """Make the next delivery report repeat which events have been received, even if nothing has changed."""
@@ -144,8 +149,11 @@ class Tally:
         return [first, *(SequenceReport(*key, *position, Counts(), ()) for position in positions[1:])]
 
     def _counts(self, readings: Mapping[str, SequenceView], arrivals: Arrivals) -> Counts:
-        """Return the event and byte counts since the last delivery report for the spoke as a whole: the largest change
-        among its subscriptions."""
+        """Return how many events and bytes the spoke has received, repaired, dropped or lost since its last delivery
+        report.
+
+        Several subscriptions may receive the same events, so the largest change among them counts, not the sum.
+        """
         before, self._totals = self._totals, {}
         new = repaired = lost = 0
         for name, reading in readings.items():

@@ -16,8 +16,11 @@ from broker.protocol.topics.patterns import Peer
 __all__ = ["SHARED_BUDGET_FACTOR", "BackpressureClock"]
 
 SHARED_BUDGET_FACTOR: Final = 4
-"""The multiple of ``max_block`` for which all slow subscribers of a topic together may delay its publishers, for each
-ring buffer's worth of events."""
+"""How many times as long as a single slow subscriber all those of a topic together may delay its publishers.
+
+A single one's limit is its ``max_block``. The shared limit is renewed each time a ring buffer's worth of events has
+been published.
+"""
 _EPSILON: Final = 1e-6
 """The tolerance, in seconds, for rounding errors when the time that a subscriber has delayed publishers is compared
 with its limit."""
@@ -37,10 +40,11 @@ class BackpressureClock:
     def charge_all(
         self, blockers: Mapping[Peer, Cursor], cursors: Mapping[Peer, Cursor], next_index: int, now: float
     ) -> list[Peer]:
-        """Charge the time since the last call to the backpressure budgets of the subscribers that delay publishers, and
-        return those with none left.
+        """Add the time since the last call to the blocking time of each subscriber that is delaying publishers
+        (``blockers``).
 
-        ``blockers`` may be empty. ``cursors`` holds all lagging subscribers, and ``next_index`` is the end of the ring.
+        Return those that have now blocked for as long as they may. ``blockers`` may be empty. ``cursors`` holds all
+        lagging subscribers, and ``next_index`` is the index that the topic's next event will get.
         """
         if next_index - self._period_start >= self._capacity_events:
             self._period_start, self._spent = next_index, 0.0
@@ -66,11 +70,12 @@ class BackpressureClock:
         ]
 
     def charge_one(self, cursor: Cursor, capacity_start: int, now: float) -> bool:
-        """Charge the time that one slow subscriber has delayed publishers to its own and the shared backpressure
-        budget, in constant time.
+        """Update how long one slow subscriber has delayed publishers, and the total for all subscribers, in constant
+        time.
 
-        The subscriber is charged only if it needs events before the topic index ``capacity_start``. Returns True if
-        `charge_all` must be called, because a budget may be used up or the subscriber has just started to block.
+        Time counts only if the subscriber needs events before the log index ``capacity_start``, which exceed the ring
+        buffer's capacity. Returns True if `charge_all` must be called, because a time limit may be reached or the
+        subscriber has just started to block.
         """
         if cursor.index >= capacity_start or not cursor.blocks:
             cursor.blocking_since = None

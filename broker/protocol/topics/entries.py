@@ -22,10 +22,10 @@ lists."""
 
 
 class Entries:
-    """The storage of a topic's ring buffer: the encoded events, each with its publisher's record and its sequence
-    number.
+    """The storage of a topic's ring buffer: the encoded events, each with its publisher and sequence number.
 
-    Callers may only pass topic indexes that have been appended and not yet evicted.
+    Events are addressed by their index in the topic's log. Callers may only pass indexes that have been appended and
+    not yet evicted.
     """
 
     __slots__ = ("_base", "_byte_offsets", "_frames", "_seqs", "_sequences")
@@ -92,10 +92,11 @@ class Entries:
     def read_skipping(
         self, index: int, end: int, skip: Mapping[RingSequence, int], max_events: int, max_bytes: int
     ) -> tuple[list[bytes], list[int], int]:
-        """Read a batch of events from the log position ``index`` to before ``end``, leaving out each publisher's events
-        up to its sequence number in ``skip``.
+        """Read a batch of events for a resuming subscriber, leaving out those that it already has.
 
-        Returns the frames, their topic indexes, and the index at which the next batch starts.
+        The batch comes from the log indexes ``index`` to before ``end``. ``skip`` holds the last sequence number to
+        leave out for each publisher. Returns the encoded events, their indexes, and the index at which the next batch
+        starts.
         """
         frames: list[bytes] = []
         indexes: list[int] = []

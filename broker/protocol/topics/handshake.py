@@ -90,11 +90,16 @@ class ReplyOutcome(NamedTuple):
     """What a subscription must act on after the hub has completely answered one of its subscribe requests."""
 
     changed: list[Key]
-    """The (topic, publisher, epoch) keys whose newest sequence number, announced by gossip before the hub's reply, has
-    now been applied."""
+    """The (topic, publisher, epoch) of each publisher whose delivery state has changed now that the hub has replied.
+
+    Gossip had announced their newest sequence numbers earlier, and those could not be applied before the reply.
+    """
     checkpoint: HubWatermark | None
-    """The hub's resume point (watermark) that may go into saved offsets once the program has read all events queued so
-    far."""
+    """The value of the hub-wide counter (watermark) from which a restarted program could resume the subscription, or
+    None.
+
+    It may be saved only once the program has read all events queued so far.
+    """
 
 
 class Handshake(Generic[T]):
@@ -132,8 +137,11 @@ class Handshake(Generic[T]):
         Once it is set, the verdict is never ``complete`` again.
         """
         self.replayed_up_to: dict[Key, int] = {}
-        """The sequence number at which replayed history ends, for each topic, publisher and epoch of which ``since``
-        replays any events."""
+        """The sequence number of the last past event that the hub replays to this subscription, by (topic, publisher,
+        epoch).
+
+        Publishers of which nothing is replayed have no entry.
+        """
         self._lowest_reply: HubWatermark | None = None
         """The lowest resume point (watermark) in the hub's replies so far, while other subscribe requests are still
         unanswered."""
@@ -178,12 +186,13 @@ class Handshake(Generic[T]):
         )
 
     def subscribe_position(self, *, exact: bool = False) -> tuple[Any, bool]:
-        """Return the ``since`` and ``again`` fields of a subscribe request, which tell the hub where to start or resume
-        the subscription. This is only for hubs that report where subscriptions start.
+        """Return where the hub should start or resume this subscription, as the ``since`` and ``again`` fields of a
+        subscribe request.
 
-        ``again`` tells the hub that it need not list sequences that have not changed since the watermark. Such a
-        request also carries the positions in topics that arrive by gossip, because the hub does not see what was
-        received there. With ``exact`` it carries the positions in all topics.
+        This is only for hubs that report where subscriptions start. ``again`` marks a resume: the hub then lists only
+        the publishers with changes since the subscription's watermark (the hub-wide counter from which it resumes). A
+        resume also carries the sequence numbers reached in topics that arrive by gossip, because the hub does not see
+        what was received there. With ``exact`` it carries those of all topics.
         """
         if self.has_start:
             watermarks = self.watermarks
@@ -276,10 +285,13 @@ class Handshake(Generic[T]):
     def on_reply(
         self, watermark: HubWatermark, listed: Container[Key], now: float, *, unknown_history: bool
     ) -> ReplyOutcome:
-        """Update how far the subscription's start is confirmed, after the hub has completely answered one subscribe
-        request.
+        """Process the end of the hub's reply to a subscribe request, which confirms where the subscription starts.
 
-        ``listed`` holds the sequences that the reply named. With ``unknown_history`` all others become ``unknown``.
+        Args:
+            watermark: The hub-wide counter from which the subscription can later resume.
+            listed: The (topic, publisher, epoch) keys that the reply named.
+            unknown_history: The hub cannot tell what was missed, so the status of all other publishers becomes
+                ``unknown``.
         """
         if unknown_history:
             self._sequences.doubt_all(listed)
@@ -297,9 +309,10 @@ class Handshake(Generic[T]):
         return ReplyOutcome(changed, self._adopt(lowest))
 
     def on_watermark(self, watermark: HubWatermark, now: float) -> HubWatermark | None:
-        """Handle the hub's notice that it has sent the subscription every event up to the resume point ``watermark``.
+        """Handle the hub's notice that it has sent the subscription all events so far.
 
-        Returns the watermark if it may go into saved positions once the program has read all events queued so far.
+        ``watermark`` is the hub-wide counter from which the subscription can now resume. It is returned if the program
+        may save it with its offsets, once it has read all events queued so far.
         """
         if not self.has_start or self.open_requests:
             return None
@@ -319,8 +332,11 @@ class Handshake(Generic[T]):
         return False
 
     def _adopt(self, watermark: HubWatermark) -> HubWatermark | None:
-        """Store a watermark as the subscription's resume point unless it is outdated, and return it if a program may
-        safely save it with its offsets."""
+        """Remember a new value of the hub-wide counter from which the subscription resumes (the watermark), unless it
+        is outdated.
+
+        Return it if no event is missing, so that a program may safely save it with its offsets; otherwise None.
+        """
         incarnation, number = self.watermarks.get(watermark.hub, ("", 0))
         if watermark.incarnation == incarnation and watermark.number < number:
             return None

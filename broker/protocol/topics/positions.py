@@ -36,7 +36,11 @@ MAX_ID_CHARS: Final = 128
 Positions = Mapping[str, Mapping[str, tuple[str, int]]]
 Since = Literal["start", "last"] | int | Positions | None
 RingSince = Literal["start"] | int | Mapping[str, tuple[str, int]] | None
-"""A subscriber's starting point within one topic. Positions have the form {publisher: (epoch, seq)}."""
+"""The point in one topic from which a subscriber wants to receive events.
+
+It is ``"start"``, a sequence number, the last event received from each publisher as {publisher: (epoch, seq)}, or None
+for new events only.
+"""
 
 
 WATERMARKS_KEY: Final = ""
@@ -124,10 +128,10 @@ def _parse_topic_positions(publishers: Any) -> dict[str, tuple[str, int]]:
 
 
 def extra_epoch_key(publisher: str, epoch: str) -> str:
-    """Return the key under which a subscriber's saved offsets hold a further epoch (run of sequence numbers) of the
-    same publisher.
+    """Return the key for a subscriber's saved offsets when they must hold more than one entry for the same publisher.
 
-    The main epoch uses the plain NodeId.
+    That happens when the publisher has restarted its sequence numbers under a new id (epoch). The main entry uses the
+    plain NodeId.
     """
     return f"{publisher}/{epoch}"
 

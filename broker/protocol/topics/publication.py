@@ -193,10 +193,10 @@ class Publication:
         return frame
 
     def _evict_gossiped(self) -> None:
-        """Evict from the send buffer the oldest events that were already sent by gossip while the hub is disconnected,
-        down to the limits for retained events.
+        """Make room in the send buffer during a hub outage, by evicting the oldest events that gossip has already
+        carried.
 
-        The remaining ones are sent to the hub when it is back.
+        The buffer shrinks to the limits for retained events. The remaining events are sent to the hub when it is back.
         """
         limits, settled = self._limits, max(self._acked, self.gossiped_offline or 0)
         while self._first <= settled and (

@@ -52,8 +52,11 @@ def any_durable(rules: Mapping[str, bool], pattern: str) -> bool:
 
 
 def _rule_may_apply(rules: Mapping[str, bool], pattern: str, durable: bool) -> bool:
-    """Return whether a retention rule with the value ``durable`` may apply to a topic of ``pattern``: it overlaps the
-    pattern, and higher-ranked rules do not cover that."""
+    """Return whether some topic that matches ``pattern`` may be governed by a retention rule whose durability equals
+    ``durable``.
+
+    Such a rule must overlap the pattern, and the rules that take precedence over it must not cover the whole pattern.
+    """
     return any(
         not contains([other for other in rules if _rank(other) > _rank(rule)], pattern)
         for rule, rule_is_durable in rules.items()

@@ -74,9 +74,11 @@ That is the time a spoke needs to reconnect after a network outage, or to notice
 """
 CAPACITY_BYTES: Final = 64 * 1024 * 1024
 MAX_WATERMARKS: Final = 4_096
-"""The number of subscriber resume points (watermarks) that a topic's ring buffer remembers: an hour of a busy topic.
+"""The number of points in time from which a topic's ring buffer can resume a reconnecting subscriber: an hour of a busy
+topic.
 
-A subscriber that was disconnected for longer is assumed to have missed everything in the ring.
+Each is a value of a hub-wide counter (a watermark). A subscriber that was disconnected for longer is assumed to have
+missed everything in the ring.
 """
 MAX_GROWTH_FACTOR: Final = 2
 """The multiple of its capacity to which a topic's ring buffer may grow to keep events for a slow subscriber with policy
@@ -115,8 +117,10 @@ class Ring:
         self.bytes = 0
         self.blocked = self.durable = False
         self.stored = _NEVER
-        """The position in the topic's log before which events may be evicted from the ring buffer. In a durable topic,
-        this is how far the store has got."""
+        """The index in a durable topic's log of the first event that is not written to the store yet.
+
+        Only earlier events may be evicted from the ring buffer. In other topics the value sets no limit.
+        """
         self.sequences = SequenceTable(sequence_limits)
         self._dirty: list[RingSequence] = []
         self._cursors: dict[Peer, Cursor] = {}
@@ -127,8 +131,11 @@ class Ring:
         self._bounds_stale = False
         self._backpressure = BackpressureClock(capacity_events)
         self._watermarks: deque[tuple[int, int]] = deque(maxlen=MAX_WATERMARKS)
-        """Pairs of a subscriber resume point (watermark) and the log position of the first event that arrived after the
-        hub issued it."""
+        """The lookup table for where a reconnecting subscriber continues in the topic's log.
+
+        Each entry pairs a watermark (a hub-wide counter that subscribers resume from) with the log index of the first
+        event that arrived after the hub issued it.
+        """
 
     def __len__(self) -> int:
         return self.next_index - self.first_index
@@ -216,10 +223,12 @@ class Ring:
         return found
 
     def final_acks(self) -> list[SequenceHead]:
-        """Return the acknowledgements to send to publishers when the topic is removed from memory.
+        """Return the last acknowledgements to send to all the topic's publishers, before the hub removes the topic from
+        memory.
 
-        They include the withheld ones, which nothing would release later, and those owed for sequences that were
-        evicted since the last acknowledgements.
+        They cover every event received, even if its acknowledgement was being delayed to slow the publisher down,
+        because nothing would send it later. Publishers whose records were evicted since the last acknowledgements are
+        included.
         """
         sequences = dict.fromkeys([*self._dirty, *self.sequences.all()])
         return [SequenceHead(sequence.publisher, sequence.epoch, sequence.newest) for sequence in sequences]
@@ -259,11 +268,11 @@ class Ring:
     def restore(
         self, index: int, newest_evicted_index: int, sequences: Iterable[tuple[str, str, int, int, int, int, int]]
     ) -> None:
-        """Initialize an empty ring buffer from the store, so that it continues at the position ``index`` of the topic's
-        log.
+        """Initialize an empty ring buffer from the store, so that its next event gets the log index ``index``.
 
         Each item of ``sequences`` holds a publisher, an epoch, the first, newest and last removed sequence number, and
-        the topic index and watermark of the newest event. The ring's watermarks are rebuilt from these alone.
+        the log index and watermark of the newest event. A watermark is the hub-wide counter from which subscribers
+        resume, and the ring rebuilds its table of them from these items alone.
         """
         self._entries = Entries(index)
         self.first_index = self.next_index = self.stored = index
@@ -308,8 +317,10 @@ class Ring:
         self._evict_to_capacity()
 
     def leave_to_store(self, index: int) -> None:
-        """Evict the stored events before the log position ``index`` from memory, so that only the store decides whether
-        they are still available."""
+        """Evict from memory the events before the log index ``index``, which are already in the store.
+
+        Subscribers that still need them read from the store, which alone decides whether they are still available.
+        """
         for cursor in self._cursors.values():
             if cursor.in_ring and cursor.index < index:
                 cursor.reads_store, cursor.blocking_since, self._bounds_stale = True, None, True
@@ -336,22 +347,27 @@ class Ring:
     # Watermarks.
 
     def add_watermark(self, number: int) -> None:
-        """Record that the resume point (watermark) ``number``, which the hub issues to subscribers now, covers every
-        event appended so far."""
+        """Record that a subscriber that resumes from the watermark ``number`` needs only the events appended from now
+        on.
+
+        A watermark is a hub-wide counter that the hub gives to subscribers, and that they send back after a reconnect.
+        """
         if not self._watermarks or self._watermarks[-1][1] != self.next_index:
             self._watermarks.append((number, self.next_index))
 
     def index_after_watermark(self, number: int) -> int:
-        """Return the log position of the first event that arrived after the hub issued the resume point (watermark)
-        ``number``."""
+        """Return the index in the topic's log at which a reconnecting subscriber continues.
+
+        ``number`` is its watermark (a hub-wide counter that the hub gave it). The index is that of the first event that
+        arrived after the hub issued that watermark.
+        """
         at = bisect_right(self._watermarks, number, key=itemgetter(0))
         return self._watermarks[at - 1][1] if at else 0
 
     def watermark_before(self, index: int, newest: int) -> int:
-        """Return the last resume point (watermark) that the hub issued before the event at the log position ``index``
-        arrived.
+        """Return the newest watermark (the hub-wide counter from which subscribers resume) that precedes an event.
 
-        ``newest`` is the hub's current watermark.
+        ``index`` is that event's index in the topic's log, and ``newest`` is the hub's current watermark.
         """
         if not self._watermarks or self._watermarks[-1][1] <= index:
             return newest
@@ -359,9 +375,10 @@ class Ring:
 
     @property
     def last_watermark(self) -> int:
-        """The newest subscriber resume point (watermark) that this ring buffer has recorded, or 0 if there is none.
+        """The newest watermark (the hub-wide counter from which subscribers resume) that this ring buffer has recorded,
+        or 0.
 
-        A watermark is recorded only if it covers more of the topic's events than the one before.
+        A watermark is recorded only if the topic has had new events since the one before.
         """
         return self._watermarks[-1][0] if self._watermarks else 0
 
@@ -386,11 +403,10 @@ class Ring:
         return cursor.budget_left if (cursor := self._cursors.get(peer)) is not None else max_block
 
     def start_lagging(self, peer: Peer, index: int, options: SubscribeOptions, now: float) -> None:
-        """Start serving a subscriber from the ring buffer at the log position ``index``, because its connection refused
-        the events from there on.
+        """Make a subscriber catch up from the ring buffer, because its connection could not take any more live events.
 
-        If that entry has already been evicted from a topic that is not durable, all evicted events are reported as
-        lost.
+        ``index`` is the log index of the first event that it did not take. If that event has already been evicted from
+        a topic that is not durable, all evicted events are reported as lost.
         """
         cursor = self._cursors.get(peer)
         if cursor is None:
@@ -564,8 +580,11 @@ class Ring:
         return self._backpressure.next_due(self._blockers().values()) if self.blocked else None
 
     def _refill_budgets(self, now: float) -> None:
-        """Restore the time for which a subscriber may delay publishers, for each that has caught up or read a quarter
-        of the ring buffer's capacity."""
+        """Let the slow subscribers that have made enough progress delay publishers for their full ``max_block`` seconds
+        again.
+
+        Enough means that they have caught up, or have read a quarter of the ring buffer's capacity.
+        """
         for cursor in self._uncredited:
             if cursor.caught_up:
                 cursor.demoted = False
@@ -579,8 +598,11 @@ class Ring:
         return cursor.passed_events * 4 >= self._capacity_events or cursor.passed_bytes * 4 >= self._capacity_bytes
 
     def _evict_and_charge(self, now: float) -> None:
-        """Evict events beyond the capacity, and charge the slow subscribers that prevent it, until no further one runs
-        out of backpressure budget."""
+        """Shrink the ring buffer to its capacity, as far as slow subscribers allow.
+
+        A subscriber whose unread events prevent that uses up its time for delaying publishers. Once none is left, those
+        events are evicted too.
+        """
         self._evict_to_capacity()
         while self._charge_blockers(now):
             self._evict_to_capacity()
@@ -608,15 +630,19 @@ class Ring:
         }
 
     def _capacity_start(self) -> int:
-        """Return the log position before which events exceed the ring buffer's capacity, and are kept only for slow
-        subscribers."""
+        """Return the log index of the oldest event that fits within the ring buffer's capacity.
+
+        Older events are kept only for slow subscribers.
+        """
         return max(self.first_index + 1, self.next_index - self._capacity_events)
 
     # Entries and eviction.
 
     def _find_seq(self, sequence: RingSequence, seq: int) -> int:
-        """Return the position in ``sequence.indexes`` of a publisher's first buffered event whose sequence number is at
-        least ``seq``."""
+        """Binary-search one publisher's buffered events for the first whose sequence number is at least ``seq``.
+
+        Return its list index in ``sequence.indexes``.
+        """
         return bisect_left(sequence.indexes, seq, key=lambda index: self._entries.origin_at(index)[1])
 
     def oldest_seq(self, sequence: RingSequence) -> int:

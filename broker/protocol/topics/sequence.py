@@ -77,10 +77,11 @@ MAX_REPAIR_REQUESTS: Final = 256
 """The most requests for missing events that one call of `due_repairs` returns: one batch of small frames. The rest stay
 due."""
 MAX_PARKED: Final = 65_536
-"""The number of event sequences (one per topic, publisher and epoch) beyond `MAX_TRACKERS` of which a subscription
-remembers only the position (*parks* them).
+"""The most publishers that a subscription remembers in compact form (*parked*) after discarding their full state to
+save memory.
 
-Beyond it they are forgotten, and the verdict becomes ``unknown``.
+A publisher counts once for each topic and epoch, and parking starts above `MAX_TRACKERS`. Beyond this limit publishers
+are forgotten, and the subscription can no longer tell whether it missed events.
 """
 MAX_POSITIONS_BYTES: Final = 512 * 1024
 """The size limit for the offsets that a resuming subscriber sends in a subscribe request: half a frame.
@@ -93,8 +94,13 @@ Key = tuple[str, str, str]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SequenceLimits:
-    """The limits on one subscription's memory for ordering events: publisher sequences tracked in full or by position
-    only (``parked``), and events held behind gaps."""
+    """The limits on the memory that one subscription uses to put events in order.
+
+    Attributes:
+        trackers: The most publishers, counted for each topic and epoch, that are tracked in full.
+        parked: The most further ones that are remembered in compact form.
+        held_total: The most events that may wait for an earlier, missing one.
+    """
 
     trackers: int = MAX_TRACKERS
     parked: int = MAX_PARKED
@@ -151,13 +157,17 @@ class Sequences(Generic[T]):
         self._with_gaps: dict[Key, Tracker] = {}
         self._changed: dict[Key, Tracker] = {}
         self._base: int | None = None
-        """The sequence number after which the subscription expects a new publisher's events by default. None means
-        that it starts at the first event seen."""
+        """The sequence number just before the first event that the subscription expects from a publisher that it has
+        not seen yet.
+
+        None means that it starts at whichever event arrives first.
+        """
         self._resumed = self._from_positions = isinstance(since, Mapping)
         self._parked: dict[Key, _Parked] = {}
         self._parked_totals = Summary(0, 0, 0, 0, 0, 0, 0, 0)
         self._parked_with_gaps: dict[Key, None] = {}
-        """The publisher sequences that have missing events but were reduced to a position to save memory, oldest first.
+        """The publishers that have missing events but whose full state was discarded to save memory (parked), oldest
+        first.
 
         `due_repairs` tracks them again when there is capacity.
         """
@@ -248,8 +258,8 @@ class Sequences(Generic[T]):
     # Messages from the hub and the swarm.
 
     def expect_starts(self) -> None:
-        """Record that from now on the hub announces each publisher's first sequence number for this subscription,
-        unless that is 1."""
+        """Assume from now on that each publisher's events start at sequence number 1, unless the hub announces another
+        start."""
         self._base, self._hub_reports_starts = 0, True
 
     def on_start(
@@ -315,8 +325,10 @@ class Sequences(Generic[T]):
                 self._parked[key] = self._parked[key]._replace(due=now + ANNOUNCED_REPAIR_DELAY)
 
     def doubt_all(self, confirmed: Container[Key]) -> None:
-        """Set the verdict ``unknown`` for every publisher sequence not in ``confirmed``, because the hub cannot tell
-        whether it has further events."""
+        """Record that the subscription may have missed events from every publisher that is not in ``confirmed``.
+
+        Their delivery status becomes ``unknown``, because the hub cannot tell whether they published more.
+        """
         for key, tracker in self._trackers.items():
             if key not in confirmed:
                 tracker.doubted = True
@@ -480,8 +492,10 @@ class Sequences(Generic[T]):
             tracker.postpone(seq, due)
 
     def keep_asking(self, topic: str, publisher: str, epoch: str) -> None:
-        """Keep a publisher's missing events from being declared lost yet, because the peer that is asked for them is
-        known to answer."""
+        """Keep requesting a publisher's missing events instead of declaring them lost.
+
+        Use this when the peer that is asked for them is known to answer.
+        """
         if (tracker := self._with_gaps.get((topic, publisher, epoch))) is not None:
             tracker.keep_asking()
 
@@ -564,10 +578,10 @@ class Sequences(Generic[T]):
 
     @property
     def parked_summary(self) -> Summary:
-        """The event counts of the publisher sequences that were reduced to a position to save memory (parked), which
-        `verdicts` does not list.
+        """The total event counts of the publishers whose full state was discarded to save memory (parked).
 
-        A parked sequence with a gap counts as forgotten until it is tracked again.
+        `verdicts` does not list these publishers. One with missing events counts as ``forgotten`` until it is tracked
+        again.
         """
         return self._parked_totals._replace(forgotten=self._parked_totals.forgotten + len(self._parked_with_gaps))
 
@@ -587,10 +601,11 @@ class Sequences(Generic[T]):
         return self._track(key, start, now, heard=seq)
 
     def _track(self, key: Key, start: int, now: float, *, heard: int = 1) -> Tracker:
-        """Start tracking a publisher's event sequence at the number ``start``, or at its remembered position if it was
-        tracked before.
+        """Create and return the tracker that orders one publisher's events, expecting the sequence number ``start``
+        first.
 
-        ``heard`` is the first number seen of it.
+        A publisher that was tracked before continues where it stopped instead. ``heard`` is the first sequence number
+        seen from it.
         """
         if len(self._trackers) >= self._limits.trackers:
             self._park_oldest()
@@ -612,10 +627,10 @@ class Sequences(Generic[T]):
         return tracker
 
     def _next_to_restore(self) -> Key | None:
-        """Return the oldest publisher sequence that has missing events but was reduced to a position (parked), to track
-        it in full again.
+        """Pick the next publisher to track in full again, among those with missing events whose state was discarded to
+        save memory.
 
-        Return None if there is none, or if that would displace another sequence with missing events.
+        Return the oldest, or None if there is none or it would displace another publisher with missing events.
         """
         trackers = self._limits.trackers
         return (
@@ -625,17 +640,18 @@ class Sequences(Generic[T]):
         )
 
     def _restore(self, key: Key, now: float) -> None:
-        """Resume full tracking of a publisher sequence that was reduced to a position, and make the request for its
-        missing events due."""
+        """Resume full tracking of a publisher whose state was discarded to save memory, and make the request for its
+        missing events due now."""
         tracker = self._track(key, 1, now)
         for gap in tracker.gaps:
             gap.due = now
         self._mark_changed(key, tracker)
 
     def _park_oldest(self) -> None:
-        """Free memory by reducing a sixteenth of the tracked publisher sequences to their position (parking them).
+        """Free memory by replacing the full state of a sixteenth of the tracked publishers with a compact record
+        (parking them).
 
-        Those without gaps go first, longest idle first. Parking many at once keeps sorting rare.
+        Those without missing events go first, longest idle first. Parking many at once keeps sorting rare.
         """
         order = sorted(self._trackers, key=lambda key: (key in self._with_gaps, self._trackers[key].touched))
         for key in order[: max(1, len(order) // 16)]:

@@ -18,16 +18,17 @@ from broker.protocol.topics.positions import RingSince, received_up_to
 __all__ = ["MAX_CURRENT_SEQUENCES", "MAX_IDLE_SEQUENCES", "SequenceTable", "SequenceTableLimits"]
 
 MAX_CURRENT_SEQUENCES: Final = 1_024
-"""The most publishers (counting each epoch) of one topic that the hub treats as current and announces to every
-subscriber, at about 1 KB each.
+"""The most publishers of one topic that the hub announces to every subscriber, at about 1 KB each.
 
-Those without an event in the ring are demoted first.
+These are called *current*, and a restarted publisher counts as a new one. At the limit, one without an event in the
+ring buffer is displaced first.
 """
 MAX_IDLE_SEQUENCES: Final = 4_096
-"""The most former publishers (counting each epoch) of one topic, without events in its ring buffer, that the hub
-remembers for returning subscribers.
+"""The most inactive publishers of one topic that the hub remembers, in order to tell returning subscribers what they
+missed.
 
-Older ones are evicted, and a subscriber that may have missed their events is told that the history is unknown.
+Inactive (*idle*) means displaced by newer publishers and without events in the ring buffer. Each epoch counts
+separately. Older ones are evicted, and a subscriber that may have missed their events is told that the hub cannot tell.
 """
 
 EVICTION_BATCH: Final = 64
@@ -73,11 +74,11 @@ class SequenceTable:
         self.limits = limits or SequenceTableLimits(MAX_CURRENT_SEQUENCES, MAX_IDLE_SEQUENCES, EVICTION_BATCH)
         self.current: dict[Key, RingSequence] = {}
         self._buffered: dict[Key, RingSequence] = {}
-        """The records of publishers that newer ones have displaced from ``current``, but that still have events in the
-        ring buffer."""
+        """The records of the topic's older publishers that still have events in the ring buffer, but are no longer
+        announced to every subscriber."""
         self._idle: dict[Key, RingSequence] = {}
-        """The records of publishers that newer ones have displaced from ``current`` and that have no events in the ring
-        buffer, oldest first."""
+        """The records of the topic's older publishers that have no events in the ring buffer and are no longer
+        announced to every subscriber, oldest first."""
         self.late_starts: list[RingSequence] = []
         self.evicted: list[RingSequence] = []
         self.newest_evicted_index, self.evicted_count = -1, 0
@@ -87,8 +88,11 @@ class SequenceTable:
         return self.current.get(key) or self._buffered.get(key) or self._idle.get(key)
 
     def admit(self, publisher: str, epoch: str, seq: int) -> RingSequence:
-        """Add a publisher and epoch to the topic's current ones because its event ``seq`` has arrived, and return its
-        record, which is created if necessary."""
+        """Add a publisher to those that the hub announces to the topic's subscribers, and return its record.
+
+        ``seq`` is the sequence number of the event that has just arrived from it. The record is created if necessary,
+        and displaces another publisher if the table is full.
+        """
         if len(self.current) >= self.limits.current:
             key = next(
                 (key for key, sequence in self.current.items() if not sequence.indexes), next(iter(self.current))
@@ -104,14 +108,20 @@ class SequenceTable:
         return sequence
 
     def on_emptied(self, sequence: RingSequence) -> None:
-        """Mark a publisher's record as idle, unless it is current, now that its last event has left the ring buffer."""
+        """Note that a publisher's last event has left the ring buffer, so that its record may be evicted.
+
+        This has no effect on a publisher that the hub still announces to every subscriber.
+        """
         key = sequence.publisher, sequence.epoch
         if self._buffered.pop(key, None) is not None:
             self._demote(key, sequence)
 
     def _demote(self, key: Key, sequence: RingSequence) -> None:
-        """File the record of a publisher that is no longer current by whether it still has buffered events, and evict
-        the oldest idle records if there are too many."""
+        """Move the record of a publisher that newer ones have displaced to the table's records of older publishers.
+
+        Those with events in the ring buffer are always kept. Of the others, the oldest are evicted when there are too
+        many.
+        """
         if sequence.indexes:
             self._buffered[key] = sequence
             return
@@ -130,12 +140,12 @@ class SequenceTable:
         return [*self._idle.values(), *self._buffered.values(), *self.current.values()]
 
     def received_up_to(self, since: RingSince, *, durable: bool = False) -> dict[RingSequence, int]:
-        """Return, for each publisher and epoch, the sequence number up to which a subscriber that resumes from
-        ``since`` has its events.
+        """Return the last sequence number that a subscriber resuming from ``since`` already has, for each publisher and
+        epoch.
 
-        An idle sequence that the positions do not name is left out: it may have been idle before the subscriber first
-        subscribed, in which case the subscriber was never told of it. In a ``durable`` topic its events are still
-        available, so in doubt they are sent.
+        A long-inactive (idle) publisher that ``since`` does not name is left out. It may have been idle before the
+        subscriber first subscribed, in which case the subscriber was never told of it. In a ``durable`` topic its
+        events are still available, so in doubt they are sent.
         """
         sequences = self.all()
         if isinstance(since, Mapping) and not durable:

@@ -151,8 +151,11 @@ class Tracker:
         self.touched = now
         self.unsure = False
         self.doubted = False
-        """Whether the hub has said that it cannot tell what the subscriber missed, and has not confirmed this
-        publisher's sequence numbers since."""
+        """Whether the subscriber may have missed events of this publisher without knowing it.
+
+        It is set when the hub says that it cannot tell what was missed, and cleared when the hub confirms the
+        publisher's sequence numbers.
+        """
         self.start_assumed = False
         """Whether the publisher's events are only assumed to start at sequence number 1, because the hub has not
         confirmed their start."""
@@ -202,8 +205,11 @@ class Tracker:
             self.duplicates += 1
 
     def _on_newer_event(self, seq: int, item: Any, now: float) -> list[Any]:
-        """Accept an event whose sequence number is above all those accounted for (``top``), and return it if it is the
-        next in order."""
+        """Accept an event that is newer than all the publisher's events that were so far received, lost or listed as
+        missing.
+
+        Return it if it is the next in order. Otherwise hold it back if there is capacity, and record the gap before it.
+        """
         if seq == self.next:
             self.next, self.top = seq + 1, seq
             self.received += 1
@@ -290,10 +296,11 @@ class Tracker:
         self.received -= 1
 
     def confirm_start(self, first: int, now: float) -> list[Any]:
-        """Replace the publisher's assumed first sequence number with ``first``, and return the events that were waiting
-        for earlier ones.
+        """Apply the hub's confirmation that the publisher's events start at the sequence number ``first`` for this
+        subscriber.
 
-        The numbers before ``first`` stop being a gap, except from the first one that has actually arrived.
+        Earlier numbers no longer count as missing. If an earlier event has actually arrived, the start is that event
+        instead. Return the held-back events that can now be delivered.
         """
         if not self.start_assumed:
             return []
@@ -340,8 +347,8 @@ class Tracker:
             gap.last = first - 1
 
     def _promote(self, now: float) -> None:
-        """Record the missing sequence numbers that did not fit the full list of gaps (up to ``beyond``) as a gap, if
-        the list has capacity again."""
+        """Add to the list of gaps the missing sequence numbers that were left out while that list was full, if it has
+        capacity again."""
         if self.beyond > self.top and len(self.gaps) < MAX_RANGES:
             self.announce(self.beyond, now, now)
 
@@ -388,17 +395,19 @@ class Tracker:
             self.gaps[index].due = max(self.gaps[index].due, due)
 
     def keep_asking(self) -> None:
-        """Keep the publisher's missing events from being declared lost yet, by lowering the count of requests made for
-        them.
+        """Keep requesting the publisher's missing events instead of declaring them lost.
 
-        This is for a peer that is known to answer, however late.
+        This lowers the count of requests made so far. It is for a peer that is known to answer, however late.
         """
         for gap in self.gaps:
             gap.requests = min(gap.requests, len(REPAIR_WAITS) - 2)
 
     def expect(self, first: int, last: int) -> None:
-        """Restart the timeout after which the missing events ``first`` to ``last`` are declared lost, by counting the
-        last request for them as the first."""
+        """Restart the timeout after which the missing events ``first`` to ``last`` are declared lost, because they are
+        still expected.
+
+        The latest request for them then counts as the first attempt.
+        """
         for gap in self.gaps:
             if gap.first <= last and first <= gap.last:
                 gap.requests = min(gap.requests, 1)
@@ -435,8 +444,10 @@ class Tracker:
         self.budget.bytes_left -= size
 
     def _release(self) -> list[Any]:
-        """Return, in order, the held-back events that no longer wait for a missing one, and advance ``next`` past them
-        and past lost ones."""
+        """Return, in order, the held-back events that no longer wait for an earlier, missing one.
+
+        The next expected sequence number advances past them and past lost events.
+        """
         ready: list[Any] = []
         held = self.held
         while self.next <= self.top:
