@@ -135,8 +135,11 @@ def add_admin_operations(
         schema: dict[str, Any] | None = None,
         read: Callable[[Any], Any] | None = None,
     ) -> None:
-        """Register one operation of the hub that only administrators may call. If it changes anything, ``read`` is
-        given and parses the input for ``handler``."""
+        """Register one RPC operation of the hub that only administrators may call.
+
+        Pass ``read`` for an operation that changes something. It parses the input for ``handler``, and the call is
+        logged.
+        """
 
         def checked(input: Any, caller: str) -> Any:
             if not admission.policy.is_admin(caller):

@@ -1,9 +1,11 @@
-"""The cluster's secret, its hubs, and its topics' swarm generations. A swarm's id derives from secret and generation.
+"""The state that the hubs of a cluster share: their addresses, and what they need to compute gossip swarm ids.
 
-The first hub creates the secret and stores it beside its key; further hubs receive it (cluster/joining.py). A ban
-raises the base generation: topics whose swarm id the banned NodeId never knew keep theirs, and every other topic gets
-an id that it cannot compute. When two hubs differ, the higher generation wins, so hubs agree once they have exchanged
-their state (cluster/links.py).
+The id of a topic's swarm derives from the cluster's secret and a counter, the topic's *generation*. The first hub
+creates the secret and stores it beside its key; further hubs receive it (cluster/joining.py).
+
+A ban raises the default (base) generation, which gives topics new ids that the banned NodeId cannot compute. Topics
+whose id it never knew keep their old generation, as *overrides*. When two hubs differ, the higher generation wins, so
+hubs agree once they have exchanged their state (cluster/links.py).
 """
 
 from __future__ import annotations
@@ -32,7 +34,8 @@ STATE_FILE: Final = "realm.json"
 MAX_HUBS: Final = 8
 """The most other hubs that a hub knows in its cluster; it holds a connection to each."""
 MAX_OVERRIDES: Final = 100_000
-"""The most topics with a swarm generation of their own that one hub accepts from another."""
+"""Maximum number of per-topic generations (counters from which gossip swarm ids derive) that a hub accepts from another
+hub."""
 
 
 class Cluster:
@@ -58,8 +61,10 @@ class Cluster:
         """Whether the hubs store their histories in one Redis, from which each copies what it lacks
         (hub/replication/)."""
         self.adopting = False
-        """Whether another hub's state is being merged. A ban that arrives with it needs no new generation from this
-        hub."""
+        """Whether this hub is currently merging the cluster state that another hub sent.
+
+        A ban in that state normally comes with new gossip swarm ids, so this hub does not choose its own straight away.
+        """
         self._secret, self._path = secret, path
         self._base, self._overrides = base, dict(overrides or {})
         self._restored = self._old = base if restored else 0
@@ -112,8 +117,11 @@ class Cluster:
         return True
 
     def to_message(self, own: Ticket, *, secret: bool) -> dict[str, Any]:
-        """Return the generations and hubs for a ``hub.realm`` message; with ``secret``, also the secret for a joining
-        hub."""
+        """Return the payload of the ``hub.realm`` message, which sends this cluster state to another hub.
+
+        It holds the hubs' addresses and the generations (counters from which gossip swarm ids derive). With ``secret``
+        it also holds the cluster's secret, for a joining hub.
+        """
         hubs = [own.place(), *(one.place() for one in self.others.values())]
         detail: dict[str, Any] = {"base": self._base, "kept": self._overrides, "hubs": hubs}
         return {**detail, "secret": self._secret.hex()} if secret else detail
@@ -141,16 +149,23 @@ class Cluster:
         return changed
 
     def generation(self, topic: str) -> int:
-        """Return a topic's current swarm generation."""
+        """Return a topic's generation: the counter from which the id of its gossip swarm derives, raised to shut out
+        banned NodeIds."""
         return self._overrides.get(topic, self._base)
 
     def is_old(self, generation: int) -> bool:
-        """Return whether the hub may have forgotten who knew a generation's swarm ids, because it restarted or a swarm
-        ended."""
+        """Return whether the hub may have forgotten which NodeIds know the gossip swarm ids of a generation.
+
+        A generation is the counter from which those secret ids derive. The hub forgets when it restarts or a swarm
+        ends.
+        """
         return generation <= self._old
 
     def on_swarm_ended(self, generation: int) -> None:
-        """Record that a swarm of this generation has ended, and with it the record of who knew its id."""
+        """Record that a gossip swarm has ended, so that the hub can no longer tell which NodeIds know its secret id.
+
+        ``generation`` is the counter from which that id was derived.
+        """
         self._old = max(self._old, generation)
 
     @property
@@ -159,12 +174,18 @@ class Cluster:
         return self._restored > 0
 
     def swarm_id(self, topic: str, generation: int) -> bytes:
-        """Return the secret id of a topic's swarm in one generation. Whoever knows it can join the swarm."""
+        """Compute the secret id of a topic's gossip swarm. Whoever knows the id can join the swarm.
+
+        ``generation`` is a counter that is raised to change the id after a ban.
+        """
         return ext.topic_id(self._secret, topic, generation)
 
     def rekey(self, overrides: Mapping[str, int]) -> int:
-        """Move all topics except ``overrides`` to a new base generation, and return it. It applies even if it cannot be
-        stored."""
+        """Give all topics except those in ``overrides`` new gossip swarm ids, which a banned NodeId cannot compute.
+
+        Return the new generation (the counter from which the ids derive). ``overrides`` maps each exempt topic to its
+        generation. The change applies even if it cannot be stored.
+        """
         self._base = max([self._base, *self._overrides.values()]) + 1
         self._overrides = dict(overrides)
         self._save()
@@ -203,8 +224,11 @@ def _parse_generations(value: Mapping[str, Any]) -> tuple[int, dict[str, int]]:
 
 
 def _read(path: Path) -> tuple[int, dict[str, int], list[Ticket]]:
-    """Read the base generation, overrides and hubs from the state file. An unreadable file is an error and is not
-    treated as empty, because banned NodeIds would then know the swarm ids again."""
+    """Read the cluster's state file: the default and per-topic generations (counters from which gossip swarm ids
+    derive), and the other hubs' addresses.
+
+    An unreadable file raises ConfigError. Treating it as empty would bring back swarm ids that banned NodeIds know.
+    """
     try:
         value = orjson.loads(path.read_bytes())
         base, overrides = _parse_generations(value)

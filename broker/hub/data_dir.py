@@ -27,18 +27,23 @@ LOCK_FILE: Final = "lock"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HubState:
-    """What a hub saves in ``state.json`` so that its tickets and its subscribers' watermarks stay valid after a
-    restart."""
+    """What a hub saves in ``state.json`` so that, after a restart, its tickets stay valid and its subscribers can
+    resume."""
 
     port: int | None = None
     """The UDP port that the hub was bound to."""
     node_id: str | None = None
     """The NodeId of the hub that last used the data directory."""
     mark: tuple[str, int] | None = None
-    """The hub's last watermark, as incarnation id and number, if it shut down cleanly."""
+    """The point from which subscribers resume after the hub's restart; None unless the hub shut down cleanly.
+
+    It is the id of the hub's unbroken event history, and the last value of its watermark (a hub-wide progress counter).
+    """
     life: str | None = None
-    """The hub's incarnation id, if it had a persistent store. A store with a different id is missing part of the
-    history."""
+    """The id of the hub's unbroken event history (its incarnation id), or None if the hub had no persistent store.
+
+    A store with a different id is missing part of the history.
+    """
 
 
 @contextmanager

@@ -122,8 +122,12 @@ class Hub:
         self._saved_state = HubState()
         """The contents of ``state.json``: first as the previous run left it, then as this run has written it."""
         self._bypassed: tuple[HubState, int] | None = None
-        """The previous run's saved state and this run's first watermark, if the hub runs on the memory engine although
-        its data directory has a persistent store; otherwise None."""
+        """What is needed to restore ``state.json`` after a run that ignores the hub's persistent store (the memory
+        engine); None in other runs.
+
+        It holds the previous run's saved state and this run's first watermark (a hub-wide progress counter). If the
+        watermark is unchanged at shutdown, the store has missed no event, and the previous resume point is saved again.
+        """
         self._relay_watch: RelayWatch | None = None
         self._done = asyncio.Event()
 
@@ -345,8 +349,10 @@ class Hub:
         router.admission.log_warnings()
 
     def _report_unused_store(self) -> None:
-        """Log an error, and set consumer groups' delivery verdict to `unknown`, if the hub runs on the memory engine
-        although earlier runs used a persistent store."""
+        """Log an error if the hub now stores events only in memory, although earlier runs used a persistent store.
+
+        This is also recorded as a data loss, so consumer groups report that they may have missed events (`unknown`).
+        """
         topics, data = self.router.topics, self.config.data
         if topics.store.persistent or data is None:
             return
@@ -479,8 +485,11 @@ class Hub:
         )
 
     async def _send_final_watermark(self) -> None:
-        """At shutdown, send publishers their last acknowledgements and subscribers their final resume position
-        (watermark). The next run then knows what they have received."""
+        """At shutdown, send subscribers the watermark (the hub-wide counter from which they resume), and publishers
+        their last acknowledgements.
+
+        The hub's next run can then tell what they have received.
+        """
         await wait_until_stored(self.router.topics.store)
         if self.config.data is None:
             return
@@ -492,8 +501,11 @@ class Hub:
                     await asyncio.sleep(DRAIN_POLL_INTERVAL)
 
     def _save_watermark(self) -> None:
-        """Write the hub's final watermark, the position from which subscribers resume after a restart, to
-        ``state.json``. Call it only after the hub has stopped receiving events."""
+        """Write the final watermark (the hub-wide counter from which subscribers resume after a restart) to
+        ``state.json``.
+
+        Call this only after the hub has stopped receiving events.
+        """
         if self.config.data is not None:
             mark = self.router.topics.watermarks.checkpoint()
             state = replace(self._saved_state, mark=mark)

@@ -31,8 +31,11 @@ class Session:
     """The caller's identity, which the hub attaches to each RPC call from this connection for the serving
     spoke to see."""
     assigned_sequences: dict[str, tuple[str, int]] = field(default_factory=dict)
-    """By topic, the (epoch, last seq) that the hub assigns to events that come without a sequence number. Holds the
-    most recent ``MAX_ASSIGNED_SEQUENCES`` topics."""
+    """The hub's numbering of the events that this connection publishes without a sequence number.
+
+    For each of the most recent ``MAX_ASSIGNED_SEQUENCES`` topics, it holds the epoch (the id of this run of numbers)
+    and the last number assigned.
+    """
     batch_events: int = 0
     """Number of events that this connection has published in the current batch of input, and that are not yet charged
     to its rate limit."""
@@ -48,7 +51,8 @@ class Session:
     closing: bool = False
     """Whether the hub has closed the connection. Further frames from it are ignored."""
     shares_key: bool = False
-    """Whether a warning has been logged that another program uses the same NodeId."""
+    """Whether the hub has already logged a warning that another program uses the same key (NodeId) as this
+    connection."""
     times_queue_full: int = 0
     """Number of times that this connection's send queue was full when the hub had events for it."""
     dropped: int = 0

@@ -107,8 +107,8 @@ class Sessions(dict[int, Session]):
             session.times_queue_full += 1
 
     def log_demoted(self, peer: int, topic: str, behind: int) -> None:
-        """Log that a slow subscriber has delayed publishers for as long as it may, so that they no longer
-        wait for it."""
+        """Log that the hub no longer makes a topic's publishers wait for a slow subscriber, because it has delayed them
+        for too long."""
         if (session := self.get(peer)) is not None:
             log.warning(
                 "%s is %d event(s) behind on %s, and no longer delays its publishers", session.label, behind, topic
@@ -155,9 +155,9 @@ class Sessions(dict[int, Session]):
         self.send_error(session.peer, "ACCESS_DENIED", session.permissions.denial(action, name), name, action)
 
     def is_congested(self, peer: int, extra_bytes: int) -> bool:
-        """Return whether ``extra_bytes`` more would use over half of the overflow buffer (`MAX_BACKLOG_BYTES`) behind a
-        connection's full send queue.
+        """Return whether a connection is too far behind to be sent ``extra_bytes`` more.
 
+        That is so if its send queue is full and the bytes waiting behind it would exceed half of `MAX_BACKLOG_BYTES`.
         Callers check this so that a busy spoke is not disconnected because of what others send to it.
         """
         backlog = self.backlog.get(peer)

@@ -68,8 +68,10 @@ __all__ = ["Factories", "HubRouter"]
 
 
 class Factories(NamedTuple):
-    """The constructors of the hub's state machines, and the function that verifies signed gossip messages, gathered so
-    that they can be replaced. The simulator passes instrumented ones."""
+    """The replaceable constructors of the hub's state machines, so that the simulator can pass instrumented ones.
+
+    ``open_batch`` is the function that verifies signed gossip messages.
+    """
 
     calls: Callable[..., CallTable] = CallTable
     ring: Callable[..., Ring] = Ring

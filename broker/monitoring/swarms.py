@@ -57,7 +57,8 @@ def traffic_families(counts: Mapping[str, int]) -> Iterator[Metric]:
 
 
 class SwarmCollector(Collector):
-    """A Prometheus collector for a spoke's gossip traffic and the verdicts of its subscriptions."""
+    """A Prometheus collector for a spoke's gossip traffic and its subscriptions' verdicts (whether they
+    missed events)."""
 
     def __init__(self, spoke: GossipSource) -> None:
         self._spoke = spoke

@@ -13,7 +13,8 @@ from typing import Generic, Protocol, TypeVar
 __all__ = ["Deadlines"]
 
 MAX_STALE_DEADLINES = 1_024
-"""The number of cancelled entries that a deadline heap may hold, beyond one per live entry, before it is rebuilt."""
+"""Limits the cancelled entries in a heap of deadlines: the heap is rebuilt when they outnumber the live ones by more
+than this."""
 
 
 class _Cancellable(Protocol):

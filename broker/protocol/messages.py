@@ -155,10 +155,11 @@ class _PatternsMessage(Schema):
 
 @dataclass(frozen=True)
 class SubscribeMessage(_PatternsMessage):
-    """A request to subscribe to the patterns in ``topics``.
+    """A spoke's request to subscribe to the patterns in ``topics``.
 
-    The hub checks ``policy`` and ``patience`` (the backpressure budget) later, so that a wrong value gets an error
-    reply and does not close the connection. ``since`` is validated by `parse_since`.
+    ``policy`` says what the hub does if the subscriber is slow, and ``patience`` for how many seconds it may delay
+    publishers. The hub checks both later, so that a wrong value gets an error reply and does not close the connection.
+    ``since`` is validated by `parse_since`.
     """
 
     TYPE = "__subscribe"
@@ -187,8 +188,9 @@ class ResumeMessage(_PatternsMessage):
 class BeginMessage(Schema):
     """The hub's notice of the sequence number at which a subscription starts for each publisher.
 
-    Each row of ``at`` is topic, publisher, epoch, first and newest sequence number. ``mark`` is the hub's incarnation
-    id and watermark. ``gap`` is the reason code if the hub cannot tell what the subscriber missed.
+    Each row of ``at`` is topic, publisher, epoch (the id of the publisher's run), first and newest sequence number.
+    ``mark`` is the point from which the subscriber can resume: the id of the hub's event history, and a hub-wide
+    counter. ``gap`` is the reason code if the hub cannot tell what the subscriber missed.
     """
 
     TYPE = "topic.begin"
@@ -223,8 +225,10 @@ class HeadMessage(Schema):
 
 @dataclass(frozen=True)
 class ProgressMessage(Schema):
-    """A spoke's report to the hub of the newest sequence number on a topic: of its own events, or of those that it has
-    seen from the publisher ``author``."""
+    """A spoke's report to the hub of the newest sequence number that it has published or received on a topic.
+
+    For received events, ``author`` is their publisher.
+    """
 
     TYPE = "topic.head"
     topic: str

@@ -55,13 +55,16 @@ each failure."""
 HEALTHY_AFTER: Final = 120.0
 """Seconds of successful reachability probes after which a relay's earlier failures are forgotten."""
 STUCK_WINDOW: Final = 90.0
-"""Seconds after a relay went down during which the hub's iroh endpoint may be stuck on data queued for it. iroh's paths
-through the relay end after 30 s, and the actor that has stopped reading its queue 60 s later."""
+"""Seconds after a relay went down during which the hub suspects that its iroh endpoint is stuck on data queued for that
+relay.
+
+iroh's paths through the relay end after 30 s. Its internal task that has stopped reading the queue ends 60 s later.
+"""
 INITIAL_REBUILD_INTERVAL: Final = 60.0
 MAX_REBUILD_INTERVAL: Final = 600.0
-"""Upper limit of the pause between two replacements of a hub's iroh endpoint that no relay reaches, in seconds.
+"""Maximum seconds that a hub waits before it again replaces its iroh endpoint because no relay can reach it.
 
-The pause doubles each time, and resets after HEALTHY_AFTER seconds of successful probes.
+The wait doubles each time, and resets once the hub has been reachable for HEALTHY_AFTER seconds.
 """
 PROBE_RESULT_TIMEOUT: Final = 15.0
 """Seconds after which a relay reachability probe whose result was never reported counts as failed."""

@@ -97,9 +97,10 @@ class Operation:
                 object.__setattr__(self, key, self._to_json_text(key, value))
 
     def _to_json_text(self, key: str, value: Any) -> bytes:
-        """Serialize one of the operation's JSON Schemas, or its list of errors, or raise NotJson.
+        """Encode one of the operation's JSON Schemas, or its list of errors, as JSON. Raise NotJson if that fails.
 
-        The extra lists reserve the nesting that a listing and its message add around it (``values.MAX_NESTING``).
+        The value is wrapped in lists while it is encoded. This checks that it stays within the nesting limit
+        (``values.MAX_NESTING``) when the hub later embeds it in a message that lists operations.
         """
         try:
             return orjson.dumps([[[[[[[[[value]]]]]]]]])[9:-9]

@@ -35,8 +35,9 @@ class ShortcutRequest(Schema):
 class ShortcutUpdate(Schema):
     """The hub's notice of the ``operations`` that the receiver may now call directly at the spoke ``id``.
 
-    As the reply to the request ``ref``, it also has the fields of an introduction, or the reason why it was
-    ``refused``. With ``gone``, it tells a callee that its caller ``id`` has disconnected from the hub.
+    As the reply to the request ``ref``, it also has that spoke's addresses and a signed permission to call it, or the
+    reason why the request was ``refused``. With ``gone``, it tells a callee that its caller ``id`` has disconnected
+    from the hub.
     """
 
     TYPE = "hub.shortcut"

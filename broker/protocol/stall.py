@@ -40,11 +40,15 @@ class StallDetector:
         self._clock = 0.0
         self._activity: dict[str, tuple[int, float]] = {}
         self._waited: float | None = None
-        """Seconds spent waiting for the reply to a stall probe, or for capacity to send it, while another path was
-        active; None if not waiting."""
+        """Seconds for which the hub has not answered a request that tests whether the connection has stalled; None if
+        no test is running.
+
+        Waiting for capacity to send the request counts too. Time counts only while another network path is active.
+        """
         self._probe_sent = True
         self._answered_at: float | None = None
-        """The time at which the hub last answered a stall probe while the relay path has been silent."""
+        """The time at which the hub last answered a test of whether the connection has stalled, since the relay path
+        fell silent; None if it has not."""
 
     def poll(self, now: float, paths: Iterable[Path]) -> Effect | None:
         """Check the connection's network paths for a stall, and return ``"ask"`` to send a probe, ``"leave"`` to
@@ -71,10 +75,11 @@ class StallDetector:
         return None
 
     def on_probe_sent(self, sent: bool) -> None:
-        """Record whether the stall probe that `poll` asked for fitted the send queue.
+        """Record whether the probe (a request that tests whether the connection has stalled) fitted into the send
+        queue.
 
-        An unsent probe cannot be answered, so it is requested again, and the connection is given up only if the queue
-        stays full for the whole timeout.
+        An unsent probe cannot be answered, so `poll` requests it again. The connection is then given up only if the
+        queue stays full for the whole timeout.
         """
         if sent and not self._probe_sent:
             self._waited = 0.0

@@ -53,8 +53,11 @@ REJECTED_TYPES: Final[dict[type, str]] = {
 FLOAT_FREE_TYPES: Final = frozenset({str, int, bool, type(None), date, datetime, time, UUID})
 """Types whose values cannot contain a NaN or an infinity."""
 AMPLE_BYTES: Final = 2**31
-"""The size of a test allocation whose success shows that the process has enough memory to encode JSON without measuring
-each value first. orjson needs less for a string of 250 MB."""
+"""The bytes that the process tries to allocate once, to find out whether it is short of memory.
+
+If that succeeds, values are encoded as JSON without checking their size first. orjson needs less than this for a string
+of 250 MB.
+"""
 
 _find_null = re.compile(b"null").search
 """Searches JSON for ``null``. On typical messages this takes half the time of the ``in`` operator."""

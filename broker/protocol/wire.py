@@ -20,13 +20,18 @@ HUB_TOPIC_PREFIXES: Final = (DEAD_LETTER_PREFIX, PRESENCE_PREFIX)
 GOSSIP: Final = "gossip/1"
 """The capability of a peer that can join a topic's gossip swarm."""
 MANAGED_GOSSIP: Final = "gossip/2"
-"""The capability of a hub that decides who is in a gossip swarm and watches the members' progress, and of a spoke that
-follows those decisions, reports its progress and takes large events in chunks."""
+"""The capability string for gossip swarms that the hub manages.
+
+The hub decides who is in a swarm and watches which events the members have. A spoke follows those decisions, reports
+its progress, and accepts large events in chunks.
+"""
 SYNC: Final = "topic.sync"
 """A message type and hub capability: the hub answers ``topic.sync`` after everything that it has sent before."""
 PENDING: Final = "topic.pending"
-"""The message type by which the hub says that requested events are still on their way from their publisher, and the
-capability of a subscriber that then keeps waiting."""
+"""The type of the hub's reply that the events which a subscriber asks for are still on their way from their publisher.
+
+A subscriber announces the same string as a capability if it understands the reply and keeps waiting.
+"""
 CLUSTER_CAPABILITY: Final = "realm/1"
 """The capability by which a peer identifies itself as another hub of the same cluster."""
 BEGIN: Final = "topic.begin"

@@ -145,10 +145,10 @@ class RedisChannels:
                 await self._server.send(self._subscriber, [("PING",)])
 
     def _is_first_match(self, glob: str, channel: str) -> bool:
-        """Return whether to deliver the copy of an event that Redis sent for ``glob``, so that each event is delivered
-        once.
+        """Return whether ``glob`` is the first of this client's Redis subscriptions that matches ``channel``.
 
-        Redis sends one for its channel and one for each matching glob.
+        Redis sends a copy of an event for each matching subscription, and only the first one's is delivered. A
+        subscription to the channel itself comes before all globs.
         """
         globs = (name for name in self.subscribed if "*" in name and fnmatchcase(channel, name))
         return channel not in self.subscribed and glob == next(globs, None)

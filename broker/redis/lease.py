@@ -49,7 +49,8 @@ class Lease:
 
     @property
     def held(self) -> bool:
-        """Whether this process holds the lease, so that no other can have it unless Redis has lost the key."""
+        """Whether this process holds the lease, by its own clock. No other process can hold it meanwhile, unless Redis
+        has lost the key."""
         return time.monotonic() < self._until
 
     async def acquire(self) -> bool:

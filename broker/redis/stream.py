@@ -24,8 +24,8 @@ recreated."""
 PAGE_EVENTS, PAGE_BYTES = 512, 1_048_576
 """The limits, in events and bytes, of one read from a Redis Stream, which may exceed either by up to 16 entries."""
 WRITER_KEY_TTL: Final = 86_400
-"""Seconds for which Redis remembers the serial number of the last batch that a writer appended to the stream, to ignore
-a repeat of it."""
+"""Seconds for which Redis remembers the number of each writer's last batch of events, so that a resent batch is not
+appended to the stream twice."""
 
 _READ: Final = f"""#!lua flags=allow-oom
 local function map(list) local m = {{}} for i = 1, #list, 2 do m[list[i]] = list[i + 1] end return m end
@@ -58,8 +58,11 @@ redis.call('SET', KEYS[2], ARGV[1], 'EX', {WRITER_KEY_TTL})
 
 
 class StreamPosition(NamedTuple):
-    """A reader's position in a Redis Stream: after the entry ``id``, which was entry ``number`` (None if unknown) of
-    that incarnation of the stream."""
+    """The point up to which a reader has read a Redis Stream.
+
+    ``id`` is the last entry read, and ``number`` its ordinal in the stream (None if unknown). ``incarnation`` is an id
+    that changes when the stream is deleted and recreated.
+    """
 
     incarnation: str
     id: str
@@ -113,9 +116,9 @@ async def read(server: Server, key: str, at: StreamPosition, *, wait: bool) -> P
 
 
 class RedisStream:
-    """A Redis Stream client with the interface of `RedisChannels` and a history of ``length`` events.
+    """Publishes and receives events through one Redis Stream, which retains the last ``length`` events.
 
-    ``on_event`` receives the events of all topics.
+    It has the same interface as the Pub/Sub client `RedisChannels`. ``on_event`` receives the events of all topics.
     """
 
     def __init__(

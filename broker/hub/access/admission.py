@@ -142,8 +142,11 @@ class Admission(Component):
         return self._draining is None and any(invite.expires > now for invite in self._state.invites)
 
     def admits(self, node_id: str) -> bool:
-        """Return whether the policy admits a NodeId, or it is connected and not denied, like a spoke that the hub
-        dialled."""
+        """Return whether a NodeId is allowed to be connected to the hub.
+
+        That is so if the access policy admits it. It is also so if it is already connected and not denied, like a spoke
+        that the hub dialled.
+        """
         return bool(self.policy.admitted(node_id)) or (node_id in self._connected and node_id not in self.policy.deny)
 
     def permissions_of(self, node_id: str) -> Permissions:
@@ -160,8 +163,11 @@ class Admission(Component):
         return grant
 
     def scope_warning(self, scopes: Iterable[str]) -> str | None:
-        """Return a warning if giving a NodeId the permission sets ``scopes`` would not restrict it, because the config
-        defines no scopes."""
+        """Return a warning if ``scopes`` (names of permission sets) would fail to restrict a NodeId, and otherwise
+        None.
+
+        That happens when the config defines no scopes, because every NodeId may then do everything.
+        """
         names = set(scopes)
         if self._scopes or not names or not names.isdisjoint((ADMIN, CLUSTER_SCOPE)):
             return None
@@ -503,8 +509,12 @@ def _versions(admitted: Mapping[str, InvitedNode]) -> dict[str, int]:
 
 
 def _parse_bans(names: list[Any], stored_versions: Any) -> dict[str, int]:
-    """Return each NodeId's ban counter (odd means banned) from the fields of ``admissions.json``. If a manual edit made
-    the counters disagree with ``names``, the list of banned NodeIds, that list wins."""
+    """Read the bans stored in ``admissions.json``, and return each NodeId's count of bans and unbans (odd means
+    banned).
+
+    ``names`` lists the banned NodeIds. It takes precedence if a manual edit has made it disagree with the counts in
+    ``stored_versions``.
+    """
     banned = frozenset(map(_parse_node_id, names))
     versions = bans.received_versions({}, names, stored_versions)
     every = {_parse_node_id(one): versions.get(one, 0) for one in (*versions, *names)}

@@ -77,7 +77,11 @@ class NodeLimits(Component):
         self._subscriptions, self._metrics, self._agenda, self._clock = subscriptions, metrics, agenda, clock
         self._buckets: dict[str, TokenBucket] = {}
         self._held_acks: dict[str, dict[tuple[int, str, str], Any]] = {}
-        """For each NodeId above its publish rate, the newest delayed acknowledgement by connection, topic and epoch."""
+        """The acknowledgements that the hub delays in order to slow down publishers that exceed their rate limit, by
+        NodeId.
+
+        Only the newest is held for each connection, topic and epoch (one run of a publisher's sequence numbers).
+        """
         self._next_queue_check = clock.monotonic() + QUEUE_CHECK_INTERVAL
 
     def tick(self, now: float) -> None:
@@ -110,7 +114,8 @@ class NodeLimits(Component):
         return ""
 
     def check_operations(self, session: Session, ids: list[str]) -> int:
-        """Return how many operations a connection may offer. If ``ids`` has more, send the session an error."""
+        """Return the maximum number of RPC operations that a connection may offer, and send the spoke an error if the
+        operations in ``ids`` exceed it."""
         limit = self._config.operations_per_peer
         if len(ids) > limit:
             self._metrics.record_limit("operations")

@@ -47,7 +47,10 @@ its argument."""
 
 
 class SortedNames:
-    """A sorted list of names that is cached between pages: checking for new names is much faster than sorting again."""
+    """A cache of names in sorted order, for returning a long list, such as that of the hub's topics, page by page.
+
+    Checking for new names is much faster than sorting again for each page.
+    """
 
     def __init__(self) -> None:
         self._known: set[str] = set()
@@ -123,8 +126,11 @@ class Listings:
             )
 
     def fit_row(self, row: Row) -> tuple[Row, int]:
-        """Return a listing's row, shortened if necessary, and its JSON size. A row too large for a frame loses its
-        description and schemas and is marked ``cut``."""
+        """Make one row of a list that the hub returns, such as ``hub.operations``, fit into a frame. Return the row and
+        its JSON size in bytes.
+
+        A row that is too large loses its description and schemas, and is marked ``cut``.
+        """
         if (size := _size(row)) <= self._max_bytes:
             return row, size
         row = {**row, "description": None, "input_schema": None, "output_schema": None, "cut": True}

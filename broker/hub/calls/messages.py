@@ -97,10 +97,10 @@ class CallRouter(Component):
                 self._sessions.send_error(effect.peer, effect.code, effect.message, effect.about)
 
     def _send(self, effect: SendToPeer) -> bool:
-        """Queue a call message for a peer. Return False if it could not be sent, in which case the call table has been
-        told.
+        """Queue an RPC message for a peer, and return False if it is too large or the peer's queue is congested.
 
-        A message can exceed the frame limit because the hub adds fields to what the sender wrote.
+        The table of calls in flight is told of such a failure. A message can exceed the frame limit because the hub
+        adds fields to what the sender wrote.
         """
         frame, max_bytes = encode_again(effect.type, effect.detail), self._sessions.max_frame_bytes
         if len(frame) > max_bytes:
@@ -123,10 +123,10 @@ class CallRouter(Component):
         return True
 
     def end_slow_streams(self, peer: int, frames: list[bytes]) -> list[bytes]:
-        """Fail each streaming call that has a response among ``frames``, which did not fit into the send queue of the
-        caller ``peer``.
+        """Fail the streaming calls whose caller, ``peer``, reads their responses too slowly.
 
-        Return the remaining frames, which wait for capacity.
+        ``frames`` did not fit into the caller's send queue. Each stream with a response among them is failed, and the
+        other frames are returned to wait for capacity.
         """
         remaining: list[bytes] = []
         ended: set[str] = set()

@@ -31,8 +31,11 @@ completed on the hub's event loop. An operation of the kind ``subscription`` ret
 
 
 class HubStream:
-    """The sending end of a streaming hub operation. The handler may send while ``is_open`` is true and ``credit`` is
-    positive; ``on_change`` is called when the caller adds credit or the stream ends."""
+    """The object through which one of the hub's own RPC operations streams responses to its caller.
+
+    The handler may send while ``is_open`` is true and ``credit`` (how many more responses the caller allows) is
+    positive. ``on_change`` is called when the caller adds credit or the stream ends.
+    """
 
     respond: Callable[[Callable[[], Any]], None]
 

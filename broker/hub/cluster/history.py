@@ -1,9 +1,13 @@
-"""The ``hub.history`` exchange, by which the hubs of a cluster tell each other on which topics they may lack past
-events.
+"""Lets the hubs of a cluster tell each other on which topics they may lack past events (``hub.history``).
 
-A hub learns of earlier events from the ``topic.head`` that answers its joining a swarm. Three steps put the report
-behind all of these: ``invited`` follows the invitations, ``joined`` the replies to them, and ``told`` the heads.
-topics/inherited.py derives what subscribers are told.
+When a hub joins a topic's gossip swarm, the other hub announces each publisher's newest sequence number
+(``topic.head``). The report must arrive after all those announcements, so the exchange has three steps:
+
+1. Hub A sends ``invited`` after its invitations to the swarms.
+2. Hub B sends ``joined`` after its replies to them.
+3. Hub A sends the report, ``told``, after its announcements.
+
+topics/inherited.py derives from the reports what subscribers are told.
 """
 
 from __future__ import annotations
@@ -93,8 +97,10 @@ class HistoryExchange:
         return replace(report, own=UnknownHistory(all=True), inherited=UnknownHistory()).frame()
 
     def _inherit(self, hub: Session, report: _HistoryMessage) -> None:
-        """Adopt another hub's report of the topics whose past events may be missing, unless this hub was running when
-        those events were published. A lost store counts even then: it may have held events that had not been passed on.
+        """Record that this hub may lack the past events that another hub reports as possibly missing.
+
+        The report is ignored if this hub was running when those events were published. A report of a lost store counts
+        even then, because that store may have held events that had not been passed on.
         """
         inherited = self._inherited
         if self._losses.get(hub.node_id) == report.loss and not inherited.joining:

@@ -110,8 +110,10 @@ class ClusterLinks(Component):
         return Ticket(self._cluster.hub, tuple(self._endpoint.addrs()), self._relays)
 
     def on_register(self, session: Session, detail: Any) -> bool:
-        """Handle a peer's ``hub.register`` and return True if it is another hub: its NodeId is a hub's, and it
-        announces that."""
+        """Handle a ``hub.register`` message if it comes from another hub, and return whether it did.
+
+        A peer counts as a hub if it has a hub's NodeId and also announces a hub's capabilities.
+        """
         if not self.is_hub(session.node_id) or not isinstance(detail, dict):
             return False
         registration = parse(detail, from_hub=True)

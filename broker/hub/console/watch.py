@@ -59,8 +59,11 @@ class Snapshot(NamedTuple):
 
 @dataclass(slots=True)
 class Watcher:
-    """One client's open ``hub.watch`` stream, which sends it the changes to one of the hub's lists. Once the queued
-    ``items`` have been delivered, the client has the snapshot ``sent``."""
+    """One client's open ``hub.watch`` stream, over which it receives the changes to a list such as the hub's topics.
+
+    ``items`` are the updates that wait to be sent. ``sent`` is the list as the client will have it once they are
+    delivered.
+    """
 
     list: str
     node_id: str

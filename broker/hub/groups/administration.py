@@ -96,8 +96,11 @@ def _retry_dead(groups: GroupManager, group: ConsumerGroup) -> int:
 def _find_starts(
     groups: GroupManager, topics: list[StoredTopic], to: str | float, then: Callable[[dict[StoredTopic, int]], None]
 ) -> None:
-    """Find where a rewound consumer group starts in each topic's log, and pass those positions to ``then``. ``to`` is
-    "start", "now" or a Unix time; for a time, the store is read for one topic at a time."""
+    """Find the index of the event in each topic from which a rewound consumer group will read, and pass these to
+    ``then``.
+
+    ``to`` is "start", "now" or a Unix time. For a time, the store is read for one topic at a time.
+    """
     if isinstance(to, str):
         then({topic: groups.start_index(topic, to) for topic in topics})
         return

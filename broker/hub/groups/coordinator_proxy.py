@@ -39,8 +39,10 @@ NO_GOSSIP: Final = (
     "gossip.enabled = false; enable gossip at all hubs, or use the other hub"
 )
 WINDOW_BYTES: Final = 1_048_576
-"""The flow-control window for consumer group messages to a spoke at another hub: the most bytes, plus one frame, that
-its connection has not accepted yet."""
+"""Maximum bytes of consumer group messages in flight to one spoke that is connected to another hub.
+
+Bytes are in flight until the spoke's connection has accepted them. The limit may be exceeded by one frame.
+"""
 MAX_TEXT_BYTES: Final = 64 * 1_048_576
 """The maximum size of a consumer group message between hubs (``hub.dealer``), after its chunks are assembled."""
 MAX_PENDING_CHANGES: Final = 64
@@ -103,15 +105,21 @@ class CoordinatorProxy(Component):
     def __init__(self, groups: GroupManager, sessions: Sessions, scheduler: Scheduler) -> None:
         self._groups, self._sessions, self._scheduler = groups, sessions, scheduler
         self._translate: Callable[[MemberReport], MemberReport] | None = None
-        """The function that converts the event positions in a consumer group member's report to those of this hub's
-        log; None unless this hub is the group coordinator."""
+        """The function that updates the event ids in a consumer group member's report after a failover, from the
+        previous hub's numbering to this hub's.
+
+        It is None unless this hub is the one that coordinates the groups.
+        """
         self._links: dict[int, _HubLink] = {}
         self._coordinators: dict[_HubLink, None] = {}
-        """The hubs that claim to coordinate consumer groups. The latest counts; a mistaken one cannot store anything
-        and steps down."""
+        """The links to the other hubs that claim to coordinate the cluster's consumer groups, oldest claim first.
+
+        Messages go to the last one. A hub whose claim is wrong cannot store anything, and steps down.
+        """
         self._coordinator: _HubLink | None = None
         self._rows: dict[str, dict[str, Any]] = {}
-        """The listing row of each consumer group, by name, as last reported by the hub that coordinates the groups."""
+        """The status of each consumer group (its row in ``hub.names``) by name, as last reported by the hub that
+        coordinates the groups."""
         self._warned_of_gossip = False
         self._count = count()
         self._numbers: dict[MemberConnection, int] = {}

@@ -48,11 +48,15 @@ __all__ = ["ACCEPTED_LOSS", "KIND", "STORE_RECORD", "GroupManager", "MemberConne
 log = logging.getLogger("broker.hub")
 
 STORE_RECORD: Final = KIND, ""
-"""The key of the stored record that holds the store's random id and the number of its last consumer group commit, by
-which lost commits are detected. A backup lacks this record."""
+"""The key of the stored record by which the hub detects that its store has lost consumer group progress.
+
+The record holds the store's random id and the number of its last commit of group progress. A backup lacks it.
+"""
 ACCEPTED_LOSS: Final = "loss", "accepted"
-"""The key of the stored record that holds the time of the latest data loss that an operator has accepted for all
-consumer groups, future ones included."""
+"""The key of the stored record that says up to what time an operator has accepted that the store lost data.
+
+The acceptance applies to all consumer groups, future ones included.
+"""
 LOST_STORE: Final = (
     "the hub's store was lost, restored from a backup or out of use for a run, so acknowledged events may be missing; "
     "`broker group TICKET --accept-loss` accepts that, and leaves every group's progress as it is"
@@ -107,10 +111,14 @@ class _ConnectedMember:
     """Frames for a consumer group member that its connection has not accepted yet. Nothing more is dispatched to the
     member while any wait here."""
     lost_commit: int = 0
-    """The number of the last store commit that was confirmed to this consumer group member, if the store has since lost
-    that commit; otherwise 0."""
+    """The number of a store commit that the hub confirmed to this consumer group member and the store later lost; 0 if
+    there is none.
+
+    The member quotes the last commit that was confirmed to it when it joins.
+    """
     skipped: int = 0
-    """The number of already stored events that the consumer group skipped when this member created it."""
+    """The number of older stored events that a new consumer group does not receive, if this member's join created the
+    group; otherwise 0."""
     stored_ref: int = 0
     commit: int = 0
     needs_status: bool = False
@@ -145,8 +153,12 @@ class GroupManager(Component, StoreListener):
         self._memory_advice = 'store.engine is "memory"' if config.store.engine == "memory" else "give it --data"
         self._store_id, self._commit, self._writing_commit = "", 0, 0
         self._skipped_commits = range(0)
-        """The store commit numbers that the hub skipped when it loaded the consumer groups. Numbering jumps to the
-        current time, so that the numbers of commits which the store has lost are not reused."""
+        """A range of commit numbers that the store cannot contain. A consumer group member that quotes one has seen a
+        commit that was lost.
+
+        When the hub loads the groups, numbering jumps over this range to the current time, so that the numbers of lost
+        commits are not reused.
+        """
         kind, key = ACCEPTED_LOSS
         self._accepted_loss: float = self.store.records(kind).get(key, 0.0)
         self._groups: dict[str, _ActiveGroup] = {}
@@ -157,8 +169,8 @@ class GroupManager(Component, StoreListener):
         self._unwritten: dict[_ActiveGroup, None] = {}
         self._reported: dict[_ConnectedMember, None] = {}
         self._committing: dict[_ConnectedMember, int] | None = None
-        """The consumer group members whose reports will be confirmed when the running store commit ends, each with its
-        report's number."""
+        """The consumer group members that wait for the running store commit to confirm their progress reports, each
+        with its report's number; None if no commit is running."""
         self.store.add_listener(self)
 
     @property
@@ -195,8 +207,12 @@ class GroupManager(Component, StoreListener):
         self._warn_of_loss()
 
     def _check_durability(self, group: ConsumerGroup) -> None:
-        """Set the delivery verdict of a consumer group loaded from the store to `unknown`, if changed retention rules
-        mean that some of its events are not stored."""
+        """Flag a consumer group as possibly missing events if changed retention rules mean that some of them are not
+        stored.
+
+        This is checked when the group is loaded from the store. Its verdict (whether it missed events) becomes
+        `unknown`.
+        """
         rules = self.store.rules
         old = rules if group.durability_rules is None else group.durability_rules
         group.durability_rules = rules_for(rules, group.patterns)
@@ -336,8 +352,10 @@ class GroupManager(Component, StoreListener):
         return active.group if (active := self._groups.get(name)) else None
 
     def create(self, name: str, patterns: Sequence[str], *, in_order: bool) -> ConsumerGroup:
-        """Create a consumer group that has no position in any topic yet. The caller sets where it starts in each topic,
-        then calls `catch_up`."""
+        """Create a consumer group that does not read any topic yet.
+
+        The caller must set the event at which it starts in each topic, and then call `catch_up`.
+        """
         group = ConsumerGroup(name, patterns, self._rules, self._rng.getrandbits(40), in_order=in_order)
         group.durability_rules = rules_for(self.store.rules, patterns)
         self._add(group)
@@ -396,8 +414,10 @@ class GroupManager(Component, StoreListener):
         return [self._groups[group] for group in self._index.matching(topic) if topic != DEAD_LETTER_PREFIX + group]
 
     def _trackers_of(self, topic: str) -> list[_ActiveGroup]:
-        """Return the consumer groups that track a position in a topic. That includes a group's own dead letters if some
-        were redelivered."""
+        """Return the consumer groups that record their progress through a topic.
+
+        A group also does so for its own dead-letter topic, if some of its dead letters were redelivered.
+        """
         among = self._consumers_of(topic)
         if (
             topic.startswith(DEAD_LETTER_PREFIX)
@@ -508,16 +528,22 @@ class GroupManager(Component, StoreListener):
         return True
 
     def accept_all_losses(self) -> bool:
-        """Record that an operator accepts all data losses so far, so that no consumer group reports `unknown` because
-        of them. Return False if there was nothing to accept."""
+        """Record that an operator accepts all of the store's data losses so far. Return False if there was nothing to
+        accept.
+
+        Consumer groups then stop reporting that they may have missed events (`unknown`) because of those losses.
+        """
         bypassed = [active.group for active in self._groups.values() if active.group.bypassed]
         for group in bypassed:
             self.accept_loss_for(group)
         return self.accept_loss(self.store.last_loss) or bool(bypassed)
 
     def accept_loss_for(self, group: ConsumerGroup) -> bool:
-        """Record that an operator accepts all data losses so far for one consumer group, so that it no longer reports
-        `unknown` because of them. Return False if there was nothing to accept."""
+        """Record that an operator accepts the store's data losses so far for one consumer group. Return False if there
+        was nothing to accept.
+
+        The group then stops reporting that it may have missed events (`unknown`) because of those losses.
+        """
         was_unknown, group.accepted_loss = self._is_unknown(group), max(group.accepted_loss, self.store.last_loss)
         if group.bypassed:  # a member ends its `unknown` when this number rises
             group.bypassed, group.accepted_loss = False, self._accepted_for(group) + 1e-6
@@ -648,8 +674,11 @@ class GroupManager(Component, StoreListener):
 
 
 def _commit_at(loss: float) -> int:
-    """Convert the time at which the store was found to have lost data into a commit number, which divides the commits
-    before that loss from those after it."""
+    """Return the store commit number that corresponds to ``loss``, the Unix time at which a data loss was detected.
+
+    Commit numbering starts from the Unix time in microseconds, so the result divides the commits before the loss from
+    those after it.
+    """
     return math.ceil(loss * 1e6)
 
 
@@ -658,8 +687,10 @@ def _consumes(group: ConsumerGroup, topic: str) -> bool:
 
 
 def _is_active(member: _ConnectedMember) -> bool:
-    """Return whether a member still belongs to its consumer group. One that has left stays attached until that is
-    confirmed."""
+    """Return whether a connected member still belongs to its consumer group.
+
+    The hub holds the record of a member that has left until it has confirmed the departure.
+    """
     return member.active.group.dispatcher.members.get(member.state.id) is member.state
 
 
@@ -674,7 +705,8 @@ def _readable_runs(runs: list[StoredRun]) -> list[EventRun]:
 
 
 def _truncated_dead_letters(runs: list[StoredRun]) -> Iterator[int]:
-    """Yield the log positions of those stored dead letters whose payload was left out because it was too large."""
+    """Find the stored dead letters whose payload was left out because it was too large, and yield their indexes in the
+    topic."""
     for run in runs:
         for index, frame in enumerate(run.frames, run.start):
             if "cut" in (decode(frame).meta or {}).get("dead", ()):

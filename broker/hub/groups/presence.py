@@ -1,10 +1,12 @@
-"""Tracks whether the spokes that ask for it are online, and publishes their presence events and wills.
+"""Publishes an event when a spoke comes online or goes offline, and the spoke's last will (as in MQTT) if it vanishes.
 
-A NodeId is offline when the last of its connections that sent ``hub.presence`` has said goodbye, or has been closed for
-``after`` seconds. Only in the second case is its will published. After its own start or pause, the hub waits at least
-until every live spoke has had time to reconnect. The other hubs of the cluster are asked first: a spoke that has moved
-to one of them leaves no will. Neither does a program that was restarted under a new NodeId (restarts.py), and
-``since="last"`` leaves out the presence of its past runs.
+A spoke opts in by sending ``hub.presence``. Its NodeId is offline when the last connection that opted in has said
+goodbye, or has been closed for the grace period that the spoke chose (``after``). Only in the second case is its will
+published. After its own start or pause, the hub waits at least until every live spoke has had time to reconnect.
+
+No will is published for a spoke that has moved to another hub of the cluster, so those hubs are asked first. Nor is one
+published for a program that was restarted under a new NodeId (restarts.py). ``since="last"`` leaves out the presence of
+such a program's past runs.
 """
 
 from __future__ import annotations
@@ -56,7 +58,11 @@ TIMED_OUT: Final = "idle timeout"
 
 @dataclass(frozen=True)
 class _HubPresenceMessage(Schema):
-    """One hub's question whether a ``missed`` NodeId has moved to another hub, or the answer that it is ``here``."""
+    """The message with which hubs find out whether a disconnected spoke has moved to another hub of the cluster.
+
+    The question has the spoke's NodeId in ``missed``. A hub to which it is connected answers with the NodeId in
+    ``here``.
+    """
 
     TYPE = "hub.presence"
     missed: Annotated[str | None, LENIENT] = None
@@ -97,8 +103,10 @@ class PresenceTracker(Component):
         self._pauses, self._no_expiry_until = PauseDetector(), -math.inf
         self._restarts = RestartDetector()
         self._watched: dict[str, list[tuple[int, float]]] = {}
-        """Connected spokes that may be dead because the same program has connected under a newer NodeId, each with its
-        connection statistics at that moment. A change in those shows that the spoke is alive."""
+        """The connected spokes that may be dead, because the same program has connected again under a new NodeId.
+
+        Each maps to its connection statistics at that moment. A change in those shows that the spoke is alive.
+        """
         self._last_runs: dict[str, str] = self._store.records(LAST_RUN)
         for node_id, (name, after, will) in self._store.records(KIND).items():
             identity = _identity(node_id, name, will)
@@ -142,8 +150,11 @@ class PresenceTracker(Component):
             self._publish_presence(node_id, session.name, online=True)
 
     def _replace_past_run(self, identity: str, node_id: str, *, first_seen: bool) -> None:
-        """Handle a program that may have restarted under a new NodeId, by marking its previous NodeId as offline
-        without publishing its will. One that is still connected has to time out first."""
+        """Retire the previous NodeId of a program that may have restarted as ``node_id``.
+
+        The previous NodeId is declared offline, and its last will is not published. If it is still connected, its
+        connection must time out first.
+        """
         if (offline := self._last_runs.pop(identity, None)) is not None:
             self._store.put(LAST_RUN, identity, None)
             if first_seen:
@@ -265,8 +276,11 @@ class PresenceTracker(Component):
         self._store.put(LAST_RUN, identity, node_id)
 
     def _hide(self, node_id: str) -> None:
-        """Hide the presence event of a restarted program's previous NodeId from subscribers that start with
-        ``since="last"``. Live subscribers and replays still get its events."""
+        """Expire the stored "offline" event of a NodeId whose program has restarted under a new one.
+
+        Subscribers that ask for each topic's latest event (``since="last"``) then no longer get it. Live subscribers
+        and replays still do.
+        """
         self._store.when_stored(partial(self._clear_if_offline, PRESENCE_PREFIX + node_id))
 
     def _clear_if_offline(self, topic: str) -> None:
@@ -275,8 +289,11 @@ class PresenceTracker(Component):
             self._store.mark_changed(stored)
 
     def _publish_presence(self, node_id: str, name: str, *, online: bool) -> None:
-        """Publish that a spoke is online or offline. Presence needs no scope, so it never evicts a user's topic, only
-        the presence topic of an offline spoke."""
+        """Publish an event which says that a spoke is online or offline.
+
+        If the hub is at its topic limit, this may evict the presence topic of an offline spoke. It never evicts a
+        user's topic, because a spoke needs no permission to announce its presence.
+        """
         if self._publisher.ensure_capacity(PRESENCE_PREFIX + node_id, self._is_offline):
             self._publish(PRESENCE_PREFIX + node_id, {"id": node_id, "name": name, "online": online})
 
@@ -289,6 +306,8 @@ class PresenceTracker(Component):
 
 
 def _identity(node_id: str, name: str, will: str | None) -> str | None:
-    """Return the digest of a spoke's name and last will by which its program is recognised after a restart. A spoke
-    without a name is stored under a prefix of its NodeId, which is ignored here."""
+    """Return a digest of a spoke's name and last will, by which its program is recognised after a restart.
+
+    A ``name`` that is just the start of the NodeId is the placeholder for an unnamed spoke, and is ignored.
+    """
     return identity_of(None if name == node_id[:10] else name, will)

@@ -15,7 +15,8 @@ class HubPublisher:
     """Publishes the events that the hub itself originates (dead letters, presence and wills), and gives them sequence
     numbers.
 
-    It remembers the sequence numbers of ``max_topics`` topics, and starts a new epoch in a topic that it has forgotten.
+    It remembers the last number of up to ``max_topics`` topics. In a topic that it has forgotten, numbering restarts at
+    1 in a new epoch (the random id of a run of numbers).
     """
 
     def __init__(self, node_id: str, topics: Topics, rng: Random, max_topics: int) -> None:
@@ -23,10 +24,11 @@ class HubPublisher:
         self._next_seqs: dict[str, tuple[str, int]] = {}
 
     def publish(self, topic: str, write: Callable[[dict[str, Any]], bytes | None]) -> None:
-        """Publish an event as the hub itself. ``write`` builds its frame from the author, epoch and sequence number, or
-        returns None to publish nothing.
+        """Publish an event with the hub as its publisher.
 
-        The event is committed together with the records that are put into the store in this turn of the event loop.
+        ``write`` receives the metadata that identifies the event (``author``, ``epoch`` and ``seq``). It returns the
+        encoded event, or None to publish nothing. The event is committed together with the records that are put into
+        the store in this turn of the event loop.
         """
         epoch, seq = self._next_seqs.get(topic) or (self._rng.randbytes(8).hex(), 1)
         if (frame := write({"author": self._node_id, "epoch": epoch, "seq": seq})) is None:

@@ -67,8 +67,10 @@ class RestartDetector:
         return previous
 
     def on_alive(self, identity: str, node_id: str) -> None:
-        """Record that a spoke is still alive, which shows that a newer NodeId with the same name and last will is
-        another device, not its restart."""
+        """Record that a spoke is still alive, and so has not been restarted.
+
+        If a newer NodeId has the same ``identity`` (name and last will), the two now count as separate devices.
+        """
         if self.has_successor(identity, node_id):
             self._runs[identity].mark_as_fleet()
 
@@ -83,8 +85,11 @@ class RestartDetector:
         return self._runs[identity].is_fleet
 
     def remove(self, identity: str, node_id: str, *, disconnected: Container[str]) -> None:
-        """Stop tracking a spoke for restart detection. The spokes of its ``identity`` stop counting as separate devices
-        when only one is left and that one is connected."""
+        """Stop tracking a spoke for restart detection.
+
+        Spokes with the same ``identity`` (name and last will) that were alive together count as separate devices, not
+        as restarts. That ends when only one of them is left and it is connected.
+        """
         runs = self._runs[identity]
         del runs.node_ids[node_id]
         runs.succeeded.discard(node_id)

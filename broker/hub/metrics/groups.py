@@ -23,11 +23,13 @@ FAMILIES: Final = {
     "dead": ("dead_total", "Events of a consumer group that failed their last attempt and became dead letters."),
     "lost": ("lost_total", "Events that were removed, expired or damaged before a consumer group acknowledged them."),
 }
-"""The suffix and help text of each consumer group metric, by its key in a row of the ``hub.names`` listing."""
+"""The Prometheus metrics of consumer groups: maps a field of a group's status to the suffix of its metric's name and
+the help text."""
 
 
 class GroupMetrics(Collector):
-    """A Prometheus collector for consumer groups. ``rows`` returns each group's listing row, by group name."""
+    """A Prometheus collector for consumer groups. ``rows`` returns each group's status, as in ``hub.names``, by group
+    name."""
 
     def __init__(self, rows: Callable[[], Mapping[str, Mapping[str, Any]]]) -> None:
         self._rows = rows

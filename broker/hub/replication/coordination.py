@@ -1,7 +1,7 @@
-"""Runs a hub on a shared Redis: it copies missing events, and coordinates consumer groups whenever it holds their
-lease.
+"""The background tasks of a hub that shares a Redis store with other hubs: copying their events, and leader election.
 
-A term begins with the previous coordinator's records, which fencing has kept from changing since it lost the lease.
+The hub that holds a lease in Redis coordinates all consumer groups. It starts from the group progress that the previous
+holder stored. That progress is final, because Redis refuses the writes of a hub that has lost the lease.
 """
 
 from __future__ import annotations
@@ -103,10 +103,10 @@ class _Coordination:
         self._translator = ProgressTranslator(0)
 
     async def check_cluster(self) -> None:
-        """Raise ConfigError if a hub of another cluster uses the same Redis and keeps holding the consumer group
-        coordinator's lease, because group members here could not reach it.
+        """Raise ConfigError if a hub of another cluster uses the same Redis database.
 
-        A hub that this one replaces loses the lease within one term.
+        Such a hub is detected by holding the lease of the consumer group coordinator, which group members here could
+        not reach. The check waits for one lease period, in which the lease of a hub that this one replaces expires.
         """
         for _ in range(lease.POLLS_PER_TERM + 2):
             holder = (await self._server.execute(("GET", LEASE_KEY)) or b"").decode().partition(" ")[0]

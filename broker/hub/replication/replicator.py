@@ -1,10 +1,10 @@
 """Copies the events that this hub lacks from the event logs that other hubs store in a shared Redis.
 
-These are events from before its start, from while it was down, and of a hub that died before passing them on. Between
-running hubs gossip is faster, and this only reads the headers of stored runs.
+These are events from before its start, from while it was down, and of a hub that died before passing them on. Running
+hubs get each other's events faster by gossip, so for those only the headers of the stored batches are read.
 
-So when Redis loses commits, some may have held events that only one hub had. A hub that detects this marks all earlier
-history as unknown. The other hubs adopt that, and also an operator's acceptance of the loss.
+If Redis loses commits, they may have held events that only one hub had. A hub that detects such a loss records that any
+earlier event may be missing. The other hubs copy that record, and also an operator's acceptance of the loss.
 """
 
 from __future__ import annotations
@@ -53,11 +53,14 @@ class Replicator(StoreListener):
         self._topics, self._store, self._swarms, self._max_topics = topics, topics.store, swarms, max_topics
         self._last: dict[str, list[Any]] = self._store.records(KIND)
         self._commits: dict[str, tuple[bytes, bytes]] = {}
-        """For each other hub, the id of the process that writes its log in Redis, and the commit number up to which
-        this hub has checked that log for events to copy."""
+        """How far this hub has checked each other hub's event log in Redis for events to copy, by NodeId.
+
+        Each value is the id of the process that writes the log, and the number of the last commit that was checked.
+        """
         self._busy = asyncio.Lock()
         self._seen: dict[str, int] = {}
-        """The last commit number seen in Redis for each hub, including this one."""
+        """The number of the newest commit that each hub, including this one, was last seen to have in Redis. A decrease
+        shows that Redis has lost data."""
         self._store.add_listener(self)
 
     def on_rollback(self) -> None:
@@ -157,8 +160,10 @@ class Replicator(StoreListener):
         return not (topic.first and any(run.at <= one.at for one in await self._own.read(run.topic, 0, None, 1)))
 
     def _accept_run(self, run: StoredRun) -> None:
-        """Add consecutive events copied from another hub to this hub's topic, with their original storage time. Earlier
-        events that neither has are lost."""
+        """Add a batch of one publisher's consecutive events, copied from another hub, to this hub's topic.
+
+        The events retain their original storage time. Earlier events that neither hub has count as lost.
+        """
         topics, key = self._topics, (run.publisher, run.epoch)
         state = topics.get_or_open_internal(run.topic)
         stored, next_seq = self._store.topics[run.topic], state.ring.newest(*key) + 1

@@ -1,9 +1,10 @@
-"""Converts consumer groups' stored progress (protocol/groups/group.py) at a failover, from positions in the old hub's
-topic logs (*topic indexes*) to positions in the new hub's.
+"""Carries consumer groups' stored progress (protocol/groups/group.py) over to another hub at a failover.
 
-Each hub stores events in its own order, so they are matched by publisher, epoch and sequence number. An event that was
-unsettled at the old hub, or that the old hub never had, is unsettled at the new one. An unsettled event that the new
-hub lacks is lost.
+Progress refers to events by their index in a hub's log of a topic, and each hub stores events in its own order. So the
+indexes are converted, by matching events on their publisher, epoch (run of the publisher) and sequence number.
+
+An event is *unsettled* until a group has acknowledged it or made it a dead letter. An event that was unsettled at the
+old hub, or that the old hub never had, is unsettled at the new one. An unsettled event that the new hub lacks is lost.
 """
 
 from __future__ import annotations
@@ -35,8 +36,10 @@ class _Piece(NamedTuple):
 
 
 class _IndexMap(NamedTuple):
-    """Maps positions in one topic's log from the old hub of a failover to the new one, starting at the first event that
-    some consumer group has not finished."""
+    """Maps the index of each event in one hub's log of a topic to its index in another hub's log, for a failover.
+
+    The map starts at the first event that some consumer group has not finished.
+    """
 
     old: TopicRow
     new: TopicRow
@@ -63,17 +66,20 @@ class _IndexMap(NamedTuple):
 
 
 class ProgressTranslator:
-    """Converts consumer groups' stored progress and members' late reports after a failover, from positions in the
-    previous coordinator's topic logs to positions in this hub's.
+    """Carries consumer groups' progress over to this hub after a failover, because each hub numbers a topic's events
+    differently.
 
-    The converted progress gets the given ``generation``.
+    It converts the event indexes in stored progress, and in members' reports that still use the previous hub's
+    numbering. ``generation`` is the number in converted event ids that tells them apart from the old ones.
     """
 
     def __init__(self, generation: int) -> None:
         self._generation = generation
         self._index_maps: dict[tuple[str, int], _IndexMap] = {}
-        """The maps from the previous coordinator's log positions to this hub's, by topic and by the generation of the
-        old progress record."""
+        """The maps from the previous hub's event indexes to this hub's, after a consumer group failover.
+
+        The key is the first two items of an old event id: the topic, and the generation (the id of that numbering).
+        """
 
     async def translate_records(
         self, records: dict[str, Any], old: History, new: History, catch_up: Callable[[], Awaitable[None]]
@@ -122,8 +128,11 @@ class ProgressTranslator:
         return [self._generation, settled.edges, *ends]
 
     def translate_report(self, report: MemberReport) -> MemberReport:
-        """Return a consumer group member's report with its event ids converted from the previous coordinator's to this
-        hub's, so that the member keeps its events across a failover."""
+        """Convert the event ids in a consumer group member's progress report from the previous hub's numbering to this
+        hub's.
+
+        This lets the member keep the events that it was working on during a failover.
+        """
         if not self._index_maps:
             return report
         return replace(

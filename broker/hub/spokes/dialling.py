@@ -128,8 +128,8 @@ class Dialler(Component):
         return True
 
     def slow_down(self, node_id: str, slow: bool) -> None:
-        """Set whether another hub is redialled only every `MAX_BACKOFF` seconds, because the connection would be
-        refused."""
+        """Turn slow redialling of another hub on or off. A hub that would refuse the connection is dialled only every
+        `MAX_BACKOFF` seconds."""
         if slow:
             self._slowed.add(node_id)
         else:
@@ -171,8 +171,10 @@ class Dialler(Component):
         self._on_dial_result(token, reason, None)
 
     def secret_for(self, token: int) -> str | None:
-        """Return the ticket secret that the hub presents to the spoke dialled with ``token``, in order to
-        be admitted."""
+        """Return the secret that the hub must present to be admitted by a spoke that it has dialled, or None.
+
+        ``token`` is the id of the dial attempt.
+        """
         node_id = self._tokens.get(token)
         if node_id is None:
             return None

@@ -31,8 +31,10 @@ MAX_CALLEES: Final = 64
 """Maximum number of automatic direct connections (shortcuts) from one calling spoke; the least recently renewed one is
 evicted."""
 MAX_REPORTABLE_OPERATIONS: Final = 4_096
-"""Maximum number of operations for which one spoke may report its direct calls to the hub's metrics; those of its
-oldest direct connections are evicted."""
+"""Maximum number of operations for which the hub accepts one spoke's statistics of calls made directly to other spokes.
+
+Beyond that, the hub forgets the operations of the spoke's oldest direct connections.
+"""
 HUB_ENFORCED_LIMITS: Final = (
     "calls_in_flight",
     "calls_in_flight_per_node",
@@ -56,8 +58,10 @@ class _ShortcutCaller:
 
 
 class ShortcutGrants(Component):
-    """The hub component that allows and withdraws shortcuts: automatic direct connections for calls between spokes. It
-    must be notified of changes after the call table."""
+    """The hub component that allows and withdraws shortcuts: automatic direct connections for calls between spokes.
+
+    It reads from the call routing table who provides each operation, so that table must be notified of a change first.
+    """
 
     def __init__(
         self, config: HubConfig, sessions: Sessions, calls: CallTable, introductions: Introductions, metrics: HubMetrics
@@ -183,11 +187,11 @@ class ShortcutGrants(Component):
     # Reports.
 
     def _on_call_report(self, session: Session, detail: Any) -> None:
-        """Add to the hub's metrics the calls that a spoke reports (``hub.called``) having made over an automatic direct
-        connection, or shortcut.
+        """Add a spoke's report of the calls that it made directly to other spokes (``hub.called``) to the hub's
+        metrics.
 
-        It is trusted only for operations to which the caller had a shortcut: it could have made those calls through the
-        hub too.
+        The report is trusted only for operations that the hub allowed this spoke to call directly, since it could have
+        made those calls through the hub too.
         """
         report, caller = CallReport.read(detail), self._callers.get(session.peer)
         if caller is None:

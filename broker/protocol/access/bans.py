@@ -62,11 +62,12 @@ def trimmed(bans: Bans, max_entries: int) -> dict[str, int]:
 
 
 def received_versions(bans: Bans, names: Iterable[str], known: Any) -> dict[str, int]:
-    """Return each NodeId's version (a counter of its bans and unbans; odd means banned) from the ban list in a message
-    from another hub or in a file.
+    """Read a ban list from another hub or a file, and return each NodeId's version (its count of bans and unbans; odd
+    means banned).
 
-    ``known`` holds the versions that it came with. If that is None, each NodeId in ``names`` gets the lowest version
-    that bans it, starting from its version in ``bans``. Raises ValueError if ``known`` is malformed.
+    ``known`` holds the versions that came with the list; ValueError is raised if it is malformed. An older hub or file
+    has none, only the banned ``names``. Each of those then gets the lowest odd version that is not below its version in
+    ``bans``.
     """
     if known is None:
         return {one: bans.get(one, 0) + 1 - bans.get(one, 0) % 2 for one in names}
