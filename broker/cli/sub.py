@@ -283,6 +283,8 @@ class _EventPrinter:
         according to ``Subscription.verdict``."""
         events, verdicts = self._events, self._events.verdicts
         rows, status = [_verdict_row(one, self._printed_by_sequence) for one in verdicts], events.verdict
+        if status == "pending" and events.why and self._count_reached():
+            status = "unknown"  # events after the count do not matter, but those that may have been missed before do
         if self._plain:
             overall = {"subscription": status, "why": events.why}
             await self._writer.lines([*(row | overall for row in rows), *_datagram_rows(events)])
