@@ -16,7 +16,7 @@ from broker import keys
 from broker.errors import ConfigError, KeyFileError
 
 
-def test_a_new_identity_is_private_and_lasts(tmp_path: Path) -> None:
+def test_a_new_identity_is_private_and_can_be_loaded(tmp_path: Path) -> None:
     path = tmp_path / "k"
     secret = keys.create(path)
     assert path.read_bytes() == secret.hex().encode() + b"\n"
@@ -37,7 +37,7 @@ def test_an_identity_is_private_whatever_the_umask(tmp_path: Path) -> None:
 
 def test_an_identity_is_not_lost_by_accident(tmp_path: Path) -> None:
     secret = keys.create(tmp_path / "k")
-    with pytest.raises(KeyFileError, match="exists and is kept"):
+    with pytest.raises(KeyFileError, match="already exists"):
         keys.create(tmp_path / "k")
     assert keys.load(tmp_path / "k") == secret
     assert keys.create(tmp_path / "k", overwrite=True) != secret
@@ -45,11 +45,11 @@ def test_an_identity_is_not_lost_by_accident(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("overwrite", [False, True])
-def test_an_identity_is_there_as_a_whole_or_not_at_all(tmp_path: Path, overwrite: bool) -> None:
+def test_an_identity_file_is_written_atomically(tmp_path: Path, overwrite: bool) -> None:
     """The process is killed before anything is in the file; the next one makes the identity."""
     code = (
-        "import os, pathlib, sys; from broker import keys\n"
-        "keys._write_through = lambda fd, content: os._exit(9)\n"
+        "import os, pathlib, sys; from broker import keys; from broker.runtime import files\n"
+        "files._write_through = lambda fd, content: os._exit(9)\n"
         "keys.create(pathlib.Path(sys.argv[1]), overwrite=sys.argv[2] == 'True')"
     )
     path = tmp_path / "k"
@@ -71,14 +71,14 @@ def test_a_file_that_others_can_use_is_refused(tmp_path: Path, mode: int) -> Non
 
 
 @pytest.mark.parametrize(
-    ("content", "says"),
+    ("content", "message"),
     [(b"", "empty"), (b"\n", "empty"), (b"ab" * 31, "64 hex"), (b"zz" * 32, "64 hex"), (b"ab" * 2_000_000, "64 hex")],
 )
-def test_a_malformed_file_is_refused(tmp_path: Path, content: bytes, says: str) -> None:
+def test_a_malformed_file_is_refused(tmp_path: Path, content: bytes, message: str) -> None:
     path = tmp_path / "k"
     path.touch(0o600)
     path.write_bytes(content)
-    with pytest.raises(KeyFileError, match=says):
+    with pytest.raises(KeyFileError, match=message):
         keys.load(path)
 
 
@@ -98,7 +98,7 @@ def test_what_is_not_a_file_is_refused(tmp_path: Path) -> None:
         keys.load_or_create(tmp_path / "no" / "such" / "k")
 
 
-def test_the_state_of_a_hub_lasts(tmp_path: Path) -> None:
+def test_the_state_of_a_hub_is_saved(tmp_path: Path) -> None:
     assert keys.read_state(tmp_path) == keys.HubState()
     keys.write_state(tmp_path, keys.HubState(port=4433))
     keys.write_state(tmp_path, keys.HubState(port=4434))
@@ -109,13 +109,13 @@ def test_the_state_of_a_hub_lasts(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "content", [b"", b"{", b"[]", b'{"port": 0}', b'{"port": "1"}', b'{"port": true}', b'{"node_id": 1}']
 )
-def test_a_state_that_cannot_be_read_is_named(tmp_path: Path, content: bytes) -> None:
+def test_an_unreadable_state_is_reported(tmp_path: Path, content: bytes) -> None:
     (tmp_path / "state.json").write_bytes(content)
     with pytest.raises(ConfigError, match=r"state\.json: .*\nremove the file"):
         keys.read_state(tmp_path)
 
 
-def test_a_place_that_cannot_be_a_data_directory_is_named(tmp_path: Path) -> None:
+def test_an_unusable_data_directory_is_reported(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with (
         pytest.raises(ConfigError, match=r"data: .*/file/data cannot be used: Not a directory\n.*make it writable"),
@@ -143,7 +143,7 @@ def test_a_data_directory_has_one_hub(tmp_path: Path) -> None:
         pass
 
 
-def test_a_killed_hub_lets_go_of_its_data_directory(tmp_path: Path) -> None:
+def test_a_killed_hub_releases_its_data_directory(tmp_path: Path) -> None:
     code = (
         "import sys, pathlib; from broker import keys\n"
         "with keys.claim_data_dir(pathlib.Path(sys.argv[1])): print(flush=True); input()"

@@ -63,7 +63,7 @@ async def test_an_event_above_the_spokes_own_limit_is_reported_as_lost(address, 
             assert details(await take(events, 2)) == [1, 3]
             assert await events.settle(TIMEOUT) == "lost([2, 2])"
         assert subscriber.counts()["connects"] == 1
-    assert "1 events of a are lost: this spoke skips events larger than its SpokeOptions.max_frame_bytes" in caplog.text
+    assert "1 event of a is lost: this spoke skips events larger than its SpokeOptions.max_frame_bytes" in caplog.text
 
 
 async def test_a_spoke_with_a_limit_of_its_own_keeps_its_connection_when_a_larger_call_or_job_arrives(tmp_path):

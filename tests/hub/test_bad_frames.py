@@ -291,6 +291,6 @@ async def test_only_the_known_fields_of_a_peers_error_are_logged(caplog: pytest.
         quoted = {"type": "hub.register", "detail": {"invite": "a secret"}}
         peer.send("hub.error", {"code": "UNKNOWN_TYPE", "message": "what is that?", "about": quoted})
         peer.send("hub.error", "a secret")
-        await until(lambda: caplog.text.count("p says") == 2)
+        await until(lambda: caplog.text.count("p reports the error") == 2)
         assert "p reports the error UNKNOWN_TYPE: what is that?" in caplog.text
         assert "a secret" not in caplog.text

@@ -116,7 +116,7 @@ broker.run(main())
         child.send_signal(signal.SIGTERM)
         status, errors = await child.end()
         assert status == 143
-        assert "notes 1 to 1" in errors
+        assert "topic 'notes', seq 1 to 1" in errors
         assert "Traceback" not in errors
 
 

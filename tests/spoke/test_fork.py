@@ -86,7 +86,7 @@ def test_a_restarted_hub_reports_that_a_forked_worker_holds_its_directory(tmp_pa
     done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT, check=True)
     first, advice, last = done.stdout.splitlines()
     assert (f"{tmp_path} is in use" in first, last) == (True, "it started")
-    assert "what it has forked" in advice
+    assert "any process that it has forked" in advice
 
 
 @pytest.mark.parametrize("loop", ["asyncio", "broker"])

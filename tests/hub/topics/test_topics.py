@@ -272,7 +272,7 @@ async def test_a_publisher_waits_while_its_buffer_is_full_and_goes_on_when_the_h
         await until(lambda: not pub.connected)
         for number in range(1, 4_097):
             await pub.publish("a", number)
-        with pytest.raises(CallTimeout, match="4096 wait"):
+        with pytest.raises(CallTimeout, match="4096 events wait"):
             await pub.publish("a", "too much", timeout=0.05)
         with pytest.raises(CallTimeout, match="not acknowledged 4096"):
             await pub.flush(0.05)

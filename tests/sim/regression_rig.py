@@ -1,0 +1,37 @@
+"""Runs a scenario that is written out in a regression test."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from tests.sim.network import NetworkProfile
+from tests.sim.runner import Run
+from tests.sim.scenario import Action, HubSpec, Scenario, SpokeSpec
+
+
+def play(
+    seed: int,
+    spokes: list[SpokeSpec],
+    actions: list[Action],
+    profile: NetworkProfile,
+    hub_spec: HubSpec,
+    *,
+    lossless: bool = False,
+    length: float = 6.0,
+    max_in_transit: int = 65_536,
+) -> Run:
+    """Run a scenario with released spokes and then with current ones, and return the second run."""
+    scenario = Scenario(
+        seed=seed,
+        lossless=lossless,
+        profile=profile,
+        hub_spec=hub_spec,
+        spokes=tuple(spokes),
+        actions=tuple(actions),
+        length=length,
+        max_in_transit=max_in_transit,
+    )
+    Run(replace(scenario, spokes=tuple(replace(one, released=True) for one in spokes))).run()
+    result = Run(scenario)
+    result.run()
+    return result
