@@ -136,8 +136,10 @@ class Linked:
 
 @dataclass(frozen=True, slots=True)
 class MemberLagged:
-    """An input to `Overlay`: a gossip swarm member has fallen behind, because it is ``slow`` or else receives nothing
-    (progress.py)."""
+    """A notification that a member of a gossip swarm has fallen behind the topic's events.
+
+    ``slow`` is True if the member receives events too slowly, and False if it receives none. progress.py detects both.
+    """
 
     peer: int
     slow: bool

@@ -165,7 +165,11 @@ class Handshake(Generic[T]):
         return any(matches(pattern, topic) for pattern in self._patterns if pattern not in self.unconfirmed_patterns)
 
     def is_pending(self, *, connected: bool, paused: bool) -> bool:
-        """Return whether the hub may have events for the subscription that it has not announced yet."""
+        """Return whether the hub may have events that the subscription does not know about yet.
+
+        That is the case while the spoke is not ``connected``, while a subscribe request is unanswered, and while the
+        subscription is ``paused`` because its queue is full.
+        """
         return not connected or bool(self.open_requests) or not self.has_start or paused
 
     def verdicts(self) -> list[Verdict]:

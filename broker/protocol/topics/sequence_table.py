@@ -117,10 +117,10 @@ class SequenceTable:
             self._demote(key, sequence)
 
     def _demote(self, key: Key, sequence: RingSequence) -> None:
-        """Move the record of a publisher that newer ones have displaced to the table's records of older publishers.
+        """Move a publisher's record out of a topic's bounded set of recent publishers, to make space for a new one.
 
-        Those with events in the ring buffer are always kept. Of the others, the oldest are evicted when there are too
-        many.
+        Records of older publishers with events in the ring buffer are always kept. Of the others, the oldest are
+        evicted when there are too many.
         """
         if sequence.indexes:
             self._buffered[key] = sequence

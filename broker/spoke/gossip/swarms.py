@@ -100,7 +100,7 @@ class SpokeSwarms(Component):
         self._denied: set[str] = set()
         """The topics for which the program asked for gossip and the current hub denied access to the swarm."""
         self._stream_only: set[str] = set()
-        """The patterns of the topics that the program wants to receive by stream only."""
+        """The topic patterns for which the program has turned gossip off, so that the hub sends their events itself."""
 
     @property
     def has_swarms(self) -> bool:

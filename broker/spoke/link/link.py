@@ -165,7 +165,7 @@ class Link:
 
     @property
     def up(self) -> bool:
-        """Whether the spoke is connected and the hub has sent its registration."""
+        """Whether the spoke is connected to a hub and the hub has answered its greeting (``hub.register``)."""
         return self._registered
 
     def failure_summary(self) -> str | None:
