@@ -35,9 +35,10 @@ class HubState:
     node_id: str | None = None
     """The NodeId of the hub that last used the data directory."""
     mark: tuple[str, int] | None = None
-    """The point from which subscribers resume after the hub's restart; None unless the hub shut down cleanly.
+    """The position up to which the hub had informed its subscribers when it shut down cleanly; otherwise None.
 
-    It is the id of the hub's unbroken event history, and the last value of its watermark (a hub-wide progress counter).
+    It lets them resume after a restart without doubt about missed events. The tuple is the incarnation id and the
+    watermark.
     """
     life: str | None = None
     """The id of the hub's unbroken event history (its incarnation id), or None if the hub had no persistent store.

@@ -50,7 +50,8 @@ class Component:
         to its hub."""
 
     def on_started(self) -> None:
-        """Handle the start of the spoke, which now has its NodeId."""
+        """A hook for components that need the spoke's NodeId: it is called when the spoke starts. Does nothing by
+        default."""
 
     def on_hub_connected(self, hub: ConnectedHub) -> None:
         """Handle a new connection to a hub, which may be the same hub as before or another one."""

@@ -347,7 +347,7 @@ class Connections:
         return True
 
     def release(self, size: int) -> None:
-        """Free ``size`` reserved bytes in the endpoint's buffer for input that arrives before a connection has a
+        """Give back ``size`` bytes of the budget that limits how much input is buffered for connections without a
         listener."""
         self._buffered -= size
 

@@ -115,7 +115,7 @@ class MissingTopics:
             )
 
     def discard(self, hub: str, topic: str) -> None:
-        """Record that another hub's events on a topic reach this hub again."""
+        """Remove a topic from those whose events at another hub of the cluster are known not to reach this hub."""
         for reason, index in self._indexes.items():
             if hub in (hubs := self._topics.get((reason, topic), set())):
                 hubs.remove(hub)

@@ -79,7 +79,7 @@ Its neighbours need some round trips to add it to their broadcast trees.
 MIGRATION_TIMEOUT: Final = 10.0
 """Seconds that the hub gives a gossip swarm's members to move to a replacement swarm, or back to delivery by the hub.
 
-A spoke dials new neighbours within 5.
+A spoke dials new neighbours within 5 s.
 """
 CONVERGENCE_TIMEOUT: Final = 10.0
 """Seconds within which a spoke invited to a gossip swarm is expected to have joined, if it can join at all."""

@@ -48,8 +48,10 @@ class SequenceTableLimits(NamedTuple):
 
 
 class SequenceTable:
-    """The hub's table of one topic's publishers, with a record of the sequence numbers of each publisher and epoch (a
-    *sequence*).
+    """A bounded table in which the hub remembers how far each publisher of one topic has numbered its events.
+
+    A *sequence* is the numbered events of one run (epoch) of a publisher. The most recent sequences are *current*;
+    older ones are evicted when there are too many.
 
     Attributes:
         current: The current sequences by (publisher, epoch), in the order in which they became current.
@@ -135,8 +137,10 @@ class SequenceTable:
         self.evicted_count += self.limits.eviction_batch
 
     def all(self) -> list[RingSequence]:
-        """Return the records of all publishers and epochs that the hub remembers for the topic: idle ones, then those
-        with buffered events, then current ones."""
+        """Return what the hub remembers about each publisher of the topic, such as its newest sequence number.
+
+        Older publishers without buffered events come first, then older ones with buffered events, then the recent ones.
+        """
         return [*self._idle.values(), *self._buffered.values(), *self.current.values()]
 
     def received_up_to(self, since: RingSince, *, durable: bool = False) -> dict[RingSequence, int]:

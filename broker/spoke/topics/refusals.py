@@ -97,8 +97,10 @@ class Refusals:
         self._publishers: WeakSet[object] = WeakSet()
         """The tasks and threads that have published."""
         self._flushes: dict[object, list[Share]] = {}
-        """The additional refusals by the hub that each flush in progress must report. They concern events whose
-        publishing task has ended, and that were reported to another caller during the flush."""
+        """For each ``flush()`` call in progress, a list of refused events that it must also raise an error for.
+
+        These are events whose publishing task has ended, and that were reported to another caller during that flush.
+        """
 
     def on_publish(self, caller: Caller) -> None:
         if isinstance(caller, ForeignCaller):
