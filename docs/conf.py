@@ -22,6 +22,7 @@ exclude_patterns = [".*", "build", "dist"]
 suppress_warnings = ["myst.header", "ref.python", "toc.not_included"]
 myst_heading_anchors = 4
 
+napoleon_use_ivar = True  # otherwise an "Attributes" section and autodoc both index each attribute
 default_role = "code"
 python_maximum_signature_line_length = 100
 autodoc_member_order = "bysource"

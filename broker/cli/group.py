@@ -17,6 +17,7 @@ from broker.cli.options import (
 from broker.cli.output import LineWriter
 from broker.cli.running import run
 from broker.errors import BrokerError, UsageError, ValidationFailed
+from broker.protocol.text import format_count
 
 __all__ = ["group"]
 
@@ -112,13 +113,13 @@ async def _change(common: ClientOptions, ticket: str, input: dict[str, Any]) -> 
 
 def _describe(answer: dict[str, Any]) -> str:
     group, count = answer["name"], answer.get("dropped")  # an older hub does not count
-    dropped = f"; dropped {count} unacknowledged event(s)" if count else ""
+    dropped = f"; dropped {format_count(count, 'unacknowledged event')}" if count else ""
     match answer:
         case {"accepted": accepted}:
             target = group or "all consumer groups"
             return f"the loss is accepted for {target}" if accepted else "the hub knows of no loss to accept"
         case {"retried": retried}:
-            return f"{group} gets {retried} dead letter(s) again"
+            return f"{group} gets {format_count(retried, 'dead letter')} again"
         case {"waiting": waiting}:
             undo = "; --rewind to an earlier time delivers them" if count else ""
             return f"{group} restarts with {waiting} event(s){dropped}{undo}"

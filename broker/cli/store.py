@@ -19,6 +19,7 @@ from broker.cli.options import Json
 from broker.cli.output import dumps, print_stderr, table
 from broker.errors import ConfigError, StoreError, UsageError
 from broker.hub.data_dir import claim_data_dir, read_state
+from broker.protocol.text import format_count
 from broker.runtime.files import sync_directory
 
 if TYPE_CHECKING:
@@ -72,7 +73,7 @@ def store(
             if fault is not None:
                 raise typer.Exit(1)
             events = sum(one.next - one.first for one in state.topics.values())
-            report(f"{path} is intact: {events} event(s)", event="sound", events=events)
+            report(f"{path} is intact: {format_count(events, 'event')}", event="sound", events=events)
         if copy is not None:
             _copy(opened, state, copy)
             report(f"copied to {copy}", event="copied", file=str(copy))
@@ -126,7 +127,7 @@ def _find_topic_damage(opened: SqliteStore, name: str, topic: TopicRow) -> Itera
                 yield f"{name}: events {run.first} to {run.last} of {run.publisher[:10]} are damaged"
         index = runs[-1].end
     if missing > 0:
-        yield f"{name}: {missing} event(s) missing"
+        yield f"{name}: {format_count(missing, 'event')} missing"
 
 
 def _check_space(source: Path, state: StoreState, target: Path) -> None:

@@ -25,6 +25,7 @@ from broker.cli.options import (
 from broker.cli.output import LineWriter, dumps, note, table
 from broker.cli.running import INTERRUPTED, run, stop_signal
 from broker.errors import UsageError
+from broker.protocol.text import format_count
 
 if TYPE_CHECKING:
     from broker import Event, Verdict
@@ -293,7 +294,7 @@ class _EventPrinter:
             for row in _datagram_rows(events):
                 note(f"{row['datagrams']} datagrams arrived; {row['dropped']} were dropped for slow reading")
         if lost := _count_lost(verdicts):
-            note(f"{lost} event(s) lost: {LOSS_CAUSES}")
+            note(f"{format_count(lost, 'event')} lost: {LOSS_CAUSES}")
         elif status == "pending" and not self._count_reached():
             note("pending: the hub is disconnected or has not reported its newest events; more may have been sent")
         elif events.why:

@@ -36,7 +36,7 @@ async def test_a_group_reports_an_unreadable_page_as_lost_and_goes_on(tmp_path, 
     intact = [job for job in jobs if job.encode() in path.read_bytes()]
     lost = len(jobs) - len(intact)
     assert main(["store", str(tmp_path), "--check"]) == 1
-    assert f"jobs.a: {lost} event(s) missing" in capsys.readouterr().out
+    assert f"jobs.a: {lost} events missing" in capsys.readouterr().out
 
     async with a_hub(data=tmp_path) as hub, spokes(hub.ticket, "worker") as (worker,):
         await publish_all(hub, "jobs.b", ["new"])
