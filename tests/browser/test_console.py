@@ -165,7 +165,7 @@ async def test_a_loss_alert_links_to_the_affected_spoke(page):
         for number in range(56):
             peer.send("t", number)
         peer.send("topic.resume", {"topics": ["t"]})
-        await shows(page, "Urgent: 40 event(s) lost")
+        await shows(page, "Urgent: 40 events lost")
         await expect(page.get_by_text("Healthy: the hub is ready")).to_be_hidden()
         await page.get_by_role("link", name="See spokes").click()
         await expect(rows(page, "Spokes").first).to_have_text(re.compile("^sleepy.*40$"))

@@ -45,10 +45,15 @@ class AlertRule(NamedTuple):
     page: str = ""
 
 
+def _count(value: float, noun: str) -> str:
+    """Format a rounded count with thousands separators and its noun: "1 event", "13,983 events"."""
+    return f"{value:,.0f} {noun}{'' if round(value) == 1 else 's'}"
+
+
 RULES: Final = (
     AlertRule(
         "EventsLost", "page", 0,
-        lambda _, increase: increase["lost"] and f"{increase['lost']:,.0f} event(s) lost in the last 3 minutes",
+        lambda _, increase: increase["lost"] and f"{_count(increase['lost'], 'event')} lost in the last 3 minutes",
         "The hub removed them before a subscriber read them. Make the subscriber faster, or raise topics.retention or "
         "topics.ring_events.",
         "spokes",
@@ -76,21 +81,21 @@ RULES: Final = (
     AlertRule(
         "SubscribersMissEvents", "warn", 0,
         lambda _, increase: increase["missed"]
-        and f"subscribers dropped or lost {increase['missed']:,.0f} event(s) in the last 3 minutes",
+        and f"subscribers dropped or lost {_count(increase['missed'], 'event')} in the last 3 minutes",
         "A program reads too slowly under the policy drop_oldest, or a gap could not be repaired.",
         "spokes",
     ),
     AlertRule(
         "GossipIneffective", "warn", 120,
         lambda now, _: now["ineffective"]
-        and f"gossip saves no bandwidth ({now['ineffective']:,.0f} topic(s))",
+        and f"gossip saves no bandwidth ({_count(now['ineffective'], 'topic')})",
         "The log names the topics. Check that subscribers can reach each other, or use streams (topics.carriers).",
         "topics",
     ),
     AlertRule(
         "CallsSlow", "warn", 60,
         lambda _, increase: increase["slow_calls"] > max(MIN_BAD_CALLS, 0.01 * increase["calls"])
-        and f"{increase['slow_calls']:,.0f} call(s) took over a second in the last 3 minutes",
+        and f"{_count(increase['slow_calls'], 'call')} took over a second in the last 3 minutes",
         "If the hub's event loop is not lagging, the time is spent in the spoke that handles the calls.",
         "operations",
     ),
@@ -110,7 +115,7 @@ RULES: Final = (
     AlertRule(
         "ConnectionsRefused", "warn", 30,
         lambda _, increase: increase["refused"] > 0.2 * WINDOW
-        and f"{increase['refused']:,.0f} connection(s) refused in the last 3 minutes",
+        and f"{_count(increase['refused'], 'connection')} refused in the last 3 minutes",
         "A peer that is banned or not admitted keeps trying to connect. If it should have access, invite it.",
         "access",
     ),
@@ -142,7 +147,7 @@ RULES: Final = (
     ),
     AlertRule(
         "StoreFull", "warn", 0,
-        lambda _, increase: increase["evicted"] and f"{increase['evicted']:,.0f} stored event(s) evicted early",
+        lambda _, increase: increase["evicted"] and f"{_count(increase['evicted'], 'stored event')} evicted early",
         "The hub has reached store.bytes, store.free_bytes or topics.max_topics.",
         "topics",
     ),
@@ -155,7 +160,7 @@ RULES: Final = (
     AlertRule(
         "NameLoses", "page", 0,
         lambda _, increase: increase["name_lost"] > 0
-        and f"consumer groups lost {increase['name_lost']:,.0f} event(s) in the last 3 minutes",
+        and f"consumer groups lost {_count(increase['name_lost'], 'event')} in the last 3 minutes",
         "They were removed or expired before a member acknowledged them. Add members, or raise topics.retention.",
         "topics",
     ),
@@ -169,13 +174,13 @@ RULES: Final = (
     AlertRule(
         "NameUnattended", "warn", 300,
         lambda now, _: now["unattended"]
-        and f"{now['unattended']:,.0f} event(s) waiting for consumer groups that have no member",
+        and f"{_count(now['unattended'], 'event')} waiting for consumer groups that have no member",
         "Start their workers, or delete groups that are no longer needed with “broker group --forget”.",
         "topics",
     ),
     AlertRule(
         "DeadLetters", "warn", 0,
-        lambda _, increase: increase["dead"] > 0 and f"{increase['dead']:,.0f} event(s) became dead letters",
+        lambda _, increase: increase["dead"] > 0 and f"{_count(increase['dead'], 'event')} moved to the dead letters",
         "They failed their last attempt. Fix the handler, then redeliver them with “broker group --retry-dead”.",
         "topics",
     ),
