@@ -20,7 +20,7 @@ from pydantic import BaseModel, ValidationError
 from pydantic.fields import FieldInfo
 
 from broker.config.models import HubConfig, RetentionConfig, ScopeConfig
-from broker.config.table import Table, old_names
+from broker.config.table import Table, describe_both_names, old_names
 from broker.config.toml_lines import key_lines
 from broker.errors import ConfigError
 from broker.protocol.values import as_utf8
@@ -350,7 +350,7 @@ def _explain(kind: str, message: str, value: Any, names: list[str], model: type[
     if kind == "extra_forbidden":
         *_, (current, *old) = _names_along(model, names)
         if old:  # a known key is rejected only if its other name is set too
-            return f"{old[0]} is the old name of {current}, and both are set; keep only {current}"
+            return describe_both_names(old[0], current)
         return "unknown key" + _suggestion(_current_key(model, names), names[-1], model)
     if kind == "value_error":
         return message.removeprefix("Value error, ")

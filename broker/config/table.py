@@ -15,7 +15,7 @@ from typing import Any, Self
 from pydantic import AliasChoices, BaseModel, ConfigDict, Field, ValidationError
 from pydantic_core import ErrorDetails, InitErrorDetails, PydanticCustomError
 
-__all__ = ["Table", "old_names", "renamed"]
+__all__ = ["Table", "describe_both_names", "old_names", "renamed"]
 
 
 class Table(BaseModel):
@@ -106,7 +106,12 @@ def _both_names_message(model: type[Table], error: ErrorDetails) -> str | None:
             return None
         model = nested
     new = old_names(model).get(old)
-    return new and f"{old} is the old name of {new}, and both are set; keep only {new}"
+    return new and describe_both_names(old, new)
+
+
+def describe_both_names(old: str, new: str) -> str:
+    """Return the error message for a config key that is set under both its old and its current name."""
+    return f"{old} is the old name of {new}, and both are set; keep only {new}"
 
 
 def _translate(value: object, selection: Any) -> Any:
