@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from typing import Final
 
 from prometheus_client import CollectorRegistry
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
@@ -18,6 +19,24 @@ from broker.monitoring.exposition import Histogram
 from broker.monitoring.process import LAG_BUCKETS, build_info_family, loop_lag_family
 
 __all__ = ["SpokeGauges", "SpokeMetrics"]
+
+COUNTERS: Final = (
+    ("broker_spoke_connects", "connects", "Times that this spoke has connected to a hub, including reconnects."),
+    ("broker_spoke_events_published", "published", "Events that this spoke has published."),
+    (
+        "broker_spoke_events_given_up",
+        "given_up",
+        "Published events that this spoke discarded because they exceed the frame limit of its current hub.",
+    ),
+    ("broker_spoke_events_received", "received", "Events that this spoke has received."),
+    (
+        "broker_spoke_datagrams_unsent",
+        "datagrams_unsent",
+        "Datagrams that this spoke did not send because it was disconnected or the send queue was full.",
+    ),
+    ("broker_spoke_datagrams_bad", "datagrams_bad", "Received datagrams that were not valid events."),
+)
+"""A spoke's Prometheus counters: metric name, field of `SpokeGauges`, and help text."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -63,16 +82,6 @@ class SpokeMetrics(Collector):
         yield GaugeMetricFamily("broker_spoke_connected", text, value=int(gauges.connected))
         text = "Calls whose handlers are currently running in this spoke."
         yield GaugeMetricFamily("broker_spoke_calls_running", text, value=gauges.calls_running)
-        text = "Times that this spoke has connected to a hub, including reconnects."
-        yield CounterMetricFamily("broker_spoke_connects", text, value=gauges.connects)
-        text = "Events that this spoke has published."
-        yield CounterMetricFamily("broker_spoke_events_published", text, value=gauges.published)
-        text = "Published events that this spoke discarded because they exceed the frame limit of its current hub."
-        yield CounterMetricFamily("broker_spoke_events_given_up", text, value=gauges.given_up)
-        text = "Events that this spoke has received."
-        yield CounterMetricFamily("broker_spoke_events_received", text, value=gauges.received)
-        text = "Datagrams that this spoke did not send because it was disconnected or the send queue was full."
-        yield CounterMetricFamily("broker_spoke_datagrams_unsent", text, value=gauges.datagrams_unsent)
-        text = "Received datagrams that were not valid events."
-        yield CounterMetricFamily("broker_spoke_datagrams_bad", text, value=gauges.datagrams_bad)
+        for name, field, text in COUNTERS:
+            yield CounterMetricFamily(name, text, value=getattr(gauges, field))
         yield from self._calls.families("broker_spoke")
