@@ -27,8 +27,7 @@ LOCK_FILE: Final = "lock"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HubState:
-    """What a hub saves in ``state.json`` so that, after a restart, its tickets stay valid and its subscribers can
-    resume."""
+    """A hub's state in ``state.json``, which keeps its tickets valid and lets subscribers resume after a restart."""
 
     port: int | None = None
     """The UDP port that the hub was bound to."""

@@ -122,7 +122,7 @@ class Hub:
         self._saved_state = HubState()
         """The contents of ``state.json``: first as the previous run left it, then as this run has written it."""
         self._bypassed: tuple[HubState, int] | None = None
-        """What is needed to restore ``state.json`` after a run that ignores the hub's persistent store (the memory
+        """The data for restoring ``state.json`` after a run that ignores the hub's persistent store (the memory
         engine); None in other runs.
 
         It holds the previous run's saved state and this run's first watermark (a hub-wide progress counter). If the

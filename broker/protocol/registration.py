@@ -120,7 +120,7 @@ class GossipAddress:
 
 @dataclass(frozen=True, slots=True)
 class Registration:
-    """What a peer announces about itself in a ``hub.register`` message: its name, operations and capabilities.
+    """A peer's description of itself in a ``hub.register`` message: its name, operations and capabilities.
 
     A later one on the same connection replaces the earlier.
     """

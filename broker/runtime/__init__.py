@@ -1,1 +1,1 @@
-"""What a process needs to run a hub or a spoke: the event loop, the FFI boundary, the clock, signals and files."""
+"""Process-level support for hubs and spokes: the event loop, the FFI boundary, the clock, signals and files."""

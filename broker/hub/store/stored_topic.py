@@ -53,7 +53,7 @@ class StoredTopic:
         self._changed: dict[RingSequence, None] = {}
         self._cut = 0
         self._writing: tuple[int, Iterable[RingSequence], int] = 0, (), 0
-        """What the running store commit contains for this topic: the number of event rows, the publishers whose
+        """This topic's part of the running store commit: the number of event rows, the publishers whose
         sequence numbers changed, and the log position before which events are deleted."""
         self._expiring = math.inf
         """The earliest ttl expiry time among the topic's stored events that may still be in its ring buffer."""

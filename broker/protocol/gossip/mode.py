@@ -104,7 +104,7 @@ class ModeSelector:
 
     @property
     def mode(self) -> Mode:
-        """Who feeds events into the topic's gossip swarm: nobody, the publishers or the hub.
+        """The source of events in the topic's gossip swarm: nobody, the publishers or the hub.
 
         It is "standby" while streams deliver the topic. It is "gossip", with publishers as members, if the
         configuration, a program or another hub asked for gossip. It is "hub" if ``auto`` chose gossip: publishers then

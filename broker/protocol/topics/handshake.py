@@ -87,7 +87,7 @@ class HubWatermark(NamedTuple):
 
 
 class ReplyOutcome(NamedTuple):
-    """What a subscription must act on after the hub has completely answered one of its subscribe requests."""
+    """The changes that a subscription must apply after the hub has fully answered one of its subscribe requests."""
 
     changed: list[Key]
     """The (topic, publisher, epoch) of each publisher whose delivery state has changed now that the hub has replied.

@@ -108,7 +108,7 @@ class SequenceLimits:
 
 
 class _Parked(NamedTuple):
-    """What a subscription remembers of one publisher's event sequence after discarding its full state to bound memory.
+    """A subscription's compact record of one publisher's sequence, whose full state it discarded to bound memory.
 
     Attributes:
         next: The first number that has not been delivered or reported as lost.
