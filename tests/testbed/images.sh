@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Builds replacements for public images on machines that cannot pull them: a Debian base, and Debian's Prometheus on it.
+# Builds replacements for public images on machines that cannot pull them: a Debian base, and on it Debian's
+# Prometheus and Redis.
 #
 # usage: images.sh          builds missing images and prints the variables for docker-compose.yml, one NAME=VALUE a line
 #
@@ -7,7 +8,7 @@
 # never to be pushed. A second run takes seconds: the file systems are cached outside the checkout.
 set -euo pipefail
 
-readonly BASE=local/debian:bookworm-slim PROMETHEUS=local/prometheus:debian
+readonly BASE=local/debian:bookworm-slim PROMETHEUS=local/prometheus:debian REDIS=local/redis:debian
 readonly CACHE=${XDG_CACHE_HOME:-$HOME/.cache}/iroh-broker/images
 readonly CERTIFICATES=/etc/ssl/certs/ca-certificates.crt
 
@@ -71,9 +72,27 @@ ENTRYPOINT ["/usr/bin/prometheus"]
 DOCKERFILE
 }
 
+# Like the public image, it keeps its files in /data, has the user redis, and runs the command that it is given.
+make_redis() {
+    docker image inspect "$REDIS" >/dev/null 2>&1 && return
+    say "building $REDIS"
+    docker build --quiet --tag "$REDIS" - >/dev/null <<DOCKERFILE
+FROM $BASE
+RUN apt-get update -qq && apt-get install -y -qq --no-install-recommends redis-server && rm -rf /var/lib/apt/lists/* \
+    && mkdir -p /data && chown redis: /data
+USER redis
+VOLUME ["/data"]
+WORKDIR /data
+EXPOSE 6379
+CMD ["redis-server", "--protected-mode", "no"]
+DOCKERFILE
+}
+
 docker info >/dev/null 2>&1 || { say "\`docker info\` failed: no Docker engine is running, or this user may not use it"; exit 3; }
 make_base
 make_prometheus
+make_redis
 echo "BASE_IMAGE=$BASE"
 echo "BUILD_IMAGE=$BASE"
 echo "PROMETHEUS_IMAGE=$PROMETHEUS"
+echo "REDIS_IMAGE=$REDIS"
