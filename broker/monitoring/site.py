@@ -1,0 +1,120 @@
+"""PromQL that finds this product's processes in a Prometheus that also scrapes other systems.
+
+A target is recognised by a metric that it exports, never by its job name. A *selector* limits a query to one
+installation. It is a list of label matchers without braces, such as ``namespace="prod"``; an empty one matches all.
+
+Alert rules and dashboards build their queries from these functions. alerts/targets.py has the recording rules that
+remember a target after it has stopped answering.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import Final, Literal
+
+from broker.errors import UsageError
+
+__all__ = [
+    "MARKERS",
+    "PRODUCT",
+    "ROLE_LABEL",
+    "TARGET_DOWN",
+    "TARGET_UP",
+    "Role",
+    "down_targets",
+    "firing_alerts",
+    "only_ours",
+    "select",
+    "targets",
+    "validate_selector",
+]
+
+Role = Literal["hub", "spoke", "relay"]
+
+MARKERS: Final[dict[Role, str]] = {
+    "hub": "broker_connects_total",
+    "spoke": "broker_spoke_connected",
+    "relay": "broker_relay_server_clients",
+}
+"""For each kind of process, a metric that only this kind exports, from its start and in every release."""
+PRODUCT: Final = "broker"
+"""The value of the label ``product``, which every alert has."""
+ROLE_LABEL: Final = "broker_role"
+"""The label of the recorded target series that says hub, spoke or relay. Many sites already use ``role``."""
+TARGET_UP: Final = "broker:target:up"
+"""The recorded series that repeats ``up`` for each hub, spoke and relay."""
+TARGET_DOWN: Final = "broker:target:down"
+"""The recorded series that is 1 for each hub, spoke and relay that fails its scrapes or has vanished unreplaced."""
+
+_MATCHER: Final = re.compile(r'\s*([a-zA-Z_]\w*)\s*(=~|!~|!=|=)\s*("(?:[^"\\]|\\["\\])*")\s*(?:,|$)', re.ASCII)
+_NOT_RE2: Final = re.compile(r"\(\?(?!:|i[:)])|\\(?![dDsSwWb])[a-zA-Z0-9]|[*+?}]\+|\{[\d,]*\d{4}")
+"""Finds syntax that Python's regular expressions accept and those of Prometheus may not, such as lookahead."""
+
+
+def validate_selector(text: str) -> str:
+    """Check a selector that a user typed, and return it in a normal form. Braces around it are removed.
+
+    Raises:
+        UsageError: The text is not a list of PromQL label matchers.
+    """
+    rest, matchers = text.strip(), []
+    if rest.startswith("{") and rest.endswith("}"):
+        rest = rest[1:-1].strip()
+    while rest:
+        if (found := _MATCHER.match(rest)) is None or not found[3].isprintable():
+            raise UsageError(
+                f"the selector {text!r} is not valid at {rest!r}: write label matchers with double quotes, "
+                """such as 'namespace="prod",job=~"broker.*"', and write a backslash twice"""
+            )
+        label, operator, value = found.groups()
+        if label.startswith("__"):
+            raise UsageError(f"the selector {text!r} uses the reserved label {label}: use a label of your targets")
+        if "~" in operator and (problem := _pattern_problem(json.loads(value))):
+            raise UsageError(f"the selector {text!r} has an invalid regular expression for {label}: {problem}")
+        matchers.append(label + operator + value)
+        rest = rest[found.end() :]
+    return ",".join(matchers)
+
+
+def _pattern_problem(pattern: str) -> str | None:
+    if found := _NOT_RE2.search(re.sub(r"\\\W", "x", pattern)):
+        return f"{found[0]} is not supported"
+    try:
+        re.compile(pattern)
+    except re.error as error:
+        return error.msg
+    return None
+
+
+def select(metric: str, *matchers: str) -> str:
+    """Return ``metric{matchers}``. Each argument is a selector, and empty ones are left out."""
+    joined = ",".join(filter(None, matchers))
+    return f"{metric}{{{joined}}}" if joined else metric
+
+
+def only_ours(expression: str, selector: str = "", role: Role | None = None) -> str:
+    """Limit an expression over metrics that other exporters also have, such as ``process_*``, to our processes.
+
+    The expression must keep the labels ``job`` and ``instance``. Without a ``role``, every kind of process counts.
+    """
+    return f"({expression} and on (job, instance) {select(MARKERS[role] if role else 'broker_build_info', selector)})"
+
+
+def targets(selector: str = "", role: Role | None = None) -> str:
+    """Return a query with one series for each of our targets: 1 if its last scrape succeeded, otherwise 0.
+
+    The series have the target's labels and `ROLE_LABEL`. The query needs the recording rules.
+    """
+    return select(TARGET_UP, f'{ROLE_LABEL}="{role}"' if role else "", selector)
+
+
+def down_targets(selector: str = "", role: Role | None = None) -> str:
+    """Return a query with the value 1 for each of our targets that fails its scrapes, or that has left service
+    discovery without a replacement. It has no series for a healthy target, and needs the recording rules."""
+    return select(TARGET_DOWN, f'{ROLE_LABEL}="{role}"' if role else "", selector)
+
+
+def firing_alerts(selector: str = "") -> str:
+    """Return a query for this product's firing alerts."""
+    return select("ALERTS", f'product="{PRODUCT}",alertstate="firing"', selector)
