@@ -292,8 +292,11 @@ class GroupsConfig(Table):
 
 
 class MetricsConfig(Table):
-    """Limits on the number of metric label values that spokes can create."""
+    """Where the hub serves its metrics, and limits on the number of label values that spokes can create."""
 
+    http: HttpAddress | None = None
+    """TCP address of a separate port without TLS for ``/metrics``, ``/healthz`` and ``/readyz``. If set, the main HTTP
+    port does not serve ``/metrics``. ``""`` or ``"off"`` serves it nowhere."""
     topic_labels: Annotated[int, Field(ge=0, le=100_000)] = 200
     """Maximum number of topics with a label value of their own. Further topics are counted under ``other``."""
     operation_labels: Annotated[int, Field(ge=0, le=100_000)] = 200
