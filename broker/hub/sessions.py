@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Any
 
 from broker.config import LimitsConfig
+from broker.hub.log_limit import LimitedLog
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.session import Session
 from broker.protocol.access.policy import Action
@@ -48,9 +49,15 @@ class Sessions(dict[int, Session]):
         metrics: HubMetrics,
         *,
         shed: Callable[[int, list[bytes]], list[bytes]],
+        now: Callable[[], float] = float,
     ) -> None:
         super().__init__()
         self._transport, self._metrics, self._shed = transport, metrics, shed
+        self._now = now
+        self._denials = LimitedLog(
+            "more than %d different requests were denied; no more are logged for %d s, but broker_access_denied_total "
+            "counts them"
+        )
         self.max_frame_bytes = limits.max_frame_bytes
         self.by_node: dict[str, dict[int, Session]] = {}
         """Sessions by NodeId and then by connection id."""
@@ -153,6 +160,18 @@ class Sessions(dict[int, Session]):
     def deny(self, session: Session, action: Action, name: str) -> None:
         """Send an ``ACCESS_DENIED`` error for an action on a topic, pattern or operation."""
         self.send_error(session.peer, "ACCESS_DENIED", session.permissions.denial(action, name), name, action)
+        self.record_denial(session, action, name)
+
+    def record_denial(self, session: Session, action: Action, name: str) -> None:
+        """Count and log that a connection was denied an action on a topic, pattern or operation."""
+        self._metrics.record_denial(action)
+        name = name[:MAX_ABOUT_CHARS]
+        self._denials.warn(
+            self._now(),
+            (session.node_id, action, name),
+            "access denied: %s may not %s %r (its scopes: %s)",
+            *(session.label, action, name, ", ".join(session.permissions.scopes) or "none"),
+        )
 
     def is_congested(self, peer: int, extra_bytes: int) -> bool:
         """Return whether a connection is too far behind to be sent ``extra_bytes`` more.

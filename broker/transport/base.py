@@ -12,6 +12,7 @@ import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from functools import reduce
 from typing import Any, NamedTuple
 from weakref import WeakSet
 
@@ -21,7 +22,7 @@ from broker.protocol.wire import CloseCode
 from broker.runtime.clock import Clock
 from broker.transport import CALLS, TOPICS, Handler
 
-__all__ = ["BaseConnection", "BaseTransport", "ConnectionLimits", "PackedFrames", "StatsSnapshot"]
+__all__ = ["BaseConnection", "BaseTransport", "ConnectionLimits", "PackedFrames", "StatsSnapshot", "Traffic"]
 
 log = logging.getLogger("broker.transport")
 
@@ -61,6 +62,20 @@ class StatsSnapshot:
     queued_bytes: int = 0
     queued_frames: int = 0
     inbox_bytes: int = 0
+
+
+class Traffic(NamedTuple):
+    """The frames that a transport has received and sent since it was created, and their payload bytes."""
+
+    bytes_in: int = 0
+    bytes_out: int = 0
+    frames_in: int = 0
+    frames_out: int = 0
+
+    def plus(self, stats: StatsSnapshot) -> Traffic:
+        """Return the totals with one connection's traffic added."""
+        more = stats.bytes_received, stats.bytes_sent, stats.frames_received, stats.frames_sent
+        return Traffic._make(map(int.__add__, self, more))
 
 
 class BaseConnection:
@@ -161,6 +176,7 @@ class BaseConnection:
         for group in list(self.groups):
             group.remove(self.number)
         if self.owner.connections.pop(self.number, None) is not None:
+            self.owner.past_traffic = self.owner.past_traffic.plus(self.stats)
             self.owner.post("closed", self.number, code, reason, remote)
 
 
@@ -232,6 +248,8 @@ class BaseTransport(ABC):
         collect input from several peers before handling the next batch."""
         self.lane_full = 0
         """The number of sends that were refused because a send queue was full."""
+        self.past_traffic = Traffic()
+        """The traffic of the connections that have ended."""
         self._numbers = itertools.count(first_number)
         self._handler: Handler | None = None
         self._open = self._draining = False
@@ -291,6 +309,10 @@ class BaseTransport(ABC):
         if (one := self.connections.get(conn)) is None:
             return None
         return replace(one.stats, queued_bytes=one.queued_bytes(), queued_frames=one.queued_frames())
+
+    def traffic(self) -> Traffic:
+        """Return the traffic of all connections, including those that have ended."""
+        return reduce(Traffic.plus, (one.stats for one in self.connections.values()), self.past_traffic)
 
     def queued(self) -> list[tuple[int, int]]:
         return [(conn, size) for conn, one in self.connections.items() if (size := one.queued_bytes())]

@@ -57,9 +57,15 @@ class CallRouter(Component):
             # Receipts check the right to publish to the topic instead.
             if type(operation) is str and operation != RECEIPTS and not grant.may("call", operation):
                 refused = CallRefused("ACCESS_DENIED", grant.denial("call", operation))
+                self._sessions.record_denial(session, "call", operation)
         self.perform(
             self.table.on_requested(session.peer, session.identity, detail, self._clock.monotonic(), now_ms, refused)
         )
+
+    def record_denial(self, node_id: str, operation: str) -> None:
+        """Count and log that one of the hub's own operations refused a caller."""
+        if connections := self._sessions.by_node.get(node_id):
+            self._sessions.record_denial(next(iter(connections.values())), "call", operation)
 
     def _handler_for(self, table_method: Callable[[int, Any, float], list[Effect]]) -> ControlHandler:
         now = self._clock.monotonic

@@ -11,7 +11,7 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any
 
-from broker.errors import CallError
+from broker.errors import AccessDenied, CallError
 from broker.hub.calls.messages import CallRouter
 from broker.hub.component import Scheduler
 from broker.protocol.calls.table import HUB
@@ -101,6 +101,8 @@ class HubOperations:
         try:
             output = result()
         except CallError as error:
+            if isinstance(error, AccessDenied):
+                self._calls.record_denial(call["identity"]["id"], call["operationId"])
             report, wire = table.on_error, {"code": error.code, "message": error.message, "details": error.details}
         except Exception:
             log.exception("%s failed", call["operationId"])

@@ -124,6 +124,7 @@ def _rewind(groups: GroupManager, old: ConsumerGroup, starts: dict[StoredTopic, 
     or losses."""
     groups.delete(old)
     new = groups.create(old.name, old.patterns, in_order=old.dispatcher.in_order)
+    groups.counts[new.name] = new.dispatcher.counts = old.dispatcher.counts
     new.dead_count, new.accepted_loss = old.dead_count, groups.store.last_loss
     dropped = 0
     for topic in groups.topics_of(new):

@@ -24,6 +24,7 @@ from broker.hub.groups.manager import SEND_RETRY_DELAY, GroupManager, MemberConn
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
 from broker.protocol.chunks import MORE, split_message
+from broker.protocol.groups.dispatcher import WorkCounts
 from broker.protocol.groups.messages import REJOIN, GroupJoin, GroupStatus, MemberReport
 from broker.protocol.messages import Schema
 from broker.protocol.values import type_adapter
@@ -196,6 +197,15 @@ class CoordinatorProxy(Component):
             self._unsent.pop(number, None)
             if self._coordinator is not None:
                 self._coordinator.send("left", number)
+
+    def work_counts(self) -> dict[str, WorkCounts]:
+        """Return the work that this hub has dispatched, by group.
+
+        Groups that only other hubs have coordinated are listed with zeros, so that Prometheus sees all of the increase
+        if this hub takes over.
+        """
+        others = () if self._translate else self._rows
+        return dict.fromkeys(others, WorkCounts()) | self._groups.counts
 
     def rows(self) -> dict[str, dict[str, Any]]:
         return self._groups.rows() if self._translate else self._rows

@@ -23,7 +23,7 @@ from broker.hub.store import StoredRun
 from broker.hub.store.topic_store import StoredTopic, StoreListener
 from broker.hub.topics.topics import Topics
 from broker.protocol.codec import decode
-from broker.protocol.groups.dispatcher import GroupRules, MemberState
+from broker.protocol.groups.dispatcher import GroupRules, MemberState, WorkCounts
 from broker.protocol.groups.durability import hides_events, rules_for
 from broker.protocol.groups.group import KIND, ConsumerGroup, restore
 from broker.protocol.groups.messages import (
@@ -144,6 +144,7 @@ class GroupManager(Component, StoreListener):
             topics.matching,
             topics.dropped_at_start,
         )
+        self._topics = topics.by_name
         self._publisher, self._scheduler, self._clock, self._rng = publisher, scheduler, clock, rng
         self._missing, self._reconnects_until = topics.missing, clock.monotonic() + RECONNECT_TIME
         settings = config.groups
@@ -162,6 +163,9 @@ class GroupManager(Component, StoreListener):
         kind, key = ACCEPTED_LOSS
         self._accepted_loss: float = self.store.records(kind).get(key, 0.0)
         self._groups: dict[str, _ActiveGroup] = {}
+        self.counts: dict[str, WorkCounts] = {}
+        """The work that this hub has dispatched, by group. The counts outlast `stop`, so that the sum over a cluster's
+        hubs does not fall when another hub takes over."""
         self._index = GroupIndex()
         self._pauses = PauseDetector()
         self._connections: dict[MemberConnection, dict[str, _ConnectedMember]] = {}
@@ -201,6 +205,7 @@ class GroupManager(Component, StoreListener):
             if not self._store_id or last < _commit_at(self.store.last_loss):
                 group.mark_restored(self._rng.getrandbits(40))
             group.dispatcher.expect(members, now, self._reconnects_until)
+        self.counts = {name: self.counts[name] for name in self._groups}
         if self._groups:
             self._write_store_record()
         self._dropped_at_start.clear()
@@ -365,6 +370,7 @@ class GroupManager(Component, StoreListener):
         """Delete a consumer group from memory and from the store."""
         self._publish_dead_letters(group)
         self._remove(self._groups[group.name])
+        del self.counts[group.name]
         for key in group.record_keys():
             self.store.put(KIND, key, None)
 
@@ -377,6 +383,7 @@ class GroupManager(Component, StoreListener):
 
     def _add(self, group: ConsumerGroup) -> None:
         self._groups[group.name] = _ActiveGroup(group, reported_lost=group.progress.lost)
+        group.dispatcher.counts = self.counts.setdefault(group.name, group.dispatcher.counts)
         self._index.add(group.name, group.patterns)
         for pattern in (*group.patterns, DEAD_LETTER_PREFIX + group.name):
             self.store.require(pattern)
@@ -605,6 +612,9 @@ class GroupManager(Component, StoreListener):
         for state, events in dispatcher.dispatch(now, self.store.now()).items():
             members[state].unsent.extend(work_frames(members[state].id, state.last_report, events, self._frame_bytes))
             members[state].idle = False
+            for event in events:
+                if (topic := self._topics.get(event.id[0])) is not None:
+                    topic.counters.delivered += 1
             _send_unsent(members[state])
         lost, active.reported_lost = progress.lost > active.reported_lost, progress.lost
         for member in list(members.values()):
@@ -665,12 +675,22 @@ class GroupManager(Component, StoreListener):
             "out": out,
             "failed": progress.failed,
             "dead": group.dead_count,
+            "unhandled": self._count_unhandled_dead_letters(group),
             "lost": progress.lost,
             "losses": [loss._asdict() for loss in progress.losses],
             "unknown": self._is_unknown(group),
             "oldest": round(max(ages.values(), default=0.0), 3),
             "aged": round(max(shares, default=0.0), 3),
         }
+
+    def _count_unhandled_dead_letters(self, group: ConsumerGroup) -> int:
+        """Return how many of a consumer group's dead letters are stored and not settled, either by the group itself
+        after a redelivery or by a group that consumes them."""
+        if (letters := self.store.topics.get(DEAD_LETTER_PREFIX + group.name)) is None:
+            return 0
+        tracks = (active.group.progress.tracks[letters.name] for active in self._trackers_of(letters.name))
+        unsettled = (track.settled.count_missing(letters.first, letters.stored) for track in tracks)
+        return min(unsettled, default=max(letters.stored - letters.first, 0))
 
 
 def _commit_at(loss: float) -> int:

@@ -189,6 +189,7 @@ class PresenceTracker(Component):
             if len(encode(topic, detail)) > MAX_WILL_BYTES:
                 raise TopicError(f"it exceeds the limit of {MAX_WILL_BYTES} bytes", code="LIMIT")
             if not session.permissions.may("publish", topic):
+                self._sessions.record_denial(session, "publish", topic)
                 raise TopicError(session.permissions.denial("publish", topic), code="ACCESS_DENIED")
         except TopicError as error:
             self._sessions.send_error(session.peer, error.code, f"the will is refused: {error}", None)

@@ -8,7 +8,10 @@ from typing import Any, Final
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-__all__ = ["GroupMetrics"]
+from broker.monitoring.exposition import CounterTable
+from broker.protocol.groups.dispatcher import WorkCounts
+
+__all__ = ["GroupMetrics", "GroupWorkMetrics"]
 
 FAMILIES: Final = {
     "connected": ("members", "Connected members of a consumer group."),
@@ -21,10 +24,25 @@ FAMILIES: Final = {
         "Age of a consumer group's oldest unacknowledged event, divided by its topic's retention time.",
     ),
     "dead": ("dead_total", "Events of a consumer group that failed their last attempt and became dead letters."),
+    "unhandled": (
+        "dead_unhandled",
+        "Stored dead letters of a consumer group that no group has acknowledged, after a redelivery or by consuming "
+        "the dead-letter topic.",
+    ),
+    "unknown": (
+        "unknown",
+        "1 while a consumer group's verdict is unknown because stored events may be missing, until an operator accepts "
+        "the loss; otherwise 0.",
+    ),
     "lost": ("lost_total", "Events that were removed, expired or damaged before a consumer group acknowledged them."),
 }
 """The Prometheus metrics of consumer groups: maps a field of a group's status to the suffix of its metric's name and
 the help text."""
+WORK_HELP: Final = {
+    "delivered": "Events that this hub delivered to members of a consumer group, including redeliveries.",
+    "acknowledged": "Events of a consumer group that were acknowledged while this hub was the group coordinator.",
+    "retried": "Events that this hub delivered to a member of a consumer group again after a failed attempt.",
+}
 
 
 class GroupMetrics(Collector):
@@ -42,3 +60,19 @@ class GroupMetrics(Collector):
             for name, row in rows.items():
                 family.add_metric((name,), row[key])
             yield family
+
+
+class GroupWorkMetrics(Collector):
+    """A Prometheus collector for the work that this hub has dispatched. ``counts`` returns it by group name.
+
+    Only the group coordinator counts, so the sum over a cluster's hubs has each event once.
+    """
+
+    def __init__(self, counts: Callable[[], Mapping[str, WorkCounts]]) -> None:
+        self._counts = counts
+
+    def collect(self) -> Iterator[Metric]:
+        counts = self._counts()
+        for field, text in WORK_HELP.items():
+            rows = [((name,), getattr(one, field)) for name, one in counts.items()]
+            yield CounterTable(f"broker_name_{field}", f"{text} The label name is the group's name.", ("name",), rows)

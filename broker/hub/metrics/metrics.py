@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import accumulate
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Literal, get_args
 
 from prometheus_client import CollectorRegistry
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
@@ -22,14 +22,16 @@ from prometheus_client.registry import Collector
 from broker.hub.metrics.subscribers import TopicTotals, total_families
 from broker.monitoring.calls import CallStats
 from broker.monitoring.exposition import OTHER, CounterTable, Histogram
-from broker.monitoring.extension import BATCH_ITEMS_HELP, extension_families
+from broker.monitoring.extension import BATCH_ITEMS_HELP, DIRECTIONS, extension_families
 from broker.monitoring.process import LAG_BUCKETS, build_info_family, loop_lag_family
+from broker.protocol.access.policy import Action
 from broker.protocol.wire import CloseCode
+from broker.transport.base import Traffic
 
 if TYPE_CHECKING:
     from broker import _gossip_ext as ext
 
-__all__ = ["HubGauges", "HubMetrics", "TopicCounters", "close_label"]
+__all__ = ["HubGauges", "HubMetrics", "Limit", "TopicCounters", "close_label"]
 
 MAX_REASONS: Final = 64
 """The maximum number of distinct label values of a Prometheus counter that is labelled by reason. The hub itself uses
@@ -46,6 +48,16 @@ ERROR_CODE_LABELS: Final = (
     "not_kept",
 )
 """Prometheus label values for the codes of ``hub.error`` messages that are not also close codes."""
+GRANT_REFUSAL_LABELS: Final = (
+    *("access", "ambiguous", "itself", "limit", "malformed", "not_here", "silent", "spoke_refused", "takes_none"),
+)
+"""Prometheus label values for the reasons why the hub refuses a direct connection between two spokes."""
+Limit = Literal[
+    "authors", "calls_in_flight", "connections", "frame_bytes", "guests", "hub_connections", "line", "log_bytes",
+    "offline_subscribers", "operations", "places", "publish_rate", "queued_bytes", "receipt_positions", "remote_peers",
+    "repairs", "report_backlog", "reports", "subscriptions", "swarm_authors", "swarms", "topics",
+]  # fmt: skip
+"""The names of the limits that ``broker_limited_total`` counts."""
 EVENT_COUNTER_HELP: Final = {
     "published": (
         "Events published, by topic and by carrier (the delivery mode: stream, gossip or datagram). In a cluster, each "
@@ -56,9 +68,9 @@ EVENT_COUNTER_HELP: Final = {
         "counts each event once."
     ),
     "delivered": (
-        "Copies that the hub sent to subscribers, plus events that subscribers report as received by gossip. An event "
-        "counts again if the hub resends it, or streams it to a subscriber that also gets it by gossip. The carrier "
-        "label is the topic's carrier, not the subscriber's."
+        "Copies that the hub sent to subscribers and to members of consumer groups, plus events that subscribers "
+        "report as received by gossip. An event counts again if the hub resends it, or streams it to a subscriber that "
+        "also gets it by gossip. The carrier label is the topic's carrier, not the subscriber's."
     ),
     "dropped": "Deliveries that the hub abandoned because a subscriber was too slow, by topic and carrier.",
     "repaired": (
@@ -166,6 +178,7 @@ class HubGauges:
     """The total number of responses to calls that had ended, were unknown, or were assigned to another spoke."""
     endpoint: Mapping[str, int] = field(default_factory=dict)
     """The extension's network counters, from ``Endpoint.counters()``."""
+    websocket: Traffic = field(default_factory=Traffic)
     overview: ext.Overview | None = None
     datagrams_refused: Mapping[str, int] = field(default_factory=dict)
     """The total number of received datagrams that the hub did not forward, by reason."""
@@ -177,12 +190,40 @@ _GAUGE_HELP: Final = {
     "calls_in_flight": "Calls that the hub is currently routing.",
     "queue_depth": "Frames waiting in the send queues of all connections.",
     "queue_bytes": "Bytes waiting in the send queues of all connections.",
-    "slow_consumers": "Lagging subscribers, which the hub currently serves from its buffer instead of live.",
+    "slow_consumers": (
+        "Lagging subscribers, which the hub currently serves from its buffer instead of live. Each counts once, "
+        "however many topics it lags on."
+    ),
     "topics": "Topics that the hub currently tracks.",
     "patterns": "Subscribed topic patterns, counted once per spoke.",
     "ring_events": "Events in the in-memory buffers (rings) of all topics.",
     "ring_bytes": "Bytes in the in-memory buffers (rings) of all topics.",
 }
+
+
+def _transport_families(gauges: HubGauges) -> Iterator[Metric]:
+    for unit, iroh_counters, text in (
+        (
+            "bytes",
+            ("direct_bytes", "relay_bytes"),
+            "Bytes received and sent, by transport and direction (in, out). iroh counts all QUIC packets, including "
+            "gossip; websocket counts the messages, without WebSocket, TLS and TCP headers.",
+        ),
+        (
+            "frames",
+            ("frames", "datagrams"),
+            "Messages received and sent, by transport (iroh, websocket) and direction (in, out). Datagram events are "
+            "included, and gossip is not.",
+        ),
+    ):
+        rows = []
+        for direction in DIRECTIONS:
+            iroh = sum(gauges.endpoint.get(f"{counter}_{direction}", 0) for counter in iroh_counters)
+            rows += [
+                (("iroh", direction), iroh),
+                (("websocket", direction), getattr(gauges.websocket, f"{unit}_{direction}")),
+            ]
+        yield CounterTable(f"broker_transport_{unit}", text, ("transport", "direction"), rows)
 
 
 class HubMetrics(Collector):
@@ -199,12 +240,13 @@ class HubMetrics(Collector):
         self.gauges = gauges
         self.connects = 0
         self.grants_issued = self.grants_withdrawn = 0
-        self._grants_refused = _ReasonCounter()
+        self._grants_refused = _ReasonCounter(*GRANT_REFUSAL_LABELS)
         self._version = version
-        self._disconnects = _ReasonCounter("normal", "going_away", "path_lost")
-        self._refused = _ReasonCounter(*PROTOCOL_CLOSE_LABELS)
+        self._disconnects = _ReasonCounter(*map(close_label, (*CloseCode, None)))
+        self._refused = _ReasonCounter(*PROTOCOL_CLOSE_LABELS, "no_tls", "origin")
         self._protocol_errors = _ReasonCounter(*PROTOCOL_CLOSE_LABELS, *ERROR_CODE_LABELS)
-        self._limited = _ReasonCounter()
+        self._limited = _ReasonCounter(*get_args(Limit))
+        self._denied = _ReasonCounter(*get_args(Action))
         self._calls, self._topics = CallStats(operation_labels), _TopicStats(topic_labels)
         self.call_ended = self._calls.record
         self._lag = Histogram(LAG_BUCKETS)
@@ -241,7 +283,11 @@ class HubMetrics(Collector):
         """Count a peer's protocol violation, given a close code or the code of a ``hub.error`` message."""
         self._protocol_errors.add(code)
 
-    def record_limit(self, limit: str) -> None:
+    def record_denial(self, action: Action) -> None:
+        """Count a request that the hub refused because the peer lacks the permission."""
+        self._denied.add(action)
+
+    def record_limit(self, limit: Limit) -> None:
         """Count that a NodeId, a connection or the hub reached the named limit."""
         self._limited.add(limit)
 
@@ -273,7 +319,16 @@ class HubMetrics(Collector):
             value=gauges.stray_answers,
         )
         yield self._protocol_errors.family(
-            "broker_protocol_errors", "Protocol violations by peers, by close code or error code.", label="code"
+            "broker_protocol_errors",
+            "Protocol violations by peers, by close code or error code. For access_denied, which is no violation, "
+            "prefer broker_access_denied_total.",
+            label="code",
+        )
+        yield self._denied.family(
+            "broker_access_denied",
+            "Requests that the hub refused because the peer lacks the permission, by action (call, offer, publish, "
+            "subscribe). The hub's log names the peer and the topic or operation.",
+            label="action",
         )
         yield CounterMetricFamily(
             "broker_grants_issued",
@@ -293,6 +348,7 @@ class HubMetrics(Collector):
             "Times that a limit was reached, by the name of the limit, such as connections or publish_rate.",
             label="limit",
         )
+        yield from _transport_families(gauges)
         yield from extension_families(gauges.endpoint, gauges.overview, gauges.datagrams_refused)
         yield self._batch_family()
         yield loop_lag_family(self._lag)

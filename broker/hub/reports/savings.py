@@ -54,7 +54,7 @@ class _Meter:
 
 
 class GossipSavings(Component, Collector):
-    """Measures whether gossip saves the hub any bytes on each topic, and exports the per-topic subscriber gauges."""
+    """Measures whether gossip saves the hub any bytes on each topic."""
 
     def __init__(
         self,
@@ -125,7 +125,6 @@ class GossipSavings(Component, Collector):
 
     def collect(self) -> Iterator[Metric]:
         self._poll()
-        yield self._subscribers()
         ineffective = GaugeMetricFamily(
             "broker_gossip_ineffective",
             "Topics with traffic for which gossip has served nobody or saved nothing for a minute.",
@@ -139,23 +138,3 @@ class GossipSavings(Component, Collector):
         for labels, count in counts.items():
             ineffective.add_metric(labels, count)
         yield ineffective
-
-    def _subscribers(self) -> Metric:
-        """Build the gauge of subscribers by delivery mode. It uses each topic's own sets, since matching patterns would
-        slow a scrape down."""
-        counts: dict[str, list[int]] = {}
-        hubs = {hub.peer for hub in self._sessions.hubs()}
-        for state in self._topics.by_name.values():
-            row = counts.setdefault(state.counters.totals.label, [0, 0])
-            lagging = len(state.lagging.keys() - state.gossip_subscribers) if state.lagging else 0
-            row[0] += len(state.fan_out_set) + lagging - sum(hub in state.fan_out_set for hub in hubs)
-            row[1] += len(state.gossip_subscribers) - len(hubs & state.gossip_subscribers)
-        family = GaugeMetricFamily(
-            "broker_topic_subscribers",
-            "Connected subscribers of each topic, by delivery mode (the label carrier).",
-            labels=("topic", "carrier"),
-        )
-        for label, (by_stream, by_gossip) in counts.items():
-            family.add_metric((label, "stream"), by_stream)
-            family.add_metric((label, "gossip"), by_gossip)
-        return family

@@ -16,6 +16,7 @@ from broker.hub.access.limits import NodeLimits
 from broker.hub.component import Component
 from broker.hub.metrics.metrics import HubMetrics, TopicCounters
 from broker.hub.session import Session
+from broker.hub.sessions import Sessions
 from broker.protocol.codec import Message, decode, encode
 from broker.protocol.topics.patterns import SubscribeOptions, SubscriptionTable, check_topic
 from broker.protocol.wire import RESERVED_PREFIXES
@@ -43,8 +44,14 @@ class DatagramForwarder(Component):
     """Checks the datagrams that spokes publish, and forwards them to the subscribers of their topics."""
 
     def __init__(
-        self, transport: Transport, subscriptions: SubscriptionTable, limits: NodeLimits, metrics: HubMetrics
+        self,
+        transport: Transport,
+        subscriptions: SubscriptionTable,
+        limits: NodeLimits,
+        metrics: HubMetrics,
+        sessions: Sessions | None = None,
     ) -> None:
+        self._sessions = sessions
         self._transport, self._subscriptions, self._limits, self._metrics = transport, subscriptions, limits, metrics
         self._routes: dict[str, _Route] = {}
         self.refused = dict.fromkeys(REFUSAL_REASONS, 0)
@@ -89,6 +96,8 @@ class DatagramForwarder(Component):
             except TopicError:
                 return "bad_topic"
         if not session.permissions.everything and not session.permissions.may("publish", topic):
+            if self._sessions is not None:
+                self._sessions.record_denial(session, "publish", topic)
             return "denied"
         return None if self._limits.allow_datagram(session.node_id) else "over_rate"
 

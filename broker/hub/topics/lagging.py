@@ -536,8 +536,9 @@ class LaggingSubscribers:
 
     @property
     def count(self) -> int:
-        """Number of lagging subscribers, each counted once for every topic on which it lags."""
-        return sum(len(state.lagging) for state in self.topics)
+        """Number of lagging subscribers, each counted once however many topics it lags on. Those that only `hold_back`
+        has paused are left out."""
+        return sum(any(peer not in state.held_back for state in states) for peer, states in self.behind.items())
 
     def lag_of(self, peer: int) -> int:
         """Return how many events a connection is behind, summed over all topics."""

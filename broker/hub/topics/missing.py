@@ -8,6 +8,7 @@ A subscription that matches such a topic cannot be complete, so its spoke is sen
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from collections.abc import Sequence
 from typing import Final, Literal
 
@@ -89,6 +90,10 @@ class MissingTopics:
         this one cannot gossip.
         """
         return reason in self._hubs.values()
+
+    def counts(self) -> tuple[Counter[Reason], Counter[Reason]]:
+        """Return the number of topics, and of entire hubs, whose events do not reach this hub, by reason."""
+        return Counter(reason for reason, _ in self._topics), Counter(self._hubs.values())
 
     def add(self, hub: str, topics: Sequence[str], reason: Reason) -> None:
         """Record that another hub's events on these topics do not reach this hub, and notify the topics' subscribers.

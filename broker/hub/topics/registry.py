@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from itertools import islice
 from typing import Final
 
+from broker.hub.metrics.metrics import Limit
 from broker.hub.topics.state import TopicState
 from broker.protocol.topics.trie import TopicTrie
 from broker.protocol.wire import PRESENCE_PREFIX
@@ -42,7 +43,7 @@ class TopicRegistry:
         max_topics: int,
         max_bytes: int,
         is_required: Callable[[str], bool],
-        record_limit: Callable[[str], None],
+        record_limit: Callable[[Limit], None],
     ) -> None:
         self._max_topics, self.max_bytes = max_topics, max_bytes
         self._is_required, self._record_limit = is_required, record_limit

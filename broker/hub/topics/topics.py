@@ -26,6 +26,7 @@ from broker.hub.store.topic_store import OpenedStore, StoreListener, TopicStore
 from broker.hub.topics.backlog import Backlog
 from broker.hub.topics.fan_out import FanOut
 from broker.hub.topics.ingress import RingIngress
+from broker.hub.topics.metrics import TopicGauges
 from broker.hub.topics.missing import MissingTopics
 from broker.hub.topics.registry import TopicRegistry
 from broker.hub.topics.resends import Resends
@@ -122,6 +123,7 @@ class Topics(Component, StoreListener):
         self.resends = Resends(registry, lagging, sessions, clock)
         self.reservations = Reservations(registry, fan_out, lagging, subscriptions, metrics, scheduler, clock, self)
         store.add_listener(self)
+        metrics.registry.register(TopicGauges(self.by_name, sessions, self.missing))
 
     def set_listener(self, listener: TopicListener) -> None:
         """Set the object that is told of topics that open, close or get events. Call it before `restore`."""

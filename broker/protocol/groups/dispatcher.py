@@ -32,7 +32,7 @@ from broker.protocol.codec import decode
 from broker.protocol.groups.messages import Delivery, EventId, MemberReport, key_of
 from broker.protocol.groups.progress import Attempts, GroupProgress, TopicProgress
 
-__all__ = ["DeadLetter", "Dispatcher", "GroupRules", "MemberState"]
+__all__ = ["DeadLetter", "Dispatcher", "GroupRules", "MemberState", "WorkCounts"]
 
 MAX_OPEN_EVENTS: Final = 16_384
 """The most events of a consumer group that the hub holds in memory: in flight, waiting for a retry, or queued behind
@@ -77,6 +77,19 @@ class DeadLetter(NamedTuple):
     frame: bytes
     attempts: int
     reason: str
+
+
+@dataclass(slots=True)
+class WorkCounts:
+    """Running totals of a consumer group's work, for the metrics. They are not stored.
+
+    ``delivered`` counts every delivery to a member, ``retried`` those that follow a failed attempt, and
+    ``acknowledged`` each event at its first acknowledgement.
+    """
+
+    delivered: int = 0
+    retried: int = 0
+    acknowledged: int = 0
 
 
 @dataclass(slots=True, eq=False)
@@ -172,6 +185,7 @@ class Dispatcher:
         self.progress, self.in_order, self._rules = progress, in_order, rules
         self.members: dict[str, MemberState] = {}
         self.dead_letters: list[DeadLetter] = []
+        self.counts = WorkCounts()
         self.wants_more = False
         """Whether a consumer group member would accept more events than have been read from the store."""
         self._expected: set[str] = set()
@@ -253,8 +267,9 @@ class Dispatcher:
         processing."""
         member.expires_at = now + self._rules.session_timeout
         for id in report.done:
-            if (track := self._reportable_track(id)) is not None:
+            if (track := self._reportable_track(id)) is not None and id[2] not in track.settled:
                 self.progress.settle(track, id[2])
+                self.counts.acknowledged += 1
             self._on_outcome(member, id)
         for id, failures, reason, after in report.failed:
             track = self._reportable_track(id)
@@ -411,6 +426,8 @@ class Dispatcher:
                 self._schedule(queue)
             else:
                 self._assign(item, member)
+                self.counts.delivered += 1
+                self.counts.retried += queue.is_retrying
                 deliveries.setdefault(member, []).append(
                     Delivery(item.id, item.attempts.failures, item.redelivered, item.frame.decode())
                 )

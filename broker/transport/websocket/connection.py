@@ -94,6 +94,8 @@ class WebSocketConnection(FramedSocket, BaseConnection):
             except FrameError as error:
                 self.close(error.close_code, str(error))
         elif data.startswith(DATAGRAM_PREFIX):
+            self.stats.bytes_received += len(data)
+            self.stats.frames_received += 1
             self.owner.post("datagram", self.number, data[len(DATAGRAM_PREFIX) : -1])
         else:
             self.on_frame(data)

@@ -128,12 +128,12 @@ def test_callers_cannot_use_up_labels_with_names_that_nobody_offers() -> None:
 
 def test_reason_labels_are_names_and_limited() -> None:
     assert (close_label(1), close_label(None), close_label(999)) == ("going_away", "path_lost", "other")
-    metrics = HubMetrics()
+    metrics, known = HubMetrics(), len(CloseCode) + 1  # each close code and path_lost are there from the start
     for number in range(1_000):
         metrics.record_disconnect(f"reason {number}")
     text = generate_latest(metrics.registry).decode()
     assert text.count("broker_disconnects_total{") <= 65
-    assert value(metrics, "broker_disconnects_total", reason="other") == 1_000 - 61  # three are there from the start
+    assert value(metrics, "broker_disconnects_total", reason="other") == 1_000 - (64 - known)
 
 
 def test_two_hubs_of_a_process_count_apart() -> None:

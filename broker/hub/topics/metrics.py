@@ -1,0 +1,64 @@
+"""The Prometheus gauges that are read from the hub's table of topics at each scrape."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+from prometheus_client.core import GaugeMetricFamily, Metric
+from prometheus_client.registry import Collector
+
+from broker.hub.sessions import Sessions
+from broker.hub.topics.missing import REASONS, MissingTopics
+from broker.hub.topics.state import TopicState
+from broker.monitoring.exposition import OTHER
+
+__all__ = ["TopicGauges"]
+
+
+class TopicGauges(Collector):
+    """A Prometheus collector for topics' subscribers, and for the topics that lack a label or another hub's events."""
+
+    def __init__(self, topics: Mapping[str, TopicState], sessions: Sessions, missing: MissingTopics) -> None:
+        self._topics, self._sessions, self._missing = topics, sessions, missing
+
+    def collect(self) -> Iterator[Metric]:
+        yield self._subscribers()
+        yield GaugeMetricFamily(
+            "broker_topics_unlabelled",
+            "Topics that have no label value of their own, and are counted under the topic other. Topics that carry "
+            "only datagrams are left out.",
+            value=sum(state.counters.totals.label == OTHER for state in self._topics.values()),
+        )
+        topics, hubs = self._missing.counts()
+        for name, text, counts in (
+            ("topics", "Topics whose events at another hub of the cluster do not reach this hub", topics),
+            ("hubs", "Other hubs of the cluster whose events may not reach this hub on any topic", hubs),
+        ):
+            family = GaugeMetricFamily(
+                f"broker_{name}_unshared",
+                f"{text}, by reason ({', '.join(REASONS)}). Subscribers here get the verdict unknown.",
+                labels=("reason",),
+            )
+            for reason in REASONS:
+                family.add_metric((reason,), counts[reason])
+            yield family
+
+    def _subscribers(self) -> Metric:
+        """Build the gauge of subscribers by delivery mode. It uses each topic's own sets, since matching patterns would
+        slow a scrape down."""
+        counts: dict[str, list[int]] = {}
+        hubs = {hub.peer for hub in self._sessions.hubs()}
+        for state in self._topics.values():
+            row = counts.setdefault(state.counters.totals.label, [0, 0])
+            lagging = len(state.lagging.keys() - state.gossip_subscribers) if state.lagging else 0
+            row[0] += len(state.fan_out_set) + lagging - sum(hub in state.fan_out_set for hub in hubs)
+            row[1] += len(state.gossip_subscribers) - len(hubs & state.gossip_subscribers)
+        family = GaugeMetricFamily(
+            "broker_topic_subscribers",
+            "Connected subscribers of each topic, by delivery mode (the label carrier).",
+            labels=("topic", "carrier"),
+        )
+        for label, (by_stream, by_gossip) in counts.items():
+            family.add_metric((label, "stream"), by_stream)
+            family.add_metric((label, "gossip"), by_gossip)
+        return family
