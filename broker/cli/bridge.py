@@ -16,6 +16,7 @@ from broker.cli.options import (
 )
 from broker.cli.output import LineWriter
 from broker.cli.running import run, stop_signal, wait_for_either
+from broker.cli.spoke_http import HttpOption, http_address, optional_spoke_http
 from broker.errors import UsageError
 from broker.protocol.topics.patterns import check_pattern
 from broker.redis.server import Server
@@ -77,6 +78,7 @@ def bridge(
         ),
     ] = "bridge",
     drain_timeout: DrainTimeout = 10.0,
+    http: HttpOption = None,
     *,
     common: ClientOptions,
 ) -> int:
@@ -88,7 +90,7 @@ def bridge(
         raise UsageError("--stream needs --history N, the number of events that the stream retains")
     for pattern in (*outs, *ins):
         check_pattern(pattern)
-    server = Server(url)
+    server, address = Server(url), http_address(http)
 
     async def main() -> int:
         writer = LineWriter()
@@ -98,7 +100,7 @@ def bridge(
             text = STATUS_TEXTS[event].format(redis=server.name, **row)
             await (writer.json(row) if common.plain(writer) else writer.text(text))
 
-        async with aclosing(server), common.connect(ticket, name) as spoke:
+        async with aclosing(server), common.connect(ticket, name) as spoke, optional_spoke_http(address, spoke):
             await server.execute(("PING",))  # fail now for a wrong address; later outages are retried
             one = RedisBridge(
                 spoke, server, name=name, outward=outs, inward=ins, history=history, stream=stream, on_status=tell

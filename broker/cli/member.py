@@ -58,7 +58,7 @@ async def run_member(
             await (show(event) if command is None else command.run(event.detail, _variables(event)))
         except ExecutionFailed as error:
             log.warning("attempt %d of an event of %s failed: %s", event.tries + 1, event.type, error)
-            raise Retry(str(error)) from None
+            raise Retry(str(error)) from error
         except OSError as error:  # stdout is closed or the disk is full, which must not count against the event
             output_error.set_exception(error)
             await asyncio.Event().wait()

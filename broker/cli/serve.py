@@ -33,6 +33,7 @@ from broker.cli.options import (
 )
 from broker.cli.output import LineWriter, note, start_logging
 from broker.cli.running import INTERRUPTED, run, stop_signal, wait_for_either
+from broker.cli.spoke_http import HttpOption, http_address, spoke_http
 from broker.errors import ConfigError, ConnectError, UsageError
 from broker.protocol.url import is_url
 
@@ -84,12 +85,7 @@ def serve(
         _commands_option("--exec-stream", "Like --exec, but stream each line of stdout as one item. Repeatable."),
     ] = None,
     name: SpokeName = None,
-    http: Annotated[
-        str | None,
-        typer.Option(
-            "--http", metavar="HOST:PORT", help="Address for /metrics, /healthz and /readyz. \\[default: off]"
-        ),
-    ] = None,
+    http: HttpOption = None,
     key: KeyFile = None,
     listen: Annotated[
         bool, typer.Option("--listen", help="Wait for a hub to connect to this spoke (`broker hub --dial`).")
@@ -149,7 +145,7 @@ def serve(
         raise UsageError("no hub is given: put its TICKET before MODULE:APP, or use --listen to be dialled")
     if module is None and not execs and not exec_streams:
         raise UsageError("nothing to offer: give MODULE:APP or --exec NAME=COMMAND")
-    http = None if http == "off" else http
+    http = http_address(http)
     secret = keys.load(key) if key is not None else None
     spoke = _spoke(module)
     given: dict[str, Any] = {"bind": bind, "relays": relay_urls(relay) or None, "relay_ca": relay_ca, "lookup": lookup}
@@ -276,8 +272,6 @@ class _Server:
         note(f"dropped: {cancelled} running call(s) or job(s)" if cancelled else "drained; nothing was dropped")
 
     def _http(self, address: str) -> Any:
-        from broker.cli.spoke_http import spoke_http
-
         return spoke_http(address, self._spoke, not_ready_reason=lambda: "draining" if self._draining else None)
 
 

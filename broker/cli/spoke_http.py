@@ -1,11 +1,13 @@
-"""Serves a spoke's metrics and health checks, for ``broker serve --http``. The metrics are in ``broker.monitoring``."""
+"""Serves a spoke's metrics and health checks, for the ``--http`` option of the commands that run a spoke."""
 
 from __future__ import annotations
 
-import asyncio
+import logging
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated
+
+import typer
 
 from broker.errors import UsageError
 
@@ -14,7 +16,38 @@ if TYPE_CHECKING:
 
     from broker import Spoke
 
-__all__ = ["spoke_http"]
+__all__ = ["HttpOption", "http_address", "optional_spoke_http", "spoke_http"]
+
+log = logging.getLogger("broker.cli")
+
+HttpOption = Annotated[
+    str | None,
+    typer.Option("--http", metavar="HOST:PORT", help="Address for /metrics, /healthz and /readyz. \\[default: off]"),
+]
+
+
+def http_address(option: str | None) -> str | None:
+    """Return the address that ``--http`` gives, or None if it is off. Raises UsageError if it is malformed."""
+    if not option or option == "off":
+        return None
+    from broker.config import split_address
+
+    try:
+        split_address(option)
+    except ValueError as error:
+        raise UsageError(f"--http: {error}") from None
+    return option
+
+
+@asynccontextmanager
+async def optional_spoke_http(address: str | None, spoke: Spoke) -> AsyncIterator[None]:
+    """Serve the spoke's metrics and health checks if there is an address, and log where."""
+    if address is None:
+        yield
+        return
+    async with spoke_http(address, spoke) as bound:
+        log.info("serving metrics at http://%s/metrics", bound)
+        yield
 
 
 def spoke_http(
@@ -32,24 +65,15 @@ def spoke_http(
         not_ready_reason: Returns any other reason why the spoke cannot take work, or None.
         collectors: Additional Prometheus collectors.
     """
-    from broker.config import split_address
-    from broker.monitoring.direct import DirectCollector
-    from broker.monitoring.extension import ExtensionCollector
-    from broker.monitoring.http import serve_http
-    from broker.monitoring.process import watch_loop_lag
-    from broker.monitoring.spoke import SpokeGauges, SpokeMetrics
-    from broker.monitoring.swarms import SwarmCollector
-    from broker.version import VERSION
+    from prometheus_client import CollectorRegistry, ProcessCollector
 
-    try:
-        split_address(address)
-    except ValueError as error:
-        raise UsageError(f"--http: {error}") from None
-    metrics = SpokeMetrics(VERSION, gauges=lambda: SpokeGauges(connected=spoke.connected, **spoke.counts()))
-    spoke.on_call_ended(metrics.call_ended)
-    own = (SwarmCollector(spoke), DirectCollector(spoke), ExtensionCollector(lambda: spoke.endpoint))
-    for collector in (*own, *collectors):
-        metrics.registry.register(collector)
+    from broker.monitoring.http import serve_http
+
+    http_address(address)
+    registry = CollectorRegistry()
+    spoke.export_metrics(registry)
+    for collector in (ProcessCollector(registry=None), *collectors):
+        registry.register(collector)
 
     def not_ready() -> str | None:
         if reason := not_ready_reason():
@@ -62,14 +86,4 @@ def spoke_http(
             f"broker spoke {spoke.name or ''}\nnode_id  {spoke.node_id}\nhub      {hub}\n\n/metrics /healthz /readyz\n"
         )
 
-    @asynccontextmanager
-    async def serve() -> AsyncIterator[str]:
-        lag = asyncio.create_task(watch_loop_lag(metrics.record_loop_lag), name="broker-loop-lag")
-        try:
-            async with serve_http(address, registry=metrics.registry, not_ready=not_ready, status=status) as bound:
-                yield bound
-        finally:
-            lag.cancel()
-            await asyncio.gather(lag, return_exceptions=True)
-
-    return serve()
+    return serve_http(address, registry=registry, not_ready=not_ready, status=status)

@@ -24,6 +24,7 @@ from broker.cli.options import (
 )
 from broker.cli.output import LineWriter, dumps, note, table
 from broker.cli.running import INTERRUPTED, run, stop_signal
+from broker.cli.spoke_http import HttpOption, http_address, optional_spoke_http
 from broker.errors import UsageError
 from broker.protocol.text import format_count
 
@@ -139,6 +140,7 @@ def sub(
             help="With --exec: maximum number of commands that run at the same time.",
         ),
     ] = 1,
+    http: HttpOption = None,
     *,
     common: ClientOptions,
 ) -> int:
@@ -151,7 +153,7 @@ def sub(
             f"--carrier gossip takes the names of topics, not the pattern {wild[0]}; without it patterns work"
         )
     common.check_carrier(carrier)
-    start = _parse_since(since)
+    start, address = _parse_since(since), http_address(http)
     if group is None and (in_order or exec is not None):
         raise UsageError("--in-order and --exec need a consumer group: add --group NAME")
     if concurrency > 1 and (in_order or exec is None):
@@ -163,6 +165,7 @@ def sub(
     async def main() -> int:
         async with (
             common.connect(ticket, "broker sub") as spoke,
+            optional_spoke_http(address, spoke),
             spoke.subscribe(*topics, since=start, policy=policy, max_block=max_block, carrier=carrier) as events,
         ):
             log.info("subscribed to %s", ", ".join(topics))
@@ -176,6 +179,7 @@ def sub(
 
         async with (
             common.connect(ticket, "broker sub") as spoke,
+            optional_spoke_http(address, spoke),
             spoke.subscribe(*topics, group=name, since=since, concurrency=concurrency, in_order=in_order) as events,
             writer.watch_reader(),
         ):

@@ -6,12 +6,10 @@ The counting happens in spoke/direct/ and spoke/calls/.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Protocol
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
-from prometheus_client.registry import Collector
 
-__all__ = ["DirectCollector"]
+__all__ = ["direct_families"]
 
 COUNTER_HELP = {
     "answered": "Calls that this spoke received over direct connections.",
@@ -23,35 +21,23 @@ COUNTER_HELP = {
 }
 
 
-class DirectSource(Protocol):
-    """The method of ``Spoke`` from which :class:`DirectCollector` reads its counts."""
-
-    def direct_counts(self) -> Mapping[str, int]: ...
-
-
-class DirectCollector(Collector):
-    """A Prometheus collector for a spoke's direct connections and the calls that use them."""
-
-    def __init__(self, spoke: DirectSource) -> None:
-        self._spoke = spoke
-
-    def collect(self) -> Iterator[Metric]:
-        counts = self._spoke.direct_counts()
-        text = "Other spokes that this spoke can currently call over a direct connection."
-        yield GaugeMetricFamily("broker_spoke_direct_connections", text, value=counts["connections"])
-        text = "Calls that this spoke has made, by path: direct (to the other spoke) or hub (through the hub)."
-        asked = CounterMetricFamily("broker_spoke_calls_asked", text, labels=("path",))
-        for path, key in (("direct", "asked"), ("hub", "by_hub")):
-            asked.add_metric((path,), counts[key])
-        yield asked
-        for key, text in COUNTER_HELP.items():
-            yield CounterMetricFamily(f"broker_spoke_direct_{key}", text, value=counts.get(key, 0))
-        refused = CounterMetricFamily(
-            "broker_spoke_grants_refused",
-            "Grants for direct connections that this spoke rejected, by reason.",
-            labels=("reason",),
-        )
-        for key, count in counts.items():
-            if key.startswith("refused_"):
-                refused.add_metric((key.removeprefix("refused_"),), count)
-        yield refused
+def direct_families(counts: Mapping[str, int]) -> Iterator[Metric]:
+    """Yield the metrics of a spoke's direct connections and their calls, given ``Spoke.direct_counts()``."""
+    text = "Other spokes that this spoke can currently call over a direct connection."
+    yield GaugeMetricFamily("broker_spoke_direct_connections", text, value=counts["connections"])
+    text = "Calls that this spoke has made, by path: direct (to the other spoke) or hub (through the hub)."
+    asked = CounterMetricFamily("broker_spoke_calls_asked", text, labels=("path",))
+    for path, key in (("direct", "asked"), ("hub", "by_hub")):
+        asked.add_metric((path,), counts[key])
+    yield asked
+    for key, text in COUNTER_HELP.items():
+        yield CounterMetricFamily(f"broker_spoke_direct_{key}", text, value=counts.get(key, 0))
+    refused = CounterMetricFamily(
+        "broker_spoke_grants_refused",
+        "Grants for direct connections that this spoke rejected, by reason.",
+        labels=("reason",),
+    )
+    for key, count in counts.items():
+        if key.startswith("refused_"):
+            refused.add_metric((key.removeprefix("refused_"),), count)
+    yield refused

@@ -165,9 +165,10 @@ class HistogramTable(FastFamily):
     def _samples(self) -> Iterator[Sample]:
         for value, histogram in self._rows:
             labels = {self._label: value}
-            for (edge, count), exemplar in zip(histogram.buckets(), histogram.exemplars(), strict=True):
+            buckets = histogram.buckets()  # read once: another thread may be adding to the histogram
+            for (edge, count), exemplar in zip(buckets, histogram.exemplars(), strict=True):
                 yield Sample(f"{self.name}_bucket", {**labels, "le": edge}, count, None, exemplar)
-            yield Sample(f"{self.name}_count", labels, sum(histogram.counts))
+            yield Sample(f"{self.name}_count", labels, buckets[-1][1])
             yield Sample(f"{self.name}_sum", labels, histogram.total)
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import ipaddress
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import accumulate
 from pathlib import Path
 from typing import Final
@@ -16,20 +16,22 @@ from prometheus_client.core import (
     CounterMetricFamily,
     GaugeHistogramMetricFamily,
     GaugeMetricFamily,
+    HistogramMetricFamily,
     Metric,
-    SummaryMetricFamily,
 )
-from prometheus_client.registry import Collector
 
 from broker import _gossip_ext as ext
+from broker.runtime.batch_sizes import BATCH_BOUNDS, BatchSizes
 
 __all__ = [
     "BATCH_ITEMS_HELP",
     "DIRECTIONS",
     "RTT_BUCKETS",
-    "ExtensionCollector",
+    "batch_family",
+    "endpoint_families",
     "extension_families",
     "labelled_counter",
+    "runtime_families",
     "socket_counts",
 ]
 
@@ -110,11 +112,20 @@ RUNTIME_TOTALS: Final = {
 def extension_families(
     counters: Mapping[str, int], overview: ext.Overview | None, datagrams_refused: Mapping[str, int] | None = None
 ) -> Iterator[Metric]:
+    """Yield the network metrics of a process that has one endpoint. The arguments are as for `endpoint_families`."""
+    yield from endpoint_families(counters, overview, datagrams_refused)
+    if overview is not None:
+        yield from runtime_families()
+
+
+def endpoint_families(
+    counters: Mapping[str, int], overview: ext.Overview | None, datagrams_refused: Mapping[str, int] | None = None
+) -> Iterator[Metric]:
     """Yield the network metrics of one endpoint.
 
     Args:
         counters: The result of ``Endpoint.counters()``.
-        overview: The result of ``Endpoint.overview()``. Without it, the QUIC, socket and tokio metrics are omitted.
+        overview: The result of ``Endpoint.overview()``. Without it, the QUIC and socket metrics are omitted.
         datagrams_refused: The number of received datagrams that Python code rejected, by reason.
     """
     for name, (counter, text) in COUNTERS.items():
@@ -138,7 +149,6 @@ def extension_families(
     if overview is not None:
         yield from _quic_families(overview)
         yield from _socket_families(overview.sockets)
-        yield from _runtime_families()
 
 
 def labelled_counter(name: str, text: str, label: str, values: Mapping[str, int]) -> Metric:
@@ -223,7 +233,8 @@ def _quic_families(overview: ext.Overview) -> Iterator[Metric]:
     yield from (connections, trips)
 
 
-def _runtime_families() -> Iterator[Metric]:
+def runtime_families() -> Iterator[Metric]:
+    """Yield the metrics of the tokio runtime, which all endpoints of a process share."""
     stats = ext.runtime_stats()
     for name, text in RUNTIME.items():
         yield GaugeMetricFamily(f"broker_tokio_{name}", text, value=stats[name])
@@ -269,19 +280,10 @@ def _kernel_address(address: str) -> str:
     return "".join(f"{int.from_bytes(word, sys.byteorder):08X}" for word in words) + f":{int(port):04X}"
 
 
-class ExtensionCollector(Collector):
-    """A Prometheus collector for a spoke's network metrics. It yields nothing while the spoke has no endpoint."""
-
-    def __init__(self, endpoint: Callable[[], ext.Endpoint | None]) -> None:
-        self._endpoint = endpoint
-
-    def collect(self) -> Iterator[Metric]:
-        if (endpoint := self._endpoint()) is not None:
-            counters = endpoint.counters()
-            yield SummaryMetricFamily(
-                "broker_border_batch_items",
-                BATCH_ITEMS_HELP,
-                count_value=counters["wakeups"],
-                sum_value=counters["drained_items"],
-            )
-            yield from extension_families(counters, endpoint.overview(RTT_BUCKETS))
+def batch_family(batches: BatchSizes) -> Metric:
+    """Build the histogram ``broker_border_batch_items``."""
+    edges = [*map(str, BATCH_BOUNDS), "+Inf"]
+    buckets = list(zip(edges, map(float, accumulate(batches.counts)), strict=True))
+    return HistogramMetricFamily(
+        "broker_border_batch_items", BATCH_ITEMS_HELP, buckets=buckets, sum_value=batches.items
+    )

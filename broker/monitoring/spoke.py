@@ -1,25 +1,45 @@
-"""The basic Prometheus metrics of a spoke: its hub connection, calls and events.
+"""The Prometheus metrics of spokes, and the collector that adds up all spokes that export to one registry.
 
-direct.py, swarms.py and extension.py add further collectors, and cli/spoke_http.py serves them all.
+A scrape runs in any thread and never waits for a spoke's event loop, which may be blocked. So whatever it reads from a
+spoke must be safe to read while that loop runs: integers, and copies of containers.
+spoke/metrics.py connects a spoke to the collector.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass
-from typing import Final
+import asyncio
+import contextvars
+import threading
+import weakref
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from typing import Final, Protocol
 
 from prometheus_client import CollectorRegistry
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
-from prometheus_client.process_collector import ProcessCollector
 from prometheus_client.registry import Collector
 
+from broker import _gossip_ext as ext
 from broker.monitoring.calls import CallStats
+from broker.monitoring.direct import direct_families
 from broker.monitoring.exposition import Histogram
-from broker.monitoring.process import LAG_BUCKETS, build_info_family, loop_lag_family
+from broker.monitoring.extension import (
+    RTT_BUCKETS,
+    batch_family,
+    endpoint_families,
+    labelled_counter,
+    runtime_families,
+)
+from broker.monitoring.process import LAG_BUCKETS, LAG_INTERVAL, process_families
+from broker.monitoring.swarms import swarm_families
+from broker.monitoring.totals import Counted, Totals
+from broker.runtime.batch_sizes import BatchSizes
+from broker.version import VERSION
 
-__all__ = ["SpokeGauges", "SpokeMetrics"]
+__all__ = ["SpokeCollector", "SpokeCounts", "spoke_families"]
 
+MAX_OPERATION_LABELS: Final = 200
+"""The most operations that have a label value of their own in one registry. Further ones count under ``other``."""
 COUNTERS: Final = (
     ("broker_spoke_connects", "connects", "Times that this spoke has connected to a hub, including reconnects."),
     ("broker_spoke_events_published", "published", "Events that this spoke has published."),
@@ -30,58 +50,172 @@ COUNTERS: Final = (
     ),
     ("broker_spoke_events_received", "received", "Events that this spoke has received."),
     (
+        "broker_spoke_events_dropped",
+        "dropped",
+        "Unread events that this spoke's subscriptions discarded from a full queue under the policy drop_oldest.",
+    ),
+    (
+        "broker_spoke_events_lost",
+        "lost",
+        "Events that never reached this spoke's subscriptions, or were too large for them. History that was already "
+        "removed when a subscription asked for everything (since start) is not counted.",
+    ),
+    (
         "broker_spoke_datagrams_unsent",
         "datagrams_unsent",
         "Datagrams that this spoke did not send because it was disconnected or the send queue was full.",
     ),
     ("broker_spoke_datagrams_bad", "datagrams_bad", "Received datagrams that were not valid events."),
 )
-"""A spoke's Prometheus counters: metric name, field of `SpokeGauges`, and help text."""
+"""A spoke's Prometheus counters: metric name, key in ``Spoke.counts()``, and help text."""
+HANDLER_ERRORS_HELP: Final = (
+    "Times that an event handler failed, by kind: group (a consumer group's handler, loop or command) or listener (any "
+    "other handler declared with on). Failed calls are in broker_spoke_calls_total."
+)
+CONNECTED_HELP: Final = (
+    "1 while this spoke is connected to a hub, otherwise 0. With several spokes, 1 while all open ones are connected."
+)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SpokeGauges:
-    """A snapshot of a spoke's state and counters, taken at each scrape.
+class SpokeCounts(Protocol):
+    """The members of ``Spoke`` from which its metrics are read."""
 
-    ``connected`` and ``calls_running`` are current values. The other fields are totals from ``Spoke.counts()``.
+    @property
+    def connected(self) -> bool: ...
+    @property
+    def endpoint(self) -> ext.Endpoint | None: ...
+    def counts(self) -> Mapping[str, int]: ...
+    def gossip_counts(self) -> Mapping[str, int]: ...
+    def verdict_counts(self) -> Mapping[str, int]: ...
+    def direct_counts(self) -> Mapping[str, int]: ...
+
+
+def spoke_families(spoke: SpokeCounts, batches: BatchSizes) -> Iterator[Metric]:
+    """Yield those metrics of one spoke that can be summed over several. Without an iroh endpoint, it has no network
+    metrics."""
+    counts = spoke.counts()
+    text = "Calls whose handlers are currently running in this spoke."
+    yield GaugeMetricFamily("broker_spoke_calls_running", text, value=counts["calls_running"])
+    for name, key, text in COUNTERS:
+        yield CounterMetricFamily(name, text, value=counts[key])
+    errors = {kind: counts[f"{kind}_errors"] for kind in ("listener", "group")}
+    yield labelled_counter("spoke_handler_errors", HANDLER_ERRORS_HELP, "kind", errors)
+    yield from swarm_families(spoke.gossip_counts(), spoke.verdict_counts())
+    yield from direct_families(spoke.direct_counts())
+    yield batch_family(batches)
+    if (endpoint := spoke.endpoint) is not None:
+        yield from endpoint_families(endpoint.counters(), endpoint.overview(RTT_BUCKETS))
+
+
+class Source(Protocol):
+    """One spoke, as its collector sees it."""
+
+    @property
+    def loop(self) -> asyncio.AbstractEventLoop | None: ...
+    @property
+    def connected(self) -> bool: ...
+    def families(self) -> Iterator[Metric]: ...
+
+
+class SpokeCollector(Collector):
+    """The sum of the metrics of all spokes that export to one registry, past and present. Get it with :meth:`of`.
+
+    It keeps neither the spokes nor the registry alive. All methods can be called from any thread.
     """
 
-    connected: bool = False
-    calls_running: int = 0
-    connects: int = 0
-    published: int = 0
-    given_up: int = 0
-    received: int = 0
-    datagrams_sent: int = 0
-    datagrams_unsent: int = 0
-    datagrams_received: int = 0
-    datagrams_bad: int = 0
+    _by_registry: Final = weakref.WeakKeyDictionary[CollectorRegistry, "SpokeCollector"]()
+    _by_registry_lock: Final = threading.RLock()
 
+    def __init__(self, registry: CollectorRegistry) -> None:
+        self._registry = weakref.ref(registry)
+        self._sources = weakref.WeakKeyDictionary[Source, Counted]()
+        self._totals = Totals()
+        # Reentrant, because the garbage collector can close an abandoned spoke in the middle of a scrape.
+        self._totals_lock = threading.RLock()
+        self._calls, self._lag = CallStats(MAX_OPERATION_LABELS), Histogram(LAG_BUCKETS)
+        self._timings_lock = threading.Lock()
+        """Guards the call statistics and the loop lag. It is a second lock so that calls do not wait for a scrape."""
+        self._timed_loops = weakref.WeakSet[asyncio.AbstractEventLoop]()
+        self._description: list[Metric] = []
 
-class SpokeMetrics(Collector):
-    """A spoke's basic Prometheus metrics and their registry, as served by ``broker serve --http``."""
+    @classmethod
+    def of(cls, registry: CollectorRegistry, example: Source) -> SpokeCollector:
+        """Return the collector in a registry, and register one if there is none.
 
-    def __init__(
-        self, version: str = "", *, operation_labels: int = 200, gauges: Callable[[], SpokeGauges] = SpokeGauges
-    ) -> None:
-        self.gauges = gauges
-        self._version = version
-        self._calls = CallStats(operation_labels)
-        self.call_ended = self._calls.record
-        self._lag = Histogram(LAG_BUCKETS)
-        self.record_loop_lag = self._lag.add
-        self.registry = CollectorRegistry(auto_describe=False)
-        self.registry.register(self)
-        ProcessCollector(registry=self.registry)
+        Args:
+            registry: The registry.
+            example: A spoke whose metric names the registry checks for conflicts.
+        Raises:
+            ValueError: Another collector in the registry has one of these names.
+        """
+        with cls._by_registry_lock:
+            if (collector := cls._by_registry.get(registry)) is not None:
+                with suppress(ValueError):  # it is still there, unless the application has emptied its registry
+                    registry.register(collector)
+                return collector
+            collector = cls(registry)
+            collector._description = [*collector.collect(), *example.families()]
+            registry.register(collector)
+            cls._by_registry[registry] = collector
+            return collector
 
-    def collect(self) -> Iterable[Metric]:
-        gauges = self.gauges()
-        yield build_info_family(self._version)
-        yield loop_lag_family(self._lag)
-        text = "1 while this spoke is connected to a hub, otherwise 0."
-        yield GaugeMetricFamily("broker_spoke_connected", text, value=int(gauges.connected))
-        text = "Calls whose handlers are currently running in this spoke."
-        yield GaugeMetricFamily("broker_spoke_calls_running", text, value=gauges.calls_running)
-        for name, field, text in COUNTERS:
-            yield CounterMetricFamily(name, text, value=getattr(gauges, field))
-        yield from self._calls.families("broker_spoke")
+    @property
+    def obsolete(self) -> bool:
+        """Whether the registry no longer exists."""
+        return self._registry() is None
+
+    def add(self, source: Source) -> None:
+        """Include a spoke from now on, with all that it has counted so far."""
+        with self._totals_lock:
+            self._sources[source] = {}
+
+    def remove(self, source: Source) -> None:
+        """Read a spoke's counters for the last time, and forget the spoke. An unknown one is ignored."""
+        with self._totals_lock:
+            if (counted := self._sources.pop(source, None)) is not None:
+                self._totals.add(source.families(), counted)
+
+    def record_call(self, operation: str, code: str, seconds: float) -> None:
+        """Count a call that a spoke has answered."""
+        with self._timings_lock:
+            self._calls.record(operation, code, seconds)
+
+    def time_loop(self) -> None:
+        """Measure the running event loop's lag for as long as it has an exporting spoke, once however many it has."""
+        if (loop := asyncio.get_running_loop()) not in self._timed_loops:
+            self._timed_loops.add(loop)
+            self._set_timer(loop)
+
+    def describe(self) -> list[Metric]:
+        return self._description
+
+    def collect(self) -> list[Metric]:
+        with self._totals_lock:
+            self._totals.clear_gauges()
+            sources = list(self._sources.items())
+            for source, counted in sources:
+                self._totals.add(source.families(), counted)
+            totals = self._totals.families()
+        connected = bool(sources) and all(source.connected for source, _ in sources)
+        with self._timings_lock:
+            calls = list(self._calls.families("broker_spoke"))
+        return [
+            *process_families(VERSION, self._lag),
+            GaugeMetricFamily("broker_spoke_connected", CONNECTED_HELP, value=int(connected)),
+            *calls,
+            *totals,
+            *runtime_families(),
+        ]
+
+    def _set_timer(self, loop: asyncio.AbstractEventLoop) -> None:
+        # Unlike a task, a timer needs no cancelling when its loop ends. The empty context keeps no spoke alive.
+        loop.call_later(LAG_INTERVAL, self._on_timer, loop, loop.time() + LAG_INTERVAL, context=contextvars.Context())
+
+    def _on_timer(self, loop: asyncio.AbstractEventLoop, due: float) -> None:
+        with self._timings_lock:
+            self._lag.add(max(0.0, loop.time() - due))
+        sources = (reference() for reference in self._sources.keyrefs())
+        if not self.obsolete and any(source is not None and source.loop is loop for source in sources):
+            self._set_timer(loop)
+        else:
+            self._timed_loops.discard(loop)

@@ -6,14 +6,13 @@ The counting happens in the extension and in spoke/gossip/.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Final, Protocol
+from typing import Final
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
-from prometheus_client.registry import Collector
 
 from broker.monitoring.extension import DIRECTIONS, labelled_counter
 
-__all__ = ["BAD_BATCH_REASONS", "SWARM_HELP", "SwarmCollector", "traffic_families"]
+__all__ = ["BAD_BATCH_REASONS", "SWARM_HELP", "swarm_families", "traffic_families"]
 
 VERDICTS: Final = ("complete", "repaired", "lost", "pending", "unknown")
 BAD_BATCH_REASONS: Final = (
@@ -42,13 +41,6 @@ SWARM_HELP: Final = {
 """Help texts of the ``broker_swarm_*`` metrics that both hubs and spokes expose, by the rest of the metric's name."""
 
 
-class GossipSource(Protocol):
-    """The methods of ``Spoke`` from which :class:`SwarmCollector` reads its counts."""
-
-    def gossip_counts(self) -> Mapping[str, int]: ...
-    def verdict_counts(self) -> Mapping[str, int]: ...
-
-
 def traffic_families(counts: Mapping[str, int]) -> Iterator[Metric]:
     """Yield the metrics for gossip batches, events and bytes, given the extension's counters summed over all swarms."""
     for unit in ("batches", "events", "bytes"):
@@ -56,30 +48,23 @@ def traffic_families(counts: Mapping[str, int]) -> Iterator[Metric]:
         yield labelled_counter(f"swarm_{unit}", SWARM_HELP[unit], "direction", values)
 
 
-class SwarmCollector(Collector):
-    """A Prometheus collector for a spoke's gossip traffic and its subscriptions' verdicts (whether they
-    missed events)."""
-
-    def __init__(self, spoke: GossipSource) -> None:
-        self._spoke = spoke
-
-    def collect(self) -> Iterator[Metric]:
-        counts = self._spoke.gossip_counts()
-        text = "Gossip swarms that this spoke is a member of."
-        yield GaugeMetricFamily("broker_swarms", text, value=counts.get("swarms", 0))
-        yield GaugeMetricFamily("broker_swarm_neighbours", SWARM_HELP["neighbours"], value=counts.get("neighbours", 0))
-        yield from traffic_families(counts)
-        bad = {reason: counts.get(reason, 0) for reason in (*BAD_BATCH_REASONS, *SPOKE_BAD_BATCH_REASONS)}
-        yield labelled_counter("swarm_bad_batches", SWARM_HELP["bad_batches"], "reason", bad)
-        yield CounterMetricFamily("broker_swarm_lagged", SWARM_HELP["lagged"], value=counts.get("lagged", 0))
-        repairs = {"asked": counts.get("repairs_wanted", 0), "served": counts.get("repairs_asked", 0)}
-        yield labelled_counter("swarm_repairs", SWARM_HELP["repairs"], "direction", repairs)
-        by_status = self._spoke.verdict_counts()
-        text = (
-            "Sequences (one per topic, publisher and epoch) that this spoke's subscriptions track, by verdict: "
-            "complete, repaired, lost, pending or unknown."
-        )
-        verdicts = GaugeMetricFamily("broker_subscription_sequences", text, labels=("verdict",))
-        for status in VERDICTS:
-            verdicts.add_metric((status,), by_status.get(status, 0))
-        yield verdicts
+def swarm_families(counts: Mapping[str, int], by_status: Mapping[str, int]) -> Iterator[Metric]:
+    """Yield the metrics of a spoke's gossip traffic and of its subscriptions' verdicts (whether they missed events),
+    given ``Spoke.gossip_counts()`` and ``Spoke.verdict_counts()``."""
+    text = "Gossip swarms that this spoke is a member of."
+    yield GaugeMetricFamily("broker_swarms", text, value=counts.get("swarms", 0))
+    yield GaugeMetricFamily("broker_swarm_neighbours", SWARM_HELP["neighbours"], value=counts.get("neighbours", 0))
+    yield from traffic_families(counts)
+    bad = {reason: counts.get(reason, 0) for reason in (*BAD_BATCH_REASONS, *SPOKE_BAD_BATCH_REASONS)}
+    yield labelled_counter("swarm_bad_batches", SWARM_HELP["bad_batches"], "reason", bad)
+    yield CounterMetricFamily("broker_swarm_lagged", SWARM_HELP["lagged"], value=counts.get("lagged", 0))
+    repairs = {"asked": counts.get("repairs_wanted", 0), "served": counts.get("repairs_asked", 0)}
+    yield labelled_counter("swarm_repairs", SWARM_HELP["repairs"], "direction", repairs)
+    text = (
+        "Sequences (one per topic, publisher and epoch) that this spoke's subscriptions track, by verdict: "
+        "complete, repaired, lost, pending or unknown."
+    )
+    verdicts = GaugeMetricFamily("broker_subscription_sequences", text, labels=("verdict",))
+    for status in VERDICTS:
+        verdicts.add_metric((status,), by_status.get(status, 0))
+    yield verdicts

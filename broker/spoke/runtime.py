@@ -17,6 +17,7 @@ from broker.protocol.registration import MAX_ADDRS, MAX_OPERATIONS, MAX_RELAYS, 
 from broker.protocol.reports.message import REPORTS
 from broker.protocol.ticket import Ticket
 from broker.protocol.wire import BEGIN, DIRECT, GOSSIP, MANAGED_GOSSIP, PENDING, PROTOCOL_VERSION
+from broker.runtime.batch_sizes import BatchSizes
 from broker.runtime.clock import Clock
 from broker.runtime.owner_loop import OwnerLoop
 from broker.spoke.calls.client import CallClient
@@ -119,8 +120,11 @@ class SpokeRuntime:
         """The spoke's components, in the order in which they are notified of connection events. A disconnect uses the
         reverse order."""
         self.controls = {**link.controls, "hub.error": self._on_hub_error, **merge_controls(self.components)}
-        self.on_event, self.on_batch = self.subscriptions.on_event, self.subscriptions.on_batch
+        self.on_event = self.subscriptions.on_event
         self.on_datagram = self.datagrams.on_datagram
+        self.batches = BatchSizes()
+        self.listener_errors = 0
+        """The failures of ``listeners`` during this run, outside consumer groups."""
         self._draining = False
         self.closing = 0
         """The number of `close` calls in progress."""
@@ -197,6 +201,10 @@ class SpokeRuntime:
             ),
             None,
         )
+
+    def on_batch(self, size: int = 0) -> None:
+        self.batches.add(size)
+        self.subscriptions.on_batch()
 
     def needs_fast_reconnect(self) -> bool:
         return self.swarms.has_swarms

@@ -15,7 +15,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import PurePath
 from random import Random, SystemRandom
-from typing import Any, Literal, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
 from broker import _gossip_ext as ext
 from broker.discovery.ticket_file import TicketFile, read_ticket
@@ -46,6 +46,11 @@ from broker.spoke.topics.listeners import Listener, TopicListeners
 from broker.spoke.topics.publisher import Published, check_carrier
 from broker.spoke.topics.subscription import Policy, Since, Subscription
 from broker.transport import Stats
+
+if TYPE_CHECKING:
+    from prometheus_client import CollectorRegistry
+
+    from broker.spoke.metrics import MetricsExporter
 
 __all__ = ["Spoke", "connect"]
 
@@ -106,8 +111,10 @@ class Spoke(Offering):
         self.options = options or SpokeOptions()
         self._secret = secret or ext.generate_secret()
         self._presence = will.presence() if will else Presence() if presence else None
-        self._listeners = TopicListeners(self.subscribe)
+        self._listeners = TopicListeners(self.subscribe, self._count_listener_error)
         self._call_observers: list[CallEndedListener] = []
+        self._call_listener: CallEndedListener | None = None
+        self._exporter: MetricsExporter | None = None
         self._build_runtime()
 
     def _build_runtime(self) -> None:
@@ -136,6 +143,11 @@ class Spoke(Offering):
         )
         self._swarms, self._repairs = runtime.swarms, runtime.repairs
         self._owner = runtime.owner
+        if self._exporter is not None:
+            self._exporter.follow(runtime)
+
+    def _count_listener_error(self) -> None:
+        self._runtime.listener_errors += 1
 
     # Declaring handlers.
 
@@ -763,6 +775,32 @@ class Spoke(Offering):
             only_datagrams=carrier == "datagram",
         )
 
+    # Metrics and statistics.
+
+    def export_metrics(self, registry: CollectorRegistry | None = None) -> None:
+        """Add this spoke's Prometheus metrics to a registry of ``prometheus_client``, which the application serves.
+
+        Call it before or after the start; calling it again has no effect. The registry can be scraped from any thread,
+        even while the spoke's event loop is blocked. It shows the sum of all spokes that export to it, and keeps the
+        counts of closed ones.
+
+        Args:
+            registry: The registry. None uses the default one, ``prometheus_client.REGISTRY``.
+        Raises:
+            TypeError: ``registry`` is not a ``CollectorRegistry``.
+            ValueError: The registry has another metric with the name of one of the spoke's, all of which begin with
+                ``broker_``.
+        """
+        from broker.spoke.metrics import MetricsExporter
+
+        def export() -> None:
+            if self._exporter is None:
+                self._exporter = MetricsExporter(self, self._runtime)
+                self._update_call_observers()
+            self._exporter.export_to(registry)
+
+        self._owner.call(export)
+
     def counts(self) -> dict[str, int]:
         """Return this spoke's counters since it started.
 
@@ -770,6 +808,9 @@ class Spoke(Offering):
             ``connects``: connections made to hubs. ``calls_running``: calls that it is answering now. ``published`` and
             ``received``: events. ``given_up``: published events that were dropped because they exceed the hub's size
             limit. ``datagrams_sent``, ``datagrams_unsent``, ``datagrams_received`` and ``datagrams_bad`` (malformed).
+            ``dropped``: unread events that subscriptions discarded under the policy "drop_oldest". ``lost``: other
+            events that they missed. ``listener_errors`` and ``group_errors``: failures of event handlers outside and in
+            consumer groups.
         """
         return {
             "connects": self._link.connects,
@@ -778,6 +819,9 @@ class Spoke(Offering):
             "given_up": self._publisher.given_up,
             "received": self._subscriptions.received + self._runtime.groups.received,
             **self._datagrams.counts(),
+            **self._subscriptions.loss_counts(),
+            "listener_errors": self._runtime.listener_errors,
+            "group_errors": self._runtime.groups.handler_errors,
         }
 
     def gossip_counts(self) -> dict[str, int]:
@@ -835,7 +879,12 @@ class Spoke(Offering):
         Args:
             listener: Receives the operation's id, the call's result code, and its duration in seconds.
         """
-        self._call_observers[:] = [listener]
+        self._call_listener = listener
+        self._update_call_observers()
+
+    def _update_call_observers(self) -> None:
+        observers = (self._exporter.on_call_ended if self._exporter else None, self._call_listener)
+        self._call_observers[:] = [one for one in observers if one is not None]
 
     @property
     def endpoint(self) -> ext.Endpoint | None:

@@ -9,6 +9,9 @@ import pytest
 
 from tests.compatibility.surface import command_line, from_file, from_variable, metrics, released, servers
 
+SUCCESSORS = {"summary": ("summary", "histogram")}
+"""The types that have all series of a released type. No released summary has quantiles."""
+
 
 def test_released_commands_flags_and_variables_exist():
     assert sorted(set(released("cli")) - set(command_line())) == []
@@ -40,6 +43,6 @@ async def test_released_metrics_keep_their_name_type_and_labels():
     for line in released("metrics"):
         program, name, kind, *labels = line.split()
         found = current[program].get(name)
-        if found is None or found[0] != kind or not found[1].issuperset(labels):
+        if found is None or found[0] not in SUCCESSORS.get(kind, (kind,)) or not found[1].issuperset(labels):
             wrong[line] = found
     assert wrong == {}

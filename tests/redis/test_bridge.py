@@ -1,9 +1,11 @@
 """``broker bridge`` as a process between a hub and a redis-server, while one of the three fails."""
 
 import asyncio
+import re
 import signal
 from contextlib import aclosing, asynccontextmanager
 
+import aiohttp
 import orjson
 import pytest
 
@@ -202,6 +204,15 @@ async def test_denied_access_ends_the_bridge(server, start, direction):
             await wait_for_state(bridge, "working")
             server.client.xadd(KEY, {"event": encode("t", 1)})
         assert (await asyncio.to_thread(bridge.end), "ACCESS_DENIED" in bridge.errors) == (1, True), bridge.errors
+
+
+async def test_the_bridge_serves_its_metrics(scene):
+    bridge = await scene.bridge("--in", "in.>", "--history", 100, "--http", "127.0.0.1:0")
+    scene.add(range(3))
+    await scene.came_in(2)
+    (url,) = re.findall(r"http://\S+/metrics", bridge.errors)
+    async with aiohttp.ClientSession() as http, http.get(url) as response:
+        assert "broker_spoke_events_published_total 3.0\n" in await response.text()
 
 
 async def test_an_unreachable_redis_is_reported_immediately(scene, server):

@@ -28,6 +28,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from types import MappingProxyType
 from typing import Final, Generic, NamedTuple, TypeVar
 
@@ -172,6 +173,11 @@ class Sequences(Generic[T]):
         `due_repairs` tracks them again when there is capacity.
         """
         self._hub_reports_starts = False
+        self.optional_to: Mapping[Key, int] = {}
+        """For each sequence, the number up to which the caller wants only the events that still exist. The caller may
+        set and change the mapping."""
+        self.never_arrived = 0
+        """The total of missing events that were declared lost, without the optional ones. It never decreases."""
         if since == "start":
             self._base = 0
         elif isinstance(since, int):
@@ -376,7 +382,13 @@ class Sequences(Generic[T]):
         tracker = self._trackers.get(key)
         if tracker is None:
             tracker = self._track_first_seen(key, first, now)
-        ready: list[T] = tracker.lose(first, last, now)
+        return self._count_losses(key, tracker, partial(tracker.lose, first, last, now))
+
+    def _count_losses(self, key: Key, tracker: Tracker, step: Callable[[], list[T]]) -> list[T]:
+        """Run a step in which a tracker may declare events lost, count those, and return the released events."""
+        tracker.optional_to, before = self.optional_to.get(key, 0), tracker.never_arrived
+        ready = step()
+        self.never_arrived += tracker.never_arrived - before
         self._mark_changed(key, tracker)
         return ready
 
@@ -510,8 +522,7 @@ class Sequences(Generic[T]):
         waited behind them."""
         ready: list[T] = []
         for key, tracker in list(self._with_gaps.items()):
-            ready += tracker.expire(now)
-            self._mark_changed(key, tracker)
+            ready += self._count_losses(key, tracker, partial(tracker.expire, now))
         return ready
 
     def next_due(self) -> float | None:
@@ -563,7 +574,8 @@ class Sequences(Generic[T]):
         return None if tracker is None else _verdict(key, tracker)
 
     def verdicts(self) -> list[Verdict]:
-        return [_verdict(key, tracker) for key, tracker in self._trackers.items()]
+        trackers = self._trackers.copy()  # a scrape may run in another thread
+        return [_verdict(key, tracker) for key, tracker in trackers.items()]
 
     def take_changed(self) -> list[Verdict]:
         """Return the per-publisher delivery reports (verdicts) whose status has changed since the last call."""

@@ -123,7 +123,9 @@ class Tracker:
         "lost",
         "may_have_been_read",
         "merged",
+        "never_arrived",
         "next",
+        "optional_to",
         "overflowed",
         "received",
         "repair_delay",
@@ -144,6 +146,9 @@ class Tracker:
         self.gaps: list[Gap] = []
         self.lost: list[Range] = []
         self.received = self.duplicates = self.repaired = self.late = self.overflowed = self.merged = 0
+        self.optional_to = self.never_arrived = 0
+        """``never_arrived`` counts the missing events that were declared lost, if their number is above
+        ``optional_to``."""
         self.budget = budget
         self.repair_delay = 0.0
         """The seconds that the subscriber waits before it first requests missing events. It is 0 where the path
@@ -278,6 +283,7 @@ class Tracker:
             before = len(self.gaps)
             self._cut(index, first, last, now, progress=False)
             add_range(self.lost, first, last)
+            self.never_arrived += max(0, last - max(first - 1, self.optional_to))
             index += 1 + len(self.gaps) - before
         self._promote(now)
         return self._release()

@@ -100,7 +100,8 @@ class DirectManager(Component):
             self.peers.drop(peer, CloseCode.NORMAL, "the program closed the direct connection")
 
     def neighbours(self) -> list[Neighbour]:
-        return [_neighbour(peer) for peer in self.peers.by_id.values() if peer.usable]
+        peers = list(self.peers.by_id.values())  # a copy, because a scrape may run in another thread
+        return [_neighbour(peer) for peer in peers if peer.usable]
 
     def find_route(self, operation: str, *, stream: bool = False) -> DirectLink | None:
         """Return the least busy direct connection that the program asked for and that provides ``operation``, or None
@@ -328,7 +329,7 @@ class DirectManager(Component):
 
     @property
     def running(self) -> int:
-        return sum(link.server.running for link in self._links.values())
+        return sum(link.server.running for link in list(self._links.values()))
 
     def close(self) -> None:
         self.peers.stopping = True

@@ -437,8 +437,8 @@ class SpokeSwarms(Component):
         """
         counts: Counter[str] = Counter(self._counts)
         counts["swarms"], counts["mismatched"] = len(self._handles), self._link.references.refused
-        for entry in self._topics.values():
-            for swarm in entry.swarms.values():
+        for entry in list(self._topics.values()):  # copies, because a scrape may run in another thread
+            for swarm in list(entry.swarms.values()):
                 counts.update(swarm.counters())
         return dict(counts)
 

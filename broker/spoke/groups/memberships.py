@@ -32,7 +32,7 @@ The present hub's limit does not apply: it may have been higher when an event wa
 class Memberships(Component):
     """The spoke component that routes messages between the hub and the spoke's consumer group members.
 
-    ``received`` counts the events delivered to them.
+    ``received`` counts the events delivered to them, and ``handler_errors`` the failures of their handlers.
     """
 
     def __init__(self, link: Link) -> None:
@@ -40,7 +40,7 @@ class Memberships(Component):
         self._hub: ConnectedHub | None = None
         self._subscriptions: dict[str, GroupSubscription] = {}
         self._closed = False
-        self.received = 0
+        self.received = self.handler_errors = 0
         self.controls = {"topic.work": self._on_work, "topic.standing": self._on_status}
 
     def subscribe(
@@ -75,6 +75,9 @@ class Memberships(Component):
     def report(self, report: MemberReport) -> None:
         for frame in report.frames(self._link.max_frame_bytes):
             self._link.send_control_frame(frame)
+
+    def count_handler_error(self) -> None:
+        self.handler_errors += 1
 
     # Messages to and from the hub.
 

@@ -106,6 +106,7 @@ class GroupOwner(Protocol):
     def begin(self, subscription: GroupSubscription) -> None: ...
     def end(self, subscription: GroupSubscription) -> None: ...
     def report(self, report: MemberReport) -> None: ...
+    def count_handler_error(self) -> None: ...
 
 
 class _HeldFailure(NamedTuple):
@@ -406,6 +407,9 @@ class GroupSubscription:
         the next attempt."""
         if job.order in self._held_failures:
             return
+        # A Retry is the handler's own decision, unless it was raised from an error.
+        if error is not None and (not isinstance(error, Retry) or error.__cause__ is not None):
+            self._owner.count_handler_error()
         if error is not None and not self._last_verdict and (work := self._executor_work.get(job.order)) is not None:
             work.on_failure()
             if count := len(work.abandoned()):

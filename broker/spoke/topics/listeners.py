@@ -29,10 +29,10 @@ ListenerLoop = Callable[[], Awaitable[None]]
 
 class TopicListeners(Component):
     """The component that runs one task for each ``@spoke.on`` listener. ``subscribe`` creates a subscription to a
-    pattern."""
+    pattern, and ``on_error`` is called whenever a listener outside a consumer group fails."""
 
-    def __init__(self, subscribe: Callable[[str], Subscription]) -> None:
-        self._subscribe = subscribe
+    def __init__(self, subscribe: Callable[[str], Subscription], on_error: Callable[[], None]) -> None:
+        self._subscribe, self._on_error = subscribe, on_error
         self._all: list[tuple[str, ListenerLoop]] = []
         self._tasks: list[asyncio.Task[None]] | None = None
         """The task of each ``@spoke.on`` listener, or None while the spoke is not running."""
@@ -100,13 +100,13 @@ class TopicListeners(Component):
             return
         async with self._subscribe(pattern) as events:
             async for event in events:
-                await _call_listener(event, pattern, listener)
+                await self._call_listener(event, pattern, listener)
 
-
-async def _call_listener(event: Event, pattern: str, listener: Listener) -> None:
-    try:
-        await listener(event)
-    except (Exception, asyncio.CancelledError):
-        if (task := asyncio.current_task()) is not None and task.cancelling():
-            raise
-        log.exception("the listener of %s failed on an event; it continues with the next one", pattern)
+    async def _call_listener(self, event: Event, pattern: str, listener: Listener) -> None:
+        try:
+            await listener(event)
+        except (Exception, asyncio.CancelledError):
+            if (task := asyncio.current_task()) is not None and task.cancelling():
+                raise
+            self._on_error()
+            log.exception("the listener of %s failed on an event; it continues with the next one", pattern)

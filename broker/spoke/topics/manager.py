@@ -135,6 +135,8 @@ class SubscriptionManager(Component):
         self._max_event_bytes = math.inf
         self._hub_max_block = ASSUMED_MAX_BLOCK
         self.received = self.repairs = 0
+        self._ended_losses = (0, 0)
+        """The numbers of events that subscriptions which have ended lost and dropped."""
         self.observer = Observer()
         self.repair_delays: dict[str, float] = {}
         """For each topic whose gossip swarm this spoke has joined, the seconds to wait before missing events are
@@ -176,6 +178,7 @@ class SubscriptionManager(Component):
             return
         self.observer.on_end((one.topic, one.author, one.epoch) for one in subscription.verdicts)
         del self._all[subscription]
+        self._ended_losses = _add_losses(self._ended_losses, subscription)
         for tag in subscription.handshake.cancel_requests():
             del self._requests[tag]
         self._with_gaps.pop(subscription, None)
@@ -249,11 +252,18 @@ class SubscriptionManager(Component):
         """Count the event sequences (topic, publisher, epoch) of all subscriptions by delivery status: ``complete``,
         ``lost``, ``pending`` and so on."""
         found: dict[str, int] = {}
-        for subscription in self._all:
+        for subscription in list(self._all):  # a copy, because a scrape may run in another thread
             for verdict in subscription.verdicts:
                 status = verdict.status.partition("(")[0]
                 found[status] = found.get(status, 0) + 1
         return found
+
+    def loss_counts(self) -> dict[str, int]:
+        """Return the numbers of events that all subscriptions, past and present, have ``lost`` and ``dropped``."""
+        losses = self._ended_losses  # first, so that another thread never counts an ending subscription twice
+        for subscription in list(self._all):
+            losses = _add_losses(losses, subscription)
+        return {"lost": losses[0], "dropped": losses[1]}
 
     # Notifications from the link and the swarms.
 
@@ -649,6 +659,11 @@ class SubscriptionManager(Component):
             else:
                 self.repairs += 1
                 self._send("topic.repair", repair.to_json())
+
+
+def _add_losses(losses: tuple[int, int], subscription: Subscription) -> tuple[int, int]:
+    lost, dropped = subscription.losses()
+    return losses[0] + lost, losses[1] + dropped
 
 
 def _copy_events(events: Sequence[Event]) -> list[Event]:

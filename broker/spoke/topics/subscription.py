@@ -220,6 +220,8 @@ class Subscription:
         """The state machine that tracks the hub's confirmation of where this subscription starts, and derives its
         delivery status. It is internal to the spoke."""
         self.since = self.handshake.since
+        if self.since == "start":
+            self._sequences.optional_to = self.handshake.replayed_up_to
         self._loss_log = LossLog(self.patterns, self._sequences.summary, drops_by_choice=policy == "drop_oldest")
         self._unsequenced: dict[str, int] = {}
         """The last sequence number assigned locally in each topic whose events the hub does not number."""
@@ -750,7 +752,12 @@ class Subscription:
 
         Events up to that number are optional: the subscription asked only for those that the hub still had.
         """
-        return self.handshake.replayed_up_to.get(key, 0) if self.since == "start" else 0
+        return self._sequences.optional_to.get(key, 0)
+
+    def losses(self) -> tuple[int, int]:
+        """Return the number of events that never arrived, without optional ones, and the number that the policy
+        ``drop_oldest`` discarded."""
+        return self._sequences.never_arrived, self.dropped if self.policy == "drop_oldest" else 0
 
     def replays(self, event: Event) -> bool:
         """Return whether an event was published before this subscription began, and comes because of ``since``."""

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 
 import pytest
+from prometheus_client import CollectorRegistry
 
 from broker import SpokeOptions
 from broker.errors import AccessDenied, ExecutionFailed, OperationNotFound, ValidationFailed
-from broker.monitoring.direct import DirectCollector
 from broker.protocol.registration import Operation, Registration
 from broker.protocol.wire import CloseCode
 from broker.spoke.direct import peers as peers_module
@@ -355,9 +355,10 @@ async def test_metrics_show_calls_by_route_and_direct_connections() -> None:
     async with spoke_pair() as all:
         await all.caller.call("shop.get", {"sku": "a"})
         await all.caller.call("hub.spokes")
+        all.caller.export_metrics(registry := CollectorRegistry())
         told = {
             (sample.name, *sample.labels.values()): sample.value
-            for family in DirectCollector(all.caller).collect()
+            for family in registry.collect()
             for sample in family.samples
         }
         assert told["broker_spoke_direct_connections",] == 1

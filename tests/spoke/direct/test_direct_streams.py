@@ -11,10 +11,10 @@ from functools import partial
 from typing import Any
 
 import pytest
+from prometheus_client import CollectorRegistry
 
 from broker import Spoke, SpokeOptions, connect
 from broker.errors import ExecutionFailed, ValidationFailed
-from broker.monitoring.direct import DirectCollector
 from broker.protocol.calls.result_cache import FRAME_OVERHEAD_BYTES
 from tests.rig import TIMEOUT, a_hub, until
 from tests.spoke.direct.rig import (
@@ -292,8 +292,8 @@ async def test_a_stream_that_is_not_resumed_is_closed_after_a_while_and_counted(
         await until(lambda: all.shop.closed == 1)
         assert all.shop.ran["count"] < MANY
         assert all.provider.direct_counts()["forgotten"] == 1
-        told = [sample for family in DirectCollector(all.provider).collect() for sample in family.samples]
-        assert [one.value for one in told if one.name == "broker_spoke_direct_forgotten_total"] == [1]
+        all.provider.export_metrics(registry := CollectorRegistry())
+        assert registry.get_sample_value("broker_spoke_direct_forgotten_total") == 1
         assert manager_of(all.provider).resumer.cache.bytes == 0
         assert manager_of(all.provider).running == 0
 

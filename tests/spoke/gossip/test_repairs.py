@@ -144,13 +144,11 @@ async def test_responses_are_bounded_in_size_and_rate(monkeypatch: pytest.Monkey
 async def test_the_gossip_counters_of_a_spoke_in_a_swarm() -> None:
     from prometheus_client import CollectorRegistry
 
-    from broker.monitoring.swarms import SwarmCollector
-
     async with swarm_of(2) as (_, (a, b)), reading(b) as rb:
         await publish(a, range(25))
         await rb.expect(range(25))
         registry = CollectorRegistry()
-        registry.register(SwarmCollector(b))
+        b.export_metrics(registry)
         assert registry.get_sample_value("broker_swarms") == 1
         assert registry.get_sample_value("broker_swarm_events_total", {"direction": "in"}) == 25
         assert (registry.get_sample_value("broker_swarm_neighbours") or 0) >= 1
