@@ -13,6 +13,7 @@ import asyncio
 import logging
 import re
 import socket
+import time
 from collections.abc import Iterator
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -20,7 +21,7 @@ from types import TracebackType
 from typing import Annotated, Final, Literal, Self
 
 from prometheus_client import CollectorRegistry
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, InfoMetricFamily, Metric
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.process_collector import ProcessCollector
 from prometheus_client.registry import Collector
 from pydantic import Field, ValidationInfo, field_validator
@@ -29,7 +30,9 @@ from broker import _gossip_ext as ext
 from broker.config import Table, split_address
 from broker.config.values import HttpAddress, NodeId, UdpAddress
 from broker.errors import ConfigError
+from broker.monitoring.certificates import CertificateExpiry
 from broker.monitoring.http import serve_http
+from broker.monitoring.process import process_families
 from broker.protocol.values import as_utf8
 from broker.runtime.files import FileWatcher
 from broker.runtime.loop import run_network
@@ -157,6 +160,8 @@ class RelayServer:
             )
         registry = CollectorRegistry()
         registry.register(RelayCollector(self._relay))
+        if certificate.expiry is not None:
+            registry.register(certificate.expiry)
         ProcessCollector(registry=registry)
         watching = asyncio.create_task(self._reload_changed_files(certificate, allow_list), name="broker-relay-files")
         self._stack.push_async_callback(_cancel_and_wait, watching)
@@ -167,6 +172,8 @@ class RelayServer:
 
     async def _reload_changed_files(self, certificate: _CertificateFiles, allow_list: _AllowList) -> None:
         while True:
+            if certificate.expiry is not None:
+                certificate.expiry.warn_if_due(time.time())
             await asyncio.sleep(FILE_POLL_INTERVAL)
             try:
                 if allow_list.changed():
@@ -174,7 +181,9 @@ class RelayServer:
                     path = self.config.allow_file
                     log.info("reloaded %s: %d NodeIds are admitted, %d were disconnected", path, allow_list.count, cut)
                 if certificate.changed():
-                    self.relay.certify(*certificate.read())
+                    cert, key = certificate.read()
+                    self.relay.certify(cert, key)
+                    certificate.on_loaded(cert)
                     log.info("reloaded the TLS certificate")
             except (ConfigError, ValueError) as error:
                 log.error("reload failed, so the previous allow list or certificate stays in use: %s", error)
@@ -195,12 +204,14 @@ def _start_relay(config: RelayConfig, certificate: _CertificateFiles, allow_list
         log.warning("nobody is admitted yet: pass --allow NODE_ID, --allow-file FILE or --open")
     cert, key = certificate.read()
     try:
-        return ext.Relay.start(bind=config.bind, tls_cert=cert, tls_key=key, open=config.open, allow=allow)
+        relay = ext.Relay.start(bind=config.bind, tls_cert=cert, tls_key=key, open=config.open, allow=allow)
     except ValueError as error:
         name, colon, text = str(error).partition(": ")
         if name not in ("tls_cert", "tls_key") or not colon:
             raise
         raise ConfigError(f"{getattr(config, name)}: {text}", key=name) from None
+    certificate.on_loaded(cert)
+    return relay
 
 
 class _CertificateFiles(FileWatcher):
@@ -209,6 +220,12 @@ class _CertificateFiles(FileWatcher):
     def __init__(self, config: RelayConfig) -> None:
         super().__init__(config.tls_cert, config.tls_key)
         self._cert, self._key = config.tls_cert, config.tls_key
+        self.expiry = None if config.tls_cert is None else CertificateExpiry(config.tls_cert, log)
+
+    def on_loaded(self, cert: bytes | None) -> None:
+        """Record that the relay has accepted a certificate that `read` returned."""
+        if self.expiry is not None and cert is not None:
+            self.expiry.on_loaded(cert)
 
     def read(self) -> tuple[bytes, bytes] | tuple[None, None]:
         """Return the contents of the certificate and key files, or ``(None, None)`` if TLS is not configured."""
@@ -263,7 +280,7 @@ class RelayCollector(Collector):
 
     def collect(self) -> Iterator[Metric]:
         counters = self._relay.counters()
-        yield InfoMetricFamily("broker_build", "The version of the running program.", value={"version": VERSION})
+        yield from process_families(VERSION)
         for name, text in GAUGES.items():
             yield GaugeMetricFamily(f"broker_relay_server_{name}", text, value=counters[name])
         for name, text in COUNTERS.items():

@@ -1,4 +1,4 @@
-"""The WebSocket endpoint ``/ws`` of the hub's HTTP port, with its checks of TLS, proxies and the page's origin.
+"""The hub's HTTP ports, and the WebSocket endpoint ``/ws`` with its checks of TLS, proxies and the page's origin.
 
 ``Origin`` is compared with the config and the socket address, never with ``Host``, because DNS rebinding forges both
 headers. A client that sends no ``Origin`` is not a browser. transport/websocket/ handles the login and what follows.
@@ -7,8 +7,11 @@ headers. A client that sends no ``Origin`` is not a browser. transport/websocket
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Callable, Iterator
-from typing import Final
+import logging
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
+from typing import Any, Final
 
 from aiohttp import web
 from prometheus_client.core import GaugeMetricFamily, Metric
@@ -18,13 +21,15 @@ from broker.config import HubConfig
 from broker.config.values import join_address, split_address
 from broker.hub.console import files
 from broker.hub.metrics.metrics import HubMetrics
-from broker.monitoring.http import Certificate
+from broker.monitoring.http import Certificate, serve_http
 from broker.protocol.url import HubUrl
 from broker.runtime.clock import Clock
 from broker.transport.base import ConnectionLimits
 from broker.transport.websocket.server import Address, WebSocketServer
 
 __all__ = ["Web"]
+
+log = logging.getLogger("broker.hub")
 
 MAX_QUEUED_EVENT_BYTES: Final = 262_144
 """Maximum bytes of events queued for one WebSocket. It is small because call responses cannot overtake events that have
@@ -34,7 +39,7 @@ PROXY_HEADERS: Final = ("X-Forwarded-For", "Forwarded", "X-Real-IP")
 
 
 class Web(Collector):
-    """Owns the hub's WebSocket ``transport``, and decides which HTTP requests may open a connection to it.
+    """Serves the hub's HTTP ports, owns its WebSocket ``transport``, and decides which requests may connect to that.
 
     Raises:
         ConfigError: The TLS certificate or its key cannot be loaded.
@@ -51,6 +56,47 @@ class Web(Collector):
         cert, key = config.web.cert, config.web.key
         self.tls = None if cert is None or key is None else Certificate(cert, key)
         self._proxies = [ipaddress.ip_network(one) for one in config.web.proxies]
+        self._http, self._metrics_http = config.http, config.metrics.http
+        self.address: str | None = None
+        """The ``HOST:PORT`` that the main HTTP port is bound to, or None if it is off."""
+        self.metrics_url: str | None = None
+        """The URL of ``/metrics`` at the bound address of the port that serves it, or None if none does."""
+
+    @asynccontextmanager
+    async def serve(
+        self,
+        *,
+        not_ready: Callable[[], str | None],
+        status: Callable[[], str],
+        ready_details: Callable[[], Mapping[str, Any]],
+    ) -> AsyncIterator[None]:
+        """Serve the ports ``http`` and ``metrics.http``, as far as they are on. The arguments are as for `serve_http`.
+
+        Raises:
+            BindError: An address cannot be bound.
+        """
+        port = partial(serve_http, not_ready=not_ready, status=status, ready_details=ready_details)
+        registry, shared = self._metrics.registry, self._metrics_http is None
+        async with AsyncExitStack() as stack:
+            if self._http:
+                main = port(self._http, registry=registry if shared else None, routes=self.routes(status), tls=self.tls)
+                self.address = await stack.enter_async_context(main)
+                if shared:
+                    self.metrics_url = f"{'http' if self.tls is None else 'https'}://{self.address}/metrics"
+                    self._warn_if_metrics_are_public(self.address)
+            if self._metrics_http:
+                advice = "set metrics.http to another HOST:PORT; it cannot be the same as http"
+                bound = await stack.enter_async_context(port(self._metrics_http, registry=registry, bind_advice=advice))
+                self.metrics_url = f"http://{bound}/metrics"
+            yield
+
+    def _warn_if_metrics_are_public(self, bound: str) -> None:
+        if self.tls is not None and not _parse_address(split_address(bound)[0]).is_loopback:
+            log.warning(
+                "anybody who can reach %s can read /metrics, which lists the names of topics, operations and consumer "
+                'groups; to move it to a private port, set metrics.http, for example to "127.0.0.1:9466"',
+                bound,
+            )
 
     def routes(self, status: Callable[[], str]) -> list[web.RouteDef]:
         """Return the HTTP routes of ``/ws`` and the console; none if ``web.enabled`` is false."""
@@ -79,6 +125,8 @@ class Web(Collector):
     def collect(self) -> Iterator[Metric]:
         text = "WebSockets that have not logged in yet."
         yield GaugeMetricFamily("broker_websocket_logins_pending", text, value=len(self.transport.pending_logins))
+        if self.tls is not None and self._http:
+            yield from self.tls.expiry.collect()
 
     async def _on_websocket_request(self, request: web.Request) -> web.Response:
         if request.remote is None or (here := request.get_extra_info("sockname")) is None:

@@ -10,8 +10,10 @@ import asyncio
 import errno
 import logging
 import ssl
+import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -21,6 +23,7 @@ from prometheus_client import CollectorRegistry
 
 from broker.config.values import join_address, split_address
 from broker.errors import BindError, ConfigError
+from broker.monitoring.certificates import CertificateExpiry
 from broker.monitoring.exposition import content_type, encode
 from broker.runtime.files import FileWatcher
 
@@ -51,6 +54,10 @@ GZIP_IN_THREAD_FROM_BYTES: Final = 262_144
 
 Above it, blocking the event loop costs more than a thread does. A typical scrape has about 30 KiB.
 """
+CERTIFICATE_POLL_INTERVAL: Final = 1.0
+"""Seconds between checks whether the TLS certificate was replaced or expires soon. A new connection also checks the
+files."""
+HTTP_FLAG_ADVICE: Final = "choose another address with --http HOST:PORT, or disable HTTP with --http off"
 NO_STORE: Final = {"Cache-Control": "no-store"}
 
 
@@ -60,47 +67,60 @@ class Certificate(FileWatcher):
     def __init__(self, cert: Path, key: Path) -> None:
         super().__init__(cert, key)
         self._cert, self._key = cert, key
-        self.context = self._load_into(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
+        self.expiry = CertificateExpiry(cert, log)
+        self.context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        self.expiry.on_loaded(self._load_into(self.context))
 
     def reload_if_changed(self) -> None:
         if self.changed():
             try:
                 # check first: a mismatch would break the live context
                 self._load_into(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
-                self._load_into(self.context)
+                self.expiry.on_loaded(self._load_into(self.context))
             except ConfigError as error:
                 log.error("cannot load the new TLS certificate, still using the previous one: %s", error)
 
-    def _load_into(self, context: ssl.SSLContext) -> ssl.SSLContext:
+    async def watch(self) -> None:
+        """Reload the certificate when it changes, and warn when it is about to expire, until cancelled."""
+        while True:
+            self.reload_if_changed()
+            self.expiry.warn_if_due(time.time())
+            await asyncio.sleep(CERTIFICATE_POLL_INTERVAL)
+
+    def _load_into(self, context: ssl.SSLContext) -> bytes:
+        """Load the certificate and key into a context, and return the content of the certificate's file."""
         try:
+            pem = self._cert.read_bytes()
             context.load_cert_chain(self._cert, self._key, password="")
         except OSError as error:
             problem = f"{self._cert} and {self._key} must be a PEM certificate and its key without a password"
             raise ConfigError(f"{problem}: {error.strerror}", key="web.cert") from None
-        return context
+        return pem
 
 
 @asynccontextmanager
 async def serve_http(
     address: str,
     *,
-    registry: CollectorRegistry,
+    registry: CollectorRegistry | None,
     not_ready: Callable[[], str | None],
     status: Callable[[], str],
     ready_details: Callable[[], Mapping[str, Any]] = dict,
     routes: Sequence[web.RouteDef] = (),
     tls: Certificate | None = None,
+    bind_advice: str = HTTP_FLAG_ADVICE,
 ) -> AsyncIterator[str]:
     """Run the HTTP server for the duration of the context, and yield the address that it bound.
 
     Args:
         address: The ``host:port`` to bind.
-        registry: The metrics for ``/metrics``.
+        registry: The metrics for ``/metrics``, or None to leave that route out.
         not_ready: Returns why the process cannot take work, such as ``draining``, or None if it can.
         status: Returns the text of the status page at ``/``.
         ready_details: Returns additional fields for the response of ``/readyz``.
         routes: Additional routes, which replace built-in ones with the same method and path.
         tls: The certificate for HTTPS, or None for plain HTTP.
+        bind_advice: What the error tells the user to change if the address cannot be bound.
 
     Raises:
         BindError: The address cannot be bound.
@@ -113,16 +133,20 @@ async def serve_http(
     )
     await runner.setup()
     try:
-        server = await _bind(runner, address, tls)
+        server = await _bind(runner, address, tls, bind_advice)
+        tasks = [] if tls is None else [asyncio.create_task(tls.watch(), name="broker-certificate")]
         try:
             yield join_address(*server.sockets[0].getsockname()[:2])
         finally:
             server.close()
+            for task in tasks:
+                task.cancel()
+                await asyncio.wait([task])
     finally:
         await runner.cleanup()
 
 
-async def _bind(runner: web.AppRunner, address: str, tls: Certificate | None) -> asyncio.Server:
+async def _bind(runner: web.AppRunner, address: str, tls: Certificate | None, advice: str) -> asyncio.Server:
     requests = runner.server
     assert requests is not None
 
@@ -144,18 +168,17 @@ async def _bind(runner: web.AppRunner, address: str, tls: Certificate | None) ->
             problem = "may not be used by this user"
         else:
             problem = f"cannot be bound: {error.strerror or error}"
-        advice = "choose another address with --http HOST:PORT, or disable HTTP with --http off"
         raise BindError(f"the HTTP address {address} {problem}\n{advice}") from None
 
 
 def _application(
-    registry: CollectorRegistry,
+    registry: CollectorRegistry | None,
     not_ready: Callable[[], str | None],
     status: Callable[[], str],
     ready_details: Callable[[], Mapping[str, Any]],
     routes: Sequence[web.RouteDef],
 ) -> web.Application:
-    async def metrics(request: web.Request) -> web.Response:
+    async def metrics(registry: CollectorRegistry, request: web.Request) -> web.Response:
         openmetrics = OPENMETRICS in request.headers.get("Accept", "")
         body = encode(registry, openmetrics=openmetrics)
         headers = {"Content-Type": content_type(openmetrics), **NO_STORE}
@@ -177,6 +200,8 @@ def _application(
         return web.Response(text=status(), headers=NO_STORE)
 
     app = web.Application()
-    own = [web.get("/", page), web.get("/metrics", metrics), web.get("/healthz", healthz), web.get("/readyz", readyz)]
+    own = [web.get("/", page), web.get("/healthz", healthz), web.get("/readyz", readyz)]
+    if registry is not None:
+        own.append(web.get("/metrics", partial(metrics, registry)))
     app.add_routes({(route.method, route.path): route for route in (*own, *routes)}.values())
     return app
