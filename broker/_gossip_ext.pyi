@@ -350,7 +350,14 @@ class Endpoint:
         """
 
     def dial(
-        self, token: int, node_id: str, addrs: Sequence[str], relay_urls: Sequence[str] = ..., timeout: float = 10.0
+        self,
+        token: int,
+        node_id: str,
+        addrs: Sequence[str],
+        relay_urls: Sequence[str] = ...,
+        timeout: float = 10.0,
+        *,
+        new_socket: bool = False,
     ) -> None:
         """Start connecting to a peer. The result is returned by :meth:`drain` as OPENED or DIAL_FAILED, with ``token``.
 
@@ -358,6 +365,10 @@ class Endpoint:
         (with the close code, if the peer gave one) or ``closed`` (this endpoint has closed). The stream opens
         immediately, but the peer sees it only once something is sent. The dialling side finishes its handshake first,
         so a refusal usually appears as OPENED and then CLOSED, and sometimes as DIAL_FAILED.
+
+        iroh also tries every address that it has had for the peer, until the peer has been unused for a minute. With
+        ``new_socket`` it forgets them: the endpoint first moves to a new socket as in :meth:`rebuild`, with or without
+        relays.
 
         Raises:
             ValueError: The NodeId or an address is malformed.

@@ -1,8 +1,11 @@
-//! Replaces the socket that talks to relays, as a last resort.
+//! Replaces the socket that dials and talks to relays, as a last resort.
 //!
 //! The one iroh task that fills the queues of all relays can block on a dead relay for a minute or more
 //! (docs/decisions/0008). The replacement has the same key and serves the same protocols on a free port. Direct
 //! connections stay on the first socket. `broker/protocol/reachability.py` decides when a replacement is needed.
+//!
+//! A new socket is also the only way to make iroh forget a peer's former addresses, where another node may answer now
+//! (docs/decisions/0010).
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -27,11 +30,21 @@ const RELAY_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Replaces the socket, and stores the result for [`Relays::take_rebuild_result`].
 pub async fn run(state: Arc<EndpointState>, relays: Arc<Relays>) {
     let _updates = relays.lock_updates().await;
-    let result = replace(&state, &relays).await;
+    let result = replace(&state, Some(&relays)).await;
     relays.set_rebuild_result(result.err().map(|error| format!("{error:?}")));
 }
 
-async fn replace(state: &EndpointState, relays: &Relays) -> Result<()> {
+/// Replaces the socket, with or without relays, so that the next dial uses only the addresses that it is given.
+pub async fn forget_addresses(state: &EndpointState) -> Result<()> {
+    let relays = state.relays.as_deref();
+    let _updates = match relays {
+        Some(relays) => Some(relays.lock_updates().await),
+        None => None,
+    };
+    replace(state, relays).await
+}
+
+async fn replace(state: &EndpointState, relays: Option<&Relays>) -> Result<()> {
     let core = &state.core;
     if core.closed.load(Ordering::Acquire) {
         return Ok(());
@@ -40,12 +53,18 @@ async fn replace(state: &EndpointState, relays: &Relays) -> Result<()> {
     let bound = factory.settings.bind.iter();
     let free_ports: Vec<_> = bound.map(|addr| SocketAddr::new(addr.ip(), 0)).collect();
     let socket = factory.bind_socket(core.next_id(), &free_ports).await?;
-    // Connect to the relays without waiting for iroh's report on which is nearest.
-    relays.connect_to(&socket.iroh, relays.enabled());
+    if let Some(relays) = relays {
+        // Connect to the relays without waiting for iroh's report on which is nearest.
+        relays.connect_to(&socket.iroh, relays.enabled());
+        tokio::spawn(close_relayed_links(core.clone(), socket.clone()));
+    }
     let router = lifecycle::spawn_router(state, &socket);
-    tokio::spawn(close_relayed_links(core.clone(), socket.clone()));
     match core.sockets.replace(socket, router) {
-        Some((first, _)) if first.number == FIRST_SOCKET => relays.remove_all(&first.iroh).await,
+        Some((first, _)) if first.number == FIRST_SOCKET => {
+            if let Some(relays) = relays {
+                relays.remove_all(&first.iroh).await;
+            }
+        }
         Some((replaced, router)) => {
             tokio::spawn(close_replaced(core.clone(), replaced.number, router));
         }

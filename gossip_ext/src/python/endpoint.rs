@@ -290,7 +290,7 @@ impl Endpoint {
         inbox::drain(&self.core.inbox, py)
     }
 
-    #[pyo3(signature = (token, node_id, addrs, relay_urls=Vec::new(), timeout=10.0))]
+    #[pyo3(signature = (token, node_id, addrs, relay_urls=Vec::new(), timeout=10.0, *, new_socket=false))]
     fn dial(
         &self,
         token: i64,
@@ -298,11 +298,19 @@ impl Endpoint {
         addrs: Vec<String>,
         relay_urls: Vec<String>,
         timeout: f64,
+        new_socket: bool,
     ) -> Result<()> {
         let addr = parse_peer_address(node_id, &addrs, &relay_urls)?;
         let limit = seconds("timeout", timeout)?;
         self.check_open()?;
-        executor::runtime()?.spawn(dial::dial(self.state.clone(), token, addr, limit));
+        let state = self.state.clone();
+        executor::runtime()?.spawn(async move {
+            if new_socket {
+                // After a failure the old socket dials, and the dial reports its own result.
+                let _ = rebuild::forget_addresses(&state).await;
+            }
+            dial::dial(state, token, addr, limit).await;
+        });
         Ok(())
     }
 
