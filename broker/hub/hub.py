@@ -605,6 +605,7 @@ class Hub:
             ring_bytes=topics.ring_bytes,
             stray_answers=router.calls.stray,
             endpoint=counters,
+            websocket=self.web.transport.traffic(),
             overview=overview,
             datagrams_refused=router.datagrams.refused,
             swarms=router.swarms.totals.families(router.swarms.by_topic.values()),

@@ -36,7 +36,7 @@ from broker.hub.groups.handler import NEEDS_SHARED_STORE, GroupHandler
 from broker.hub.groups.manager import GroupManager
 from broker.hub.groups.presence import PresenceTracker
 from broker.hub.groups.publisher import HubPublisher
-from broker.hub.metrics.groups import GroupMetrics
+from broker.hub.metrics.groups import GroupMetrics, GroupWorkMetrics
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.reports.receipts import ReceiptService
 from broker.hub.reports.reports import ReportHandler
@@ -119,7 +119,11 @@ class HubRouter(Router):
     ) -> None:
         self.transport, self.endpoint, self.cluster = transport, endpoint, cluster
         sessions = Sessions(
-            transport, config.limits, metrics, shed=lambda peer, frames: call_messages.end_slow_streams(peer, frames)
+            transport,
+            config.limits,
+            metrics,
+            shed=lambda peer, frames: call_messages.end_slow_streams(peer, frames),
+            now=clock.monotonic,
         )
         scheduler = Scheduler(clock, sessions.flush)
         subscriptions = SubscriptionTable()
@@ -177,7 +181,7 @@ class HubRouter(Router):
         topics.set_listener(swarms)
         topics.restore(opened, saved_state)
         metrics.registry.register(StoreMetrics(topic_store, clock))
-        self.datagrams = DatagramForwarder(transport, subscriptions, limits, metrics)
+        self.datagrams = DatagramForwarder(transport, subscriptions, limits, metrics, sessions)
         swarm_messages = SwarmMessages(sessions, swarms, metrics, clock, factories.open_batch)
         self.throttle = IngressThrottle(transport, sessions, swarms, metrics, scheduler, clock)
         topic_messages = TopicMessages(
@@ -193,6 +197,7 @@ class HubRouter(Router):
         if not cluster.shares_store:  # with a shared store, a lease selects the group coordinator
             self.coordinator.begin_term()
         metrics.registry.register(GroupMetrics(groups.rows))
+        metrics.registry.register(GroupWorkMetrics(self.coordinator.work_counts))
 
         # Spokes and other hubs.
         book = AddressBook(None) if book is None else book
