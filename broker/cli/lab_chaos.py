@@ -31,7 +31,10 @@ __all__ = ["DIRECTORY", "Directory", "chaos", "columns", "havoc"]
 IDLE_POLL_INTERVAL = 1.0
 """Seconds that ``broker lab havoc`` waits before it checks again whether its hub has the most spokes. It injects faults
 only into the hub that does."""
-DIRECTORY = Path(tempfile.gettempdir()) / "broker-lab"
+try:
+    DIRECTORY = Path(tempfile.gettempdir()) / "broker-lab"
+except FileNotFoundError:  # a read-only root file system must not stop the commands that need no lab directory
+    DIRECTORY = Path("/tmp/broker-lab")
 
 Directory = Annotated[
     Path,
