@@ -1,12 +1,14 @@
-"""A testbed node: a spoke that offers its host's statistics, and publishes events and makes calls at a given rate.
+"""A testbed node: a spoke that offers its host's statistics, publishes events and makes calls at a given rate, and
+reads topics, alone or in a consumer group.
 
-``broker lab node`` (cli/lab.py) runs one.
+``broker lab node`` (cli/lab_node.py) runs one.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import random
 import re
 from collections.abc import Awaitable, Callable
@@ -15,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from broker.discovery.ticket_file import read_ticket
-from broker.errors import CallError, ConnectionLost, TicketError
+from broker.errors import CallError, ConnectionLost, TicketError, TopicError
 from broker.lab.host import READINGS, cpu_usage, load
 from broker.protocol.ticket import Ticket
 from broker.spoke.options import SpokeOptions
@@ -23,9 +25,17 @@ from broker.spoke.spoke import Spoke
 
 __all__ = ["Workload", "generate_load", "make_node", "topic_of", "wait_for_ticket"]
 
+log = logging.getLogger("broker.lab")
+
 TICKET_POLL_INTERVAL = 0.5
 """Seconds between attempts to read a ticket file that does not exist yet."""
 CALL_TIMEOUT = 5.0
+GROUP = "workers"
+"""The consumer group that testbed nodes join."""
+JOB_SECONDS = 0.05
+"""The mean time that a testbed node spends on one event of its consumer group."""
+JOIN_RETRY_INTERVAL = 10.0
+"""Seconds between attempts to join the consumer group, while the hub refuses it or does not answer."""
 MIN_RATE = 0.001
 """The lowest rate per second (about once in 17 minutes) at which a node generates load. Lower rates mean never."""
 
@@ -33,11 +43,18 @@ MIN_RATE = 0.001
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Workload:
     """The events and calls that a testbed node generates per second. ``bytes`` pads each event, which has about 100
-    bytes."""
+    bytes.
+
+    ``events`` applies to each of ``topics``, which default to the node's own. The node receives every event of
+    ``subscribe``, and shares those of ``consume`` with the other members of its consumer group.
+    """
 
     events: float = 1.0
     bytes: int = 0
     calls: float = 1.0
+    topics: tuple[str, ...] = ()
+    subscribe: tuple[str, ...] = ()
+    consume: tuple[str, ...] = ()
 
 
 def topic_of(name: str) -> str:
@@ -81,18 +98,23 @@ async def wait_for_ticket(argument: str, waiting: Callable[[str], Awaitable[None
 
 
 async def generate_load(spoke: Spoke, load: Workload) -> None:
-    """Publish events and make calls until cancelled. While the hub is disconnected, the load waits instead
-    of failing."""
+    """Publish events, make calls and read topics until cancelled. While the hub is disconnected, the load waits
+    instead of failing."""
     cpu_usage.percent()
     async with asyncio.TaskGroup() as group:
         if load.events >= MIN_RATE:
-            group.create_task(_publish_loop(spoke, load))
+            for topic in load.topics or [topic_of(spoke.name or spoke.node_id[:10])]:
+                group.create_task(_publish_loop(spoke, topic, load))
         if load.calls >= MIN_RATE:
             group.create_task(_call_loop(spoke, load))
+        if load.subscribe:
+            group.create_task(_read_loop(spoke, load.subscribe))
+        if load.consume:
+            group.create_task(_consume_loop(spoke, load.consume))
 
 
-async def _publish_loop(spoke: Spoke, wanted: Workload) -> None:
-    topic, padding, number = topic_of(spoke.name or spoke.node_id[:10]), "x" * wanted.bytes, 0
+async def _publish_loop(spoke: Spoke, topic: str, wanted: Workload) -> None:
+    padding, number = "x" * wanted.bytes, 0
     pace = _Pacer(wanted.events)
     reading = load()
     while True:
@@ -110,6 +132,31 @@ async def _call_loop(spoke: Spoke, wanted: Workload) -> None:
         with contextlib.suppress(CallError, ConnectionLost):  # the metrics count failures; keep going
             await spoke.call("host.load", timeout=CALL_TIMEOUT)
         await pace.wait()
+
+
+async def _read_loop(spoke: Spoke, patterns: tuple[str, ...]) -> None:
+    while True:
+        with contextlib.suppress(CallError, ConnectionLost):  # the hub went away before it confirmed the subscription
+            async with spoke.subscribe(*patterns) as events:
+                async for _ in events.batches():
+                    pass
+        await asyncio.sleep(TICKET_POLL_INTERVAL)
+
+
+async def _consume_loop(spoke: Spoke, patterns: tuple[str, ...]) -> None:
+    """Work as a member of the consumer group. A cluster without a shared store refuses that; the rest of the node's
+    load continues."""
+    reported = ""
+    while True:
+        try:
+            async with spoke.subscribe(*patterns, group=GROUP, since="start") as jobs:
+                async for _ in jobs:
+                    await asyncio.sleep(random.expovariate(1 / JOB_SECONDS))
+        except (CallError, ConnectionLost, TopicError) as error:
+            if str(error) != reported:
+                log.warning("cannot join the consumer group %s, and will keep trying: %s", GROUP, error)
+            reported = str(error)
+        await asyncio.sleep(JOIN_RETRY_INTERVAL)
 
 
 class _Pacer:

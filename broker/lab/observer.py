@@ -1,6 +1,6 @@
 """The metrics of the testbed's observer, a subscriber that reports whether every event arrived.
 
-``broker lab observer`` (cli/lab.py) runs it. The verdicts come from protocol/topics/sequence.py.
+``broker lab observer`` (cli/lab_node.py) runs it. The verdicts come from protocol/topics/sequence.py.
 """
 
 from __future__ import annotations
