@@ -1,4 +1,5 @@
-"""``broker lab chaos`` and ``broker lab havoc``, which inject faults into a testbed and report the results.
+"""``broker lab chaos`` and ``broker lab havoc``, which inject faults into a testbed and report the results, and
+``broker lab supervise``, under which a container survives them.
 
 The faults and checks are implemented in ``broker.lab``.
 """
@@ -6,6 +7,7 @@ The faults and checks are implemented in ``broker.lab``.
 from __future__ import annotations
 
 import asyncio
+import math
 import tempfile
 import threading
 from collections.abc import Callable, Iterable
@@ -23,14 +25,17 @@ from broker.errors import UsageError
 if TYPE_CHECKING:
     from broker.lab.chaos import ScenarioResult
     from broker.lab.process_lab import ProcessLab
-    from broker.lab.rounds import Rounds
+    from broker.lab.rounds import Results, Rounds
     from broker.lab.scenario import Scenario
 
-__all__ = ["DIRECTORY", "Directory", "chaos", "columns", "havoc"]
+__all__ = ["DIRECTORY", "Directory", "chaos", "columns", "havoc", "supervise"]
 
 IDLE_POLL_INTERVAL = 1.0
 """Seconds that ``broker lab havoc`` waits before it checks again whether its hub has the most spokes. It injects faults
 only into the hub that does."""
+MAX_IDLE_POLLS = 60
+"""The number of times in a row that ``broker lab havoc --rounds`` finds that the other hub's container should be
+running a scenario and is not, before it gives up."""
 try:
     DIRECTORY = Path(tempfile.gettempdir()) / "broker-lab"
 except FileNotFoundError:  # a read-only root file system must not stop the commands that need no lab directory
@@ -50,11 +55,21 @@ ScenarioNames = Annotated[
         show_default=False,
     ),
 ]
+ScenarioFile = Annotated[
+    Path | None,
+    typer.Option(
+        "--scenario-file",
+        metavar="F",
+        help="TOML file of your own scenarios, which run instead of the built-in ones unless --scenario names those.",
+        show_default=False,
+    ),
+]
 Seed = Annotated[int, typer.Option("--seed", metavar="N", help="Random seed that selects the affected spokes.")]
 
 
 def chaos(
     scenario: ScenarioNames = None,
+    scenario_file: ScenarioFile = None,
     seed: Seed = 1,
     listing: Annotated[bool, typer.Option("--list", help="List the scenarios without running them.")] = False,
     directory: Directory = DIRECTORY,
@@ -66,7 +81,7 @@ def chaos(
     """
     from broker.lab.process_lab import STATE_FILE
 
-    chosen = _select_scenarios(scenario)
+    chosen = _select_scenarios(scenario, scenario_file)
     if listing:
         return run(_list_scenarios(chosen, json))
     if (directory / STATE_FILE).exists():
@@ -75,15 +90,23 @@ def chaos(
 
 
 def havoc(
-    hub: Annotated[
-        str, typer.Argument(metavar="HUB", help="The hub whose namespaces this container shares: hub1 or hub2.")
+    service: Annotated[
+        str, typer.Argument(metavar="SERVICE", help="The service whose namespaces this container shares, such as hub1.")
     ],
+    guest: Annotated[bool, typer.Option("--guest", help="The service is one of your own, not a hub.")] = False,
     scenario: ScenarioNames = None,
+    scenario_file: ScenarioFile = None,
     seed: Annotated[
         int, typer.Option("--seed", metavar="N", help="Random seed for the scenario order and the affected spokes.")
     ] = 1,
     rounds: Annotated[
-        int, typer.Option("--rounds", metavar="N", min=0, help="Scenarios to run; 0 runs until stopped.")
+        int,
+        typer.Option(
+            "--rounds",
+            metavar="N",
+            min=0,
+            help="Scenarios to run, counted over all hubs with the same --shared; 0 runs until stopped.",
+        ),
     ] = 0,
     rest: Annotated[float, typer.Option("--rest", metavar="S", min=0, help="Seconds between two scenarios.")] = 15.0,
     prometheus: Annotated[
@@ -103,26 +126,45 @@ def havoc(
     ] = None,
     json: Json = False,
 ) -> int:
-    """Repeatedly inject faults into a hub of docker-compose.yml from inside its container, and check that
-    it recovers."""
-    from broker.lab.rounds import Rounds
+    """Repeatedly inject faults into a service of docker-compose.yml from inside its container, and check that the
+    testbed recovers.
 
-    return run(_run_havoc(Rounds(hub, _select_scenarios(scenario), seed, prometheus), rounds, rest, http, shared, json))
+    With --rounds, the exit status is 1 if a scenario failed.
+    """
+    from broker.lab.rounds import Rounds
+    from broker.lab.scenario import scenarios
+
+    plan = Rounds(service, _select_scenarios(scenario, scenario_file, guest=guest), seed, prometheus, guest=guest)
+    if scenario or (scenario_file and scenarios(scenario_file)):  # most built-in ones cannot run here, which is no news
+        for reason in plan.skipped:
+            note(f"skipped: {reason}")
+    return run(_run_havoc(plan, rounds, rest, http, shared, json))
+
+
+def supervise(
+    command: Annotated[list[str], typer.Argument(metavar="-- COMMAND...", help="The program and its arguments.")],
+) -> int:
+    """Run a container's command and restart it after SIGKILL, so that `broker lab havoc` can kill it."""
+    from broker.lab import supervisor
+
+    return run(supervisor.supervise(command, note))
 
 
 def columns(*keys: str) -> dict[str, Callable[[dict[str, Any]], Any]]:
     return {key: itemgetter(key) for key in keys}
 
 
-def _select_scenarios(names: list[str] | None) -> list[Scenario]:
-    """Return the named fault injection scenarios, or all if ``names`` is empty. Raise UsageError for an
-    unknown name."""
-    from broker.lab.scenario import scenarios
+def _select_scenarios(names: list[str] | None, file: Path | None, *, guest: bool = False) -> list[Scenario]:
+    """Return the named fault injection scenarios. Without names, return all in the user's ``file``, or the built-in
+    ones for hubs or guests if it has none. Raise UsageError for an unknown name."""
+    from broker.lab.scenario import GUEST_FILE, scenarios
 
-    known = scenarios()
+    built_in = scenarios(GUEST_FILE) if guest else scenarios()
+    own = scenarios(file) if file else {}
+    known = built_in | own
     if unknown := [name for name in names or () if name not in known]:
         raise UsageError(f"there is no scenario {unknown[0]}; use one of {', '.join(known)}")
-    return [known[name] for name in names or known]
+    return [known[name] for name in names or own or built_in]
 
 
 async def _list_scenarios(known: Iterable[Scenario], json: bool) -> int:
@@ -194,23 +236,48 @@ async def _report_result(result: ScenarioResult, writer: LineWriter, json: bool)
 
 
 async def _run_havoc(rounds: Rounds, count: int, rest: float, http: str, shared: Path | None, json: bool) -> int:
-    """Run ``count`` fault injection scenarios (0: without end) while serving metrics, and return the exit status: 1 if
-    any failed."""
-    from broker.lab.rounds import register_scrape_target, take_turn
+    """Take part in ``count`` fault injection scenarios (0: without end) while serving metrics, and return the exit
+    status: 1 if any failed."""
+    from broker.lab.rounds import Results, register_scrape_target
     from broker.monitoring.http import serve_http
 
-    writer, done, failed = LineWriter(), 0, 0
-    await asyncio.to_thread(rounds.restore)
-    server = serve_http(http, registry=rounds.registry, not_ready=lambda: None, status=lambda: "broker lab havoc\n")
-    async with server as address:
-        with register_scrape_target(shared, rounds.hub, address.rpartition(":")[2]):
-            while not count or done < count:
-                async with take_turn(shared):
-                    if is_busiest := await asyncio.to_thread(rounds.is_busiest_hub):
-                        stop = threading.Event()
-                        result = await in_thread(rounds.begin(done, note, stop).run, stop)
-                        rounds.end(result)
-                        failed += not await _report_result(result, writer, json)
-                        done += 1
-                await asyncio.sleep(rest if is_busiest else IDLE_POLL_INTERVAL)
-    return 1 if failed else 0
+    with Results.join(shared, rounds.team) as results:
+        await asyncio.to_thread(rounds.restore)
+        try:
+            async with serve_http(
+                http, registry=rounds.registry, not_ready=lambda: None, status=lambda: "broker lab havoc\n"
+            ) as address:
+                with register_scrape_target(shared, rounds.service, address.rpartition(":")[2]):
+                    await _take_turns(rounds, results, count or math.inf, rest, shared, json)
+        except asyncio.CancelledError:
+            # Compose's --exit-code-from stops this container as soon as the other hub's has finished the run.
+            if not count or results.refresh() < count:
+                raise
+        note(f"scenarios: {len(results.names) - results.failed} passed, {results.failed} failed")
+        return 1 if results.failed else 0
+
+
+async def _take_turns(
+    rounds: Rounds, results: Results, count: float, rest: float, shared: Path | None, json: bool
+) -> None:
+    """Run a scenario whenever this container is due, until its team has finished ``count`` of them."""
+    from broker.lab.rounds import take_turn
+
+    writer, finished, idle = LineWriter(), 0, 0
+    while finished < count:
+        async with take_turn(shared):
+            if results.refresh() == finished and await asyncio.to_thread(rounds.is_due):
+                stop = threading.Event()
+                result = await in_thread(rounds.begin(results.names, note, stop).run, stop)
+                rounds.end(result)
+                results.append(result)
+                await _report_result(result, writer, json)
+        idle = idle + 1 if len(results.names) == finished else 0
+        finished = len(results.names)
+        if shared and math.isfinite(count) and idle > MAX_IDLE_POLLS:
+            raise UsageError(
+                f"another hub than {rounds.service} has the most spokes, and nothing injects faults into it; "
+                "start both chaos1 and chaos2"
+            )
+        if finished < count:
+            await asyncio.sleep(IDLE_POLL_INTERVAL if idle else rest)

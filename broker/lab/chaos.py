@@ -13,6 +13,7 @@ of processes, and container.py into one of containers.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import math
 import random
@@ -28,7 +29,7 @@ from operator import itemgetter
 from typing import Any, Final, Protocol
 
 from broker.errors import UsageError
-from broker.lab.scenario import Scenario, Step
+from broker.lab.scenario import GUEST, Scenario, Step
 
 __all__ = [
     "RECOVERY_TIMEOUT",
@@ -49,6 +50,10 @@ DIRECT_PATH_TIMEOUT: Final = 150.0
 
 iroh looks for one only every minute (its UPGRADE_INTERVAL), and fails until it has learned of a new port.
 """
+DEAD_SPOKE_TIMEOUT: Final = 10.0
+"""Seconds after which a hub no longer counts a killed spoke: its idle timeout, and a scrape."""
+OWN: Final = f'node!="{GUEST}"'
+"""The PromQL label matcher that selects the testbed's own processes, and leaves out the user's services."""
 OBSERVER_METRICS: Final = {
     "lost": "broker_observer_events_lost_total",
     "unknown": 'broker_observer_sequences{verdict="unknown"}',
@@ -56,12 +61,12 @@ OBSERVER_METRICS: Final = {
     "repaired": "broker_observer_events_repaired_total",
 }
 UNACCOUNTED: Final = (
-    'sum(broker_spoke_events_published_total{job="spoke"})'
+    f'sum(broker_spoke_events_published_total{{job="spoke", {OWN}}})'
     f" - sum({OBSERVER_METRICS['received']}) - sum({OBSERVER_METRICS['lost']})"
 )
 """A Prometheus query for the published events that the testbed's observing subscriber has neither received nor reported
 as lost. Normally they are in flight."""
-IN_FLIGHT_TOLERANCE: Final = '5 * sum(rate(broker_spoke_events_published_total{job="spoke"}[30s]))'
+IN_FLIGHT_TOLERANCE: Final = f'5 * sum(rate(broker_spoke_events_published_total{{job="spoke", {OWN}}}[30s]))'
 """A Prometheus query for the tolerance of the check that a fault scenario lost no events silently: five seconds' worth
 of published events.
 
@@ -121,7 +126,7 @@ class Faults(Protocol):
 
     def expected_counts(self) -> tuple[int, int]:
         """Return the number of Prometheus targets in a healthy testbed, and the number of those that
-        connect to a hub."""
+        connect to a hub. Neither includes the user's services."""
 
 
 def draw_spokes(spokes: Iterable[str], seed: int) -> dict[str, list[str]]:
@@ -264,14 +269,20 @@ class Chaos:
 
     def _check_traffic(self, when: str) -> None:
         """Wait until all testbed processes are up and connected (directly, in a lab with NAT), and events reach the
-        observing subscriber."""
+        observing subscriber. The user's services are waited for only if the scenario targets them."""
         targets, connected = self._faults.expected_counts()
-        self.expect(f'(sum(up{{job=~"hub|spoke|observer"}}) == {targets})', RECOVERY_TIMEOUT)
-        self.expect(f"(sum(broker_spoke_connected) == {connected})", RECOVERY_TIMEOUT)
-        # A hub counts a killed spoke until it times out. Wait for that, so that it does not distort the baseline.
-        self.expect(f"(sum(broker_spokes_connected) == {connected})", RECOVERY_TIMEOUT)
+        self.expect(f'(sum(up{{job=~"hub|spoke|observer", {OWN}}}) == {targets})', RECOVERY_TIMEOUT)
+        self.expect(f"(sum(broker_spoke_connected{{{OWN}}}) == {connected})", RECOVERY_TIMEOUT)
+        if self._scenario.targets_guest:
+            guests = f'{{node="{GUEST}"}}'
+            self.expect(f"(sum(broker_spoke_connected{guests}) >= count(up{guests}))", RECOVERY_TIMEOUT)
+        # A hub counts a killed spoke until it times out, which would distort the baseline. Any surplus that outlasts
+        # that time consists of clients that Prometheus does not scrape, such as a console.
+        with contextlib.suppress(CheckFailed):
+            self.expect("(sum(broker_spokes_connected) <= sum(broker_spoke_connected))", DEAD_SPOKE_TIMEOUT)
+        self.expect(f"(sum(broker_spokes_connected) >= {connected})", RECOVERY_TIMEOUT)
         if self._scenario.nat:
-            self.expect(f'(sum(broker_spokes_connected{{path="direct"}}) == {connected})', DIRECT_PATH_TIMEOUT)
+            self.expect(f'(sum(broker_spokes_connected{{path="direct"}}) >= {connected})', DIRECT_PATH_TIMEOUT)
         self.expect("sum(rate(broker_observer_events_received_total[5s])) > 0", RECOVERY_TIMEOUT)
         self.note(f"traffic flows {when}")
 

@@ -1,8 +1,8 @@
-"""Injects faults into a hub from a container that shares its network and PID namespaces, without the Docker socket.
+"""Injects faults into a hub or a user's service (a guest), from a container that shares its network and PID namespaces.
 
-From there it can kill or pause the hub, drop a share of its packets, and partition it. This needs the capabilities
-NET_ADMIN (for nft) and KILL. The hub's container must restart a killed hub itself (see docker-compose.yml), so that
-the container, its address and this process survive. chaos.py runs the scenarios.
+From there it can kill or pause the process, drop a share of its packets, and partition it, without the Docker socket.
+This needs the capabilities NET_ADMIN (for nft) and KILL. The target's container must restart a killed process itself
+(supervisor.py), so that the container, its address and this process survive. chaos.py runs the scenarios.
 """
 
 from __future__ import annotations
@@ -15,27 +15,33 @@ import subprocess
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import pairwise
 from pathlib import Path
 from typing import Final
 
 from broker.errors import UsageError
 from broker.lab.chaos import StepContext, draw_spokes
-from broker.lab.scenario import Scenario, Step
+from broker.lab.scenario import GUEST, Scenario, Step
 
-__all__ = ["ContainerFaults", "HubProcess", "hub_process", "paused_pids"]
+__all__ = ["ContainerFaults", "HubProcess", "guest_process", "hub_process", "paused_pids"]
 
-SERVICES: Final = {"hubs": ("hub1", "hub2"), "spokes": ("spoke",), "observer": ("observer",)}
+SERVICES: Final = {
+    "hubs": ("hub1", "hub2"),
+    "spokes": ("spoke", "publisher", "worker"),
+    "observer": ("observer",),
+    "others": ("redis", GUEST),
+}
 """The Docker Compose service names behind each group of processes that a fault scenario can target. The testbed's DNS
 resolves them."""
 RESTART_TIMEOUT: Final = 15.0
-"""Seconds within which the container must have restarted a killed hub."""
+"""Seconds within which the container must have restarted a killed process."""
 COMMAND_TIMEOUT: Final = 20.0
 TABLE: Final = "inet chaos"
 
 
 @dataclass(frozen=True, slots=True)
 class HubProcess:
-    """The process ids of a hub and of the shell that restarts it."""
+    """The process ids of a hub or guest, and of the supervisor that restarts it."""
 
     pid: int
     supervisor: int
@@ -49,9 +55,31 @@ def hub_process(proc: Path = Path("/proc")) -> HubProcess | None:
     return None
 
 
+def guest_process(proc: Path = Path("/proc")) -> HubProcess | None:
+    """Find the process that ``broker lab supervise`` runs in this PID namespace. Return None if none is running."""
+    processes = list(_processes(proc))
+    # An init process such as tini has the supervisor's arguments too, and is its parent.
+    wrappers = {pid for pid, _, _, command in processes if _is_supervisor(command)}
+    supervisors = wrappers - {parent for pid, parent, _, _ in processes if pid in wrappers}
+    for pid, parent, state, _ in processes:
+        if parent in supervisors and state != b"Z":
+            return HubProcess(pid, parent)
+    return None
+
+
 def paused_pids(proc: Path = Path("/proc")) -> list[int]:
-    """Return the ids of paused processes that have the hub's arguments: the hub, and the shell that restarts it."""
-    return [pid for pid, _, state, command in _processes(proc) if state == b"T" and b"hub" in command]
+    """Return the ids of the paused processes that a fault scenario may have paused: a hub or guest, and its
+    supervisor."""
+    guest = guest_process(proc)
+    return [
+        pid
+        for pid, _, state, command in _processes(proc)
+        if state == b"T" and (b"hub" in command or _is_supervisor(command) or (guest and pid == guest.pid))
+    ]
+
+
+def _is_supervisor(command: list[bytes]) -> bool:
+    return (b"lab", b"supervise") in pairwise(command)
 
 
 def _processes(proc: Path) -> Iterator[tuple[int, int, bytes, list[bytes]]]:
@@ -67,35 +95,37 @@ def _processes(proc: Path) -> Iterator[tuple[int, int, bytes, list[bytes]]]:
 
 
 class ContainerFaults:
-    """Injects one scenario's faults into the hub whose network and PID namespaces this container shares.
+    """Injects one scenario's faults into the container whose network and PID namespaces this container shares.
 
-    ``hub`` is that hub's Compose service name, and ``prometheus`` is a HOST:PORT.
+    ``target`` is the name that scenarios have for it: a hub's Compose service name, or "guest". ``prometheus`` is a
+    HOST:PORT.
     """
 
-    def __init__(self, hub: str, seed: int, prometheus: str) -> None:
-        self.hub, self.seed, self.prometheus = hub, seed, prometheus
+    def __init__(self, target: str, seed: int, prometheus: str) -> None:
+        self.target, self.seed, self.prometheus = target, seed, prometheus
+        self._find = guest_process if target == GUEST else hub_process
         self._supervisor = 0
 
     def check(self, scenario: Scenario) -> None:
         if scenario.nat:
-            raise UsageError(f"{scenario.name} cannot be run from the container of {self.hub}, which has no router")
+            raise UsageError(f"{scenario.name} cannot be run from the container of {self.target}, which has no router")
         for step in scenario.steps:
             if not self._supports(step):
-                raise UsageError(f"{scenario.name} cannot be run from the container of {self.hub}: {step}")
+                raise UsageError(f"{scenario.name} cannot be run from the container of {self.target}: {step}")
 
     def _supports(self, step: Step) -> bool:
         match step.action:
             case "see" | "wait" | "mend":
                 return True
             case "kill" | "start" | "pause" | "resume" | "lose":
-                return bool(getattr(step, step.action) == self.hub)
+                return bool(getattr(step, step.action) == self.target)
             case "cut":
-                return (step.cut == self.hub) != (step.from_ == self.hub)
+                return (step.cut == self.target) != (step.from_ == self.target)
         return False
 
     def expected_counts(self) -> tuple[int, int]:
-        hubs, others = (sum(len(_addresses(name)) for name in names) for names in (SERVICES["hubs"], _spoke_services()))
-        return hubs + others, others
+        hubs, spokes = len(_group("hubs")), len(_group("spokes")) + len(_group("observer"))
+        return hubs + spokes, spokes
 
     def apply(self, step: Step, context: StepContext) -> None:
         match step.action:
@@ -104,9 +134,9 @@ class ContainerFaults:
             case "start":
                 self._start()
             case "pause":
-                _signal(_require_hub().pid, signal.SIGSTOP)
+                _signal(self._require_process().pid, signal.SIGSTOP)
             case "resume":
-                _signal(_require_hub().pid, signal.SIGCONT)
+                _signal(self._require_process().pid, signal.SIGCONT)
             case "lose":
                 _nft(f'add rule {TABLE} arriving iifname != "lo" numgen random mod 100 < {step.percent} drop')
             case "cut":
@@ -114,27 +144,38 @@ class ContainerFaults:
             case _:
                 self._reset_firewall()
 
+    def _require_process(self) -> HubProcess:
+        if (found := self._find()) is None:
+            advice = ", and the guest must run under `broker lab supervise`" if self.target == GUEST else ""
+            raise UsageError(
+                f"the process of {self.target} was not found; this container must share its PID namespace "
+                f"(pid: service:NAME){advice}"
+            )
+        return found
+
     def _kill(self) -> None:
-        """Kill the hub, and pause the shell that would restart it, so that the hub stays down until a
-        ``start`` step."""
-        hub = _require_hub()
-        self._supervisor = hub.supervisor
-        _signal(hub.supervisor, signal.SIGSTOP)
-        _signal(hub.pid, signal.SIGKILL)
+        """Kill the target, and pause its supervisor, so that it stays down until a ``start`` step."""
+        process = self._require_process()
+        if process.supervisor == 1:  # the kernel ignores SIGSTOP for PID 1 from within its namespace
+            raise UsageError(f"the supervisor of {self.target} has PID 1 and cannot be paused; set init: true")
+        self._supervisor = process.supervisor
+        _signal(process.supervisor, signal.SIGSTOP)
+        _signal(process.pid, signal.SIGKILL)
 
     def _start(self) -> None:
-        _signal(self._supervisor, signal.SIGCONT)
+        if self._supervisor:
+            _signal(self._supervisor, signal.SIGCONT)
         self._supervisor = 0
         deadline = time.monotonic() + RESTART_TIMEOUT
-        while hub_process() is None:
+        while self._find() is None:
             if time.monotonic() > deadline:
-                raise UsageError(f"{self.hub} was killed and its container did not restart it; see its log")
+                raise UsageError(f"{self.target} was killed and its container did not restart it; see its log")
             time.sleep(0.05)
 
     def _cut(self, step: Step) -> None:
         """Partition the network with firewall rules: drop the packets from the hosts ``step.cut`` to the hosts
         ``step.from_``, and in the other direction too unless ``step.one_way``."""
-        sends = step.cut == self.hub
+        sends = step.cut == self.target
         others = ", ".join(self._members(step.from_ if sends else str(step.cut)))
         if not others:
             raise UsageError(f"cannot run the step `{step}`: no container matches")
@@ -145,16 +186,17 @@ class ContainerFaults:
 
     def _members(self, selector: str) -> list[str]:
         """Return the IP addresses of the containers that a fault scenario's target, such as "spokes" or "half", stands
-        for. Targets that name a group exclude this container's hub."""
-        spokes = sorted(_addresses("spoke"))
-        own = _addresses(self.hub)
-        hubs = [address for name in SERVICES["hubs"] for address in _addresses(name) if address not in own]
-        groups = {"hubs": hubs, "spokes": spokes, "observer": _addresses("observer"), **draw_spokes(spokes, self.seed)}
-        groups["all"] = [*hubs, *spokes, *groups["observer"]]
-        return groups[selector] if selector in groups else _addresses(selector)
+        for. They never include this container."""
+        drawn = draw_spokes(sorted(_addresses("spoke")), self.seed)
+        if selector == "all":
+            found = [address for name in SERVICES for address in _group(name)]
+        else:
+            found = drawn[selector] if selector in drawn else _group(selector)
+        own = _addresses(socket.gethostname())  # a shared network namespace comes with its container's host name
+        return [address for address in found if address not in own]
 
     def restore(self) -> None:
-        """Undo all faults injected into the hub, including any that an earlier, killed run left behind."""
+        """Undo all faults injected into the target, including any that an earlier, killed run left behind."""
         self._reset_firewall()
         if self._supervisor:
             self._start()
@@ -168,16 +210,9 @@ class ContainerFaults:
             _nft(f"add chain {TABLE} {chain} {{ type filter hook {hook} priority 0; }}")
 
 
-def _spoke_services() -> tuple[str, ...]:
-    return (*SERVICES["spokes"], *SERVICES["observer"])
-
-
-def _require_hub() -> HubProcess:
-    if (hub := hub_process()) is None:
-        raise UsageError(
-            "no hub process was found; this container must share the hub's PID namespace (pid: service:hub1)"
-        )
-    return hub
+def _group(name: str) -> list[str]:
+    """Return the IP addresses of a group in SERVICES, or of the single Compose service with this name."""
+    return [address for service in SERVICES.get(name, (name,)) for address in _addresses(service)]
 
 
 def _addresses(name: str) -> list[str]:
@@ -189,8 +224,9 @@ def _addresses(name: str) -> list[str]:
 
 
 def _signal(pid: int, number: signal.Signals) -> None:
+    """Send a signal to a process, and to its whole process group if it leads one, as a supervised command does."""
     try:
-        os.kill(pid, number)
+        os.kill(-pid if pid != 1 and os.getpgid(pid) == pid else pid, number)
     except ProcessLookupError:
         return
     except PermissionError:

@@ -1,5 +1,5 @@
-"""Runs fault scenarios one after another for ``broker lab havoc``: chooses the next scenario, takes turns with other
-containers, and exports metrics.
+"""Runs fault scenarios one after another for ``broker lab havoc``: chooses the next scenario, takes turns and shares
+results with other containers, and exports metrics.
 
 container.py injects the faults, and chaos.py checks the outcome.
 """
@@ -11,20 +11,21 @@ import contextlib
 import fcntl
 import json
 import random
+import tempfile
 import threading
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
-from typing import Final
+from typing import IO, Final
 
 from prometheus_client import CollectorRegistry, Counter, Gauge
 
 from broker.errors import UsageError
 from broker.lab.chaos import Chaos, ScenarioResult, busiest_hub
 from broker.lab.container import ContainerFaults
-from broker.lab.scenario import Scenario
+from broker.lab.scenario import GUEST, Scenario
 
-__all__ = ["Rounds", "register_scrape_target", "take_turn"]
+__all__ = ["Results", "Rounds", "register_scrape_target", "take_turn"]
 
 LOCK_POLL_INTERVAL: Final = 0.5
 """Seconds between attempts to take the file lock that allows only one fault scenario at a time."""
@@ -32,11 +33,17 @@ TURN_FILE: Final = "turn"
 
 
 class Rounds:
-    """A seeded random sequence of the fault scenarios that can be run from the container of ``hub``, with Prometheus
-    metrics about them."""
+    """A seeded random sequence of the fault scenarios that can be run from the container of ``service``, with
+    Prometheus metrics about them. The service is a hub, unless ``guest`` is true."""
 
-    def __init__(self, hub: str, chosen: Iterable[Scenario], seed: int, prometheus: str) -> None:
-        self.hub, self._seed, self._prometheus = hub, seed, prometheus
+    def __init__(
+        self, service: str, chosen: Iterable[Scenario], seed: int, prometheus: str, *, guest: bool = False
+    ) -> None:
+        self.service, self._seed, self._prometheus = service, seed, prometheus
+        self._target = GUEST if guest else service
+        self.team = service if guest else "hubs"
+        """The name under which containers count their rounds together. The hubs' containers take over from each other
+        as the spokes fail over."""
         self.registry = CollectorRegistry()
         self._active = Gauge(
             "broker_chaos_active",
@@ -48,64 +55,105 @@ class Rounds:
             "broker_chaos_scenarios", "Finished fault scenarios, by scenario and judgement (passed, failed).",
             ["scenario", "judgement"], registry=self.registry,
         )  # fmt: skip
-        faults = ContainerFaults(hub, seed, prometheus)
+        faults = ContainerFaults(self._target, seed, prometheus)
         self.restore = faults.restore
-        """A function that undoes all faults injected into the hub, including those left by an earlier run that was
+        """A function that undoes all faults injected into the service, including those left by an earlier run that was
         killed during a scenario."""
-        self._scenarios = list(_supported_scenarios(chosen, faults))
+        self._scenarios: list[Scenario] = []
+        self.skipped: list[str] = []
+        """The reason for each chosen scenario that cannot be run from this container."""
+        for one in chosen:
+            try:
+                faults.check(one if guest else one.for_hub(service))
+            except UsageError as error:
+                self.skipped.append(str(error))
+            else:
+                self._scenarios.append(one)
+        if not self._scenarios:
+            raise UsageError(self.skipped[-1] if self.skipped else "no scenario was given")
         for one in self._scenarios:
             self._active.labels(one.name)
             for judgement in ("passed", "failed"):
                 self._ended.labels(one.name, judgement)
 
-    def is_busiest_hub(self) -> bool:
-        """Return whether this container's hub has the most spokes. Otherwise the other hub's container runs the
-        scenarios."""
-        return busiest_hub(self._prometheus) == self.hub
+    def is_due(self) -> bool:
+        """Return whether this container runs its team's next scenario. Of the hubs, that is the one with the most
+        spokes."""
+        return self._target == GUEST or busiest_hub(self._prometheus) == self.service
 
-    def draw(self, number: int) -> Scenario:
-        """Return the fault scenario to run in round ``number``. All scenarios run once, in a seeded random order,
-        before any repeats."""
-        cycle, index = divmod(number, len(self._scenarios))
-        return random.Random(f"{self._seed} {self.hub} {cycle}").sample(self._scenarios, len(self._scenarios))[index]
+    def draw(self, finished: Sequence[str]) -> Scenario:
+        """Return the fault scenario to run after those named in ``finished``. All scenarios run once, in a seeded
+        random order, before any repeats."""
+        cycle, index = divmod(len(finished), len(self._scenarios))
+        order = random.Random(f"{self._seed} {self.service} {cycle}").sample(self._scenarios, len(self._scenarios))
+        done = finished[len(finished) - index :]
+        return min(order, key=lambda one: done.count(one.name))
 
-    def begin(self, number: int, report: Callable[[str], None], stop: threading.Event) -> Chaos:
-        """Mark the fault scenario of round ``number`` as active in the metrics, and return the object that runs it."""
-        one = self.draw(number)
+    def begin(self, finished: Sequence[str], report: Callable[[str], None], stop: threading.Event) -> Chaos:
+        """Mark the next fault scenario as active in the metrics, and return the object that runs it."""
+        one = self.draw(finished)
         report(f"{one.name}: {one.text}")
         self._active.labels(one.name).set(1)
-        return Chaos(ContainerFaults(self.hub, self._seed + number, self._prometheus), one, report, stop=stop)
+        faults = ContainerFaults(self._target, self._seed + len(finished), self._prometheus)
+        return Chaos(faults, one, report, stop=stop)
 
     def end(self, result: ScenarioResult) -> None:
         self._active.labels(result.scenario).set(0)
         self._ended.labels(result.scenario, "passed" if result.passed else "failed").inc()
 
 
-def _supported_scenarios(chosen: Iterable[Scenario], faults: ContainerFaults) -> Iterator[Scenario]:
-    """Yield those of the chosen fault scenarios that can be run from this container. Raise UsageError if
-    there is none."""
-    found, fault = False, UsageError("no scenario was given")
-    for one in chosen:
-        try:
-            faults.check(one.for_hub(faults.hub))
-        except UsageError as error:
-            fault = error
-        else:
-            found = True
-            yield one
-    if not found:
-        raise fault
+class Results:
+    """The results of the fault scenarios of one run, in a file that the containers of a team share.
+
+    Append only while holding the turn (:func:`take_turn`).
+    """
+
+    def __init__(self, file: IO[bytes]) -> None:
+        self._file, self._offset = file, 0
+        self.names: list[str] = []
+        """The names of the finished scenarios, in order, as of the last :meth:`refresh`."""
+        self.failed = 0
+
+    @classmethod
+    @contextmanager
+    def join(cls, shared: Path | None, team: str) -> Iterator[Results]:
+        """Take part in a team's run, which lasts while any of its members is alive. The first member starts a new one.
+
+        Without a ``shared`` directory, the team has only this member.
+        """
+        with (shared / f"results-{team}").open("a+b", 0) if shared else tempfile.TemporaryFile("a+b", 0) as file:
+            with contextlib.suppress(BlockingIOError):
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                file.truncate(0)
+            fcntl.flock(file, fcntl.LOCK_SH)
+            yield cls(file)
+
+    def append(self, result: ScenarioResult) -> None:
+        """Record a finished scenario for the whole team."""
+        self._file.write(json.dumps([result.scenario, result.passed]).encode() + b"\n")
+        self.refresh()
+
+    def refresh(self) -> int:
+        """Read the results that have been added, and return the number of finished scenarios."""
+        self._file.seek(self._offset)
+        for line in self._file.read().split(b"\n")[:-1]:
+            name, passed = json.loads(line)
+            self.names.append(name)
+            self.failed += not passed
+            self._offset += len(line) + 1
+        return len(self.names)
 
 
 @contextmanager
-def register_scrape_target(shared: Path | None, hub: str, port: str) -> Iterator[None]:
+def register_scrape_target(shared: Path | None, service: str, port: str) -> Iterator[None]:
     """Register this process with Prometheus for the duration of the context, through a file_sd file in ``shared``."""
     if shared is None:
         yield
         return
-    file = shared / f"chaos-{hub}.json"
+    file = shared / f"chaos-{service}.json"
     partial = shared / f".{file.name}"
-    partial.write_text(json.dumps([{"targets": [f"{hub}:{port}"], "labels": {"job": "chaos", "node": f"chaos-{hub}"}}]))
+    labels = {"job": "chaos", "node": f"chaos-{service}"}
+    partial.write_text(json.dumps([{"targets": [f"{service}:{port}"], "labels": labels}]))
     partial.replace(file)
     try:
         yield

@@ -10,9 +10,12 @@ from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationEr
 
 from broker.errors import UsageError
 
-__all__ = ["ACTIONS", "Scenario", "Step", "scenarios"]
+__all__ = ["ACTIONS", "GUEST", "GUEST_FILE", "Scenario", "Step", "scenarios"]
 
 FILE: Final = Path(__file__).with_name("scenarios.toml")
+GUEST_FILE: Final = Path(__file__).with_name("guest_scenarios.toml")
+GUEST: Final = "guest"
+"""The name by which scenarios, DNS and Prometheus's label ``node`` refer to a user's service in the Compose testbed."""
 ACTIONS: Final = {
     "kill": (), "stop": (), "start": (), "pause": (), "resume": (), "fill": (), "bad": (), "wait": (), "mend": (),
     "see": ("within",), "clock": ("by",), "cut": ("from_", "one_way"), "lose": ("percent",), "slow": ("kbit",),
@@ -24,7 +27,7 @@ BEGAN: Final = "$began"
 ``METRIC @ $began``."""
 RESTARTING_ACTIONS: Final = ("kill", "stop", "clock")
 """Scenario actions that replace a process, which resets its counters."""
-NON_PUBLISHERS: Final = ("hub1", "hub2", "hubs", "relay", "prometheus")
+NON_PUBLISHERS: Final = ("hub1", "hub2", "hubs", "relay", "prometheus", GUEST)
 """The testbed processes that neither publish events nor count received ones, so that restarting them does not reset the
 event counts."""
 LINK_ACTIONS: Final = ("cut", "lose", "slow", "mend", "rebind")
@@ -128,6 +131,11 @@ class Scenario(BaseModel):
         return self.model_validate_json(text.replace(BEGAN, f"{began:.3f}"))
 
     @property
+    def targets_guest(self) -> bool:
+        """Whether the fault scenario injects a fault into a user's service."""
+        return any(GUEST in (getattr(step, step.action), step.from_) for step in self.steps)
+
+    @property
     def keeps_publishers(self) -> bool:
         """Whether the fault scenario neither adds nor restarts a publisher or the observing subscriber, so that
         published and received counts can be compared."""
@@ -140,11 +148,21 @@ class Scenario(BaseModel):
 
 def scenarios(file: Path = FILE) -> dict[str, Scenario]:
     """Load the fault scenarios of a TOML file, keyed by name and in file order. Raise UsageError, naming the scenario,
-    if one is invalid."""
+    if one is invalid or the file cannot be read."""
+    try:
+        tables = tomllib.loads(file.read_text(encoding="utf-8"))
+    except OSError as error:
+        raise UsageError(f"the scenario file {file} cannot be read: {error.strerror}") from None
+    except ValueError as error:
+        raise UsageError(f"the scenario file {file} is not valid TOML: {error}") from None
     found = {}
-    for name, row in tomllib.loads(file.read_text()).items():
+    for name, row in tables.items():
+        if not isinstance(row, dict):
+            raise UsageError(
+                f"{file.name}, {name}: a scenario must be a table; put its keys under a line like [my-name]"
+            )
         try:
-            found[name] = Scenario(name=name, **row)
+            found[name] = Scenario.model_validate({**row, "name": name})
         except ValidationError as error:
             fault = error.errors()[0]
             where = ".".join(map(str, fault["loc"]))
