@@ -77,6 +77,7 @@ ENDS_THE_OBSERVER = (Step(kill="observer"), Step(see=SEEN, within=0.05))
 def run_scenario(monkeypatch: pytest.MonkeyPatch) -> Runner:
     monkeypatch.setattr(chaos, "RECOVERY_TIMEOUT", 0.05)
     monkeypatch.setattr(chaos, "DIRECT_PATH_TIMEOUT", 0.05)
+    monkeypatch.setattr(chaos, "DEAD_SPOKE_TIMEOUT", 0.05)
     monkeypatch.setattr(chaos, "POLL_INTERVAL", 0.005)
 
     def run(
@@ -115,8 +116,8 @@ def test_a_healthy_lab_passes(run_scenario: Runner) -> None:
         ({SEEN: None}, f"not seen within 0.05 s: {SEEN}"),
         ({SEEN: 1}, f"already true before any fault was injected: {SEEN}"),
         ({"(sum(up": None}, "not seen"),
-        ({("(sum(broker_spoke_connected)", "after"): 0}, "not seen"),
-        ({"(sum(broker_spokes_connected)": 0}, "not seen within 0.05 s: (sum(broker_spokes_connected) == 3)"),
+        ({("(sum(broker_spoke_connected{", "after"): 0}, "not seen"),
+        ({"(sum(broker_spokes_connected)": 0}, "not seen within 0.05 s: (sum(broker_spokes_connected) >= 3)"),
     ],
     ids=str,
 )

@@ -74,9 +74,9 @@ def test_processes_that_an_earlier_run_paused_are_found(tmp_path: Path) -> None:
 async def test_a_hub_is_restored_before_waiting_for_a_turn(monkeypatch: pytest.MonkeyPatch) -> None:
     """Most spokes have left a faulty hub, so it would never become the busiest one and be restored."""
     restored: list[str] = []
-    monkeypatch.setattr(ContainerFaults, "restore", lambda faults: restored.append(faults.hub))
+    monkeypatch.setattr(ContainerFaults, "restore", lambda faults: restored.append(faults.target))
     rounds = Rounds("hub1", scenarios().values(), 1, "127.0.0.1:1")
-    monkeypatch.setattr(rounds, "is_busiest_hub", lambda: pytest.fail("asked") if not restored else False)
+    monkeypatch.setattr(rounds, "is_due", lambda: pytest.fail("asked") if not restored else False)
     havoc = asyncio.create_task(_run_havoc(rounds, 0, 0.0, "127.0.0.1:0", None, True))
     await until(lambda: restored)
     havoc.cancel()
@@ -87,7 +87,10 @@ async def test_a_hub_is_restored_before_waiting_for_a_turn(monkeypatch: pytest.M
 def test_the_seed_determines_the_order_of_scenarios() -> None:
     def drawn(hub: str, seed: int) -> list[str]:
         rounds = Rounds(hub, scenarios().values(), seed, "127.0.0.1:1")
-        return [rounds.draw(number).name for number in range(20)]
+        finished: list[str] = []
+        for _ in range(20):
+            finished.append(rounds.draw(finished).name)
+        return finished
 
     assert drawn("hub1", 3) == drawn("hub1", 3)
     assert drawn("hub1", 3) != drawn("hub1", 4)
