@@ -49,7 +49,7 @@ class Sessions(dict[int, Session]):
         metrics: HubMetrics,
         *,
         shed: Callable[[int, list[bytes]], list[bytes]],
-        now: Callable[[], float] = float,
+        now: Callable[[], float],
     ) -> None:
         super().__init__()
         self._transport, self._metrics, self._shed = transport, metrics, shed

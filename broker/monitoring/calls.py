@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from prometheus_client.core import Metric
 
-from broker.monitoring.exposition import OTHER, CounterTable, HistogramTable, TracedHistogram
+from broker.monitoring.exposition import CounterTable, HistogramTable, TracedHistogram
+from broker.monitoring.labels import LabelTable
 
 __all__ = ["CallStats"]
 
@@ -33,19 +35,24 @@ class _OperationStats:
     __slots__ = ("codes", "seconds")
 
     def __init__(self) -> None:
-        self.codes: dict[str, int] = {}
+        # Every code starts at zero, because rate() does not see the calls with which a series begins.
+        self.codes = dict.fromkeys(CALL_CODES, 0)
         self.seconds = TracedHistogram(CALL_BUCKETS)
+
+    def activity(self) -> int:
+        return sum(self.codes.values())
 
 
 class CallStats:
-    """Counts and times finished calls by operation. Operations beyond the first ``limit`` share the label ``other``."""
+    """Counts and times finished calls by operation. Up to ``limit`` operations have a label, as labels.py decides."""
 
-    def __init__(self, limit: int) -> None:
-        self._limit = limit
-        self._operations: dict[str, _OperationStats] = {}
-        self._other = _OperationStats()
-        # Start at zero, so that the sum over all operations exists before the first call fails.
-        self._other.codes = dict.fromkeys(CALL_CODES, 0)
+    def __init__(self, limit: int, now: Callable[[], float] = time.monotonic) -> None:
+        self._labels = LabelTable(limit, lambda label: _OperationStats(), now)
+        self._operations = self._labels.rows
+
+    def expect(self, operation: str) -> None:
+        """Start the series of a registered operation at zero, if a label is free."""
+        self._labels.expect(operation)
 
     def record(self, operation: str, code: str, seconds: float | None, trace: str = "") -> None:
         """Count a finished call.
@@ -58,29 +65,24 @@ class CallStats:
         """
         stats = self._operations.get(operation)
         if stats is None:
-            stats = self._stats_for_new_operation(operation, code)
+            # If operations that do not exist got labels, any caller could use up the limit.
+            exists = code not in ("OPERATION_NOT_FOUND", "ACCESS_DENIED")
+            stats = self._labels.use(operation) if exists else self._labels.find(operation)
         if code not in CALL_CODES:
             code = "UNKNOWN_ERROR"
-        stats.codes[code] = stats.codes.get(code, 0) + 1
+        stats.codes[code] += 1
         if seconds is not None:
             stats.seconds.add(seconds, trace)
-
-    def _stats_for_new_operation(self, operation: str, code: str) -> _OperationStats:
-        # If operations that do not exist got labels, any caller could use up the limit.
-        if code in ("OPERATION_NOT_FOUND", "ACCESS_DENIED") or len(self._operations) >= self._limit:
-            return self._other
-        if operation == OTHER:  # two series with the same labels would make the whole scrape invalid
-            return self._other
-        return self._operations.setdefault(operation, _OperationStats())
 
     def families(self, prefix: str) -> Iterator[Metric]:
         """Yield the Prometheus metrics for call counts (``PREFIX_calls_total``) and latency
         (``PREFIX_call_seconds``)."""
-        seen = [one for one in (*self._operations.items(), (OTHER, self._other)) if one[1].codes]
+        self._labels.review()
+        seen = list(self._operations.items())
         yield CounterTable(
             f"{prefix}_calls",
             "Finished calls, by operation and by result code (OK or an error code). Calls to unknown operations, and "
-            "to operations beyond the label limit, are counted under the operation other.",
+            "to those without a label value of their own, are counted under the operation other.",
             ("operation", "code"),
             [((name, code), count) for name, operation in seen for code, count in operation.codes.items()],
         )

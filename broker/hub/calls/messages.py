@@ -74,6 +74,11 @@ class CallRouter(Component):
     def on_connected(self, session: Session) -> None:
         self.table.register(session.peer, session.node_id, None, Registration())
 
+    def on_registered(self, session: Session) -> None:
+        for operation in session.registration.operations:
+            if session.permissions.may("offer", operation.id):
+                self._metrics.expect_operation(operation.id)
+
     def tick(self, now: float) -> None:
         self.perform(self.table.tick(now))
 

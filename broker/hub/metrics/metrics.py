@@ -3,29 +3,31 @@
 On the hot path, counters are plain integers. A scrape converts them to metric families, and also reads the current
 values that the hub tracks anyway (:class:`HubGauges`).
 
-The number of label values that peers can choose is limited per hub, and the rest are counted under ``other``. NodeIds
-and spoke names are never labels.
+The number of topics and operations that are label values is limited, and the rest are counted under ``other``: see
+``broker.monitoring.labels``. NodeIds and spoke names are never labels.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import accumulate
 from typing import TYPE_CHECKING, Final, Literal, get_args
 
 from prometheus_client import CollectorRegistry
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.process_collector import ProcessCollector
 from prometheus_client.registry import Collector
 
-from broker.hub.metrics.subscribers import TopicTotals, total_families
+from broker.hub.metrics.topics import TopicCounters, TopicTotals, topic_families
 from broker.monitoring.calls import CallStats
 from broker.monitoring.exposition import OTHER, CounterTable, Histogram
-from broker.monitoring.extension import BATCH_ITEMS_HELP, DIRECTIONS, extension_families
-from broker.monitoring.process import LAG_BUCKETS, build_info_family, loop_lag_family
+from broker.monitoring.extension import DIRECTIONS, batch_family, extension_families
+from broker.monitoring.labels import LabelTable
+from broker.monitoring.process import LAG_BUCKETS, process_families
 from broker.protocol.access.policy import Action
 from broker.protocol.wire import CloseCode
+from broker.runtime.batch_sizes import BatchSizes
+from broker.runtime.clock import SystemClock
 from broker.transport.base import Traffic
 
 if TYPE_CHECKING:
@@ -36,9 +38,6 @@ __all__ = ["HubGauges", "HubMetrics", "Limit", "TopicCounters", "close_label"]
 MAX_REASONS: Final = 64
 """The maximum number of distinct label values of a Prometheus counter that is labelled by reason. The hub itself uses
 fewer."""
-BATCH_BITS: Final = 14
-"""The number of finite buckets in the histogram of how many items the Rust extension passes to Python at a time. Their
-bounds are the powers of two up to 8,192."""
 PROTOCOL_CLOSE_LABELS: Final = tuple(
     code.name.lower() for code in CloseCode if code >= CloseCode.EMPTY_FRAME and code != CloseCode.KICKED
 )
@@ -58,70 +57,6 @@ Limit = Literal[
     "repairs", "report_backlog", "reports", "subscriptions", "swarm_authors", "swarms", "topics",
 ]  # fmt: skip
 """The names of the limits that ``broker_limited_total`` counts."""
-EVENT_COUNTER_HELP: Final = {
-    "published": (
-        "Events published, by topic and by carrier (the delivery mode: stream, gossip or datagram). In a cluster, each "
-        "hub counts the event. Topics beyond the label limit are counted under the topic other."
-    ),
-    "originated": (
-        "Events published by spokes that are connected to this hub, by topic and carrier. The sum over a cluster "
-        "counts each event once."
-    ),
-    "delivered": (
-        "Copies that the hub sent to subscribers and to members of consumer groups, plus events that subscribers "
-        "report as received by gossip. An event counts again if the hub resends it, or streams it to a subscriber that "
-        "also gets it by gossip. The carrier label is the topic's carrier, not the subscriber's."
-    ),
-    "dropped": "Deliveries that the hub abandoned because a subscriber was too slow, by topic and carrier.",
-    "repaired": (
-        "Deliveries that were not live, by topic and carrier: repairs of gaps, catch-up after a reconnect or a lag, "
-        "and replays of history."
-    ),
-    "lost": "Deliveries that became impossible because the hub no longer has the events, by topic and carrier.",
-    "duplicates": "Duplicate events that the hub received and discarded, by topic and carrier.",
-}
-
-
-class TopicCounters:
-    """The event counters of one topic in one delivery mode. The code that routes the topic increments them directly."""
-
-    __slots__ = ("delivered", "dropped", "duplicates", "lost", "originated", "published", "repaired", "totals")
-
-    def __init__(self, totals: TopicTotals | None = None) -> None:
-        self.totals = totals or TopicTotals(OTHER)
-        """The topic's metric counters that are shared by all its delivery modes (stream, gossip and datagram)."""
-        self.published = self.originated = self.delivered = self.dropped = self.repaired = self.lost = (
-            self.duplicates
-        ) = 0
-
-
-class _TopicStats:
-    """Event counters by topic and delivery mode. Topics beyond the first ``limit`` share the label ``other``."""
-
-    def __init__(self, limit: int) -> None:
-        self._limit = limit
-        self._other = TopicTotals(OTHER)
-        self._totals: dict[str, TopicTotals] = {}
-        # Start at zero, so that the sum over all topics exists before the first event is lost.
-        self._counters: dict[tuple[str, str], TopicCounters] = {(OTHER, "stream"): TopicCounters(self._other)}
-
-    def totals(self, name: str) -> TopicTotals:
-        if name not in self._totals and name != OTHER and len(self._totals) < self._limit:
-            self._totals[name] = TopicTotals(name)
-        return self._totals.get(name, self._other)
-
-    def counters(self, name: str, carrier: str) -> TopicCounters:
-        totals = self.totals(name)
-        counters = self._counters.get((totals.label, carrier))
-        if counters is None:
-            counters = self._counters[(totals.label, carrier)] = TopicCounters(totals)
-        return counters
-
-    def families(self, prefix: str) -> Iterator[Metric]:
-        for attribute, text in EVENT_COUNTER_HELP.items():
-            rows = [(labels, getattr(counters, attribute)) for labels, counters in self._counters.items()]
-            yield CounterTable(f"{prefix}_events_{attribute}", text, ("topic", "carrier"), rows)
-        yield from total_families([*self._totals.values(), self._other])
 
 
 def close_label(code: int | None) -> str:
@@ -235,6 +170,8 @@ class HubMetrics(Collector):
         *,
         topic_labels: int = 200,
         operation_labels: int = 200,
+        topic_patterns: Sequence[str] = (),
+        now: Callable[[], float] = SystemClock().monotonic,  # noqa: B008 - stateless
         gauges: Callable[[], HubGauges] = HubGauges,
     ) -> None:
         self.gauges = gauges
@@ -247,24 +184,40 @@ class HubMetrics(Collector):
         self._protocol_errors = _ReasonCounter(*PROTOCOL_CLOSE_LABELS, *ERROR_CODE_LABELS)
         self._limited = _ReasonCounter(*get_args(Limit))
         self._denied = _ReasonCounter(*get_args(Action))
-        self._calls, self._topics = CallStats(operation_labels), _TopicStats(topic_labels)
-        self.call_ended = self._calls.record
+        self._calls = CallStats(operation_labels, now)
+        self.call_ended, self.expect_operation = self._calls.record, self._calls.expect
+        self.on_topic_label_removed: Callable[[str], None] = lambda label: None
+        """Called with a topic label value that was given up, so that its topics fetch their counters again."""
+        self._topics = LabelTable(
+            topic_labels, TopicTotals, now, patterns=topic_patterns, on_removed=self._on_topic_label_removed
+        )
+        for totals in self._topics.rows.values():
+            totals.counters("datagram")
         self._lag = Histogram(LAG_BUCKETS)
-        self._batches = [0] * (BATCH_BITS + 1)
-        self._batch_items = 0
+        self._batches = BatchSizes()
+        self.record_batch = self._batches.add
         self.registry = CollectorRegistry(auto_describe=False)
         self.registry.register(self)
         ProcessCollector(registry=self.registry)
 
     def topic(self, name: str, carrier: str = "stream") -> TopicCounters:
-        """Return a topic's metric counters for one delivery mode (stream, gossip or datagram). Topics beyond the label
-        limit share one set."""
-        return self._topics.counters(name, carrier)
+        """Return a topic's metric counters for one delivery mode (stream, gossip or datagram), and give the topic a
+        label if one is free."""
+        return self._topics.expect(name).counters(carrier)
 
     def topic_totals(self, name: str) -> TopicTotals:
-        """Return a topic's metric counters that are shared by all its delivery modes. Topics beyond the label limit
-        share one set."""
-        return self._topics.totals(name)
+        """Return a topic's metric counters that are shared by all its delivery modes."""
+        return self.topic(name).totals
+
+    def topic_with_events(self, name: str, carrier: str, count: int) -> TopicCounters:
+        """Return the counters for ``count`` new events of a topic whose present counters are not ``labelled``. The
+        events may earn the topic a label."""
+        return self._topics.use(name, count).counters(carrier)
+
+    def _on_topic_label_removed(self, totals: TopicTotals) -> None:
+        for counters in totals.by_carrier.values():
+            counters.labelled = False
+        self.on_topic_label_removed(totals.label)
 
     def record_connect(self) -> None:
         """Count a spoke as newly connected in the metrics, at its first ``hub.register`` on a connection."""
@@ -295,21 +248,17 @@ class HubMetrics(Collector):
         """Count a refused request for a direct connection between two spokes."""
         self._grants_refused.add(reason)
 
-    def record_batch(self, size: int) -> None:
-        """Record in the metrics that the Rust extension passed ``size`` items to Python in one batch."""
-        self._batches[min(max(size - 1, 0).bit_length(), BATCH_BITS)] += 1
-        self._batch_items += size
-
     def record_loop_lag(self, seconds: float) -> None:
         """Record that the event loop fired a timer ``seconds`` late."""
         self._lag.add(seconds)
 
     def collect(self) -> Iterable[Metric]:
         gauges = self.gauges()
-        yield build_info_family(self._version)
+        yield from process_families(self._version, self._lag)
         yield from self._connection_families(gauges)
         yield from self._calls.families("broker")
-        yield from self._topics.families("broker")
+        self._topics.review()
+        yield from topic_families(self._topics.rows.values())
         yield from gauges.swarms
         for name, text in _GAUGE_HELP.items():
             yield GaugeMetricFamily(f"broker_{name}", text, value=getattr(gauges, name))
@@ -350,8 +299,7 @@ class HubMetrics(Collector):
         )
         yield from _transport_families(gauges)
         yield from extension_families(gauges.endpoint, gauges.overview, gauges.datagrams_refused)
-        yield self._batch_family()
-        yield loop_lag_family(self._lag)
+        yield batch_family(self._batches)
 
     def _connection_families(self, gauges: HubGauges) -> Iterator[Metric]:
         text = "Connected spokes, by transport (iroh, websocket) and by network path (such as direct or relay)."
@@ -374,11 +322,4 @@ class HubMetrics(Collector):
             "broker_refused",
             "Connections that the hub refused, by reason, such as not_admitted, banned or limit.",
             extra=early,
-        )
-
-    def _batch_family(self) -> Metric:
-        edges = [*(str(1 << bit) for bit in range(BATCH_BITS)), "+Inf"]
-        buckets = list(zip(edges, map(float, accumulate(self._batches)), strict=True))
-        return HistogramMetricFamily(
-            "broker_border_batch_items", BATCH_ITEMS_HELP, buckets=buckets, sum_value=self._batch_items
         )

@@ -133,32 +133,33 @@ class ReportHandler(Component):
         if state is None or now >= claim.expires_at:
             del self._early[key]
             return
-        grown = self._metrics.topic_totals(state.topic).events != claim.checked_events
+        grown = state.counters.totals.events != claim.checked_events
         if grown and not self._credit(claim, state, Counts()):
             del self._early[key]
 
     def _credit(self, claim: _Claim, state: TopicState, reported: Counts) -> bool:
         """Add a subscriber's reported counts to the metrics, capped at what the hub itself has seen on the topic, and
         return whether an excess remains."""
-        session, totals = claim.session, self._metrics.topic_totals(state.topic)
+        session, totals = claim.session, state.counters.totals
         claim.checked_events = totals.events
         # A durable topic also has events from before this process, of unknown size.
         stored = max(0, state.ring.next_index - state.published - len(state.pending))
+        # The topic's own counts are the larger ones if it began under another label.
+        events, size = max(totals.events, state.published), max(totals.bytes, state.published_bytes)
         counts = self._allowances.credit(
             session.node_id,
-            totals.label,
+            totals.account,
             reported,
-            events=(totals.events + stored) * claim.connections,
-            size=(totals.bytes + stored * self._sessions.max_frame_bytes) * claim.connections,
+            events=(events + stored) * claim.connections,
+            size=(size + stored * self._sessions.max_frame_bytes) * claim.connections,
         )
         totals.add(counts)
         session.reported_dropped += counts.dropped
         session.reported_lost += counts.lost
-        if counts.gossip_events:
-            self._metrics.topic(state.topic, "gossip").delivered += counts.gossip_events
+        totals.counters("gossip").delivered += counts.gossip_events
         state.gossip_bytes += counts.gossip_bytes
         if claim.latency:
             each, extra = divmod(counts.stream_events + counts.gossip_events, len(claim.latency))
             for index, seconds in enumerate(claim.latency):
                 totals.latency.add_many(seconds, each + (index < extra))
-        return self._allowances.has_excess(session.node_id, totals.label)
+        return self._allowances.has_excess(session.node_id, totals.account)

@@ -99,7 +99,7 @@ class GossipSavings(Component, Collector):
             grown = sum(sent - meter.sent_by_handle.get(handle, 0) for handle, sent in readings.items())
             meter.sent_by_handle = readings
             meter.sent += grown
-            self._metrics.topic_totals(topic).swarm_bytes += grown
+            state.counters.totals.swarm_bytes += grown
 
     def _evaluate(self, meter: _Meter) -> None:
         state, before = meter.state, meter.window_start
@@ -131,9 +131,9 @@ class GossipSavings(Component, Collector):
             labels=("topic", "reason"),
         )
         counts: dict[tuple[str, Problem], int] = {}
-        for topic, meter in self._meters.items():
+        for meter in self._meters.values():
             if meter.problem:
-                labels = self._metrics.topic_totals(topic).label, meter.problem
+                labels = meter.state.counters.totals.label, meter.problem
                 counts[labels] = counts.get(labels, 0) + 1
         for labels, count in counts.items():
             ineffective.add_metric(labels, count)

@@ -9,7 +9,8 @@ Hubs do not forward datagrams to each other.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Final, NamedTuple
+from dataclasses import dataclass
+from typing import Final
 
 from broker.errors import FrameError, TopicError
 from broker.hub.access.limits import NodeLimits
@@ -31,7 +32,8 @@ REFUSAL_REASONS: Final = ("stranger", "bad", "reserved", "bad_topic", "denied", 
 """The reasons for refusing a datagram, as they appear in the metrics."""
 
 
-class _Route(NamedTuple):
+@dataclass(slots=True)
+class _Route:
     """The cached recipients of one topic's datagrams. ``subscribers`` is the subscription table's own result, which is
     a new object after any change, so an identity check shows whether the entry is current."""
 
@@ -49,7 +51,7 @@ class DatagramForwarder(Component):
         subscriptions: SubscriptionTable,
         limits: NodeLimits,
         metrics: HubMetrics,
-        sessions: Sessions | None = None,
+        sessions: Sessions,
     ) -> None:
         self._sessions = sessions
         self._transport, self._subscriptions, self._limits, self._metrics = transport, subscriptions, limits, metrics
@@ -74,6 +76,8 @@ class DatagramForwarder(Component):
         delivered, dropped = (
             route.group.datagram(_stamp_publisher(session.node_id, message, payload)) if len(route.group) else (0, 0)
         )
+        if not route.counters.labelled:
+            route.counters = self._metrics.topic_with_events(message.type, "datagram", 1)
         route.counters.published += 1
         route.counters.originated += 1
         route.counters.delivered += delivered
@@ -96,8 +100,7 @@ class DatagramForwarder(Component):
             except TopicError:
                 return "bad_topic"
         if not session.permissions.everything and not session.permissions.may("publish", topic):
-            if self._sessions is not None:
-                self._sessions.record_denial(session, "publish", topic)
+            self._sessions.record_denial(session, "publish", topic)
             return "denied"
         return None if self._limits.allow_datagram(session.node_id) else "over_rate"
 

@@ -123,6 +123,8 @@ class LaggingSubscribers:
             return
         if state.ring.sequences.late_starts:
             self._announce_new_sequences(state)
+        if not state.counters.labelled:
+            state.counters = self._metrics.topic_with_events(state.topic, state.ingress.name, count)
         if fell_behind := self._fan_out.send_pending(state):
             self.on_fell_behind(state, fell_behind, state.ring.next_index - count)
 

@@ -39,7 +39,7 @@ from broker.protocol.messages import ProgressMessage
 from broker.protocol.topics.patterns import SubscribeOptions, SubscriptionTable, check_topic
 from broker.protocol.topics.positions import SequenceStart
 from broker.protocol.topics.ring import Ring
-from broker.protocol.wire import HUB_TOPIC_PREFIXES, CloseCode
+from broker.protocol.wire import DEAD_LETTER_PREFIX, HUB_TOPIC_PREFIXES, CloseCode
 from broker.runtime.clock import Clock
 from broker.transport import Transport
 
@@ -123,11 +123,16 @@ class Topics(Component, StoreListener):
         self.resends = Resends(registry, lagging, sessions, clock)
         self.reservations = Reservations(registry, fan_out, lagging, subscriptions, metrics, scheduler, clock, self)
         store.add_listener(self)
+        metrics.on_topic_label_removed = self._on_label_removed
         metrics.registry.register(TopicGauges(self.by_name, sessions, self.missing))
 
     def set_listener(self, listener: TopicListener) -> None:
         """Set the object that is told of topics that open, close or get events. Call it before `restore`."""
         self._listener = listener
+
+    def _on_label_removed(self, label: str) -> None:
+        for state in self.matching([label]):
+            state.counters = self._metrics.topic(state.topic, state.ingress.name)
 
     @property
     def ring_bytes(self) -> int:
@@ -364,8 +369,15 @@ class Topics(Component, StoreListener):
 
     def on_pattern_required(self, pattern: str) -> None:
         """Start storing the existing topics that match a pattern on which a consumer group now relies."""
+        if not pattern.startswith(DEAD_LETTER_PREFIX):
+            self._expect_events(pattern)
         for state in self.matching([pattern]):
             self.ensure_stored(state)
+
+    def _expect_events(self, pattern: str) -> None:
+        """Start a topic's metrics at zero before its first event, if the pattern names a single topic."""
+        if "*" not in pattern and ">" not in pattern:
+            self._metrics.topic(pattern)
 
     def on_commit_starting(self) -> None:
         for state in self._ingress.dirty:
@@ -469,6 +481,7 @@ class Topics(Component, StoreListener):
             else:
                 self._pauses.remove(peer, pattern)
                 accepted.append(pattern)
+                self._expect_events(pattern)
         states = self.matching(accepted)
         for state in states:
             self.lagging.flush_topic(state)

@@ -14,14 +14,13 @@ from prometheus_client.openmetrics.parser import text_string_to_metric_families
 
 from broker.hub.metrics.metrics import HubGauges, HubMetrics, close_label
 from broker.monitoring.process import watch_loop_lag
-from broker.monitoring.spoke import SpokeGauges, SpokeMetrics
 from broker.protocol.wire import CloseCode
 
 ROOT = Path(__file__).parents[3]
 NODE_ID = "ab" * 32
 
 
-def value(metrics: HubMetrics | SpokeMetrics, name: str, **labels: str) -> float | None:
+def value(metrics: HubMetrics, name: str, **labels: str) -> float | None:
     return metrics.registry.get_sample_value(name, labels)
 
 
@@ -162,17 +161,8 @@ def test_a_label_may_hold_anything() -> None:
     metrics.topic('a"\n\\b').published += 1
     text = openmetrics(metrics.registry).decode()  # type: ignore[no-untyped-call]
     families = {family.name: family for family in text_string_to_metric_families(text)}  # type: ignore[no-untyped-call]
-    labels = [sample.labels["topic"] for sample in families["broker_events_published"].samples]
-    assert labels == ["other", 'a"\n\\b']
-
-
-def test_a_spoke_exposes_its_own_metrics() -> None:
-    metrics = SpokeMetrics("1", gauges=lambda: SpokeGauges(connected=True, connects=2, published=3, received=4))
-    metrics.call_ended("a", "OK", 0.1)
-    assert value(metrics, "broker_spoke_connected") == 1
-    assert value(metrics, "broker_spoke_connects_total") == 2
-    assert value(metrics, "broker_spoke_events_received_total") == 4
-    assert value(metrics, "broker_spoke_calls_total", operation="a", code="OK") == 1
+    labels = {sample.labels["topic"] for sample in families["broker_events_published"].samples}
+    assert labels == {"other", 'a"\n\\b'}
 
 
 async def test_loop_lag_is_measured() -> None:
@@ -184,7 +174,6 @@ async def test_loop_lag_is_measured() -> None:
 
 @pytest.mark.system
 def test_promtool_finds_nothing() -> None:
-    for metrics in (busy(), SpokeMetrics("1")):
-        text = generate_latest(metrics.registry)
-        done = subprocess.run(["promtool", "check", "metrics"], input=text, capture_output=True, check=False)
-        assert (done.returncode, done.stdout + done.stderr) == (0, b"")
+    text = generate_latest(busy().registry)
+    done = subprocess.run(["promtool", "check", "metrics"], input=text, capture_output=True, check=False)
+    assert (done.returncode, done.stdout + done.stderr) == (0, b"")

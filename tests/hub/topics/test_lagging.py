@@ -12,7 +12,7 @@ from unittest.mock import Mock
 import orjson
 import pytest
 
-from broker.hub.metrics.metrics import HubMetrics, TopicCounters
+from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.sessions import Sessions
 from broker.hub.topics import lagging as lagging_module
 from broker.hub.topics.fan_out import FanOut
@@ -64,7 +64,7 @@ class OneTopic:
             cast(Any, endpoint), registry, self.fan_out, subscriptions, sessions, Mock(spec=HubMetrics), clock
         )
         ingress = RingIngress(self.lagging, EVENTS)
-        self.state = TopicState("a", ring, cast(Any, endpoint.group()), TopicCounters(), ingress)
+        self.state = TopicState("a", ring, cast(Any, endpoint.group()), HubMetrics().topic("a"), ingress)
         registry.add(self.state)
         for peer in PEERS:
             endpoint.opened(peer, f"{peer:064x}")
