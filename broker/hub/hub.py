@@ -47,7 +47,6 @@ from broker.hub.store.redis import GROUP_RECORDS, RedisStore
 from broker.hub.web import Web
 from broker.hub.wiring import HubRouter
 from broker.monitoring.extension import RTT_BUCKETS
-from broker.monitoring.http import serve_http
 from broker.monitoring.process import watch_loop_lag
 from broker.protocol.access.policy import ADMIN
 from broker.protocol.ticket import MESSAGE_BYTES, Ticket
@@ -115,6 +114,8 @@ class Hub:
         """The ``HOST:PORT`` that the HTTP server is bound to, or None if it is off."""
         self.url: str | None = None
         """The URL of the WebSocket endpoint ``/ws`` at the HTTP server's bound address, or None if it is off."""
+        self.metrics_url: str | None = None
+        """The URL of ``/metrics`` at the bound address of the port that serves it, or None if none does."""
         self.web: Web
         self._stack = AsyncExitStack()
         self._router: HubRouter | None = None
@@ -325,20 +326,12 @@ class Hub:
             watch_addresses(lambda: (endpoint.addrs(), endpoint.relay_urls()), self._publish_addresses)
         )
         self._stack.push_async_callback(_cancel_and_wait, address_watch)
-        if config.http:
-            ready_details = self._relay_watch.readiness_details if self._relay_watch is not None else dict
-            self.http_address = await self._stack.enter_async_context(
-                serve_http(
-                    config.http,
-                    registry=metrics.registry,
-                    not_ready=self._not_ready_reason,
-                    status=self._status_text,
-                    ready_details=ready_details,
-                    routes=web.routes(self._status_text),
-                    tls=web.tls,
-                )
-            )
-            self.url = web.url(self.http_address)
+        ready_details = self._relay_watch.readiness_details if self._relay_watch is not None else dict
+        await self._stack.enter_async_context(
+            web.serve(not_ready=self._not_ready_reason, status=self._status_text, ready_details=ready_details)
+        )
+        self.http_address, self.metrics_url = web.address, web.metrics_url
+        self.url = None if web.address is None else web.url(web.address)
         self._dial_configured_spokes()  # a bad entry must fail before the ticket is published
         self._write_state(endpoint)
         router.links.start()
