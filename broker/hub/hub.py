@@ -269,6 +269,7 @@ class Hub:
             VERSION,
             topic_labels=config.metrics.topic_labels,
             operation_labels=config.metrics.operation_labels,
+            topic_patterns=config.metrics.topic_patterns,
             gauges=self._read_gauges,
         )
         web = self.web = Web(config, self.node_id, metrics, SystemClock())
