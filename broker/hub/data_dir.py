@@ -15,7 +15,7 @@ from typing import Final
 import orjson
 
 from broker.errors import ConfigError
-from broker.runtime.files import write_atomically
+from broker.runtime.files import describe_error, write_atomically
 
 __all__ = ["HubState", "admin_key_path", "claim_data_dir", "claim_node_id", "key_path", "read_state", "write_state"]
 
@@ -60,7 +60,7 @@ def claim_data_dir(directory: Path) -> Iterator[Path]:
         fd = os.open(directory / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     except OSError as error:
         raise ConfigError(
-            f"the data directory {directory} cannot be used: {error.strerror}\n"
+            f"the data directory {directory} cannot be used: {describe_error(error, directory / LOCK_FILE)}\n"
             "the hub stores its key and admissions there: make it writable for this user, or choose another directory",
             key="data",
         ) from None
@@ -122,6 +122,8 @@ def read_state(directory: Path) -> HubState:
         value = orjson.loads(path.read_bytes())
     except FileNotFoundError:
         return HubState()
+    except PermissionError as error:
+        raise ConfigError(f"the hub's state cannot be read: {describe_error(error, path)}", file=str(path)) from None
     except (OSError, orjson.JSONDecodeError) as error:
         raise _bad_state(path, str(error)) from None
     port, node_id = (value.get("port"), value.get("node_id")) if isinstance(value, dict) else (None, None)
@@ -155,4 +157,4 @@ def write_state(directory: Path, state: HubState) -> None:
     try:
         write_atomically(directory / STATE_FILE, orjson.dumps(asdict(state)) + b"\n", mode=0o600)
     except OSError as error:
-        raise ConfigError(f"{directory} cannot be written: {error.strerror}", key="data") from None
+        raise ConfigError(f"{directory} cannot be written: {describe_error(error, directory)}", key="data") from None

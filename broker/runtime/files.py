@@ -6,12 +6,13 @@ import contextlib
 import errno
 import os
 import secrets
+import stat
 from pathlib import Path
 from typing import IO, Final
 
 from broker.protocol.wire import MAX_HUB_FRAME_BYTES
 
-__all__ = ["MAX_FILE_BYTES", "FileWatcher", "read_whole", "sync_directory", "write_atomically"]
+__all__ = ["MAX_FILE_BYTES", "FileWatcher", "describe_error", "read_whole", "sync_directory", "write_atomically"]
 
 MAX_FILE_BYTES: Final = 2 * MAX_HUB_FRAME_BYTES
 """Maximum size in bytes of an input file that is read whole, such as a config file or a JSON argument.
@@ -19,6 +20,23 @@ MAX_FILE_BYTES: Final = 2 * MAX_HUB_FRAME_BYTES
 It is twice the largest frame that a hub can be configured to accept, which leaves room for indentation.
 """
 CHUNK_BYTES: Final = 2**20
+
+
+def describe_error(error: OSError, path: Path) -> str:
+    """Return the reason for a failed operation on a file or directory.
+
+    For a denied permission, add this process's uid and the owner and mode of ``path``, or of its nearest ancestor that
+    can be examined.
+    """
+    if isinstance(error, PermissionError):
+        for one in (path, *path.absolute().parents):
+            with contextlib.suppress(OSError):
+                status = one.stat()
+                return (
+                    f"{error.strerror} (this process has uid {os.geteuid()} and gid {os.getegid()}; {one} has owner "
+                    f"{status.st_uid}, group {status.st_gid} and mode {stat.S_IMODE(status.st_mode):04o})"
+                )
+    return error.strerror or str(error)
 
 
 def read_whole(file: IO[bytes]) -> bytes:

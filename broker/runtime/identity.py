@@ -1,11 +1,13 @@
 """Reads and writes key files, each of which holds the private key of one NodeId. `broker.keys` exports these functions.
 
-A key file that other users can read is refused, because whoever reads it can act as that NodeId.
+A key file that other users can read is refused, because whoever reads it can act as that NodeId. The exception is a
+read-only mount: that is how Docker and Kubernetes provide secrets, and the file's mode cannot be changed there.
 """
 
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import re
 import secrets
@@ -18,9 +20,11 @@ from broker import _gossip_ext as ext
 from broker.errors import KeyFileError
 from broker.protocol.access.login import secret_of
 from broker.protocol.values import as_utf8
-from broker.runtime.files import write_atomically
+from broker.runtime.files import describe_error, write_atomically
 
 __all__ = ["check_node_ids", "create", "load", "load_or_create", "save"]
+
+log = logging.getLogger("broker.keys")
 
 SECRET_BYTES: Final = 32
 MAX_FILE_BYTES: Final = 1_024
@@ -37,7 +41,8 @@ def load(path: Path) -> bytes:
         The 32 secret bytes, for the ``secret`` argument of a spoke.
 
     Raises:
-        KeyFileError: The file is missing, malformed, or accessible to other users.
+        KeyFileError: The file is missing, malformed, or accessible to other users. On a read-only mount, other users
+            may be able to read it.
     """
     try:
         # O_NONBLOCK: a FIFO would block here before it can be refused.
@@ -45,18 +50,26 @@ def load(path: Path) -> bytes:
     except FileNotFoundError:
         raise KeyFileError(f"no identity file at {path}\nmake one with `broker key new {path}`") from None
     except OSError as error:
-        raise KeyFileError(f"the identity file {path} cannot be read: {error.strerror}") from None
+        raise KeyFileError(f"the identity file {path} cannot be read: {describe_error(error, path)}") from None
     try:
-        _check_mode(path, os.fstat(fd).st_mode)
+        _check_mode(path, fd)
         return _parse(path, os.read(fd, MAX_FILE_BYTES))
     finally:
         os.close(fd)
 
 
-def _check_mode(path: Path, mode: int) -> None:
+def _check_mode(path: Path, fd: int) -> None:
+    mode = os.fstat(fd).st_mode
     if not stat.S_ISREG(mode):
         raise KeyFileError(f"the identity file {path} is not a regular file")
-    if mode & 0o077:
+    if mode & 0o077 and not mode & 0o022 and os.fstatvfs(fd).f_flag & os.ST_RDONLY:
+        if mode & stat.S_IROTH:
+            log.warning(
+                "every user can read the identity file %s (mode %04o); mount it with mode 0440 or 0400",
+                path,
+                stat.S_IMODE(mode),
+            )
+    elif mode & 0o077:
         raise KeyFileError(
             f"other users can access the identity file {path} (mode {stat.S_IMODE(mode):04o}), so it is refused\n"
             f"restrict it with `chmod 600 {path}`; if anyone else may have read it, create a new one"
@@ -93,7 +106,7 @@ def create(path: Path, overwrite: bool = False) -> bytes:
     except FileExistsError:
         raise KeyFileError(f"{path} already exists\nuse --force to replace it, which loses its NodeId") from None
     except OSError as error:
-        raise KeyFileError(f"the identity file {path} cannot be made: {error.strerror}") from None
+        raise KeyFileError(f"the identity file {path} cannot be made: {describe_error(error, path.parent)}") from None
     return secret
 
 
@@ -106,11 +119,11 @@ def load_or_create(path: Path) -> bytes:
     Raises:
         KeyFileError: The file is invalid or cannot be created.
     """
-    if not path.exists():
+    if not os.path.exists(path):  # unlike Path.exists, this does not raise PermissionError
         try:
             return create(path)
         except KeyFileError:
-            if not path.exists():  # otherwise another process has just created it
+            if not os.path.exists(path):  # otherwise another process has just created it
                 raise
     return load(path)
 
@@ -124,7 +137,7 @@ def save(path: Path, secret: bytes) -> None:
     try:
         write_atomically(path, _encode(secret), mode=0o600)
     except OSError as error:
-        raise KeyFileError(f"the identity file {path} cannot be made: {error.strerror}") from None
+        raise KeyFileError(f"the identity file {path} cannot be made: {describe_error(error, path.parent)}") from None
 
 
 def _encode(secret: bytes) -> bytes:
