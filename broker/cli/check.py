@@ -8,10 +8,11 @@ from typing import Annotated
 import typer
 from rich.console import Console
 
+from broker.cli.image import data_default
 from broker.cli.options import Json
 from broker.cli.output import dumps, table
-from broker.config import ENVIRONMENT_PREFIX, HubConfig, KeyDescription, Table, describe_keys, load
-from broker.config.loading import describe_old_keys
+from broker.config import ENVIRONMENT_PREFIX, HubConfig, KeyDescription, Table, describe_keys
+from broker.config.loading import describe_old_keys, load_with_defaults
 from broker.discovery.relays import read_authorities
 from broker.errors import UsageError
 from broker.runtime.identity import load as read_identity
@@ -41,7 +42,7 @@ def check(
     elif file is None:
         raise UsageError("no FILE is given: give a config file to validate, or --keys to list the config keys")
     else:
-        config = load(model, prefix, file)
+        config = load_with_defaults(model, prefix, file, defaults=lambda given: {} if relay else data_default(given))
         if isinstance(config, HubConfig):
             _read_files(config)
         typer.echo(dumps({"event": "valid", "file": str(file)}) if json else f"{file} is valid\n", nl=False)

@@ -11,12 +11,15 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 from rich.text import Text
 
+from broker.cli.image import ImageDefaults
 from broker.cli.options import Json, LogFormatOption, LogLevelOption
 from broker.cli.output import LineWriter, join_lines, labelled, note, start_logging
 from broker.cli.running import INTERRUPTED, run, stop_signal, wait_for_either
-from broker.config import HubConfig, load_config
+from broker.config import ENVIRONMENT_PREFIX, HubConfig
+from broker.config.loading import load_with_defaults
 from broker.discovery.ticket_file import read_ticket
 from broker.errors import ExecutionFailed
+from broker.runtime.container import no_health_endpoint
 
 if TYPE_CHECKING:
     from broker import Hub
@@ -106,8 +109,12 @@ def hub(
     log_format: LogFormatOption = None,
 ) -> int:
     """Run a hub. The options override the config file and BROKER_* variables."""
-    settings = load_config(
+    image = ImageDefaults()
+    settings = load_with_defaults(
+        HubConfig,
+        ENVIRONMENT_PREFIX,
         config,
+        defaults=image.for_hub,
         overrides={
             "data": data,
             "key": key,
@@ -128,6 +135,8 @@ def hub(
         },
     )
     start_logging(settings.log_level, settings.log_format)
+    for warning in image.warnings:
+        log.warning("%s", warning)
     return run(_serve(_with_tickets(settings), json))
 
 
@@ -146,7 +155,8 @@ async def _serve(config: HubConfig, json: bool) -> int:
             await _announce(hub, writer, json)
             serving = asyncio.create_task(hub.serve_forever())
             try:
-                stopped = await wait_for_either(serving, stop)
+                with no_health_endpoint():  # has no effect if the hub has an HTTP server
+                    stopped = await wait_for_either(serving, stop)
                 if stopped is not None:
                     await _drain(hub, config.drain_timeout)
             finally:

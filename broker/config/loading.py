@@ -25,7 +25,7 @@ from broker.config.toml_lines import key_lines
 from broker.errors import ConfigError
 from broker.protocol.values import as_utf8
 from broker.redis import SCHEMES
-from broker.runtime.files import read_whole
+from broker.runtime.files import describe_error, read_whole
 
 __all__ = [
     "ENTRY_MODELS",
@@ -35,6 +35,7 @@ __all__ = [
     "describe_old_keys",
     "load",
     "load_config",
+    "load_with_defaults",
     "spellings",
 ]
 
@@ -90,6 +91,22 @@ def load(
     Raises:
         ConfigError: The file cannot be read, or a key is unknown or has an invalid value.
     """
+    return load_with_defaults(model, prefix, path, env, overrides, defaults=lambda given: {})
+
+
+def load_with_defaults(
+    model: type[T],
+    prefix: str,
+    path: Path | None = None,
+    env: Mapping[str, str] | None = None,
+    overrides: Mapping[str, Any] | None = None,
+    *,
+    defaults: Callable[[Mapping[str, Any]], Mapping[str, Any]],
+) -> T:
+    """Load a config as :func:`load` does, with other defaults for top-level keys than those of the model.
+
+    ``defaults`` receives the values that the file, variables and overrides set, before they are validated.
+    """
     text, merged = _read_file(path)
     sources: dict[str, tuple[str, str]] = {}
     for key, variable, value in _from_environment(model, prefix, os.environ if env is None else env):
@@ -100,6 +117,7 @@ def load(
             _set_key(model, merged, key, _to_json_value(value))
             flag = key.removesuffix("s") if isinstance(value, list | tuple) else key  # a repeatable flag is singular
             sources[_current_key(model, key.split("."))] = key, "--" + flag.replace("_", "-")
+    merged = {**defaults(merged), **merged}
     try:
         # Strict validation of JSON rejects a string in place of a number, as TOML should, but still converts strings to
         # paths and lists to tuples.
@@ -119,7 +137,8 @@ def _read_file(path: Path | None) -> tuple[str, dict[str, Any]]:
         raise ConfigError(f"not UTF-8 text (byte {error.start})", file=str(path)) from None
     except OSError as error:
         advice = "`broker check --keys` lists the keys that a config file can have"
-        raise ConfigError(f"the config file cannot be read: {error.strerror}\n{advice}", file=str(path)) from None
+        problem = f"the config file cannot be read: {describe_error(error, path)}"
+        raise ConfigError(f"{problem}\n{advice}", file=str(path)) from None
     try:
         return text, tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
