@@ -18,14 +18,15 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
-from grafana.boards import BOARDS
-from grafana.panel import Board, Panel
+from broker.monitoring.boards.panel import COLUMNS, Board, Panel
+from broker.monitoring.boards.queries import limit
+from broker.monitoring.boards.render import scope
+from grafana.boards import BOARDS, fill
 from grafana.stage import Prometheus, stage
 
-__all__ = ["FOLDER", "format_value", "legend", "main", "query", "rows", "step"]
+__all__ = ["FOLDER", "colour_of", "format_value", "legend", "main", "step"]
 
 FOLDER: Final = Path(__file__).parent.parent / "docs/images"
-COLUMNS: Final = 24
 WIDTH: Final = 17.0
 HEIGHTS: Final = {"stat": 1.1, "series": 2.5}
 """The height in inches of a row of panels, by the kind of panel."""
@@ -43,11 +44,8 @@ MAX_LINES: Final = 11
 POINTS: Final = 120
 TICKS: Final = 5
 GOOD, WARN, BAD, PALE = "#2b8a3e", "#e8890c", "#d6336c", "#868e96"
-
-
-def query(expression: str) -> str:
-    """Return a PromQL expression with every dashboard variable set to match all values."""
-    return re.sub(r"\$\w+", ".*", expression)
+PALETTE: Final = {"green": GOOD, "orange": WARN, "red": BAD, "text": "#212529"}
+"""The colours that stand for those of Grafana."""
 
 
 def legend(form: str, labels: dict[str, str]) -> str:
@@ -76,20 +74,6 @@ def _scaled(value: float, base: int, prefixes: tuple[str, ...]) -> str:
     return f"{value:.3g} {prefixes[size]}"
 
 
-def rows(board: Board) -> list[tuple[str, list[Panel]]]:
-    """Lay out a dashboard's panels in lines, from the top. Return (row title or "", panels) for each line."""
-    found: list[tuple[str, list[Panel]]] = []
-    for title, panels in board.rows.items():
-        line: list[Panel] = []
-        for panel in panels:
-            if sum(one.width for one in line) + panel.width > COLUMNS:
-                found.append((title, line))
-                title, line = "", []
-            line.append(panel)
-        found.append((title, line))
-    return found
-
-
 def step(top: float, unit: str) -> float:
     """Return a round distance between ticks for an axis from 0 to ``top``: 1, 2 or 5 times a power of ten."""
     base = 1024 if unit in ("bytes", "Bps") else 1000
@@ -102,16 +86,21 @@ def step(top: float, unit: str) -> float:
     return size * next(one for one in (0.2, 0.5, 1, 2, 5, 10, 20, 50, 100, 200, 500) if one >= scaled)
 
 
-def _colour(panel: Panel, value: float) -> str:
-    if panel.bad is not None and value >= panel.bad:
-        return BAD
-    return WARN if panel.warn is not None and value >= panel.warn else GOOD
+def colour_of(panel: Panel, value: float) -> str:
+    """Return the name of the Grafana colour in which a panel shows a value."""
+    return [colour for lowest, colour in panel.colours if lowest is None or value >= lowest][-1]
+
+
+def _queries(board: Board, panel: Panel, start: float, end: float) -> dict[str, str]:
+    """Return a panel's queries as Grafana would send them, with every variable at "All"."""
+    span = round(end - start)
+    return {form: fill(limit(one, scope(board)), span=span, end=end) for form, one in panel.queries.items()}
 
 
 def _draw(board: Board, prometheus: Prometheus, start: float, end: float) -> bytes:
     """Render a dashboard for the time from ``start`` to ``end``, and return the PNG."""
     pyplot: Any = importlib.import_module("matplotlib.pyplot")
-    lines = rows(board)
+    lines = list(board.lines())
     height = HEAD + sum(HEIGHTS[panels[0].kind] for _, panels in lines)
     figure = pyplot.figure(figsize=(WIDTH, height))
     figure.text(0.1 / WIDTH, 1 - 0.3 / height, f"{board.title}: {board.text}", fontsize=14, fontweight="bold")
@@ -125,7 +114,12 @@ def _draw(board: Board, prometheus: Prometheus, start: float, end: float) -> byt
             legends = 0 if panel.kind == "stat" else LEGEND
             box = (left + LEFT, below + BOTTOM, wide - LEFT - RIGHT - legends, tall - TOP - BOTTOM)
             axes = figure.add_axes([box[0] / WIDTH, box[1] / height, box[2] / WIDTH, box[3] / height])
-            (_stat if panel.kind == "stat" else _series)(axes, panel, prometheus, start, end)
+            queries = _queries(board, panel, start, end)
+            if panel.kind == "stat":
+                values = [(name, value) for name, one in queries.items() for _, value in prometheus.now(one, end)]
+                _stat(axes, panel, values)
+            else:
+                _series(axes, panel, queries, prometheus, start, end)
             axes.set_title(panel.title, fontsize=9, loc="left", fontweight="bold")
             if title and panel is panels[0]:
                 at = (0.1 / WIDTH, (below + tall / 2) / height)
@@ -140,18 +134,24 @@ def _draw(board: Board, prometheus: Prometheus, start: float, end: float) -> byt
     return small.getvalue()
 
 
-def _stat(axes: Any, panel: Panel, prometheus: Prometheus, _start: float, _end: float) -> None:
+def _stat(axes: Any, panel: Panel, found: list[tuple[str, float]]) -> None:
     axes.set_axis_off()
-    values = [value for form in panel.queries.values() for _, value in prometheus.now(query(form))]
-    text, colour = (format_value(values[0], panel.unit), _colour(panel, values[0])) if values else ("no data", PALE)
-    axes.text(0.0, 0.3, text, fontsize=24, color=colour, va="center", fontweight="bold")
+    if not found:
+        text, colour = panel.no_value
+        axes.text(0.0, 0.3, text, fontsize=11, color=PALETTE[colour], va="center")
+    for position, (name, value) in enumerate(found):
+        left, alone = position / len(found), len(panel.queries) == 1
+        style = {"color": PALETTE[colour_of(panel, value)], "va": "center", "fontweight": "bold"}
+        axes.text(left, 0.3 if alone else 0.1, format_value(value, panel.unit), fontsize=22 if alone else 14, **style)
+        if not alone:
+            axes.text(left, 0.6, name, fontsize=8, color=PALE)
 
 
-def _series(axes: Any, panel: Panel, prometheus: Prometheus, start: float, end: float) -> None:
+def _series(axes: Any, panel: Panel, queries: dict[str, str], prometheus: Prometheus, start: float, end: float) -> None:
     found = [
         (legend(form, labels), points)
-        for form, expression in panel.queries.items()
-        for labels, points in prometheus.range(query(expression), start, end, (end - start) / POINTS)
+        for form, expression in queries.items()
+        for labels, points in prometheus.range(expression, start, end, (end - start) / POINTS)
     ]
     found = [(name, real) for name, points in found if (real := [one for one in points if one[1] == one[1]])]
     found.sort(key=lambda one: (-max(value for _, value in one[1]), one[0]))
@@ -164,9 +164,7 @@ def _series(axes: Any, panel: Panel, prometheus: Prometheus, start: float, end: 
     for side in ("top", "right"):
         axes.spines[side].set_visible(False)
     if not found:
-        axes.text(
-            0.5, 0.5, panel.empty_reason or "no data", transform=axes.transAxes, ha="center", va="center", color=PALE
-        )
+        axes.text(0.5, 0.5, panel.no_value[0], transform=axes.transAxes, ha="center", va="center", color=PALE)
         axes.set_yticks([])
         return
     if panel.stacked:
@@ -182,9 +180,9 @@ def _series(axes: Any, panel: Panel, prometheus: Prometheus, start: float, end: 
     top = max(peak * 1.08, between)
     axes.set_ylim(0, top)
     axes.set_yticks([between * number for number in range(int(top / between) + 1)])
-    for limit, colour in ((panel.warn, WARN), (panel.bad, BAD)):
-        if limit is not None and limit < top:
-            axes.axhline(limit, color=colour, linewidth=0.8, linestyle="--")
+    for threshold, colour in ((panel.warn, WARN), (panel.bad, BAD)):
+        if threshold is not None and threshold < top:
+            axes.axhline(threshold, color=colour, linewidth=0.8, linestyle="--")
     title = f"and {more} more below" if more > 0 else None
     beside = {"loc": "upper left", "bbox_to_anchor": (1.01, 1.04), "borderpad": 0.1, "handlelength": 1.0}
     axes.legend(**beside, fontsize=7, frameon=False, title=title, title_fontsize=7, labelspacing=0.25)
@@ -201,7 +199,7 @@ def main(say: Callable[[str], None] = print) -> None:
         with stage(Path(directory) / "lab", seconds) as (prometheus, start, end):
             began = time.monotonic()
             for board in BOARDS:
-                path = FOLDER / f"{board.uid}.png"
+                path = FOLDER / f"{board.name}.png"
                 path.write_bytes(_draw(board, prometheus, start, end))
                 say(f"{path.relative_to(FOLDER.parent.parent)}: {path.stat().st_size // 1024} KiB")
             say(f"drawn in {time.monotonic() - began:.0f} s")

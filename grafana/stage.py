@@ -42,9 +42,10 @@ class Prometheus:
             found: list[dict[str, Any]] = json.load(answer)["data"]["result"]
         return found
 
-    def now(self, expression: str) -> list[tuple[dict[str, str], float]]:
-        """Run an instant query, and return (labels, value) for each series."""
-        return [(row["metric"], float(row["value"][1])) for row in self._get("query", query=expression)]
+    def now(self, expression: str, at: float | None = None) -> list[tuple[dict[str, str], float]]:
+        """Run an instant query for the Unix time ``at`` or for now, and return (labels, value) for each series."""
+        rows = self._get("query", query=expression, time=time.time() if at is None else at)
+        return [(row["metric"], float(row["value"][1])) for row in rows]
 
     def range(
         self, expression: str, start: float, end: float, step: float

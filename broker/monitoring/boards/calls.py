@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from typing import Final
 
-from grafana.panel import Board, Panel
+from broker.monitoring.boards.panel import Board, Panel
+from broker.monitoring.boards.queries import quantile, rate, sum_rate
 
 __all__ = ["CALLS"]
 
+FINISHED: Final = 'broker_calls_total{operation=~"$operation"}'
+LATENCY: Final = rate('broker_call_seconds_bucket{operation=~"$operation"}')
+
 CALLS: Final = Board(
-    uid="calls",
+    name="calls",
     title="Calls",
     text="Call rates, result codes and latency percentiles.",
     variables={"operation": "broker_calls_total"},
@@ -20,16 +24,13 @@ CALLS: Final = Board(
                 unit="cps",
                 width=12,
                 stacked=True,
-                queries={"{{code}}": 'sum by (code) (rate(broker_calls_total{operation=~"$operation"}[30s]))'},
+                queries={"{{code}}": sum_rate(FINISHED, "code")},
             ),
             Panel(
                 title="Calls by operation",
                 unit="cps",
                 width=12,
-                queries={
-                    "{{operation}}": "topk(20, sum by (operation)"
-                    ' (rate(broker_calls_total{operation=~"$operation"}[30s])))'
-                },
+                queries={"{{operation}}": f"topk(20, {sum_rate(FINISHED, 'operation')})"},
             ),
         ],
         "Latency": [
@@ -41,20 +42,13 @@ CALLS: Final = Board(
                 text="The points are single calls; their trace_id is the caller's requestId.",
                 warn=0.5,
                 bad=1,
-                queries={
-                    f"p{share * 100:g}": f"histogram_quantile({share}, sum by (le) "
-                    '(rate(broker_call_seconds_bucket{operation=~"$operation"}[30s])))'
-                    for share in (0.5, 0.9, 0.99)
-                },
+                queries={f"p{percent}": quantile(percent / 100, LATENCY) for percent in (50, 90, 99)},
             ),
             Panel(
                 title="99th percentile by operation",
                 unit="s",
                 width=12,
-                queries={
-                    "{{operation}}": "histogram_quantile(0.99, sum by (operation, le)"
-                    " (rate(broker_call_seconds_bucket[30s])))"
-                },
+                queries={"{{operation}}": quantile(0.99, LATENCY, "operation")},
             ),
         ],
         "Calls in flight, stray responses and limits": [
@@ -62,14 +56,13 @@ CALLS: Final = Board(
             Panel(
                 title="Stray responses",
                 unit="cps",
-                queries={"{{instance}}": "rate(broker_stray_answers_total[30s])"},
+                queries={"{{instance}}": rate("broker_stray_answers_total")},
                 text="Responses to calls that had already ended, were unknown or were assigned to another spoke.",
             ),
             Panel(
                 title="Limits reached",
                 unit="cps",
-                queries={"{{limit}}": "sum by (limit) (rate(broker_limited_total[30s]))"},
-                empty="no limit has been reached since the hubs started",
+                queries={"{{limit}}": sum_rate("broker_limited_total", "limit")},
             ),
         ],
     },

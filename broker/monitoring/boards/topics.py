@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from grafana.panel import Board, Panel
+from broker.monitoring.boards.panel import Board, Panel
+from broker.monitoring.boards.queries import TOPIC, quantile, rate, sum_rate
+from broker.monitoring.site import only_ours
 
 __all__ = ["TOPICS"]
 
@@ -15,13 +17,23 @@ DELIVERED = (
     "broker_subscriber_received_events_total counts it once. The carrier label is the topic's carrier, not the "
     "subscriber's."
 )
-NO_REPORTS = "no subscriber has reported an event yet"
-GOSSIP_BYTES = 'rate(broker_subscriber_received_bytes_total{topic=~"$topic",carrier="gossip"}[30s])'
-SWARM_BYTES = 'rate(broker_topic_gossip_sent_bytes_total{topic=~"$topic"}[30s])'
-LATENCY = 'sum by (le) (rate(broker_delivery_seconds_bucket{topic=~"$topic"}[30s]))'
+NO_REPORTS = "no latency reports"
+GOSSIP_BYTES = 'broker_subscriber_received_bytes_total{topic=~"$topic",carrier="gossip"}'
+SWARM_BYTES = f"broker_topic_gossip_sent_bytes_total{TOPIC}"
+LATENCY = f"broker_delivery_seconds_bucket{TOPIC}"
+
+
+def _busiest(counter: str) -> str:
+    return f"topk(20, {sum_rate(counter + TOPIC, 'topic')})"
+
+
+def _at_hubs(counter: str, by: str) -> str:
+    """Return the summed rate of a counter that spokes export too, for the hubs alone."""
+    return f"sum by ({by}) {only_ours(rate(counter), role='hub')}"
+
 
 TOPICS: Final = Board(
-    uid="topics",
+    name="topics",
     title="Topics and gossip",
     text="Traffic by topic, delivery to subscribers, and the state of the gossip swarms.",
     variables={"topic": "broker_events_published_total"},
@@ -31,27 +43,37 @@ TOPICS: Final = Board(
                 title="Published by topic",
                 unit="cps",
                 width=12,
-                queries={
-                    "{{topic}}": 'topk(20, sum by (topic) (rate(broker_events_originated_total{topic=~"$topic"}[30s])))'
-                },
+                queries={"{{topic}}": _busiest("broker_events_originated_total")},
                 text=PUBLISHED,
             ),
             Panel(
                 title="Delivered by topic",
                 unit="cps",
                 width=12,
-                queries={
-                    "{{topic}}": 'topk(20, sum by (topic) (rate(broker_events_delivered_total{topic=~"$topic"}[30s])))'
-                },
+                queries={"{{topic}}": _busiest("broker_events_delivered_total")},
                 text=DELIVERED,
             ),
             Panel(
                 title="Duplicates dropped",
                 unit="cps",
-                queries={"{{carrier}}": "sum by (carrier) (rate(broker_events_duplicates_total[30s]))"},
+                queries={"{{carrier}}": sum_rate(f"broker_events_duplicates_total{TOPIC}", "carrier")},
             ),
-            Panel(title="Events buffered", unit="none", queries={"{{instance}}": "broker_ring_events"}),
-            Panel(title="Bytes buffered", unit="bytes", queries={"{{instance}}": "broker_ring_bytes"}),
+            Panel(
+                title="Bytes published by topic",
+                unit="Bps",
+                queries={
+                    "{{topic}}": f"topk(20, max by (topic) ({rate(f'broker_topic_published_bytes_total{TOPIC}')}))"
+                },
+                text="At the hub that saw the most: in a cluster, each hub counts an event that it receives.",
+            ),
+            Panel(
+                title="Topics without a label",
+                unit="none",
+                queries={"{{instance}}": "broker_topics_unlabelled"},
+                text="Topics that are counted together under the topic other. metrics.topic_labels sets the limit.",
+            ),
+            Panel(title="Events buffered", unit="none", width=12, queries={"{{instance}}": "broker_ring_events"}),
+            Panel(title="Bytes buffered", unit="bytes", width=12, queries={"{{instance}}": "broker_ring_bytes"}),
         ],
         "Subscribers": [
             Panel(
@@ -64,7 +86,7 @@ TOPICS: Final = Board(
             Panel(
                 title="Delivery latency",
                 unit="s",
-                queries={"p50": f"histogram_quantile(0.5, {LATENCY})", "p99": f"histogram_quantile(0.99, {LATENCY})"},
+                queries={f"p{percent}": quantile(percent / 100, rate(LATENCY)) for percent in (50, 99)},
                 text="From publish to arrival at a subscriber. Sampled, and corrected for clock offsets.",
                 empty=NO_REPORTS,
             ),
@@ -72,34 +94,35 @@ TOPICS: Final = Board(
                 title="Bytes received by subscribers",
                 unit="Bps",
                 stacked=True,
-                queries={
-                    "{{carrier}}": "sum by (carrier)"
-                    ' (rate(broker_subscriber_received_bytes_total{topic=~"$topic"}[30s]))'
-                },
+                queries={"{{carrier}}": sum_rate(f"broker_subscriber_received_bytes_total{TOPIC}", "carrier")},
             ),
             Panel(
                 title="Gossip savings",
                 unit="Bps",
                 width=12,
-                queries={"delivered by gossip": f"sum({GOSSIP_BYTES})", "sent by hubs": f"sum({SWARM_BYTES})"},
+                queries={"delivered by gossip": sum_rate(GOSSIP_BYTES), "sent by hubs": sum_rate(SWARM_BYTES)},
                 text="Without gossip, the hubs would have sent all delivered bytes. The difference is the saving.",
             ),
             Panel(
                 title="Saved by topic",
                 unit="Bps",
                 width=12,
-                queries={"{{topic}}": f"topk(20, sum by (topic) ({GOSSIP_BYTES}) - sum by (topic) ({SWARM_BYTES}))"},
+                queries={
+                    "{{topic}}": f"topk(20, {sum_rate(GOSSIP_BYTES, 'topic')} - {sum_rate(SWARM_BYTES, 'topic')})"
+                },
                 text="Below zero, gossip costs the hubs more than streams would.",
             ),
         ],
         "Gossip": [
-            Panel(title="Topics by gossip", unit="none", queries={"{{instance}}": 'broker_swarms{job="hub"}'}),
+            Panel(
+                title="Topics by gossip", unit="none", queries={"{{instance}}": only_ours("broker_swarms", role="hub")}
+            ),
             Panel(
                 title="Members and neighbours",
                 unit="none",
                 queries={
                     "{{instance}} members": "broker_swarm_members",
-                    "{{instance}} neighbours": 'broker_swarm_neighbours{job="hub"}',
+                    "{{instance}} neighbours": only_ours("broker_swarm_neighbours", role="hub"),
                 },
             ),
             Panel(
@@ -110,27 +133,25 @@ TOPICS: Final = Board(
             Panel(
                 title="Batches",
                 unit="cps",
-                queries={"{{direction}}": "sum by (direction) (rate(broker_swarm_batches_total[30s]))"},
+                queries={"{{direction}}": sum_rate("broker_swarm_batches_total", "direction")},
             ),
             Panel(
                 title="Gossip bytes",
                 unit="Bps",
-                queries={
-                    "{{direction}}": 'sum by (direction) (rate(broker_gossip_message_bytes_total{job="hub"}[30s]))'
-                },
+                queries={"{{direction}}": _at_hubs("broker_gossip_message_bytes_total", "direction")},
                 text="All gossip messages of the hubs, including those that they forward.",
             ),
             Panel(
                 title="Bad batches",
                 unit="cps",
                 bad=0.1,
-                queries={"{{reason}}": "sum by (reason) (rate(broker_swarm_bad_batches_total[30s]))"},
+                queries={"{{reason}}": sum_rate("broker_swarm_bad_batches_total", "reason")},
                 text="Rejected gossip batches. stale is harmless: the same batch arrived by two routes.",
             ),
             Panel(
                 title="Repairs",
                 unit="cps",
-                queries={"{{direction}}": "sum by (direction) (rate(broker_swarm_repairs_total[30s]))"},
+                queries={"{{direction}}": sum_rate("broker_swarm_repairs_total", "direction")},
             ),
             Panel(
                 title="Gossip overload",
@@ -139,34 +160,31 @@ TOPICS: Final = Board(
                 unit="cps",
                 warn=0.001,
                 queries={
-                    "overrun": "sum(rate(broker_swarm_lagged_total[30s]))",
-                    "left out": "sum(rate(broker_swarm_left_out_total[30s]))",
-                    "left behind": "sum(rate(broker_swarm_left_behind_total[30s]))",
+                    "overrun": sum_rate("broker_swarm_lagged_total"),
+                    "left out": sum_rate("broker_swarm_left_out_total"),
+                    "left behind": sum_rate("broker_swarm_left_behind_total"),
                 },
             ),
             Panel(
                 title="Gossip messages",
                 unit="cps",
-                queries={
-                    "{{kind}} {{direction}}": "sum by (kind, direction)"
-                    ' (rate(broker_gossip_messages_total{job="hub"}[30s]))'
-                },
+                queries={"{{kind}} {{direction}}": _at_hubs("broker_gossip_messages_total", "kind, direction")},
                 text="Control messages are the gossip protocol's overhead; data messages carry the events.",
             ),
             Panel(
                 title="Joins and neighbour changes",
                 unit="cps",
                 queries={
-                    "joined by {{by}}": "sum by (by) (rate(broker_swarm_joins_total[30s]))",
-                    "neighbours {{change}}": "sum by (change) (rate(broker_gossip_neighbour_changes_total[30s]))",
+                    "joined by {{by}}": sum_rate("broker_swarm_joins_total", "by"),
+                    "neighbours {{change}}": sum_rate("broker_gossip_neighbour_changes_total", "change"),
                 },
             ),
             Panel(
                 title="Gossip connections closed",
                 unit="cps",
                 queries={
-                    "{{reason}}": "sum by (reason) (rate(broker_gossip_connections_ended_total[30s]))",
-                    "dials failed": "sum(rate(broker_gossip_dials_failed_total[30s]))",
+                    "{{reason}}": sum_rate("broker_gossip_connections_ended_total", "reason"),
+                    "dials failed": sum_rate("broker_gossip_dials_failed_total"),
                 },
             ),
             Panel(

@@ -1,0 +1,97 @@
+"""The data classes that describe a dashboard, and the layout of its panels."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import Final, Literal
+
+__all__ = ["COLUMNS", "Board", "Panel"]
+
+COLUMNS: Final = 24
+"""The width of a Grafana dashboard."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Panel:
+    """One graph or single value on a dashboard.
+
+    Attributes:
+        unit: A Grafana unit, such as ``Bps``.
+        queries: The PromQL expression for each legend. Rendering limits every metric in it to the chosen installation.
+        width: Columns, out of COLUMNS.
+        warn: The value from which the panel is orange.
+        bad: The value from which the panel is red.
+        minimum: The value below which the panel is red. It excludes ``warn`` and ``bad``.
+        text: The panel's description.
+        empty: Why the panel may have no data in a healthy system. Without it, the tests require data.
+        profile: The profile of docker-compose.yml with which the tests require data, despite ``empty``.
+        exemplars: Whether the graph marks single calls, with their request ids.
+    """
+
+    title: str
+    unit: str
+    queries: dict[str, str]
+    kind: Literal["series", "stat"] = "series"
+    width: int = 8
+    warn: float | None = None
+    bad: float | None = None
+    minimum: float | None = None
+    text: str = ""
+    empty: str = ""
+    profile: str = ""
+    stacked: bool = False
+    exemplars: bool = False
+
+    @property
+    def colours(self) -> list[tuple[float | None, str]]:
+        """The Grafana colour from each value upwards. The first, for None, applies below all others.
+
+        A panel without thresholds has the colour of text, so that green always means healthy.
+        """
+        if self.minimum is not None:
+            return [(None, "red"), (self.minimum, "green")]
+        steps = [(value, colour) for value, colour in ((self.warn, "orange"), (self.bad, "red")) if value is not None]
+        return [(None, "green" if steps else "text"), *steps]
+
+    @property
+    def no_value(self) -> tuple[str, str]:
+        """The text and the Grafana colour that the panel shows if its queries return nothing."""
+        if self.empty:
+            return self.empty[0].upper() + self.empty[1:], "text"
+        return ("No hub is known" if self.kind == "stat" else "No data"), "orange"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Board:
+    """A dashboard.
+
+    Attributes:
+        name: The file name without ``.json``, and part of the UID.
+        rows: The panels under each heading.
+        variables: For each variable that single queries use, a metric whose label of that name supplies the values.
+        target_labels: The labels of scrape targets that get a variable which applies to every query.
+    """
+
+    name: str
+    title: str
+    text: str
+    rows: dict[str, list[Panel]]
+    variables: dict[str, str] = field(default_factory=dict)
+    target_labels: tuple[str, ...] = ("job",)
+
+    @property
+    def panels(self) -> list[Panel]:
+        """All panels, in reading order."""
+        return [panel for row in self.rows.values() for panel in row]
+
+    def lines(self) -> Iterator[tuple[str, list[Panel]]]:
+        """Yield the panels that stand side by side, from the top, each line with the heading above it or ``""``."""
+        for heading, panels in self.rows.items():
+            above, line = heading, list[Panel]()
+            for panel in panels:
+                if sum(one.width for one in line) + panel.width > COLUMNS:
+                    yield above, line
+                    above, line = "", []
+                line.append(panel)
+            yield above, line
