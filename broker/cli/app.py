@@ -17,7 +17,7 @@ import typer
 from rich.console import Console
 
 from broker.cli import admit, bench, bridge, call, check, demo, group, hub, key, lab, ls, pub, relay, serve, store, sub
-from broker.cli.options import CommandWithOldFlags
+from broker.cli.image import Command
 from broker.cli.output import error_lines, print_stderr
 from broker.cli.running import INTERRUPTED
 from broker.cli.usage import describe_usage_error
@@ -87,10 +87,12 @@ for command, panel in (
     (store.store, "Tools"),
 ):
     settings = {"auto_envvar_prefix": f"BROKER_{command.__name__.upper()}", **HELP}
-    app.command(cls=CommandWithOldFlags, rich_help_panel=panel, context_settings=settings)(command)
+    app.command(cls=Command, rich_help_panel=panel, context_settings=settings)(command)
 # The old name of `broker group`.
 app.command("name", hidden=True, context_settings={"auto_envvar_prefix": "BROKER_NAME", **HELP})(group.group)
 app.add_typer(key.app, rich_help_panel="Tools")
+for registered in lab.app.registered_commands:
+    registered.cls = Command
 app.add_typer(lab.app, rich_help_panel="Tools")
 
 

@@ -36,6 +36,7 @@ from broker.hub.data_dir import (
     read_state,
     write_state,
 )
+from broker.hub.memory import fit_to_memory
 from broker.hub.metrics.metrics import HubGauges, HubMetrics
 from broker.hub.relay_watch import RelayWatch
 from broker.hub.replication.coordination import replicating
@@ -53,8 +54,9 @@ from broker.protocol.ticket import MESSAGE_BYTES, Ticket
 from broker.protocol.url import HubUrl
 from broker.runtime.clock import SystemClock
 from broker.runtime.ffi import attach
-from broker.runtime.files import write_atomically
+from broker.runtime.files import describe_error, write_atomically
 from broker.runtime.identity import load, load_or_create
+from broker.runtime.memory import memory_limit
 from broker.transport.combined import CombinedTransport
 from broker.version import VERSION
 
@@ -104,7 +106,7 @@ class Hub:
     """
 
     def __init__(self, config: HubConfig | None = None) -> None:
-        self.config = config or HubConfig()
+        self.config = fit_to_memory(config or HubConfig(), memory_limit())
         self.node_id = ""
         """The hub's public key, as 64 hex digits. Empty until the hub has started."""
         self.ticket = ""
@@ -518,12 +520,13 @@ class Hub:
             write_state(config.data, self._saved_state)
 
     def _write_first_ticket(self) -> None:
-        config = self.config
+        path = self.config.ticket_file
         try:
             self._write_ticket()
         except OSError as error:
+            assert path is not None
             raise ConfigError(
-                f"the ticket cannot be written to {config.ticket_file}: {error.strerror}\n"
+                f"the ticket cannot be written to {path}: {describe_error(error, path)}\n"
                 "make its directory writable for this user, or give another file",
                 key="ticket_file",
             ) from None
