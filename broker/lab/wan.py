@@ -16,6 +16,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Callable, Iterable
+from contextlib import ExitStack
 from dataclasses import dataclass
 from enum import IntEnum
 from pathlib import Path
@@ -23,7 +24,7 @@ from typing import Final, Self
 
 from broker.errors import UsageError
 from broker.lab.namespace import Namespace
-from broker.lab.wan_router import DEVICE, TUN, RouterState, start_router
+from broker.lab.wan_router import DEVICE, TUN, RouterState, is_prebuilt, start_router
 
 __all__ = [
     "HUB",
@@ -108,11 +109,14 @@ def check_requirements() -> None:
     wide-area network."""
     if sys.platform != "linux":
         raise UsageError("the emulated network needs Linux")
-    missing = [f"`{name}` (Debian package {package})" for name, package in PROGRAMS.items() if not shutil.which(name)]
+    programs = {name: package for name, package in PROGRAMS.items() if name != "cc" or not is_prebuilt()}
+    missing = [f"`{name}` (Debian package {package})" for name, package in programs.items() if not shutil.which(name)]
     if os.geteuid() != 0:
         missing.append("root")
     if not TUN.exists():
         missing.append(f"{TUN} (`modprobe tun`; for a container, `--device {TUN}`)")
+    elif not os.access(TUN, os.R_OK | os.W_OK):
+        missing.append(f"permission to read and write {TUN} (use sudo)")
     if missing:
         raise UsageError(f"the emulated network needs {', '.join(missing)}")
 
@@ -139,8 +143,9 @@ class Wan:
     def __enter__(self) -> Self:
         check_requirements()
         self.directory.mkdir(parents=True, exist_ok=True)
-        self.namespace = Namespace(self.directory)
-        try:
+        with ExitStack() as cleanup:
+            self.namespace = Namespace(self.directory)
+            cleanup.callback(self.namespace.close)
             self.router, self._state = start_router(self.namespace, self._seed)
             for host in ALL_HOSTS:
                 # A stride of 7 gives even a few consecutive hosts both short and long delays.
@@ -148,13 +153,12 @@ class Wan:
                 self.configure(host, delay=0.010 + extra, jitter=0.002, queue=0.1, uplink=host)
             self.configure([HUB, RELAY], server=True)
             self.namespace.call(_route_through_device)
-        except BaseException:
-            self.namespace.close()
-            raise
+            cleanup.callback(self.namespace.call, _restore_routing)
+            self._cleanup = cleanup.pop_all()
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.namespace.close()
+        self._cleanup.close()
 
     def configure(
         self,
@@ -271,6 +275,7 @@ def _route_through_device() -> None:
 
     The kernel would deliver packets between its own addresses over loopback. So the rule that looks up local addresses
     moves behind one that sends the subnet to the TUN device, and comes first only for packets that return from there.
+    The kernel accepts their local source addresses, because its reverse-path check also leads to that device.
     """
     commands = [
         "link set lo up",
@@ -282,12 +287,19 @@ def _route_through_device() -> None:
         "rule add priority 3 lookup local",
         "rule delete priority 0",
     ]
-    result = subprocess.run(["ip", "-batch", "-"], input="\n".join(commands), capture_output=True, text=True)
+    _run_ip(commands)
+
+
+def _restore_routing() -> None:
+    """Undo the rules of :func:`_route_through_device`, for a namespace that outlives the network, as a container's
+    does. The addresses and the route disappear with the device."""
+    _run_ip(["rule add priority 0 lookup local", *(f"rule delete priority {number}" for number in (1, 2, 3))])
+
+
+def _run_ip(commands: list[str]) -> None:
+    # A separate process group keeps Ctrl-C from interrupting the change halfway.
+    result = subprocess.run(
+        ["ip", "-batch", "-"], input="\n".join(commands), capture_output=True, text=True, process_group=0
+    )
     if result.returncode:
-        raise UsageError(f"`ip` could not set up the emulated network: {result.stderr.strip()}")
-    # Packets that return from the router have a local source address, which the kernel would reject as forged.
-    for setting, value in ((f"{DEVICE}/accept_local", "1"), (f"{DEVICE}/rp_filter", "0"), ("all/rp_filter", "0")):
-        try:
-            Path("/proc/sys/net/ipv4/conf", setting).write_text(value)
-        except OSError as error:
-            raise UsageError(f"the emulated network needs a writable /proc/sys/net: {error}") from error
+        raise UsageError(f"`ip` could not configure the emulated network: {result.stderr.strip()}")

@@ -7,6 +7,7 @@ The meaning of the settings, and the interface for users, are in wan.py.
 from __future__ import annotations
 
 import ctypes
+import errno
 import fcntl
 import mmap
 import os
@@ -18,9 +19,11 @@ from typing import Final
 from broker.errors import UsageError
 from broker.lab.namespace import Namespace
 
-__all__ = ["DEVICE", "TUN", "RouterState", "start_router"]
+__all__ = ["DEVICE", "TUN", "RouterState", "is_prebuilt", "start_router"]
 
 SOURCE: Final = Path(__file__).with_suffix(".c")
+PREBUILT: Final = SOURCE.with_suffix("")
+"""The compiled packet router, if the installation has one. The Dockerfile puts it there."""
 TUN: Final = Path("/dev/net/tun")
 DEVICE: Final = "wan"
 HOSTS: Final = 256
@@ -51,9 +54,14 @@ class RouterState(ctypes.Structure):
     _fields_ = (("links", HostLink * HOSTS), ("counters", Counters * HOSTS), ("overruns", ctypes.c_uint64))
 
 
+def is_prebuilt() -> bool:
+    """Return whether the packet router is installed as a program, so that no C compiler is needed."""
+    return os.access(PREBUILT, os.X_OK)
+
+
 def start_router(namespace: Namespace, seed: int) -> tuple[subprocess.Popen[bytes], RouterState]:
-    """Compile the emulated network's packet router, create its TUN device in ``namespace`` and start it there."""
-    program = _compile(namespace.directory)
+    """Create the emulated network's TUN device in ``namespace``, and start the packet router there."""
+    program = PREBUILT if is_prebuilt() else _compile(namespace.directory)
     with open(os.memfd_create("wan-state"), "r+b") as memory, open(namespace.call(_create_device), "rb") as device:
         memory.truncate(ctypes.sizeof(RouterState))
         state = RouterState.from_buffer(mmap.mmap(memory.fileno(), 0))
@@ -79,7 +87,9 @@ def _create_device() -> int:
     descriptor = os.open(TUN, os.O_RDWR | os.O_NONBLOCK)
     try:
         fcntl.ioctl(descriptor, TUNSETIFF, struct.pack("16sH22x", DEVICE.encode(), IFF_TUN | IFF_NO_PI))
-    except OSError:
+    except OSError as error:
         os.close(descriptor)
-        raise
+        busy = error.errno == errno.EBUSY
+        advice = "a container can run only one at a time" if busy else "a container needs the capability NET_ADMIN"
+        raise UsageError(f"cannot create the emulated network's device: {error.strerror}; {advice}") from None
     return descriptor
