@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 import typer
 
-from broker.cli import lab_chaos, lab_nat, lab_node
+from broker.cli import lab_chaos, lab_nat, lab_node, lab_run
 from broker.cli.lab_chaos import DIRECTORY, Directory, columns
 from broker.cli.options import Json, TicketArgument
 from broker.cli.output import LineWriter, note, start_logging, table
@@ -19,6 +19,10 @@ from broker.errors import UsageError
 __all__ = ["app"]
 
 app = typer.Typer(name="lab", help="Run a local testbed with generated load and injected faults.", no_args_is_help=True)
+
+# Experiments: lab_run.py.
+
+app.command()(lab_run.run)
 
 # The spokes of a testbed: lab_node.py.
 

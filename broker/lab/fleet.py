@@ -210,6 +210,16 @@ class Fleet:
         can resume."""
         return await self._call_by_host("positions")
 
+    async def progress(self) -> dict[int, tuple[int, int]]:
+        """Return, by host number, how many events each subscriber has received since the last reset, and how many its
+        subscription has reported as lost. This is cheap enough to call during a measurement."""
+        return {host: (received, lost) for host, (received, lost) in (await self._call_by_host("progress")).items()}
+
+    async def settle(self, timeout: float) -> dict[int, str]:
+        """Return each subscriber's verdict from ``Subscription.settle`` by host number. The next :meth:`report` has all
+        the events that a verdict counts as delivered."""
+        return await self._call_by_host("settle", timeout=timeout)
+
     async def package(self) -> str:
         """Return the file from which the process imported ``broker``, to verify which release it runs."""
         return str(await self._call("package"))

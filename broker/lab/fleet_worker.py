@@ -3,7 +3,7 @@ events that they receive.
 
 fleet.py starts this file as a script and calls its methods with JSON lines over a socket on standard input. The script
 also runs against older releases of the package, so it imports nothing from ``broker.lab`` and uses only API that the
-oldest release (``RELEASES`` in tests/releases.py) had.
+oldest release (``RELEASES`` in tests/releases.py) had. Only ``progress`` and ``settle`` need a newer one.
 """
 
 from __future__ import annotations
@@ -218,6 +218,21 @@ class SpokeWorker(FleetWorker):
 
     async def positions(self) -> dict[int, Any]:
         return {host: subscription.positions() for host, subscription in self._subscriptions.items()}
+
+    async def progress(self) -> dict[int, tuple[int, int]]:
+        return {
+            host: (len(self.inboxes[host].deliveries), subscription.summary.lost)
+            for host, subscription in self._subscriptions.items()
+        }
+
+    async def settle(self, timeout: float) -> dict[int, str]:
+        subscriptions = dict(self._subscriptions)
+        verdicts = await asyncio.gather(*(subscription.settle(timeout) for subscription in subscriptions.values()))
+        # A verdict covers events that are still queued, so the inboxes must have them before the two are compared.
+        deadline = time.monotonic() + timeout
+        while any(one.queued for one in subscriptions.values()) and time.monotonic() < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(POLL_SECONDS)
+        return dict(zip(subscriptions, verdicts, strict=True))
 
     async def package(self) -> str:
         return broker.__file__

@@ -1,0 +1,228 @@
+"""Runs an experiment (``broker lab run``): one publisher broadcasts to a fleet over the emulated wide-area network.
+
+Each carrier gets a new network, hub and fleet (deployment.py). experiment_plan.py describes what to run, and
+experiment_result.py computes the figures.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import os
+import signal
+import subprocess
+import tempfile
+import time
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Final, TypeVar
+
+import psutil
+
+from broker.errors import BrokerError, UsageError
+from broker.lab.deployment import Deployment
+from broker.lab.experiment_cpu import CpuWatch
+from broker.lab.experiment_plan import BYTES, Plan
+from broker.lab.experiment_result import NodeRecord, Result, count_deliveries
+from broker.lab.fleet import Fleet, FleetError
+from broker.lab.namespace import enter_user_namespace
+from broker.lab.wan import HUB, PUBLISHER, Firewall, check_requirements, spoke_hosts
+from broker.runtime.memory import memory_limit
+
+__all__ = ["ExperimentError", "OnProgress", "prepare", "run_carrier"]
+
+T = TypeVar("T")
+OnProgress = Callable[[str, int], None]
+"""Receives the name of the current phase and the number of deliveries so far."""
+
+TOPIC: Final = "experiment.events"
+NODES_PER_PROCESS: Final = 25
+"""The number of nodes from which they are spread over several processes, if there are cores for them."""
+CONNECT_SECONDS: Final = 60.0
+WARM_UP_SECONDS: Final = 3.0
+WARM_UP_DELAYS: Final = 20
+"""A swarm has WARM_UP_SECONDS and this many one-way delays to form before the measurement."""
+SETTLE_SECONDS: Final = 3.0
+OVERHEAD_SECONDS: Final = 300.0
+"""The time beyond the planned after which a run is given up, because one of its processes hangs."""
+POLL_SECONDS: Final = 0.1
+
+
+class ExperimentError(BrokerError):
+    """An experiment has no result, because its hub or fleet failed to start, ended or hung."""
+
+    exit_status = 3
+
+
+def prepare(plan: Plan) -> None:
+    """Get the privileges for the emulated network, and check that this machine can run the plan. Call this before the
+    process starts a thread.
+
+    Raises:
+        UsageError: A program, a privilege or memory is missing.
+    """
+    enter_user_namespace()
+    check_requirements()
+    needed = plan.memory_bytes(2 + _count_node_processes(plan))  # with the hub and the publisher
+    available = min(psutil.virtual_memory().available, memory_limit() or math.inf)
+    if needed > available:
+        raise UsageError(
+            f"this run needs at least {BYTES.format(needed)} of memory, and {BYTES.format(available)} is available; "
+            "lower --nodes, --rate or --duration"
+        )
+
+
+async def run_carrier(plan: Plan, carrier: str, on_progress: OnProgress) -> Result:
+    """Measure one carrier. No process or file remains afterwards, even after cancellation.
+
+    Raises:
+        UsageError: The emulated network cannot be created.
+        ExperimentError: A process failed.
+    """
+    on_progress("starting", 0)
+    limit = plan.duration + plan.wait + OVERHEAD_SECONDS
+    try:
+        with tempfile.TemporaryDirectory(prefix="broker-experiment-") as directory:
+            async with Deployment(Path(directory)) as lab, asyncio.timeout(limit):
+                run = _Run(plan, carrier, lab, on_progress)
+                await run.start()
+                return await run.measure()
+    except TimeoutError:
+        raise ExperimentError(f"the {carrier} run did not end within {limit:g} s; a process hangs") from None
+    except (FleetError, OSError) as error:
+        first, *log = str(error).strip().splitlines()
+        raise ExperimentError("\n".join([f"the {carrier} run failed: {first}", *log[-2:]])) from error
+
+
+def _count_node_processes(plan: Plan) -> int:
+    return min(math.ceil(plan.nodes / NODES_PER_PROCESS), len(os.sched_getaffinity(0)))
+
+
+class _Run:
+    """One carrier's hub, publisher and nodes on their network."""
+
+    _publisher: Fleet
+    _fleets: list[Fleet]
+
+    def __init__(self, plan: Plan, carrier: str, lab: Deployment, on_progress: OnProgress) -> None:
+        self._plan, self._carrier, self._lab, self._on_progress = plan, carrier, lab, on_progress
+        self._nodes = spoke_hosts(plan.nodes)
+        self._hosts = [HUB, PUBLISHER, *self._nodes]
+
+    async def start(self) -> None:
+        """Connect everything and send one event, with the planned delay and NAT but no loss or rate limit yet."""
+        plan, lab = self._plan, self._lab
+        # A packet is delayed at both its ends.
+        lab.wan.configure(self._hosts, delay=plan.delay / 2, jitter=0)
+        # Nodes connect in order, so those behind NAT are spread evenly to keep them from being the first or the last.
+        behind = plan.nodes_behind_nat
+        lab.wan.configure([self._nodes[n * plan.nodes // behind] for n in range(behind)], firewall=Firewall.STATEFUL)
+        processes = _count_node_processes(plan)
+        self._publisher, *self._fleets = [await lab.start_fleet() for _ in range(1 + processes)]
+        await lab.start_hub("--data", "data", config=f'[topics]\ncarrier = "{self._carrier}"\n')
+
+        self._on_progress("connecting", 0)
+        await self._publisher.connect([PUBLISHER], timeout=CONNECT_SECONDS)
+        for index, fleet in enumerate(self._fleets):
+            await fleet.connect(self._nodes[index::processes], TOPIC, timeout=CONNECT_SECONDS)
+
+        self._on_progress("warming up", 0)
+        await self._publisher.publish(TOPIC)
+        if not all([await fleet.wait(1, timeout=CONNECT_SECONDS) for fleet in self._fleets]):
+            raise FleetError(f"the warm-up event did not reach every node within {CONNECT_SECONDS:g} s")
+        await asyncio.sleep(WARM_UP_SECONDS + WARM_UP_DELAYS * plan.delay)
+        await self._ask(Fleet.report)  # resets the ledgers
+
+    async def measure(self) -> Result:
+        """Limit the links, publish the load, and wait until it is delivered or the time is up."""
+        plan, wan = self._plan, self._lab.wan
+        # A packet can be lost at both its ends.
+        wan.configure(self._hosts, loss=1 - math.sqrt(1 - plan.loss), up_mbit=(plan.node_uplink or 0) / 1e6)
+        wan.configure(HUB, up_mbit=(plan.hub_uplink or 0) / 1e6)
+        meter, overruns = wan.meter(), wan.overruns()
+        cpu = CpuWatch({kind: [one.pid for one in processes] for kind, processes in self._processes().items()})
+        started_at = time.monotonic()
+        deadline = started_at + plan.duration + plan.wait
+        publishing = asyncio.create_task(self._publish())
+        try:
+            await self._follow(publishing, cpu, started_at + plan.duration, deadline)
+            seconds = time.monotonic() - started_at
+            traffic = {host: meter(host) for host in self._hosts}
+            overruns = wan.overruns() - overruns
+            carriers = await self._ask(lambda fleet: fleet.carriers(TOPIC))
+            acknowledged = publishing.done() and publishing.result()
+            records = await self._collect()
+        finally:
+            publishing.cancel()
+            await asyncio.gather(publishing, return_exceptions=True)
+        numbers = range(1, 1 + plan.events)  # the warm-up event was number 0
+        return Result(
+            carrier=self._carrier,
+            delivery=count_deliveries(records, numbers, deadline=deadline, acknowledged=acknowledged),
+            seconds=round(seconds, 2),
+            hub_bytes=traffic[HUB].sent_bytes,
+            publisher_bytes=traffic[PUBLISHER].sent_bytes,
+            busiest_node_bytes=max(traffic[node].sent_bytes for node in self._nodes),
+            on_gossip=sum(carrier == "gossip" for carrier in carriers.values()),
+            packets_dropped={
+                "loss": sum(one.lost for one in traffic.values()),
+                "nat": sum(one.blocked for one in traffic.values()),
+                "queue": sum(one.queue_drops for one in traffic.values()),
+            },
+            cpu_limited=cpu.saturated_seconds,
+            overruns=overruns,
+        )
+
+    async def _publish(self) -> bool:
+        """Publish the load on schedule, and return whether the hub acknowledged all of it."""
+        plan = self._plan
+        await self._publisher.publish(TOPIC, count=plan.events, size=plan.size, rate=plan.rate, flush=False)
+        with contextlib.suppress(FleetError):  # unacknowledged events show up in the ledgers
+            await self._publisher.flush(plan.duration + plan.wait)
+            return True
+        return False
+
+    async def _follow(self, publishing: asyncio.Task[bool], cpu: CpuWatch, all_due: float, deadline: float) -> None:
+        """Report progress until each node has every event or was told that it is lost, or until the deadline."""
+        while True:
+            await asyncio.sleep(POLL_SECONDS)
+            self._check_processes()
+            if publishing.done():
+                publishing.result()
+            cpu.sample()
+            progress, now = (await self._ask(Fleet.progress)).values(), time.monotonic()
+            self._on_progress("publishing" if now < all_due else "waiting", sum(received for received, _ in progress))
+            if now >= deadline or all(received + lost >= self._plan.events for received, lost in progress):
+                return
+
+    async def _collect(self) -> list[NodeRecord]:
+        """Return the nodes' verdicts and ledgers. Asking the hub for a verdict is traffic, so it comes last."""
+        verdicts = await self._ask(lambda fleet: fleet.settle(SETTLE_SECONDS + 4 * self._plan.delay))
+        progress = await self._ask(Fleet.progress)
+        reports = await self._ask(Fleet.report)
+        return [NodeRecord(reports[node], verdicts[node], progress[node][1]) for node in self._nodes]
+
+    async def _ask(self, question: Callable[[Fleet], Awaitable[dict[int, T]]]) -> dict[int, T]:
+        """Ask every process that runs nodes, and return all the answers by host number."""
+        answers = await asyncio.gather(*map(question, self._fleets))
+        return {host: value for answer in answers for host, value in answer.items()}
+
+    def _processes(self) -> dict[str, list[subprocess.Popen[bytes]]]:
+        return {
+            "hub": [self._lab.hub],
+            "publisher": [self._publisher.process],
+            "nodes": [fleet.process for fleet in self._fleets],
+            "network": [self._lab.wan.router],
+        }
+
+    def _check_processes(self) -> None:
+        for kind, processes in self._processes().items():
+            for process in processes:
+                if (status := process.poll()) is not None:
+                    how = (
+                        "was killed, perhaps for lack of memory"
+                        if status == -signal.SIGKILL
+                        else f"ended with status {status}"
+                    )
+                    raise FleetError(f"the {kind} process {how}")
