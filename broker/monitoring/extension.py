@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import ipaddress
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate
 from pathlib import Path
 from typing import Final
@@ -28,6 +28,7 @@ __all__ = [
     "DIRECTIONS",
     "RTT_BUCKETS",
     "batch_family",
+    "empty_endpoint_families",
     "endpoint_families",
     "extension_families",
     "labelled_counter",
@@ -147,8 +148,15 @@ def endpoint_families(
     yield _dropped_datagram_family(counters, datagrams_refused or {})
     yield from _gossip_families(counters)
     if overview is not None:
-        yield from _quic_families(overview)
+        yield from _quic_families(overview.quic, overview.rtt)
         yield from _socket_families(overview.sockets)
+
+
+def empty_endpoint_families() -> Iterator[Metric]:
+    """Yield every metric of `endpoint_families` with no counts, for a caller that needs their names."""
+    yield from endpoint_families({}, None)
+    yield from _quic_families({}, {})
+    yield from _socket_families(())
 
 
 def labelled_counter(name: str, text: str, label: str, values: Mapping[str, int]) -> Metric:
@@ -201,18 +209,20 @@ def _gossip_families(counters: Mapping[str, int]) -> Iterator[Metric]:
     )
 
 
-def _quic_families(overview: ext.Overview) -> Iterator[Metric]:
+def _quic_families(
+    quic: Mapping[str, Mapping[str, int]], rtt: Mapping[str, Mapping[str, tuple[Sequence[int], float]]]
+) -> Iterator[Metric]:
     for name, (counter, text) in QUIC.items():
         yield labelled_counter(
             name,
             f"{text}, by protocol (alpn).",
             "alpn",
-            {alpn: totals[counter] for alpn, totals in sorted(overview.quic.items())},
+            {alpn: totals[counter] for alpn, totals in sorted(quic.items())},
         )
     for name, (counter, text) in QUIC_BY_DIRECTION.items():
         description = f"{text}, by protocol (alpn) and direction (in, out)."
         family = CounterMetricFamily(f"broker_{name}", description, labels=("alpn", "direction"))
-        for alpn, totals in sorted(overview.quic.items()):
+        for alpn, totals in sorted(quic.items()):
             for direction in DIRECTIONS:
                 family.add_metric((alpn, direction), totals[f"{counter}_{direction}"])
         yield family
@@ -226,7 +236,7 @@ def _quic_families(overview: ext.Overview) -> Iterator[Metric]:
         "Current round-trip times of the open QUIC connections, by protocol (alpn) and network path.",
         labels=("alpn", "path"),
     )
-    for alpn, paths in sorted(overview.rtt.items()):
+    for alpn, paths in sorted(rtt.items()):
         for path, (counts, total) in sorted(paths.items()):
             connections.add_metric((alpn, path), sum(counts))
             trips.add_metric((alpn, path), list(zip(RTT_EDGES, map(float, accumulate(counts)), strict=True)), total)

@@ -26,6 +26,7 @@ from broker.monitoring.exposition import Histogram
 from broker.monitoring.extension import (
     RTT_BUCKETS,
     batch_family,
+    empty_endpoint_families,
     endpoint_families,
     labelled_counter,
     runtime_families,
@@ -154,7 +155,9 @@ class SpokeCollector(Collector):
                     registry.register(collector)
                 return collector
             collector = cls(registry)
-            collector._description = [*collector.collect(), *example.families()]
+            # The spoke may have no endpoint yet, but a scrape that asks for names finds only those described here.
+            families = (*collector.collect(), *example.families(), *empty_endpoint_families())
+            collector._description = list({family.name: family for family in families}.values())
             registry.register(collector)
             cls._by_registry[registry] = collector
             return collector
