@@ -181,9 +181,9 @@ class RelayServer:
                     path = self.config.allow_file
                     log.info("reloaded %s: %d NodeIds are admitted, %d were disconnected", path, allow_list.count, cut)
                 if certificate.changed():
-                    cert, key = certificate.read()
-                    self.relay.certify(cert, key)
-                    certificate.on_loaded(cert)
+                    cert_and_key = certificate.read()
+                    self.relay.certify(*cert_and_key)
+                    certificate.on_loaded(cert_and_key[0])
                     log.info("reloaded the TLS certificate")
             except (ConfigError, ValueError) as error:
                 log.error("reload failed, so the previous allow list or certificate stays in use: %s", error)

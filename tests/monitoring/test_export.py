@@ -19,6 +19,7 @@ from broker.monitoring.process import LAG_INTERVAL
 from broker.monitoring.totals import Totals
 from tests.cli.processes import environment
 from tests.rig import FAST, TIMEOUT, a_hub, serving, spokes, take, until
+from tests.spoke.gossip.rig import publish, reading, swarm_of
 
 PUBLISHED, CONNECTED = "broker_spoke_events_published_total", "broker_spoke_connected"
 
@@ -204,6 +205,27 @@ async def test_a_restarted_spoke_goes_on_counting(registry):
             await app.close()
             app.export_metrics(late)
             assert [one.get_sample_value(PUBLISHED) for one in (registry, late)] == [turn, turn]
+
+
+async def test_gossip_counters_survive_the_close(registry):
+    async with swarm_of(2) as (_, (a, b)), reading(b) as reader:
+        b.export_metrics(registry)
+        await publish(a, range(25))
+        await reader.expect(range(25))
+        await b.close()
+    assert registry.get_sample_value("broker_swarm_events_total", {"direction": "in"}) == 25
+    assert registry.get_sample_value("broker_swarms") == 0
+
+
+async def test_a_scrape_can_ask_for_any_metric_by_name(registry):
+    app = Spoke()
+    app.export_metrics(registry)
+    async with a_hub() as hub:
+        app.start(hub.ticket)
+        await app.wait_connected(TIMEOUT)
+        for name in (PUBLISHED, "broker_frames_total", "broker_quic_connections"):
+            assert f"\n{name}" in generate_latest(registry.restricted_registry([name])).decode()
+        await app.close()
 
 
 async def test_the_programs_call_listener_and_the_metrics_do_not_displace_each_other(registry):
