@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import signal
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -9,15 +10,19 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 from rich.text import Text
 
+from broker.cli.image import ImageDefaults
 from broker.cli.options import Json, LogFormatOption, LogLevelOption
 from broker.cli.output import LineWriter, join_lines, labelled, note, start_logging
 from broker.cli.running import INTERRUPTED, run, stop_signal
-from broker.config import load
+from broker.config.loading import load_with_defaults
+from broker.runtime.container import no_health_endpoint
 
 if TYPE_CHECKING:
     from broker.relay_server import RelayConfig, RelayServer
 
 __all__ = ["relay"]
+
+log = logging.getLogger("broker.cli")
 
 
 def _flag(name: str, metavar: str, text: str) -> Any:
@@ -71,10 +76,12 @@ def relay(
     """Run a relay, through which hubs and spokes behind NAT or a firewall reach each other."""
     from broker.relay_server import RELAY_PREFIX, RelayConfig
 
-    settings = load(
+    image = ImageDefaults()
+    settings = load_with_defaults(
         RelayConfig,
         RELAY_PREFIX,
         config,
+        defaults=image.for_relay,
         overrides={
             "bind": bind,
             "tls_cert": tls_cert,
@@ -90,6 +97,8 @@ def relay(
         },
     )
     start_logging(settings.log_level, settings.log_format)
+    for warning in image.warnings:
+        log.warning("%s", warning)
     return run(_serve(settings, json))
 
 
@@ -100,7 +109,8 @@ async def _serve(config: RelayConfig, json: bool) -> int:
     with stop_signal() as stop:
         async with RelayServer(config) as server:
             await _announce(server, writer, json)
-            stopped = await stop
+            with no_health_endpoint():  # has no effect if the relay has an HTTP server
+                stopped = await stop
             _announce_stop(server)
     return INTERRUPTED if stopped is signal.SIGINT else 0
 

@@ -25,6 +25,7 @@ from broker.config.values import join_address, split_address
 from broker.errors import BindError, ConfigError
 from broker.monitoring.certificates import CertificateExpiry
 from broker.monitoring.exposition import content_type, encode
+from broker.runtime.container import health_endpoint
 from broker.runtime.files import FileWatcher
 
 __all__ = ["Certificate", "serve_http"]
@@ -136,7 +137,9 @@ async def serve_http(
         server = await _bind(runner, address, tls, bind_advice)
         tasks = [] if tls is None else [asyncio.create_task(tls.watch(), name="broker-certificate")]
         try:
-            yield join_address(*server.sockets[0].getsockname()[:2])
+            host, port = server.sockets[0].getsockname()[:2]
+            with health_endpoint(host, port, tls=tls is not None):
+                yield join_address(host, port)
         finally:
             server.close()
             for task in tasks:
