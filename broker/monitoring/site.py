@@ -45,7 +45,7 @@ ROLE_LABEL: Final = "broker_role"
 TARGET_UP: Final = "broker:target:up"
 """The recorded series that repeats ``up`` for each hub, spoke and relay."""
 TARGET_DOWN: Final = "broker:target:down"
-"""The recorded series that is 1 for each hub, spoke and relay that fails its scrapes or has vanished unreplaced."""
+"""The recorded series that is 1 for a hub, spoke or relay that fails its scrapes or has vanished unreplaced, else 0."""
 
 _MATCHER: Final = re.compile(r'\s*([a-zA-Z_]\w*)\s*(=~|!~|!=|=)\s*("(?:[^"\\]|\\["\\])*")\s*(?:,|$)', re.ASCII)
 _NOT_RE2: Final = re.compile(r"\(\?(?!:|i[:)])|\\(?![dDsSwWb])[a-zA-Z0-9]|[*+?}]\+|\{[\d,]*\d{4}")
@@ -106,13 +106,17 @@ def targets(selector: str = "", role: Role | None = None) -> str:
 
     The series have the target's labels and `ROLE_LABEL`. The query needs the recording rules.
     """
-    return select(TARGET_UP, f'{ROLE_LABEL}="{role}"' if role else "", selector)
+    return select(TARGET_UP, _role_matcher(role), selector)
 
 
 def down_targets(selector: str = "", role: Role | None = None) -> str:
     """Return a query with the value 1 for each of our targets that fails its scrapes, or that has left service
     discovery without a replacement. It has no series for a healthy target, and needs the recording rules."""
-    return select(TARGET_DOWN, f'{ROLE_LABEL}="{role}"' if role else "", selector)
+    return f"({select(TARGET_DOWN, _role_matcher(role), selector)} == 1)"
+
+
+def _role_matcher(role: Role | None) -> str:
+    return f'{ROLE_LABEL}="{role}"' if role else ""
 
 
 def firing_alerts(selector: str = "") -> str:

@@ -1,8 +1,7 @@
-"""Checks the recording rules and alerts with promtool."""
+"""Checks the testbed's Prometheus files with promtool. tests/monitoring/alerts checks what the alerts do."""
 
 from __future__ import annotations
 
-import re
 import subprocess
 
 import pytest
@@ -22,13 +21,3 @@ def promtool(*arguments: str) -> None:
 def test_rules_are_well_formed() -> None:
     promtool("check", "rules", "rules.yml", "alerts.yml")
     promtool("check", "config", "prometheus.yml")
-
-
-def test_alerts_fire_when_they_should() -> None:
-    promtool("test", "rules", "alerts.test.yml")
-
-
-def test_every_alert_is_tested() -> None:
-    alerts = set(re.findall(r"- alert: (\w+)", (FOLDER / "alerts.yml").read_text()))
-    fired = set(re.findall(r"alertname: (\w+)\n\s+exp_alerts:\n", (FOLDER / "alerts.test.yml").read_text()))
-    assert alerts == fired

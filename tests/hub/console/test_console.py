@@ -1,16 +1,15 @@
 """The hub's side of the web console, without a browser: static files, hub.watch and alerts."""
 
 import gzip
-import re
-from pathlib import Path
 
 import aiohttp
 import pytest
 
 from broker.hub.console import watch
-from broker.hub.console.health import RULES, Health
+from broker.hub.console.health import Health
 from broker.hub.metrics.groups import FAMILIES, GroupMetrics
 from broker.hub.metrics.metrics import HubGauges, HubMetrics
+from broker.monitoring.alerts.table import RULES
 from broker.protocol.reports.message import Counts
 from tests.rig import a_hub, a_peer, until
 
@@ -93,15 +92,6 @@ async def test_a_watch_ends_when_its_scope_is_revoked():
         await item(peer)
         peer.send("hub.register", {"operations": [], "invite": hub.router.admission.create_invite(("blind",), 60)[0]})
         await peer.receive("call.error", code="ACCESS_DENIED")
-
-
-def test_the_rules_are_those_of_prometheus():
-    text = (Path(__file__).parents[3] / "grafana/prometheus/alerts.yml").read_text()
-    theirs = {one.split()[0]: one for one in text.split("- alert: ")}
-    for rule in RULES:
-        wait = re.search(r"for: (\d+)([sm])", theirs[rule.name])
-        assert rule.wait == (int(wait[1]) * {"s": 1, "m": 60}[wait[2]] if wait else 0), rule.name
-        assert f"severity: {rule.severity}" in theirs[rule.name], rule.name
 
 
 TROUBLES = {

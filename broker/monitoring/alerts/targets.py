@@ -1,0 +1,185 @@
+"""The recording rules, and the PromQL for alerts about processes that restart, stop answering or vanish.
+
+A process that is down exports nothing, so the rules remember what each target was. They also tell a loss from a
+deployment by counting: a target that leaves service discovery was replaced if its group still has its usual size.
+docs/decisions/0019-one-table-of-alerts.md gives the reasons.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import Final, NamedTuple
+
+from broker.monitoring.alerts.expression import WINDOW, duration
+from broker.monitoring.site import (
+    MARKERS,
+    ROLE_LABEL,
+    TARGET_DOWN,
+    TARGET_UP,
+    Role,
+    down_targets,
+    only_ours,
+    select,
+    targets,
+)
+
+__all__ = [
+    "GROUP_LABELS",
+    "MAX_RESTARTS",
+    "RESTART_WINDOW",
+    "SELECTOR_LABEL",
+    "SILENCE",
+    "VANISHED_FOR",
+    "Record",
+    "down",
+    "no_hub",
+    "records",
+    "restarts",
+    "spokes_down",
+    "spokes_gone",
+    "without_hub",
+]
+
+GROUP_LABELS: Final = ("job", "cluster", "namespace", "environment", "env", "service", "app")
+"""Targets of one role can replace each other if they agree in these labels. A site needs none of them but ``job``."""
+SELECTOR_LABEL: Final = "broker_selector"
+"""The label that holds the selector on series that sum over targets. It keeps two filtered copies of the rules from
+writing to the same series."""
+REMEMBERED_FOR: Final[dict[Role, int]] = {"hub": 86_400, "spoke": 3_600, "relay": 86_400}
+"""The longest outage of Prometheus, in seconds, after which it still knows the role of a target that is down."""
+VANISHED_FOR: Final[dict[Role, int]] = {"hub": 3_600, "spoke": 600, "relay": 3_600}
+"""Seconds for which a target counts as down after it has left service discovery."""
+USUAL_SIZE_WINDOW: Final = 1_800
+"""Seconds of history from which the usual size of a group of targets is taken."""
+SILENCE: Final = 150
+"""Seconds without a successful scrape after which a target is down at any scrape interval. At one scrape a minute, a
+quick restart at a new address can hide a process for two minutes."""
+MAX_RESTARTS, RESTART_WINDOW = 2, 900
+"""More restarts than this within this many seconds are a crash loop."""
+
+_GROUP_SIZE: Final = "job:broker_targets_up:sum"
+_EXPECTED: Final = "broker:target:expected"
+
+
+class Record(NamedTuple):
+    """A Prometheus recording rule, with the comment that precedes it in the file."""
+
+    name: str
+    query: str
+    labels: dict[str, str]
+    comment: str = ""
+
+
+def records(selector: str) -> list[Record]:
+    """Return the recording rules for the targets that match ``selector``, in the order of their evaluation."""
+    up, window, group = targets(selector), duration(WINDOW), ", ".join(GROUP_LABELS)
+    copy = {SELECTOR_LABEL: selector} if selector else {}
+    calls, lag = (select(f"broker_{name}_seconds_bucket", selector) for name in ("call", "loop_lag"))
+    return [
+        *(_known(selector, role) for role in MARKERS),
+        Record(_GROUP_SIZE, f"sum by ({group}, {ROLE_LABEL}) ({up})", copy, "The targets that are up in each group."),
+        Record(
+            _EXPECTED,
+            _expected(selector),
+            {},
+            "The usual size of each target's group. A vanished target stays until the group has that size again.",
+        ),
+        Record(
+            TARGET_DOWN,
+            f"{up} == bool 0 or {select(_EXPECTED, selector)} > bool 0",
+            {},
+            "1 for a target that fails its scrapes or has vanished without a replacement, otherwise 0.",
+        ),
+        Record(
+            "node:up:gone",
+            f"sum by ({group}, node) ({select(TARGET_DOWN, selector)} unless {up} or 0 * {up})",
+            copy,
+        ),
+        Record(
+            "job:broker_call_seconds:p99",
+            f"histogram_quantile(0.99, sum by ({group}, le) (rate({calls}[{window}])))",
+            copy,
+        ),
+        Record("instance:broker_loop_lag_seconds:p99", f"histogram_quantile(0.99, rate({lag}[{window}]))", {}),
+        Record(
+            "instance:process_cpu:rate30s",
+            only_ours(f"rate({select('process_cpu_seconds_total', selector)}[{window}])", selector),
+            {},
+            "Older dashboards query this name.",
+        ),
+    ]
+
+
+def _known(selector: str, role: Role) -> Record:
+    up, marker, memory = select("up", selector), select(MARKERS[role], selector), duration(REMEMBERED_FOR[role])
+    query = (
+        f"{up} and on (job, instance) {marker}\n"
+        f"or {up} == 0 and last_over_time({marker}[{memory}])\n"
+        f"or {up} == 0 and ignoring ({ROLE_LABEL}) last_over_time({targets(selector, role)}[{memory}])"
+    )
+    comment = f"`up` of each {role}. The rule reads its own result, so a target that stays down is not forgotten."
+    return Record(TARGET_UP, query, {ROLE_LABEL: role}, comment)
+
+
+def _expected(selector: str) -> str:
+    size = select(_GROUP_SIZE, f"{SELECTOR_LABEL}={json.dumps(selector, ensure_ascii=False)}")
+    history, expected = f"{size}[{duration(USUAL_SIZE_WINDOW)}]", select(_EXPECTED, selector)
+    same_group = f"on ({', '.join(GROUP_LABELS)}, {ROLE_LABEL}) group_left ()"
+    recent = "\n  or ".join(
+        f"last_over_time({targets(selector, role)}[{duration(seconds)}])" for role, seconds in VANISHED_FOR.items()
+    )
+    # The lower quartile ignores the extra replicas of a deployment. In a new group it would reflect the start-up.
+    return (
+        f"({targets(selector)} == 1) * {same_group} clamp_min(floor(\n"
+        f"  quantile_over_time(0.25, {history}) and {size} offset 5m\n"
+        f"  or quantile_over_time(0.5, {history})\n"
+        "), 1)\n"
+        f"or ({expected} unless {expected} <= {same_group} {size}) and (\n  {recent}\n)"
+    )
+
+
+def down(selector: str, role: Role) -> str:
+    """Return PromQL for the targets of a role that are down, and not just between two scrapes of a restart.
+
+    A target that is scraped at least every 7 s is down immediately, and any other after `SILENCE` seconds.
+    """
+    marker = select(MARKERS[role], selector)
+    return (
+        f"{down_targets(selector, role)} unless on (job, instance) (\n"
+        f"  last_over_time({marker}[{duration(SILENCE)}])\n"
+        f"  unless max_over_time(count_over_time({marker}[1m])[{duration(WINDOW)}:10s]) > 7\n"
+        ")"
+    )
+
+
+def spokes_down(selector: str) -> str:
+    """Return PromQL for the spokes that are down and that service discovery still lists."""
+    return f"{down(selector, 'spoke')} and {targets(selector, 'spoke')}"
+
+
+def spokes_gone(selector: str) -> str:
+    """Return PromQL for the spokes that have left service discovery without a replacement."""
+    return f"{down(selector, 'spoke')} unless {targets(selector, 'spoke')}"
+
+
+def without_hub(selector: str) -> str:
+    """Return PromQL for the spokes that have no hub. A single scrape during a reconnect does not count."""
+    connected = select(MARKERS["spoke"], selector)
+    recent = f"{connected}[{duration(SILENCE)}]"
+    return f"{connected} == 0\nand count_over_time({recent}) - sum_over_time({recent}) > 1"
+
+
+def no_hub(selector: str) -> str:
+    """Return PromQL that has a series if no hub is known, none is reported as down, and no spoke is connected."""
+    query = f"absent({targets(selector, 'hub')})"
+    if selector:  # label_replace reads $ as a group of its regular expression
+        value = json.dumps(selector.replace("$", "$$"), ensure_ascii=False)
+        query = f'label_replace({query}, "{SELECTOR_LABEL}", {value}, "", "")'
+    return f"{query}\nunless on () ({down_targets(selector, 'hub')} or {select(MARKERS['spoke'], selector)} == 1)"
+
+
+def restarts(selector: str, *roles: Role) -> str:
+    """Return PromQL for the number of recent restarts of each process of these roles that is in a crash loop."""
+    starts = select("process_start_time_seconds", selector)
+    ours = " or ".join(targets(selector, role) for role in roles)
+    return f"changes({starts}[{duration(RESTART_WINDOW)}]) > {MAX_RESTARTS}\nand on (job, instance) ({ours})"

@@ -1,0 +1,247 @@
+"""The alerts about events and calls."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from broker.monitoring.alerts.expression import WINDOW, Increase, Metric
+from broker.monitoring.alerts.rule import RECENTLY, Console, Rule, in_words
+
+__all__ = ["FAILED_CALLS", "RULES"]
+
+MAX_FAILURES, FAILURE_WINDOW = 5, 600
+"""The failed or slow calls, or failed handlers, that never raise an alert, so that a mistyped command is ignored.
+Failures are counted over this many seconds, so that those of a rarely used operation add up."""
+MAX_FAILED_SHARE: Final = 0.05
+SLOW_CALL_SECONDS, MAX_SLOW_SHARE = 1.0, 0.01
+"""When a call is slow (a bucket's bound), and the share of calls that may be."""
+MAX_REPAIRED_SHARE, MAX_REPAIRS = 0.1, 50
+
+FAILED_CALLS: Final = Metric("broker_calls_total", ("code",), skip={"code": ("OK", "ABORTED")})
+"""Failed calls by operation. A call that its caller aborted has not failed."""
+
+
+def _count(name: str, *without: str) -> Increase:
+    """Return the increase of a counter by topic or by operation, whose series appear with their first count."""
+    return Increase(Metric(name, without), from_zero=True)
+
+
+_failed, _failed_lately = (Increase(FAILED_CALLS, window, from_zero=True) for window in (WINDOW, FAILURE_WINDOW))
+_timed = _count("broker_call_seconds_count")
+_slow = _timed - Increase(
+    Metric("broker_call_seconds_bucket", ("le",), only={"le": str(SLOW_CALL_SECONDS)}), from_zero=True
+)
+_repaired = _count("broker_subscriber_repaired_events_total")
+_reported_missing = _count("broker_subscriber_dropped_events_total") + _count("broker_subscriber_lost_events_total")
+_missing = Increase(Metric("broker_spoke_events_dropped_total")) + Increase(Metric("broker_spoke_events_lost_total"))
+_handler_errors = Metric("broker_spoke_handler_errors_total")
+
+RULES: Final = (
+    Rule(
+        name="EventsLost",
+        severity="page",
+        condition=(_count("broker_events_lost_total", "carrier") > 0)
+        | (Increase(Metric("broker_observer_events_lost_total")) > 0),
+        summary=f"{{value:event}} lost{{topic: on topic }} at {{instance}} {RECENTLY}",
+        runbook="""
+            The hub removed events before a subscriber had read them. Either the subscriber was slower than the
+            publishers for longer than its backpressure budget (`max_block`), or it was disconnected for longer than the
+            topic's retention. History that was removed before a subscription with `since="start"` began is not counted.
+
+            `broker ls TICKET spokes` shows which subscriber lost events. Make it faster, or raise `topics.retention`
+            (`topics.ring_events` for a hub without a data directory). The policy `drop_oldest` does not prevent loss.
+            It moves the loss into the subscriber, where SubscribersMissEvents reports it.
+            """,
+        console=Console(
+            "The hub removed them before a subscriber read them. Make the subscriber faster, or raise topics.retention "
+            "or topics.ring_events.",
+            "spokes",
+        ),
+    ),
+    Rule(
+        name="VerdictPending",
+        severity="warn",
+        condition=Metric("broker_observer_sequences", ("verdict",), only={"verdict": "pending"}) > 0,
+        wait=30,
+        summary="observer {instance} is missing events",
+        runbook="""
+            The [testbed](testbed.md)'s observer is missing events. There are three causes:
+
+            - The publisher is gone and no other node has the events. They are reported as `lost` after 31 s.
+            - A publisher has reconnected and is still resending them over a slow link.
+            - The hub does not answer repair requests. See LoopLag and SlowConsumer.
+            """,
+    ),
+    Rule(
+        name="SlowConsumer",
+        severity="warn",
+        condition=Metric("broker_slow_consumers") > 0,
+        wait=30,
+        summary="{hub} has {value:lagging subscriber}",
+        runbook="""
+            A subscriber is lagging, so the hub serves it from the ring or the store. With the policy `block`, it may
+            delay publishers.
+
+            `broker ls TICKET spokes` identifies the subscriber. It catches up by itself once it reads faster than
+            events are published.
+            """,
+        console=Console(
+            "They can delay publishers, and lose events that leave the hub's buffer. Check which ones are behind.",
+            "topics",
+        ),
+    ),
+    Rule(
+        name="DeliveriesDropped",
+        severity="warn",
+        condition=_count("broker_events_dropped_total", "carrier") > 0,
+        summary=f"{{hub}} dropped {{value:event}} of topic {{topic}} for slow subscribers {RECENTLY}",
+        runbook="""
+            A subscriber's connection lagged until the events it needed had left the ring, so the hub gave up on
+            delivering them. The subscriber has been told which events it lost; see EventsLost. With
+            `carrier="datagram"`, the alert counts datagrams for which a connection had no capacity.
+
+            Events that a subscriber discards from its own queue are not counted here; see SubscribersMissEvents.
+            """,
+        console=Console(
+            "A subscriber lagged until the hub no longer had its events. It has been told which ones it lost.", "topics"
+        ),
+    ),
+    Rule(
+        name="SubscribersMissEvents",
+        severity="warn",
+        condition=(_reported_missing > 0) | (_missing > 0),
+        summary=f"subscribers at {{instance}} dropped or lost {{value:event}}{{topic: of topic }} {RECENTLY}",
+        runbook="""
+            Subscribers dropped or lost events. A hub raises this alert from their reports and names the topic. A
+            [scraped spoke](spoke-metrics.md) also raises it for itself. The column `dropped` of
+            `broker ls TICKET spokes` shows which subscribers are affected, and these metrics give the cause:
+
+            - `broker_subscriber_dropped_events_total`: the program reads too slowly and its policy is `drop_oldest`.
+              Make it faster, raise `SpokeOptions.subscription_events`, or use the policy `block`. If only the newest
+              events matter, silence the alert for the topic and the spoke.
+            - `broker_subscriber_lost_events_total`: a gap could not be repaired. See EventsLost. History that
+              `since="start"` no longer finds is not counted.
+
+            Browsers and spokes of older versions send no reports, so their drops are not counted.
+            """,
+        console=Console(
+            "A program reads too slowly under the policy drop_oldest, or a gap could not be repaired.", "spokes"
+        ),
+    ),
+    Rule(
+        name="HandlersFailing",
+        severity="warn",
+        condition=(Increase(_handler_errors, FAILURE_WINDOW) > MAX_FAILURES) & (Increase(_handler_errors) > 0),
+        summary=f"{{kind}} handlers of spoke {{instance}} failed {{value:time}} in {in_words(FAILURE_WINDOW)}",
+        runbook=f"""
+            Event handlers of a [scraped spoke](spoke-metrics.md) raised more than {MAX_FAILURES} exceptions in
+            {in_words(FAILURE_WINDOW)}. The spoke's log has the errors.
+
+            If the label `kind` is `listener`, the events are not delivered again. If it is `group`, the consumer group
+            retries them, and they become dead letters after their last attempt.
+            """,
+    ),
+    Rule(
+        name="TopicsNotShared",
+        severity="warn",
+        condition=Metric("broker_topics_unshared") + Metric("broker_hubs_unshared") > 0,
+        wait=90,
+        summary="events from other hubs do not reach {hub}: {reason}",
+        runbook="""
+            Some events that are published at another hub of the cluster do not reach this one, so its subscribers get
+            the verdict `unknown`. The hub's log names the topics. The label `reason` gives the cause:
+
+            - `no_gossip`: one of the hubs has `gossip.enabled = false`, or their `gossip.message_bytes` differ.
+            - `no_swarm`: too many topics have a swarm, or the topic has too many publishers.
+            - `not_copied`: the topic is not copied from Redis, because this hub has reached `topics.max_topics` or its
+              `topics.retention` excludes the topic.
+            """,
+        console=Console("The log names the topics and the cause. Their subscribers get the verdict unknown.", "topics"),
+    ),
+    Rule(
+        name="GossipIneffective",
+        severity="warn",
+        # Without `reason`, which can alternate and would restart the wait.
+        condition=Metric("broker_gossip_ineffective", ("reason",)) > 0,
+        wait=120,
+        summary="gossip saves no bandwidth for topic {topic} at {hub}",
+        runbook="""
+            An active topic is delivered by gossip, although streams would cost the hub no more. Delivery is not
+            affected. The hub logs these topics every ten minutes, and the label `reason` of `broker_gossip_ineffective`
+            gives the cause:
+
+            - `serves_nobody`: every subscriber receives the topic by stream (`by gossip` is 0 in
+              `broker ls TICKET topics`). The subscribers run with `--no-gossip`, use WebSocket, or cannot reach each
+              other over UDP.
+            - `saves_nothing`: the hub sends more bytes into the swarm than subscribers receive by gossip. There are too
+              few subscribers or too few events.
+
+            Open UDP between the subscribers, remove `carrier="gossip"` from the programs, or set the topic to
+            `"stream"` in `topics.carriers`. A hub in a cluster does not raise this alert, because its swarms also carry
+            topics between hubs.
+            """,
+        console=Console("Check that subscribers can reach each other, or use streams (topics.carriers).", "topics"),
+    ),
+    Rule(
+        name="GossipDegraded",
+        severity="warn",
+        condition=(_repaired / _count("broker_subscriber_received_events_total", "carrier") > MAX_REPAIRED_SHARE)
+        & (_repaired > MAX_REPAIRS),
+        wait=300,
+        summary="{value:percent} of the events of topic {topic} at {hub} arrive late, by repair",
+        runbook=f"""
+            Subscribers had to ask for more than {MAX_REPAIRED_SHARE:.0%} of a topic's events, and for more than
+            {MAX_REPAIRS} {RECENTLY}, because live delivery missed them. Nothing is lost, but these events arrive about
+            a second late and the hub sends them itself.
+
+            For a gossip topic, check that UDP passes between its subscribers, or set the topic to `"stream"` in
+            `topics.carriers`. For any topic, subscribers that keep reconnecting have the same effect; see
+            ConnectionChurn.
+            """,
+        console=Console("Check that UDP passes between the subscribers, or use streams (topics.carriers).", "topics"),
+    ),
+    Rule(
+        name="CallsFailing",
+        severity="page",
+        condition=(_failed / _count("broker_calls_total", "code") > MAX_FAILED_SHARE)
+        & ((_failed > MAX_FAILURES) | (_failed_lately > MAX_FAILURES)),
+        wait=30,
+        summary="{value:percent} of the calls to operation {operation} through {hub} are failing",
+        runbook=f"""
+            More than {MAX_FAILED_SHARE:.0%} of an operation's calls ended with an error {RECENTLY}, and more than
+            {MAX_FAILURES} did in {in_words(FAILURE_WINDOW)}. The operation `other` stands for those that the hub has
+            never routed a call to, and for those beyond `metrics.operation_labels`.
+
+            Break `broker_calls_total` down by `code`:
+
+            | Code | Where to look |
+            |---|---|
+            | `EXECUTION_ERROR` | The handler fails in the spoke that provides the operation. |
+            | `TIMEOUT` | The providing spoke is too slow. |
+            | `OPERATION_NOT_FOUND` | The providing spoke is not connected. |
+            | `ACCESS_DENIED` | The caller's scopes do not allow the call. |
+            """,
+        console=Console(
+            "Call the failing operation to see its error. If it is not listed, its spoke has disconnected.",
+            "operations",
+        ),
+    ),
+    Rule(
+        name="CallsSlow",
+        severity="warn",
+        condition=(_slow > MAX_FAILURES) & (_slow / _timed > MAX_SLOW_SHARE),
+        wait=60,
+        summary=f"{{value:call}} to {{operation}} through {{hub}} took over {SLOW_CALL_SECONDS:g} s {RECENTLY}",
+        runbook=f"""
+            More than {MAX_SLOW_SHARE:.0%} of an operation's calls, and more than {MAX_FAILURES}, took over
+            {SLOW_CALL_SECONDS:g} s {RECENTLY}.
+
+            The Calls dashboard shows the latency of each operation. If all are slow, see LoopLag and check CPU usage.
+            Silence the alert for an operation that is meant to take this long.
+            """,
+        console=Console(
+            "If the hub's event loop is not lagging, the time is spent in the spoke that handles the calls.",
+            "operations",
+        ),
+    ),
+)
