@@ -16,7 +16,25 @@ from typing import Annotated
 import typer
 from rich.console import Console
 
-from broker.cli import admit, bench, bridge, call, check, demo, group, hub, key, lab, ls, pub, relay, serve, store, sub
+from broker.cli import (
+    admit,
+    bench,
+    bridge,
+    call,
+    check,
+    demo,
+    group,
+    hub,
+    key,
+    lab,
+    ls,
+    monitoring,
+    pub,
+    relay,
+    serve,
+    store,
+    sub,
+)
 from broker.cli.image import Command
 from broker.cli.output import error_lines, print_stderr
 from broker.cli.running import INTERRUPTED
@@ -84,6 +102,7 @@ for command, panel in (
     (admit.kick, "Administer"),
     (bench.bench, "Tools"),
     (check.check, "Tools"),
+    (monitoring.monitoring, "Tools"),
     (store.store, "Tools"),
 ):
     settings = {"auto_envvar_prefix": f"BROKER_{command.__name__.upper()}", **HELP}
