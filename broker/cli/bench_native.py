@@ -13,10 +13,12 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from broker import _gossip_ext as ext
+from broker.discovery.connector import Connector
 from broker.discovery.relays import plan_endpoint, read_authorities
 from broker.errors import ConnectionLost, Unreachable
 from broker.protocol.codec import decode, encode
 from broker.protocol.ticket import Ticket
+from broker.runtime.clock import SystemClock
 from broker.runtime.ffi import attach
 from broker.spoke.options import SpokeOptions
 
@@ -34,8 +36,11 @@ class NativeReader:
         self._endpoint, self._topic, self._expected, self._quiet = endpoint, topic, expected, quiet
         self._conn: int | None = None
         self.subscribed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.connector = Connector(endpoint, endpoint, SystemClock(), self._on_dial_failed)
 
     def opened(self, conn: int, node_id: str, incoming: bool, token: int) -> None:
+        if self.connector.on_opened(conn, token) is None:
+            return
         self._conn = conn
         registration = {"operations": [], "protocol": 1, "name": "bench counts", "capabilities": ["topic.ack"]}
         # The hub answers this call only after it has processed the subscription.
@@ -54,6 +59,8 @@ class NativeReader:
                 self.subscribed.set_result(None)
 
     def closed(self, conn: int, code: int | None, reason: str, remote: bool) -> None:
+        if conn != self._conn:
+            return
         self._conn = None
         self._fail(ConnectionLost(f"the hub closed the connection: {reason}", close_code=code, reason=reason))
 
@@ -62,6 +69,9 @@ class NativeReader:
         waits to send."""
 
     def dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
+        self.connector.on_dial_failed(token, kind, code, message)
+
+    def _on_dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
         self._fail(Unreachable(f"the hub did not answer: {message}"))
 
     def datagram(self, conn: int, payload: bytes) -> None:
@@ -111,12 +121,13 @@ async def native_reader(
     try:
         reader = NativeReader(endpoint, topic, expected, quiet)
         detach = attach(endpoint, reader)
-        endpoint.dial(1, hub.node_id, list(hub.addrs), list(hub.relays))
+        reader.connector.dial(1, hub)
         try:
             async with asyncio.timeout(CONNECT_SECONDS):
                 await reader.subscribed
             yield reader
         finally:
+            reader.connector.close()
             detach()
     finally:
         endpoint.close(0.1)

@@ -61,7 +61,7 @@ def hub(
         _flag(
             "--advertise",
             "HOST:PORT",
-            "Public address for the ticket, if the hub is behind a port mapping. Repeatable.",
+            "Public address or host name for the ticket. A name is resolved at each dial. Repeatable.",
         ),
     ] = None,
     http: Annotated[
@@ -141,9 +141,9 @@ def hub(
 
 
 def _with_tickets(config: HubConfig) -> HubConfig:
-    """Return the config with each ``@FILE`` in ``dial`` and ``join`` replaced by the ticket in that file."""
-    join = read_ticket(config.join) if config.join else None
-    return config.model_copy(update={"dial": tuple(map(read_ticket, config.dial)), "join": join})
+    """Return the config with each ``@FILE`` in ``dial`` replaced by the ticket in that file. The hub itself follows
+    the file of ``join``."""
+    return config.model_copy(update={"dial": tuple(map(read_ticket, config.dial)), "join": config.join or None})
 
 
 async def _serve(config: HubConfig, json: bool) -> int:

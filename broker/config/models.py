@@ -345,7 +345,8 @@ class HubConfig(Table):
     """UDP address to listen on, as ``HOST:PORT``. Port 0 chooses a free port."""
     advertise: Annotated[tuple[AdvertisedAddress, ...], Field(max_length=MAX_ADVERTISED)] = ()
     """Public addresses of a hub behind a port mapping (Docker, a router, a cloud), each as ``HOST:PORT``. They come
-    first in the ticket. Host names are resolved when the hub starts."""
+    first in the ticket. A host name stays in the ticket and is resolved at each dial, so the hub's address may
+    change."""
     http: HttpAddress = "127.0.0.1:9464"
     """TCP address for metrics, health checks, the console and WebSocket clients. ``""`` or ``"off"`` disables HTTP."""
     relays: Annotated[tuple[RelayUrl, ...], Field(max_length=MAX_RELAYS)] = ()
@@ -362,7 +363,8 @@ class HubConfig(Table):
     dial: tuple[str, ...] = ()
     """Tickets (or ``@FILE``) of listening spokes that the hub connects to."""
     join: str | None = None
-    """Ticket (or ``@FILE``) of a hub whose cluster this hub joins."""
+    """Ticket (or ``@FILE``) of a hub whose cluster this hub joins. Its addresses are used at every start, and a
+    rewritten file is followed."""
     open: bool = False
     """Admit every NodeId that is not denied or banned."""
     name: Annotated[str, Field(min_length=1, max_length=128)] | None = None

@@ -1,7 +1,7 @@
 """A file of peers' last known addresses, to reach a NodeId after a restart without a relay or lookup service.
 
-An entry has a NodeId, its addresses (newest first), its relays, and the secret of its ticket if it had one. The file is
-therefore readable only by its owner. An unreadable file is logged and treated as empty.
+An entry has a NodeId, its addresses (newest first), its relays and host names, and the secret of its ticket if it had
+one. The file is therefore readable only by its owner. An unreadable file is logged and treated as empty.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from typing import Any, Final
 import orjson
 
 from broker.errors import TicketError
-from broker.protocol.ticket import Ticket
+from broker.protocol.ticket import MAX_ADDRS, MAX_HOSTS, MAX_RELAYS, Ticket
 from broker.runtime.files import write_atomically
 
-__all__ = ["MAX_ADDRESSES", "MAX_PEERS", "AddressBook"]
+__all__ = ["MAX_ADDRESSES", "MAX_PEERS", "AddressBook", "combine"]
 
 log = logging.getLogger("broker.addresses")
 
@@ -137,12 +137,25 @@ class AddressBook:
             log.warning("the address book %s cannot be read and starts empty: %s", path, str(error).splitlines()[0])
 
 
+def combine(first: Ticket, *others: Ticket | None) -> Ticket:
+    """Return ``first`` with the addresses, relays and host names of other tickets of the same node added, as far as a
+    ticket has capacity for them."""
+    tickets = [first, *filter(None, others)]
+    return replace(
+        first,
+        addrs=tuple(dict.fromkeys(one for ticket in tickets for one in ticket.addrs))[:MAX_ADDRS],
+        relays=tuple(dict.fromkeys(one for ticket in tickets for one in ticket.relays))[:MAX_RELAYS],
+        hosts=tuple(dict.fromkeys(one for ticket in tickets for one in ticket.hosts))[:MAX_HOSTS],
+    )
+
+
 def _merged(new: Ticket, old: Ticket) -> Ticket:
     return Ticket(
         new.node_id,
         tuple(dict.fromkeys((*new.addrs, *old.addrs)))[:MAX_ADDRESSES],
         new.relays or old.relays,
         new.secret or old.secret,
+        hosts=new.hosts or old.hosts,
     )
 
 

@@ -37,13 +37,15 @@ def read_authorities(path: Path | str | None, *, key: str = "relay_ca") -> bytes
 def plan_endpoint(ticket: Ticket | None, own_relays: Iterable[str]) -> tuple[list[str], list[str]]:
     """Return the local addresses to bind and the relays to use in order to reach the hubs of a ticket.
 
-    ``own_relays`` are the spoke's own relays. An IPv6 socket is bound only if a hub has an IPv6 address.
+    ``own_relays`` are the spoke's own relays. An IPv6 socket is bound only if a hub has an IPv6 address, or a host
+    name, which may get one.
     """
     hubs = (ticket, *ticket.others) if ticket is not None else ()
-    addrs = [address for hub in hubs for address in hub.addrs]
+    addrs = [address for hub in hubs for address in (*hub.addrs, *hub.hosts)]
     relays = list(dict.fromkeys([*own_relays, *(url for hub in hubs for url in hub.relays)]))
     v4, v6 = ("127.0.0.1:0", "[::1]:0") if all_on_loopback(addrs, relays) else ("0.0.0.0:0", "[::]:0")
-    return [v4, v6] if any(address.startswith("[") for address in addrs) else [v4], relays
+    needs_v6 = any(address.startswith("[") for address in addrs) or any(hub.hosts for hub in hubs)
+    return [v4, v6] if needs_v6 else [v4], relays
 
 
 def all_on_loopback(addrs: Iterable[str], relays: Iterable[str]) -> bool:

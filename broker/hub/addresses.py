@@ -1,18 +1,20 @@
-"""Resolves the addresses that a hub advertises, and polls its own addresses, which change with the
-machine's network."""
+"""Tracks the addresses at which others can dial a hub. They change with the machine's network, and with the DNS records
+of the host names that the hub advertises."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import socket
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Any, Final
 
-from broker.config.values import join_address, split_address
-from broker.errors import ConfigError
+from broker import _gossip_ext as ext
+from broker.config import HubConfig
+from broker.discovery.resolver import ResolveError, resolve
+from broker.protocol.registration import MAX_ADDRS
+from broker.protocol.ticket import is_host
 
-__all__ = ["resolve_addresses", "watch_addresses"]
+__all__ = ["AdvertisedAddresses", "watch_addresses"]
 
 log = logging.getLogger("broker.hub")
 
@@ -20,30 +22,58 @@ POLL_INTERVAL: Final = 5.0
 """Seconds between checks of the hub's addresses. It is shorter than an idle timeout, so that spokes learn a new address
 before they lose the old one."""
 
-RESOLVE_TIMEOUT: Final = 10.0
-"""Seconds allowed for resolving one host name."""
 
+class AdvertisedAddresses:
+    """The entries of the config key ``advertise``, with the current addresses of those that are host names."""
 
-async def resolve_addresses(addresses: Iterable[str]) -> list[str]:
-    """Replace the host names in ``HOST:PORT`` strings with their IP addresses, because tickets hold only addresses.
+    def __init__(self, config: HubConfig) -> None:
+        self._entries: dict[str, tuple[str, ...]] = {one: () if is_host(one) else (one,) for one in config.advertise}
+        self.hosts = tuple(filter(is_host, self._entries))
+        """The advertised ``name:port`` entries."""
+        self._iroh_publishes = bool(config.relays or config.lookup)
+        self._failing: set[str] = set()
+        self._bound: list[str] = []
 
-    Raises:
-        ConfigError: A host name cannot be resolved.
-    """
-    found: dict[str, None] = {}
-    for address in addresses:
-        host, port = split_address(address)
+    def for_endpoint(self) -> list[str]:
+        """Return the addresses to advertise when the endpoint is bound.
+
+        The endpoint keeps them for good and never dials them, although a host name's address may pass to another hub.
+        It therefore gets those only if it needs them, for hole punching or for a lookup service.
+        """
+        self._bound = self._current()
+        if not self._iroh_publishes:
+            self._bound = [entry for entry in self._entries if entry not in self.hosts]
+        return self._bound
+
+    def addrs(self, endpoint: ext.Endpoint) -> list[str]:
+        """Return the hub's addresses: first the advertised ones, and then those that the endpoint has found."""
+        found = [address for address in endpoint.addrs() if address not in self._bound]
+        return list(dict.fromkeys((*self._current()[: MAX_ADDRS - bool(found)], *found)))[:MAX_ADDRS]
+
+    async def refresh(self) -> None:
+        """Resolve the host names. One that fails keeps its last addresses, and is logged once."""
+        await asyncio.gather(*map(self._refresh, self.hosts))
+
+    async def follow(self) -> None:
+        """Resolve the host names periodically, until cancelled."""
+        while self.hosts:
+            await asyncio.sleep(POLL_INTERVAL)
+            await self.refresh()
+
+    async def _refresh(self, host: str) -> None:
         try:
-            async with asyncio.timeout(RESOLVE_TIMEOUT):
-                rows = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_DGRAM)
-        except (OSError, TimeoutError) as error:
-            raise ConfigError(
-                f"{host} cannot be looked up: {getattr(error, 'strerror', None) or 'no answer in time'}\n"
-                "tickets hold IP addresses: give the address itself, or a name that this machine can resolve",
-                key="advertise",
-            ) from None
-        found |= dict.fromkeys(join_address(str(row[4][0]), port) for row in rows)
-    return list(found)
+            self._entries[host] = await resolve(host)
+        except ResolveError as error:
+            if host not in self._failing:
+                self._failing.add(host)
+                log.warning("advertise: %s. The name stays in the ticket, and the hub keeps trying", error)
+            return
+        if host in self._failing:
+            self._failing.remove(host)
+            log.warning("advertise: %s now resolves to %s", host, ", ".join(self._entries[host]))
+
+    def _current(self) -> list[str]:
+        return list(dict.fromkeys(address for addresses in self._entries.values() for address in addresses))
 
 
 async def watch_addresses(get_addresses: Callable[[], Any], on_change: Callable[[], None]) -> None:

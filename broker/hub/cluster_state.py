@@ -25,7 +25,7 @@ from broker.protocol.ticket import Ticket
 from broker.runtime.files import write_atomically
 from broker.runtime.identity import check_node_ids, load_or_create, save
 
-__all__ = ["Cluster", "parse_address"]
+__all__ = ["Cluster", "can_be_dialled", "parse_address"]
 
 log = logging.getLogger("broker.hub")
 
@@ -53,10 +53,13 @@ class Cluster:
         base: int = 1,
         overrides: Mapping[str, int] | None = None,
         others: Iterable[Ticket] = (),
+        names: Mapping[str, str] | None = None,
         restored: bool = False,
     ) -> None:
         self.hub = hub
         self.others = {one.node_id: one for one in others if one.node_id != hub}
+        self.names = dict(names or {})
+        """The display names of those other hubs that have one, by NodeId."""
         self.shares_store = False
         """Whether the hubs store their histories in one Redis, from which each copies what it lacks
         (hub/replication/)."""
@@ -77,9 +80,10 @@ class Cluster:
             return cls(rng.randbytes(32), hub)
         restored = (data / KEY_FILE).exists()
         secret = load_or_create(data / KEY_FILE)
-        base, overrides, others = _read(data / STATE_FILE)
+        path = data / STATE_FILE
+        base, overrides, others, names = _read(path)
         return cls(
-            secret, hub, path=data / STATE_FILE, base=base, overrides=overrides, others=others, restored=restored
+            secret, hub, path=path, base=base, overrides=overrides, others=others, names=names, restored=restored
         )
 
     @classmethod
@@ -116,6 +120,12 @@ class Cluster:
         self._save()
         return True
 
+    def set_name(self, node_id: str, name: str | None) -> None:
+        """Record another hub's display name, so that it is known after a restart while that hub is away."""
+        if node_id in self.others and self.names.get(node_id) != name:
+            self.names = {hub: one for hub, one in {**self.names, node_id: name}.items() if one is not None}
+            self._save()
+
     def to_message(self, own: Ticket, *, secret: bool) -> dict[str, Any]:
         """Return the payload of the ``hub.realm`` message, which sends this cluster state to another hub.
 
@@ -126,9 +136,12 @@ class Cluster:
         detail: dict[str, Any] = {"base": self._base, "kept": self._overrides, "hubs": hubs}
         return {**detail, "secret": self._secret.hex()} if secret else detail
 
-    def merge(self, detail: Mapping[str, Any]) -> bool:
-        """Merge another hub's cluster state, and return whether anything changed. Raises ValueError if it
-        is malformed."""
+    def merge(self, detail: Mapping[str, Any], sender: str | None = None) -> bool:
+        """Merge the cluster state of the hub ``sender``, and return whether anything changed. Raises ValueError if it
+        is malformed.
+
+        Only the sender's own addresses replace known ones. Those that it has for a third hub may be the older ones.
+        """
         base, overrides = _parse_generations(detail)
         hubs = [Ticket.at(address) for address in detail["hubs"]][:MAX_HUBS]
         topics = {
@@ -141,7 +154,8 @@ class Cluster:
             {topic: number for topic, number in topics.items() if number != new_base},
         )
         for one in hubs:
-            if one.node_id != self.hub and (one.addrs or one.relays) and len(self.others) < MAX_HUBS:
+            accepted = sender in (None, one.node_id) if one.node_id in self.others else len(self.others) < MAX_HUBS
+            if accepted and one.node_id != self.hub and can_be_dialled(one):
                 self.others[one.node_id] = one
         changed = before != (self._base, self._overrides, self.others)
         if changed:
@@ -195,7 +209,7 @@ class Cluster:
         if self._path is None:
             return
         hubs = [one.place() for one in self.others.values()]
-        content = orjson.dumps({"base": self._base, "kept": self._overrides, "hubs": hubs})
+        content = orjson.dumps({"base": self._base, "kept": self._overrides, "hubs": hubs, "names": self.names})
         try:
             write_atomically(self._path, content + b"\n", mode=0o600)
         except OSError as error:
@@ -204,6 +218,11 @@ class Cluster:
                 self._path.name,
                 error.strerror,
             )
+
+
+def can_be_dialled(address: Ticket) -> bool:
+    """Return whether a hub's entry has an address, a relay or a host name."""
+    return bool(address.addrs or address.relays or address.hosts)
 
 
 def parse_address(value: Any) -> Ticket | None:
@@ -223,9 +242,9 @@ def _parse_generations(value: Mapping[str, Any]) -> tuple[int, dict[str, int]]:
     return base, overrides
 
 
-def _read(path: Path) -> tuple[int, dict[str, int], list[Ticket]]:
+def _read(path: Path) -> tuple[int, dict[str, int], list[Ticket], dict[str, str]]:
     """Read the cluster's state file: the default and per-topic generations (counters from which gossip swarm ids
-    derive), and the other hubs' addresses.
+    derive), and the other hubs' addresses and names.
 
     An unreadable file raises ConfigError. Treating it as empty would bring back swarm ids that banned NodeIds know.
     """
@@ -234,9 +253,10 @@ def _read(path: Path) -> tuple[int, dict[str, int], list[Ticket]]:
         base, overrides = _parse_generations(value)
         hubs = [Ticket.at(address) for address in value.get("hubs", [])]
         check_node_ids(one.node_id for one in hubs)
-        return base, overrides, hubs
+        names = {hub: name for hub, name in dict(value.get("names", {})).items() if isinstance(name, str)}
+        return base, overrides, hubs, names
     except FileNotFoundError:
-        return 1, {}, []
+        return 1, {}, [], {}
     except (OSError, ValueError, LookupError, TypeError, TicketError) as error:
         raise ConfigError(
             f"the cluster's state cannot be read ({error})\nrepair the file or restore it from a backup; without "

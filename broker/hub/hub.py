@@ -14,6 +14,7 @@ import secrets
 from collections import Counter
 from contextlib import AsyncExitStack
 from dataclasses import replace
+from functools import partial
 from random import SystemRandom
 from types import TracebackType
 from typing import Any, Self
@@ -24,8 +25,8 @@ from broker.config.values import join_address
 from broker.discovery.address_book import AddressBook
 from broker.discovery.relays import read_authorities
 from broker.errors import BindError, ConfigError, TicketError, Unreachable
-from broker.hub.addresses import resolve_addresses, watch_addresses
-from broker.hub.cluster.joining import join_cluster
+from broker.hub.addresses import AdvertisedAddresses, watch_addresses
+from broker.hub.cluster.joining import follow_join_file, join_cluster, read_join_ticket
 from broker.hub.cluster_state import Cluster
 from broker.hub.data_dir import (
     HubState,
@@ -131,6 +132,7 @@ class Hub:
         It holds the previous run's saved state and this run's first watermark (a hub-wide progress counter). If the
         watermark is unchanged at shutdown, the store has missed no event, and the previous resume point is saved again.
         """
+        self._advertised: AdvertisedAddresses
         self._relay_watch: RelayWatch | None = None
         self._done = asyncio.Event()
 
@@ -257,7 +259,11 @@ class Hub:
     async def _start(self) -> None:
         config = self.config
         secret, bind = self._load_identity()
-        endpoint = self._bind(secret, bind, await resolve_addresses(config.advertise))
+        join = read_join_ticket(config.join)
+        self._advertised = AdvertisedAddresses(config)
+        await self._advertised.refresh()
+        endpoint = self._bind(secret, bind, self._advertised.for_endpoint())
+        addrs = partial(self._advertised.addrs, endpoint)
         self._stack.callback(endpoint.close, CLOSE_TIMEOUT)
         endpoint.admit(open=False, allow=[], deny=[], draining=True)  # peers retry until there is a router
         self.node_id = endpoint.node_id
@@ -284,7 +290,7 @@ class Hub:
         store = await self._stack.enter_async_context(open_store(config, self.node_id, SystemClock()))
         shares_store = isinstance(store.engine, RedisStore)
         has_groups = any(kind == GROUP_RECORDS and key for kind, key in store.state.records)
-        cluster = await self._load_or_join_cluster(endpoint, has_local_groups=has_groups and not shares_store)
+        cluster = await self._load_or_join_cluster(endpoint, join, has_local_groups=has_groups and not shares_store)
         cluster.shares_store = shares_store
         router = self._router = HubRouter(
             config,
@@ -296,6 +302,7 @@ class Hub:
             rng=SystemRandom(),
             sign=lambda message: ext.sign(secret, message),
             ticket=self._make_ticket,
+            addrs=addrs,
             store=store,
             saved_state=self._saved_state,
             book=book,
@@ -325,10 +332,12 @@ class Hub:
             metrics.registry.register(watch)
             watching = asyncio.create_task(watch.run(), name="broker-relay-watch")
             self._stack.push_async_callback(_cancel_and_wait, watching)
-        address_watch = asyncio.create_task(
-            watch_addresses(lambda: (endpoint.addrs(), endpoint.relay_urls()), self._publish_addresses)
-        )
-        self._stack.push_async_callback(_cancel_and_wait, address_watch)
+        for watcher in (
+            watch_addresses(lambda: (addrs(), endpoint.relay_urls()), self._publish_addresses),
+            self._advertised.follow(),
+            follow_join_file(config.join, router.links.use_join_ticket),
+        ):
+            self._stack.push_async_callback(_cancel_and_wait, asyncio.create_task(watcher, name="broker-addresses"))
         ready_details = self._relay_watch.readiness_details if self._relay_watch is not None else dict
         await self._stack.enter_async_context(
             web.serve(not_ready=self._not_ready_reason, status=self._status_text, ready_details=ready_details)
@@ -337,7 +346,7 @@ class Hub:
         self.url = None if web.address is None else web.url(web.address)
         self._dial_configured_spokes()  # a bad entry must fail before the ticket is published
         self._write_state(endpoint)
-        router.links.start()
+        router.links.start(join)
         if not cluster.restored:
             await self._wait_for_cluster_history()
         self._write_first_ticket()
@@ -385,21 +394,17 @@ class Hub:
         except (TicketError, Unreachable) as error:
             raise ConfigError(str(error), key="dial") from None
 
-    async def _load_or_join_cluster(self, endpoint: ext.Endpoint, *, has_local_groups: bool) -> Cluster:
-        """Load the hub's cluster state, or join the cluster in ``config.join``, which waits for one of its hubs.
+    async def _load_or_join_cluster(
+        self, endpoint: ext.Endpoint, ticket: Ticket | None, *, has_local_groups: bool
+    ) -> Cluster:
+        """Load the hub's cluster state, or join the cluster of ``ticket``, which waits for one of its hubs.
 
         The join counts as done only if the saved state lists other hubs: an earlier run may have been killed while
         joining, or may have run alone.
         """
         config = self.config
         cluster = Cluster.load(config.data, self.node_id, SystemRandom())
-        if config.join is None:
-            return cluster
-        try:
-            ticket = Ticket.decode(config.join)
-        except TicketError as error:
-            raise ConfigError(str(error), key="join") from None
-        if ticket.node_id in cluster.hubs:
+        if ticket is None or ticket.node_id in cluster.hubs:
             return cluster
         if cluster.has_other_hubs:
             raise ConfigError(
@@ -414,7 +419,8 @@ class Hub:
                 "give all hubs one Redis as their store.engine, or delete this hub's consumer groups",
                 key="join",
             )
-        own = Ticket(node_id=self.node_id, addrs=tuple(endpoint.addrs()), relays=tuple(config.relays))
+        advertised = self._advertised
+        own = Ticket(self.node_id, tuple(advertised.addrs(endpoint)), config.relays, hosts=advertised.hosts)
         detail = await join_cluster(endpoint, ticket, own)
         return Cluster.from_message(config.data, self.node_id, detail)
 
@@ -557,11 +563,8 @@ class Hub:
     def _make_ticket(self, secret: str | None) -> Ticket:
         """Return a ticket with the addresses of this hub and of the cluster's other hubs, and optionally an invite's
         secret."""
-        endpoint = self.router.endpoint
-        return Ticket(
-            node_id=endpoint.node_id,
-            addrs=tuple(endpoint.addrs()),
-            relays=tuple(self.config.relays),
+        return replace(
+            self.router.links.own_ticket,
             secret=secret,
             others=tuple(self.router.cluster.others.values()),
             message_bytes=None if (size := self.config.gossip.message_bytes) == MESSAGE_BYTES else size,

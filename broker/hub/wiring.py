@@ -56,7 +56,7 @@ from broker.hub.topics.messages import TopicMessages
 from broker.hub.topics.topics import Topics
 from broker.hub.topics.watermarks import Watermarks
 from broker.protocol.calls.table import CallLimits, CallTable
-from broker.protocol.ticket import Ticket
+from broker.protocol.ticket import Ticket, is_host
 from broker.protocol.topics.patterns import SubscriptionTable
 from broker.protocol.topics.ring import Ring
 from broker.protocol.topics.sequence import Sequences
@@ -89,6 +89,7 @@ class HubRouter(Router):
         endpoint: Provides what only iroh has: addresses and gossip.
         sign: Signs a message with the hub's key.
         ticket: Returns the hub's ticket, optionally with an invite's secret.
+        addrs: Returns the addresses at which the hub can be dialled. None uses the endpoint's.
         store: The opened storage engine. None uses a new memory engine.
         saved_state: The state that the previous run wrote to the data directory.
         on_cluster_changed: Called when the set of other hubs changes.
@@ -107,6 +108,7 @@ class HubRouter(Router):
         rng: Random,
         sign: Callable[[bytes], bytes],
         ticket: Callable[[str | None], Ticket],
+        addrs: Callable[[], list[str]] | None = None,
         store: OpenedStore | None = None,
         saved_state: HubState = HubState(),  # noqa: B008 - frozen
         book: AddressBook | None = None,
@@ -118,6 +120,7 @@ class HubRouter(Router):
         factories: Factories = Factories(),  # noqa: B008 - a tuple
     ) -> None:
         self.transport, self.endpoint, self.cluster = transport, endpoint, cluster
+        addrs = addrs or endpoint.addrs
         sessions = Sessions(
             transport,
             config.limits,
@@ -175,7 +178,7 @@ class HubRouter(Router):
         )  # fmt: skip
         swarms: SwarmManager = SwarmManager(
             config, transport, endpoint, sessions, topics, cluster, admission, limits, metrics, scheduler, clock, rng,
-            make_sequences=factories.sequences,
+            addrs=addrs, make_sequences=factories.sequences,
         )  # fmt: skip
         self.topics, self.swarms = topics, swarms
         topics.set_listener(swarms)
@@ -201,17 +204,20 @@ class HubRouter(Router):
 
         # Spokes and other hubs.
         book = AddressBook(None) if book is None else book
-        dialling = self.dialling = Dialler(config, transport, sessions, admission, book, clock, rng)
+        dialling = self.dialling = Dialler(config, transport, endpoint, sessions, admission, book, clock, rng)
         self.registrations = Registrations(
             config, transport, endpoint, sessions, calls, admission, limits, dialling, swarms,
-            accept_hub=lambda session, detail: self.links.on_register(session, detail),
+            addrs=addrs, accept_hub=lambda session, detail: self.links.on_register(session, detail),
             on_registered=partial(self.notify, Component.on_registered),
         )  # fmt: skip
+        hosts = tuple(dict.fromkeys(filter(is_host, config.advertise)))
         self.links: ClusterLinks = ClusterLinks(
-            endpoint, sessions, cluster, admission, dialling, self.registrations, swarms,
-            relays=config.relays, on_change=on_cluster_changed,
+            sessions, cluster, admission, dialling, self.registrations, swarms, clock,
+            own_address=lambda: Ticket(cluster.hub, tuple(addrs()), config.relays, hosts=hosts),
+            on_change=on_cluster_changed,
             join_refusal=lambda: NEEDS_SHARED_STORE if len(groups) and not cluster.shares_store else "",
         )  # fmt: skip
+        metrics.registry.register(self.links.status)
 
         # The hub's own operations.
         listings = self.listings = Listings(transport, sessions, calls, topics, operations)
@@ -267,8 +273,12 @@ class HubRouter(Router):
         )
         super().__init__(components, topic_messages, gate, sessions, scheduler, metrics)
 
+    def opened(self, conn: int, node_id: str, incoming: bool, token: int) -> None:
+        if (dial := token if incoming else self.dialling.connector.on_opened(conn, token)) is not None:
+            super().opened(conn, node_id, incoming, dial)
+
     def dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
-        self.dialling.on_dial_failed(token, f"{kind}: {message}")
+        self.dialling.connector.on_dial_failed(token, kind, code, message)
 
     def datagram(self, conn: int, payload: bytes) -> None:
         self.datagrams.on_datagram(self.sessions.get(conn), payload)

@@ -6,11 +6,14 @@ It implements only three kinds of violation. The test suite covers the others.
 from __future__ import annotations
 
 import asyncio
+import itertools
 from typing import Final
 
 from broker import _gossip_ext as ext
+from broker.discovery.connector import Connector
 from broker.protocol.codec import encode
 from broker.protocol.ticket import Ticket
+from broker.runtime.clock import SystemClock
 from broker.runtime.ffi import attach
 
 __all__ = ["KINDS", "misbehave"]
@@ -31,7 +34,9 @@ class _Misfit:
     def __init__(self, ticket: Ticket, violation: bytes) -> None:
         self._ticket, self._violation = ticket, violation
         self._endpoint = ext.Endpoint.bind(ext.generate_secret(), bind="0.0.0.0:0")
+        self._connector = Connector(self._endpoint, self._endpoint, SystemClock(), self._on_dial_failed)
         self._detach = attach(self._endpoint, self)
+        self._tokens = itertools.count(1)
         self._conn: int | None = None
         self._dialling = False
 
@@ -40,26 +45,33 @@ class _Misfit:
             self._endpoint.send(self._conn, [self._violation])
         elif not self._dialling:
             self._dialling = True
-            self._endpoint.dial(0, self._ticket.node_id, list(self._ticket.addrs), list(self._ticket.relays))
+            self._connector.dial(next(self._tokens), self._ticket)
 
     def close(self) -> None:
+        self._connector.close()
         self._detach()
         self._endpoint.close()
 
     # broker.runtime.ffi.Handler
 
     def opened(self, conn: int, node_id: str, incoming: bool, token: int) -> None:
+        if self._connector.on_opened(conn, token) is None:
+            return
         self._conn, self._dialling = conn, False
         self._endpoint.send(conn, [encode("hub.register", {"name": "misfit", "operations": [], "protocol": 1})])
 
     def frames(self, conn: int, frames: list[bytes]) -> None: ...
 
     def closed(self, conn: int, code: int | None, reason: str, remote: bool) -> None:
-        self._conn = None
+        if conn == self._conn:
+            self._conn = None
 
     def drained(self, conn: int) -> None: ...
 
     def dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
+        self._connector.on_dial_failed(token, kind, code, message)
+
+    def _on_dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
         self._dialling = False
 
     def datagram(self, conn: int, payload: bytes) -> None: ...

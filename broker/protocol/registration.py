@@ -20,6 +20,7 @@ from broker.errors import DeclarationError, FrameError, NotJson
 from broker.protocol.codec import encode
 from broker.protocol.messages import LENIENT, Flag, Schema
 from broker.protocol.text import escape_unprintable
+from broker.protocol.ticket import MAX_HOSTS, is_host
 from broker.protocol.wire import GOSSIP, PROTOCOL_VERSION, CloseCode
 
 __all__ = [
@@ -141,6 +142,8 @@ class Registration:
     max_block: float | None = None
     """The hub's default for the seconds that a slow subscriber may delay publishers, used if the subscriber sends no
     value."""
+    hosts: tuple[str, ...] = ()
+    """In a hub's registration, the host names that it advertises, as ``name:port``."""
 
     @property
     def supports_gossip(self) -> bool:
@@ -255,6 +258,7 @@ class _RegisterMessage(_RegisterSchema):
     hubs: Annotated[tuple[_NodeId, ...], _max_items(MAX_HUBS)] | None = None
     addrs: _Addrs | None = None
     relays: _Relays | None = None
+    hosts: Annotated[_Addrs | None, LENIENT] = None
     patience: Annotated[StrictInt | StrictFloat | None, LENIENT] = None
 
 
@@ -313,6 +317,7 @@ def parse(detail: Any, *, from_hub: bool = False) -> Registration:
         addrs=message.addrs or (),
         relays=message.relays or (),
         max_block=message.patience,
+        hosts=tuple(filter(is_host, message.hosts or ()))[:MAX_HOSTS],
     )
 
 
@@ -345,6 +350,8 @@ def to_detail(registration: Registration) -> dict[str, Any]:
         detail["addrs"] = list(registration.addrs[:MAX_ADDRS])
     if registration.relays:
         detail["relays"] = list(registration.relays[:MAX_RELAYS])
+    if registration.hosts:
+        detail["hosts"] = list(registration.hosts)
     return detail
 
 

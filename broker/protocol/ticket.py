@@ -1,4 +1,5 @@
-"""Tickets: connection strings that contain a hub's NodeId, its addresses and optionally an invite's secret.
+"""Tickets: connection strings that contain a hub's NodeId, its addresses and host names, and optionally an invite's
+secret.
 
 Rules:
 
@@ -6,12 +7,14 @@ Rules:
 BLAKE2b checksum of both. Decoding ignores case and whitespace, and names any other damage in its error.
 2. The base32 must be canonical, so that no changed character goes unnoticed.
 3. A ticket that contains a secret must itself be kept secret. ``repr`` omits the secret.
+4. ``addrs`` holds only IP addresses, because earlier releases dial nothing else. They ignore ``hosts``.
 
 Ticket files (``@FILE``) are read in broker/discovery/ticket_file.py.
 """
 
 from __future__ import annotations
 
+import ipaddress
 import re
 from base64 import b32decode, b32encode
 from dataclasses import dataclass, field
@@ -35,6 +38,8 @@ MAX_ADDRS: Final = 32
 """Maximum number of socket addresses in a ticket."""
 MAX_RELAYS: Final = 8
 """Maximum number of relay URLs in a ticket."""
+MAX_HOSTS: Final = 8
+"""Maximum number of host names that a ticket has for one hub."""
 MAX_OTHERS: Final = 8
 """Maximum number of other hubs of the cluster that a ticket lists."""
 MAX_TEXT: Final = 256
@@ -50,6 +55,7 @@ ANYBODY: Final = "0" * 64
 
 _ALPHABET: Final = frozenset("abcdefghijklmnopqrstuvwxyz234567")
 _NODE_ID: Final = re.compile(r"[0-9a-f]{64}")
+_HOST: Final = re.compile(r"(?=.{1,253}:)([A-Za-z0-9_-]{1,63}(?:\.[A-Za-z0-9_-]{1,63})*\.?):0*([1-9][0-9]{0,4})")
 _ADVICE: Final = "Copy the whole ticket again from where the hub printed it, or give @FILE of its --ticket-file."
 
 
@@ -59,12 +65,14 @@ class Ticket:
 
     Attributes:
         node_id: The hub's NodeId, as 64 lower-case hex digits.
-        addrs: The hub's ``host:port`` addresses, in the order in which to try them.
+        addrs: The hub's ``ip:port`` addresses, in the order in which to try them.
         relays: The URLs of the hub's relays, in the order in which to try them.
         secret: The secret of an invite, or None.
         others: Other hubs of the same cluster, for failover. They must not have a secret or ``others`` themselves.
         message_bytes: The cluster's size limit for gossip messages. None means `MESSAGE_BYTES`, which is also what
             programs assume that do not know this field.
+        hosts: The hub's host names, as ``name:port``. Each dial resolves them, and tries the result as well as
+            ``addrs``.
 
     Raises:
         TicketError: A field is invalid or exceeds its limit.
@@ -76,9 +84,10 @@ class Ticket:
     secret: str | None = field(default=None, repr=False)
     others: tuple[Ticket, ...] = ()
     message_bytes: int | None = None
+    hosts: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
-        if problem := _find_problem(self.node_id, self.addrs, self.relays, self.secret):
+        if problem := _find_problem(self.node_id, self.addrs, self.relays, self.secret, self.hosts):
             raise TicketError(f"not a ticket: {problem}")
         if len(self.others) > MAX_OTHERS or any(one.secret is not None or one.others for one in self.others):
             raise TicketError(
@@ -117,13 +126,15 @@ class Ticket:
         return self.addrs[0] if self.addrs and is_url(self.addrs[0]) else None
 
     def place(self) -> dict[str, Any]:
-        """Return the hub's NodeId and addresses as a JSON object with ``id`` and, unless empty, ``addrs`` and
-        ``relays``."""
+        """Return the hub's NodeId and addresses as a JSON object with ``id`` and, unless empty, ``addrs``,
+        ``relays`` and ``hosts``."""
         body: dict[str, Any] = {"id": self.node_id}
         if self.addrs:
             body["addrs"] = self.addrs
         if self.relays:
             body["relays"] = self.relays
+        if self.hosts:
+            body["hosts"] = self.hosts
         return body
 
     @staticmethod
@@ -139,10 +150,10 @@ class Ticket:
         """
         if not isinstance(place, dict):
             raise TicketError("not a ticket: a hub's address must be a JSON object")
-        addrs, relays = place.get("addrs", []), place.get("relays", [])
-        if problem := _find_problem(place.get("id"), addrs, relays, None):
+        addrs, relays, hosts = place.get("addrs", []), place.get("relays", []), place.get("hosts", [])
+        if problem := _find_problem(place.get("id"), addrs, relays, None, hosts):
             raise TicketError(f"not a ticket: {problem}")
-        return Ticket(place["id"], tuple(addrs), tuple(relays))
+        return Ticket(place["id"], tuple(addrs), tuple(relays), hosts=tuple(hosts))
 
     def encode(self) -> str:
         """Encode the ticket as text.
@@ -189,8 +200,8 @@ class Ticket:
             raise TicketError(f"the ticket's content is not JSON, though its checksum is right: {error}") from error
         if not isinstance(body, dict):
             raise TicketError("the ticket's content is not an object, though its checksum is right")
-        addrs, relays = body.get("addrs", []), body.get("relays", [])
-        if problem := _find_problem(body.get("id"), addrs, relays, body.get("secret")):
+        addrs, relays, hosts = body.get("addrs", []), body.get("relays", []), body.get("hosts", [])
+        if problem := _find_problem(body.get("id"), addrs, relays, body.get("secret"), hosts):
             raise TicketError(f"the ticket's checksum is right, but {problem}. The hub that made it is at fault.")
         others = body.get("others", [])
         if not isinstance(others, list):
@@ -198,7 +209,18 @@ class Ticket:
                 "the ticket's checksum is right, but `others` must be a list. The hub that made it is at fault."
             )
         known = tuple(map(Ticket.at, others))
-        return Ticket(body["id"], tuple(addrs), tuple(relays), body.get("secret"), known, body.get("max"))
+        return Ticket(body["id"], tuple(addrs), tuple(relays), body.get("secret"), known, body.get("max"), tuple(hosts))
+
+
+def is_host(value: object) -> bool:
+    """Return whether a value is ``name:port`` with a host name, and not with an IP address."""
+    if not isinstance(value, str) or not (match := _HOST.fullmatch(value)) or int(match[2]) > 65_535:
+        return False
+    try:
+        ipaddress.ip_address(match[1])
+    except ValueError:
+        return True
+    return False
 
 
 def _normalize(text: str) -> str:
@@ -252,7 +274,7 @@ def _checksum(payload: bytes) -> bytes:
     return blake2b(payload, digest_size=CHECKSUM_BYTES, person=b"hub-ticket").digest()
 
 
-def _find_problem(node_id: object, addrs: object, relays: object, secret: object) -> str | None:
+def _find_problem(node_id: object, addrs: object, relays: object, secret: object, hosts: object) -> str | None:
     """Describe the first invalid field of a ticket, or return None if all are valid."""
     if not isinstance(node_id, str) or not _NODE_ID.fullmatch(node_id):
         return "its NodeId must be 64 lower-case hex digits"
@@ -261,6 +283,8 @@ def _find_problem(node_id: object, addrs: object, relays: object, secret: object
             return f"its {name} must be a list of strings of 1 to {MAX_TEXT} printable characters"
         if len(value) > limit:
             return f"it has {len(value)} {name}, and the limit is {limit}"
+    if not isinstance(hosts, (list, tuple)) or len(hosts) > MAX_HOSTS or not all(map(is_host, hosts)):
+        return f"its hosts must be a list of at most {MAX_HOSTS} host names with ports, such as hub.example.org:4433"
     if secret is not None and not _is_text(secret):
         return f"its secret must be a string of 1 to {MAX_TEXT} printable characters"
     return None

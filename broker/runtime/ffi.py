@@ -16,7 +16,7 @@ from broker import _gossip_ext as ext
 from broker.protocol.wire import CloseCode
 from broker.runtime.loop import watch
 
-__all__ = ["Handler", "SwarmHandler", "attach", "explain"]
+__all__ = ["Handler", "SwarmHandler", "attach", "explain", "is_wrong_node"]
 
 log = logging.getLogger("broker.border")
 
@@ -72,13 +72,18 @@ class SwarmHandler(Protocol):
         """Resume publishing to a swarm whose full send queue has capacity again."""
 
 
+def is_wrong_node(message: str) -> bool:
+    """Return whether the error message of a failed dial means that a node with another NodeId answered."""
+    return "invalid peer certificate" in message
+
+
 def explain(message: str) -> str:
     """Reword the error message of a failed connection attempt for the user.
 
     A TLS certificate error is explained as the peer having a different NodeId from the ticket's. Other messages are
     returned unchanged.
     """
-    if "invalid peer certificate" not in message:
+    if not is_wrong_node(message):
         return message
     return (
         f"{message.partition(': ')[0]} is another NodeId than the ticket's: a new hub, or one whose data directory was "

@@ -12,9 +12,11 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
 from broker import _gossip_ext as ext
+from broker.discovery.connector import Connector
 from broker.errors import Closed, ConnectError, ConnectionLost, FrameError, Refused, Unreachable
 from broker.protocol.ticket import Ticket
 from broker.protocol.wire import CloseCode
+from broker.runtime.clock import SystemClock
 from broker.targets.event_target import Close
 from broker.targets.remote import Receiver
 from broker.transport import Handler, Stats
@@ -261,6 +263,8 @@ class Connections:
         self._accepted: deque[Connection] = deque()
         self._dials: dict[int, asyncio.Future[Connection]] = {}
         self._tokens = itertools.count(1)
+        endpoint = transport if isinstance(transport, ext.Endpoint) else None
+        self._connector = Connector(transport, endpoint, SystemClock(), self._on_dial_failed)
         self._arrival = asyncio.Event()
         self._buffered = 0
         self._closed = False
@@ -273,7 +277,7 @@ class Connections:
 
         Args:
             peer: The peer's ticket, or its NodeId if ``addrs`` or ``relay_urls`` is given.
-            addrs: The peer's ``host:port`` addresses.
+            addrs: The peer's ``ip:port`` addresses.
             relay_urls: The URLs of the peer's relays.
             dial_timeout: Seconds to wait for the connection.
         Returns:
@@ -284,18 +288,21 @@ class Connections:
             Refused: The peer refused the connection.
             Closed: The endpoint is closed.
         """
-        if not addrs and not relay_urls:
-            ticket = Ticket.decode(peer)
-            peer, addrs, relay_urls = ticket.node_id, ticket.addrs, ticket.relays
+        ticket = None if addrs or relay_urls else Ticket.decode(peer)
         if self._closed:
             raise Closed("the endpoint was closed")
         token = next(self._tokens)
         future: asyncio.Future[Connection] = asyncio.get_running_loop().create_future()
         self._dials[token] = future
         try:
-            self.transport.dial(token, peer, list(addrs), list(relay_urls), dial_timeout)
+            if ticket is None:
+                self.transport.dial(token, peer, list(addrs), list(relay_urls), dial_timeout)
+            else:
+                # A new socket may end the endpoint's other connections, which nothing reconnects.
+                self._connector.dial(token, ticket, dial_timeout, search=not self._connections)
             return await future
         finally:
+            self._connector.cancel(token)
             del self._dials[token]
 
     async def accept(self) -> Connection:
@@ -319,6 +326,7 @@ class Connections:
             return
         self._closed = True
         self._arrival.set()
+        self._connector.close()
         self._detach()
         self.transport.close()
         for future in self._dials.values():
@@ -356,9 +364,11 @@ class Connections:
     def opened(self, conn: int, node_id: str, incoming: bool, token: int) -> None:
         """Hand a new connection to the ``connect`` call that dialled it, or queue it for ``accept``. Called by the
         transport."""
+        if (dial := token if incoming else self._connector.on_opened(conn, token)) is None:
+            return
         connection = Connection(self, conn, node_id, incoming=incoming, max_frame_bytes=self._max_frame_bytes)
         if not incoming:
-            future = self._dials.get(token)
+            future = self._dials.get(dial)
             if future is None or future.done():
                 self.transport.close_connection(conn, CloseCode.NORMAL, "the dialler gave up")
                 return
@@ -388,6 +398,9 @@ class Connections:
 
     def dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
         """Make the ``connect`` call identified by ``token`` raise Refused or Unreachable. Called by the transport."""
+        self._connector.on_dial_failed(token, kind, code, message)
+
+    def _on_dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
         future = self._dials.get(token)
         if future is not None and not future.done():
             future.set_exception(_dial_error(kind, code, message))

@@ -104,7 +104,7 @@ class FakeEndpoint:
     def addrs(self) -> list[str]:
         return []
 
-    def dial(self, token: int, node_id: str, addrs: Sequence[str], relay_urls: Sequence[str] = ()) -> None:
+    def dial(self, token: int, node_id: str, addrs: Sequence[str], relay_urls: Sequence[str], timeout: float) -> None:
         if not all(":" in addr for addr in addrs):
             raise ValueError("no address")
 

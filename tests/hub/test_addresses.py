@@ -11,7 +11,6 @@ import pytest
 from broker import _gossip_ext as ext
 from broker import connect
 from broker.discovery.relays import plan_endpoint
-from broker.errors import ConfigError
 from broker.keys import read_state
 from broker.protocol.registration import MAX_ADDRS, MAX_RELAYS, GossipAddress, Registration, parse, to_detail
 from broker.protocol.ticket import Ticket
@@ -44,10 +43,8 @@ async def test_advertised_addresses_come_first_and_spokes_still_connect(tmp_path
 
 async def test_a_name_that_is_advertised_is_looked_up() -> None:
     async with a_hub(advertise=["localhost:4433"]) as hub:
-        assert "127.0.0.1:4433" in Ticket.decode(hub.ticket).addrs
-    with pytest.raises(ConfigError, match=r"no-such-host\.invalid cannot be looked up"):
-        async with a_hub(advertise=["no-such-host.invalid:4433"]):
-            pass
+        ticket = Ticket.decode(hub.ticket)
+        assert (ticket.addrs[0], ticket.hosts) == ("127.0.0.1:4433", ("localhost:4433",))
 
 
 async def test_a_hub_at_an_ipv6_address_is_reached() -> None:

@@ -72,7 +72,7 @@ class SimEndpoint:
     def pack(self, frames: Sequence[bytes]) -> tuple[bytes, ...]:
         return tuple(frames)
 
-    def dial(self, token: int, node_id: str, addrs: Sequence[str], relay_urls: Sequence[str]) -> None:
+    def dial(self, token: int, node_id: str, addrs: Sequence[str], relay_urls: Sequence[str], timeout: float) -> None:
         """Dial a peer. Addresses are ignored, because the simulator finds every peer by its NodeId."""
         self.dials(token, node_id)
 

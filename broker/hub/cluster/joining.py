@@ -1,29 +1,53 @@
 """Joins a cluster: before its first start, a new hub asks an existing one for the cluster's secret.
 
 The new hub presents an invite with the scope ``realm``. The invite is then spent, but the NodeId stays admitted, so the
-same ticket works at every start.
+same ticket works at every start. It then only supplies addresses.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
+from collections.abc import Callable
 from typing import Any, Final
 
 from broker import _gossip_ext as ext
-from broker.errors import ConnectError, FrameError, Refused, Unreachable
+from broker.discovery.connector import Connector
+from broker.discovery.ticket_file import TicketFile, read_ticket
+from broker.errors import ConfigError, ConnectError, FrameError, Refused, TicketError, Unreachable
 from broker.hub.cluster.links import MAX_STATE_ENTRIES
 from broker.hub.groups.handler import NEEDS_SHARED_STORE
 from broker.protocol.chunks import ChunkAssembler
 from broker.protocol.codec import decode, encode
 from broker.protocol.ticket import Ticket
 from broker.protocol.wire import CLUSTER_CAPABILITY, PROTOCOL_VERSION, CloseCode
+from broker.runtime.clock import SystemClock
 from broker.runtime.ffi import attach, explain
 
-__all__ = ["join_cluster"]
+__all__ = ["follow_join_file", "join_cluster", "read_join_ticket"]
 
 JOIN_TIMEOUT: Final = 20.0
 """Seconds for joining a cluster, including the dial."""
 DIAL_TIMEOUT: Final = 10.0
+FILE_POLL_INTERVAL: Final = 1.0
+"""Seconds between checks of the ticket file of ``--join @FILE``."""
+
+
+def read_join_ticket(argument: str | None) -> Ticket | None:
+    """Parse the config key ``join``, which is a ticket or ``@FILE``. Raise ConfigError if it is neither."""
+    try:
+        return None if argument is None else Ticket.decode(read_ticket(argument))
+    except TicketError as error:
+        raise ConfigError(str(error), key="join") from None
+
+
+async def follow_join_file(argument: str | None, on_ticket: Callable[[Ticket | None], None]) -> None:
+    """If the config key ``join`` is ``@FILE``, pass the file's ticket to ``on_ticket`` periodically, until
+    cancelled."""
+    while argument is not None and TicketFile.from_argument(argument):
+        await asyncio.sleep(FILE_POLL_INTERVAL)
+        with contextlib.suppress(ConfigError):  # the file is missing or being written
+            on_ticket(read_join_ticket(argument))
 
 
 async def join_cluster(endpoint: ext.Endpoint, ticket: Ticket, own: Ticket) -> dict[str, Any]:
@@ -35,7 +59,7 @@ async def join_cluster(endpoint: ext.Endpoint, ticket: Ticket, own: Ticket) -> d
     handler = _JoinHandler(endpoint, ticket, own)
     detach = attach(endpoint, handler)
     try:
-        endpoint.dial(1, ticket.node_id, list(ticket.addrs), list(ticket.relays), timeout=DIAL_TIMEOUT)
+        handler.connector.dial(1, ticket, DIAL_TIMEOUT)
         async with asyncio.timeout(JOIN_TIMEOUT):
             return await handler.answer
     except TimeoutError:
@@ -56,12 +80,16 @@ class _JoinHandler:
         self._conn: int | None = None
         self._chunks = ChunkAssembler(MAX_STATE_ENTRIES)
         self.answer: asyncio.Future[dict[str, Any]] = asyncio.get_running_loop().create_future()
+        self.connector = Connector(endpoint, endpoint, SystemClock(), self._on_dial_failed)
 
     def close(self) -> None:
+        self.connector.close()
         if self._conn is not None:
             self._endpoint.close_connection(self._conn, CloseCode.NORMAL, "join finished")
 
     def opened(self, conn: int, node_id: str, incoming: bool, token: int) -> None:
+        if not incoming and self.connector.on_opened(conn, token) is None:
+            return
         if incoming or self._conn is not None:
             self._endpoint.close_connection(conn, CloseCode.GOING_AWAY, "this hub is still joining its cluster")
             return
@@ -105,6 +133,9 @@ class _JoinHandler:
     def drained(self, conn: int) -> None: ...
 
     def dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
+        self.connector.on_dial_failed(token, kind, code, message)
+
+    def _on_dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
         message = explain(message)
         if kind == "refused":
             self._fail(Refused(f"the cluster's hub refused this one: {message}", close_code=code or 0, reason=message))

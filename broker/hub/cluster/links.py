@@ -17,23 +17,25 @@ from typing import Any, Final
 
 from pydantic import StrictInt
 
-from broker import _gossip_ext as ext
+from broker.discovery.address_book import combine
 from broker.errors import FrameError, TicketError
 from broker.hub.access.admission import Admission
 from broker.hub.cluster.history import HistoryExchange
-from broker.hub.cluster_state import MAX_OVERRIDES, Cluster, parse_address
+from broker.hub.cluster.peers import PeerStatus
+from broker.hub.cluster_state import MAX_HUBS, MAX_OVERRIDES, Cluster, can_be_dialled, parse_address
 from broker.hub.component import Component
 from broker.hub.gossip.swarms import SwarmManager
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
 from broker.hub.spokes.dialling import Dialler
-from broker.hub.spokes.registrations import Registrations
+from broker.hub.spokes.registrations import UNNAMED, Registrations
 from broker.protocol.access.policy import MAX_ENTRIES
 from broker.protocol.chunks import MORE, ChunkAssembler, split_message
 from broker.protocol.messages import Schema
 from broker.protocol.registration import HISTORY, parse
 from broker.protocol.ticket import Ticket
 from broker.protocol.wire import CLUSTER_CAPABILITY, CLUSTER_SCOPE, CloseCode
+from broker.runtime.clock import Clock
 
 __all__ = ["MAX_STATE_ENTRIES", "ClusterLinks"]
 
@@ -69,35 +71,57 @@ class _ClusterStateMessage(Schema):
 class ClusterLinks(Component):
     """The hub component that maintains the connections to the cluster's other hubs.
 
-    ``on_change`` is called when the cluster's state changes. ``join_refusal`` returns why no further hub may join, or
-    "".
+    ``own_address`` returns this hub's NodeId and addresses. ``on_change`` is called when the cluster's state changes.
+    ``join_refusal`` returns why no further hub may join, or "".
     """
 
     def __init__(
         self,
-        endpoint: ext.Endpoint,
         sessions: Sessions,
         cluster: Cluster,
         admission: Admission,
         dialling: Dialler,
         registrations: Registrations,
         swarms: SwarmManager,
+        clock: Clock,
         *,
-        relays: tuple[str, ...],
+        own_address: Callable[[], Ticket],
         on_change: Callable[[], None],
         join_refusal: Callable[[], str],
     ) -> None:
-        self._endpoint, self._sessions, self._cluster, self._admission = endpoint, sessions, cluster, admission
+        self._sessions, self._cluster, self._admission = sessions, cluster, admission
         self._dialling, self._registrations, self._swarms = dialling, registrations, swarms
-        self._relays, self._on_change, self._join_refusal = relays, on_change, join_refusal
-        self._dialled: set[str] = set()
+        self._own_address, self._on_change, self._join_refusal = own_address, on_change, join_refusal
+        self._dialled: dict[str, Ticket] = {}
+        """The addresses that the dialler was last given for each other hub."""
+        self._from_join: dict[str, Ticket] = {}
+        """The other hubs' addresses according to the ticket in the config key ``join``."""
+        self._from_others: dict[str, Ticket] = {}
+        """The other hubs' addresses according to the hub that last sent its state."""
+        self._without_gossip: set[str] = set()
+        self.status = PeerStatus(cluster, sessions, clock, self._expected_hubs)
         self._history = HistoryExchange(sessions, swarms)
         self.controls = {"hub.realm": self._on_state, HISTORY: self._history.on_message}
 
-    def start(self) -> None:
-        """Trust and dial the hubs that were in the cluster when this hub last ran."""
+    def start(self, join: Ticket | None = None) -> None:
+        """Trust and dial the hubs that were in the cluster when this hub last ran. ``join`` is the ticket in the config
+        key of that name."""
         self._admission.trust_hubs(self._cluster.others)
+        for node_id in self._cluster.others:
+            self.status.on_disconnected(node_id)
+        self.use_join_ticket(join)
+
+    def use_join_ticket(self, ticket: Ticket | None) -> None:
+        """Dial the cluster's hubs at the addresses in this ticket as well as at the known ones. It adds no hub."""
+        hubs = () if ticket is None else (ticket, *ticket.others)
+        self._from_join = {one.node_id: one for one in hubs}
         self._dial_others()
+
+    def _expected_hubs(self) -> list[str]:
+        """Return the other hubs that should be connected. Those without gossip never are, and a hub in
+        ``admission.deny`` has been retired."""
+        others = self._cluster.others if self._swarms.enabled else ()
+        return [one for one in others if one not in self._without_gossip and one not in self._admission.policy.deny]
 
     # Recognising other hubs.
 
@@ -107,7 +131,7 @@ class ClusterLinks(Component):
     @property
     def own_ticket(self) -> Ticket:
         """This hub's NodeId and addresses, as a ticket without a secret."""
-        return Ticket(self._cluster.hub, tuple(self._endpoint.addrs()), self._relays)
+        return self._own_address()
 
     def on_register(self, session: Session, detail: Any) -> bool:
         """Handle a ``hub.register`` message if it comes from another hub, and return whether it did.
@@ -120,6 +144,7 @@ class ClusterLinks(Component):
         if CLUSTER_CAPABILITY not in registration.capabilities:
             if session.node_id in self._cluster.others and HUB_CAPABILITY in registration.capabilities:
                 self._swarms.topics.missing.add_hub(session.node_id, "no_gossip")
+                self._without_gossip.add(session.node_id)
                 reason = "hubs of a cluster connect to each other only if both have gossip.enabled = true"
                 self._dialling.slow_down(session.node_id, True)
                 self._sessions.close(session.peer, CloseCode.NORMAL, reason)  # add_hub has warned, once
@@ -139,14 +164,20 @@ class ClusterLinks(Component):
 
     def _welcome(self, session: Session) -> None:
         self._registrations.send_registration_once(session)
-        gossip = session.registration.gossip
-        if gossip is not None:
-            self._learn(Ticket(session.node_id, gossip.addrs, gossip.relays))
+        registration = session.registration
+        if (gossip := registration.gossip) is not None:
+            self._learn(Ticket(session.node_id, gossip.addrs, gossip.relays, hosts=registration.hosts))
+        self._cluster.set_name(session.node_id, None if registration.name == UNNAMED else registration.name)
+        self._without_gossip.discard(session.node_id)
         self._swarms.members.on_registered(session)
         self._send_state(session)
         self._swarms.on_hub_connected(session)
         self._history.on_hub_connected(session)
-        log.info("connected to hub %s of this cluster", session.node_id[:10])
+        self.status.on_connected(session.node_id)
+
+    def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
+        if session.is_hub and session.node_id in self._cluster.others:
+            self.status.on_disconnected(session.node_id)
 
     def _close_duplicate(self, session: Session) -> bool:
         """Close one connection if two hubs have dialled each other, and return whether it was ``session``. The hub with
@@ -161,18 +192,24 @@ class ClusterLinks(Component):
         return theirs is session
 
     def _learn(self, address: Ticket) -> None:
-        if (address.addrs or address.relays) and self._cluster.add(address):
+        if can_be_dialled(address) and self._cluster.add(address):
             self._apply_change()
 
     def _dial_others(self) -> None:
-        """Start dialling each hub of the cluster that is neither connected nor being dialled."""
-        for node_id, address in self._cluster.others.items():
+        """Give the dialler all that is known of each other hub's addresses, where that has changed."""
+        for node_id, stored in self._cluster.others.items():
+            if node_id in self._admission.policy.deny:
+                continue
             if not self._swarms.enabled:
                 self._swarms.topics.missing.add_hub(node_id, "no_gossip")
                 self._dialling.slow_down(node_id, True)
-            if node_id not in self._dialled and node_id not in self._sessions.by_node:
-                self._dialled.add(node_id)
-                self._dialling.add_target(address)
+            address = combine(Ticket(node_id), self._from_join.get(node_id), stored, self._from_others.get(node_id))
+            if self._dialled.get(node_id) != address:
+                self._dialled[node_id] = address
+                try:
+                    self._dialling.add_hub(address, self.status.on_dial_failed)
+                except TicketError as error:
+                    log.error("hub %s", error)
 
     # Exchanging state.
 
@@ -210,14 +247,19 @@ class ClusterLinks(Component):
             if (detail := session.cluster_chunks.add(detail)) is None:
                 return
             _ClusterStateMessage.read(detail)
-            changed = cluster.merge(detail)
+            changed = cluster.merge(detail, session.node_id)
             changed = admission.merge(detail) or changed
         except (ValueError, LookupError, TypeError, AttributeError, TicketError) as error:
             raise FrameError(f"hub.realm: {error}", close_code=CloseCode.BAD_MESSAGE) from None
         finally:
             cluster.adopting = False
+        self._from_others |= {
+            one.node_id: one for one in map(Ticket.at, detail["hubs"][: MAX_HUBS + 1]) if one.node_id in cluster.others
+        }
         if changed:
             self._apply_change()
+        else:
+            self._dial_others()
 
     def _apply_change(self) -> None:
         """Act on a change of the cluster's state: update trust, swarms and connections, and tell the other hubs and the

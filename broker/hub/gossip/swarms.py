@@ -96,12 +96,13 @@ class SwarmManager(Component):
         clock: Clock,
         rng: Random,
         *,
+        addrs: Callable[[], list[str]],
         make_sequences: Callable[..., Sequences[Any]],
     ) -> None:
         self.endpoint, self._sessions, self.topics, self.cluster = endpoint, sessions, topics, cluster
         self._limits, self._metrics, self._scheduler, self._clock = limits, metrics, scheduler, clock
         self._config = config.topics
-        self._relays = config.relays
+        self._addrs, self._relays = addrs, config.relays
         self.enabled, self.message_bytes = config.gossip.enabled, config.gossip.message_bytes
         self.by_topic: dict[str, TopicSwarm] = {}
         self.totals = SwarmTotals()
@@ -176,7 +177,7 @@ class SwarmManager(Component):
         endpoint = self.endpoint
         # A spoke uses only the first few, so the home relay, where the hub is reachable, comes first.
         relays = dict.fromkeys(map(relay_url, (*endpoint.relay_urls(), *self._relays)))
-        return GossipAddress(addrs=tuple(endpoint.addrs()), relays=tuple(relays), max=self.message_bytes)
+        return GossipAddress(addrs=tuple(self._addrs()), relays=tuple(relays), max=self.message_bytes)
 
     # -- which topics have a swarm
 

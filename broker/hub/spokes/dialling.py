@@ -1,19 +1,23 @@
 """The hub's outgoing connections, to spokes that only listen and to the other hubs of the cluster.
 
 Each target is connected or being dialled for as long as the hub runs, and is redialled with jittered exponential
-backoff. The hub dials one connection per NodeId, however often that is added, using the addresses of the latest ticket
-together with those in the address book.
+backoff. The hub dials one connection per NodeId, however often that is added, using the addresses and host names of
+the latest ticket together with those in the address book.
 """
 
 from __future__ import annotations
 
 import logging
 import re
+from collections.abc import Callable
+from dataclasses import replace
 from random import Random
 from typing import Any, Final
 
+from broker import _gossip_ext as ext
 from broker.config import HubConfig
-from broker.discovery.address_book import AddressBook
+from broker.discovery.address_book import AddressBook, combine
+from broker.discovery.connector import Connector
 from broker.errors import TicketError, Unreachable
 from broker.hub.access.admission import Admission
 from broker.hub.component import Component
@@ -23,6 +27,7 @@ from broker.protocol.backoff import MAX_EXPONENT, backoff_delay
 from broker.protocol.ticket import Ticket
 from broker.protocol.wire import CLUSTER_SCOPE, CloseCode
 from broker.runtime.clock import Clock, Timer
+from broker.runtime.ffi import explain
 from broker.transport import Transport
 
 __all__ = ["Dialler"]
@@ -43,7 +48,7 @@ _NODE_ID: Final = re.compile(r"[0-9a-fA-F]{64}")
 class _DialTarget:
     """The state of the hub's outgoing connection to one NodeId, which it redials whenever the connection ends."""
 
-    __slots__ = ("attempts", "conn", "failure", "ticket", "timer", "token")
+    __slots__ = ("attempts", "conn", "failure", "on_failure", "ticket", "timer", "token")
 
     def __init__(self, ticket: Ticket) -> None:
         self.ticket = ticket
@@ -53,6 +58,8 @@ class _DialTarget:
         self.conn: int | None = None
         """The id of the connection that the hub has dialled to this peer; None until the peer has registered."""
         self.failure: str | None = None
+        self.on_failure: Callable[[str, str], None] | None = None
+        """For another hub of the cluster, the function that is told its NodeId and the reason after each failure."""
         self.timer: Timer | None = None
 
 
@@ -63,6 +70,7 @@ class Dialler(Component):
         self,
         config: HubConfig,
         transport: Transport,
+        endpoint: ext.Endpoint,
         sessions: Sessions,
         admission: Admission,
         book: AddressBook,
@@ -76,6 +84,7 @@ class Dialler(Component):
         self._tokens: dict[int, str] = {}
         self._slowed: set[str] = set()
         self._stopped = False
+        self.connector = Connector(transport, endpoint, clock, self._on_dial_failed)
 
     # Targets.
 
@@ -101,6 +110,14 @@ class Dialler(Component):
 
     def add_target(self, ticket: Ticket) -> None:
         """Dial the ticket's node and keep it connected from now on. Raise TicketError if it cannot be dialled."""
+        self._add(ticket, None)
+
+    def add_hub(self, ticket: Ticket, on_failure: Callable[[str, str], None]) -> None:
+        """Stay connected to another hub of the cluster, or update its addresses. It is dialled only while it has no
+        connection to this hub. ``on_failure`` is called with its NodeId and the reason whenever a dial fails."""
+        self._add(ticket, on_failure)
+
+    def _add(self, ticket: Ticket, on_failure: Callable[[str, str], None] | None) -> None:
         if self._stopped:
             return
         if ticket.node_id == self._transport.node_id:
@@ -112,8 +129,12 @@ class Dialler(Component):
             dialled = self._targets[ticket.node_id] = _DialTarget(ticket)
         before, dialled.ticket = self._addresses(dialled.ticket), ticket
         under_way = dialled.timer is None and dialled.token in self._tokens
+        dialled.on_failure = on_failure or dialled.on_failure
         if dialled.conn is None and not (under_way and self._addresses(ticket) == before):
-            self._dial(dialled)
+            if on_failure is None or ticket.node_id not in self._sessions.by_node:
+                self._dial(dialled)
+            elif not under_way:
+                self._retry(dialled)
         self.book.record(ticket)
 
     def remove_target(self, node_id: str) -> bool:
@@ -144,7 +165,7 @@ class Dialler(Component):
                 "connected": one.conn is not None,
                 "attempts": one.attempts,
                 "failure": None if one.conn is not None else one.failure,
-                "addrs": list(self._addresses(one.ticket)[0]),
+                "addrs": list(self._addresses(one.ticket).addrs),
             }
             for node_id, one in self._targets.items()
         ]
@@ -154,6 +175,7 @@ class Dialler(Component):
         self._stopped = True
         for dialled in self._targets.values():
             self._cancel_retry(dialled)
+        self.connector.close()
         self.book.save()
 
     # Results of dials.
@@ -166,9 +188,9 @@ class Dialler(Component):
         if session.dial_token:
             self._on_dial_result(session.dial_token, reason, None)
 
-    def on_dial_failed(self, token: int, reason: str) -> None:
+    def _on_dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
         """Schedule a retry after the dial with this ``token`` reached nobody, or the wrong node."""
-        self._on_dial_result(token, reason, None)
+        self._on_dial_result(token, f"{kind}: {message}", None)
 
     def secret_for(self, token: int) -> str | None:
         """Return the secret that the hub must present to be admitted by a spoke that it has dialled, or None.
@@ -203,6 +225,9 @@ class Dialler(Component):
             delay = MAX_BACKOFF
         log.info("dialling %s again in %.1f s: %s", dialled.ticket.node_id[:10], delay, failure)
         self._schedule_retry(delay, dialled)
+        if dialled.on_failure is not None:
+            reason = explain(failure.removeprefix("unreachable: ").removeprefix("refused: "))
+            dialled.on_failure(dialled.ticket.node_id, reason.partition("\n")[0])
 
     def _record_address(self, dialled: _DialTarget) -> None:
         """Save the address at which a dialled peer answered, so that it is tried first next time."""
@@ -214,20 +239,21 @@ class Dialler(Component):
 
     def _dial(self, dialled: _DialTarget) -> None:
         self._cancel_retry(dialled)
-        addrs, relays = self._addresses(dialled.ticket)
+        ticket = self._addresses(dialled.ticket)
         token = self._rng.getrandbits(62)
         try:
-            self._transport.dial(token, dialled.ticket.node_id, list(addrs), list(relays))
+            # A search interrupts the hub's relayed connections. A spoke with a new key is too common a cause for that.
+            self.connector.dial(token, ticket, search=dialled.on_failure is not None or bool(ticket.hosts))
         except ValueError as error:
             self._targets.pop(dialled.ticket.node_id, None)
             raise TicketError(f"{dialled.ticket.node_id[:10]}… cannot be dialled: {error}") from None
         dialled.token = token
         self._tokens[token] = dialled.ticket.node_id
 
-    def _addresses(self, ticket: Ticket) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    def _addresses(self, ticket: Ticket) -> Ticket:
         known = self.book.find(ticket.node_id) or ticket
-        addrs = tuple(dict.fromkeys((*ticket.addrs, *known.addrs)))
-        return addrs, ticket.relays or known.relays or self._relays
+        relays, hosts = ticket.relays or known.relays or self._relays, ticket.hosts or known.hosts
+        return replace(combine(Ticket(ticket.node_id), ticket, known), relays=relays, hosts=hosts)
 
     def _schedule_retry(self, delay: float, dialled: _DialTarget) -> None:
         self._cancel_retry(dialled)

@@ -32,6 +32,7 @@ from broker.protocol.registration import (
 )
 from broker.protocol.reports.message import REPORTS
 from broker.protocol.shortcuts import SHORTCUT
+from broker.protocol.ticket import is_host
 from broker.protocol.topics.patterns import MAX_BLOCK_SECONDS
 from broker.protocol.wire import (
     BEGIN,
@@ -46,10 +47,12 @@ from broker.protocol.wire import (
 )
 from broker.transport import Transport
 
-__all__ = ["Registrations"]
+__all__ = ["UNNAMED", "Registrations"]
 
 log = logging.getLogger("broker.hub")
 
+UNNAMED = "hub"
+"""The name under which a hub registers if its config gives it none."""
 CAPABILITIES = (
     "topic.ack",
     "topic.repair",
@@ -68,8 +71,8 @@ GOSSIP_CAPABILITIES = (GOSSIP, MANAGED_GOSSIP, CLUSTER_CAPABILITY, HISTORY)
 class Registrations(Component):
     """The hub component that handles ``hub.register``, ``hub.ping`` and ``hub.error``.
 
-    ``accept_hub`` sees each registration first and returns True if it has handled it as another hub's.
-    ``on_registered`` is called after each registration of a spoke.
+    ``addrs`` returns the hub's addresses. ``accept_hub`` sees each registration first and returns True if it has
+    handled it as another hub's. ``on_registered`` is called after each registration of a spoke.
     """
 
     def __init__(
@@ -84,12 +87,14 @@ class Registrations(Component):
         dialler: Dialler,
         swarms: SwarmManager,
         *,
+        addrs: Callable[[], list[str]],
         accept_hub: Callable[[Session, Any], bool],
         on_registered: Callable[[Session], None],
     ) -> None:
         self._endpoint, self._sessions, self._calls, self._admission = endpoint, sessions, calls, admission
         self._limits, self._dialler, self._swarms, self._transport = limits, dialler, swarms, transport
-        self._name, self._accept_hub, self._on_registered = config.name or "hub", accept_hub, on_registered
+        self._name, self._accept_hub, self._on_registered = config.name or UNNAMED, accept_hub, on_registered
+        self._addrs, self._hosts = addrs, tuple(dict.fromkeys(filter(is_host, config.advertise)))
         self._max_block = min(config.topics.max_block, MAX_BLOCK_SECONDS)
         self.controls = {"hub.register": self.on_register, "hub.error": _on_peer_error, "hub.ping": self._on_ping}
 
@@ -147,7 +152,8 @@ class Registrations(Component):
             capabilities=(*CAPABILITIES, *GOSSIP_CAPABILITIES) if self._swarms.enabled else CAPABILITIES,
             max_frame_bytes=self._sessions.max_frame_bytes,
             max_block=self._max_block,
-            addrs=tuple(endpoint.addrs())[:MAX_ADDRS],
+            addrs=tuple(self._addrs())[:MAX_ADDRS],
+            hosts=self._hosts,
             relays=tuple(endpoint.relay_urls())[:MAX_RELAYS],
             **self._swarms.registration(),
         )

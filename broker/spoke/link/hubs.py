@@ -6,10 +6,11 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from broker.discovery.address_book import AddressBook
+from broker.discovery.address_book import AddressBook, combine
 from broker.discovery.ticket_file import TicketFile
 from broker.errors import TicketError
 from broker.protocol.registration import Registration
@@ -32,6 +33,7 @@ class KnownHubs:
         self._hubs: dict[str, Ticket] = {}
         """The ticket of each known hub by NodeId, starting with the primary hub."""
         self._file: TicketFile | None = None
+        self._ticket: Ticket | None = None
 
     def __len__(self) -> int:
         return len(self._hubs)
@@ -48,19 +50,31 @@ class KnownHubs:
         """Replace the hubs that the spoke can connect to with those that ``ticket`` names. ``file`` is the ticket file
         that it was read from, if any."""
         self._hubs = {one.node_id: one for one in (ticket, *ticket.others)}
-        self._file = file
+        self._ticket, self._file = ticket, file
 
-    def reload_ticket_file(self) -> None:
-        """Read the ticket file again, and switch to its ticket if that has a URL or names another hub, as after a hub's
-        reset."""
+    def reload_ticket_file(self) -> Ticket | None:
+        """Read the ticket file again. If it has been rewritten, switch to its ticket and return that."""
         if self._file is None:
-            return
-        with contextlib.suppress(TicketError):  # the file is missing or being written
+            return None
+        try:
             ticket = self._file.read()
-            if ticket.node_id != self.primary:
-                log.warning("%s has the ticket of another hub now: %s", self._file.argument[1:], ticket.node_id[:10])
-            if ticket.node_id != self.primary or ticket.url:
-                self.set_ticket(ticket, self._file)
+        except TicketError:  # the file is missing or being written
+            return None
+        if ticket == self._ticket:
+            return None
+        if ticket.node_id != self.primary:
+            log.warning("%s has the ticket of another hub now: %s", self._file.argument[1:], ticket.node_id[:10])
+            self.set_ticket(ticket, self._file)
+            return ticket
+        # The same hub has moved. Its ticket may list fewer hubs than the cluster has announced.
+        announced = self._hubs
+        self.set_ticket(replace(ticket, secret=ticket.secret or self.invite_for(ticket.node_id)), self._file)
+        self._ticket = ticket
+        for one in (ticket, *ticket.others) if not ticket.url else ():
+            self._book.record(Ticket.at(one.place()))
+        self._hubs |= {node_id: one for node_id, one in announced.items() if node_id not in self._hubs}
+        self._hubs = dict(list(self._hubs.items())[:MAX_HUBS])
+        return ticket
 
     def invite_for(self, node_id: str) -> str | None:
         """Return the ticket's invite secret if ``node_id`` is the hub that the ticket names, and otherwise None."""
@@ -69,13 +83,10 @@ class KnownHubs:
 
     def nth(self, turn: int) -> Ticket:
         """Return the ticket of the hub to dial on connection attempt number ``turn``, cycling through the hubs, with
-        all known addresses and relays."""
+        all known addresses, relays and host names."""
         given = list(self._hubs.values())[turn % len(self._hubs)]
-        known = self._book.find(given.node_id) or given
-        addrs = tuple(dict.fromkeys((*known.addrs, *given.addrs)))
         # A hub announces only its home relay. If that fails, it moves to another relay of its ticket.
-        relays = tuple(dict.fromkeys((*known.relays, *given.relays)))
-        return Ticket(given.node_id, addrs, relays)
+        return combine(Ticket(given.node_id), self._book.find(given.node_id), given)
 
     def on_cluster_update(self, hubs: Sequence[Any]) -> None:
         """Add the other hubs that the cluster announces. They are ignored if the spoke connected by URL, since it
@@ -85,16 +96,21 @@ class KnownHubs:
         for entry in hubs[:MAX_HUBS]:
             with contextlib.suppress(TicketError):  # skip entries in a format that this version cannot read
                 one = Ticket.at(entry)
-                if one.node_id != self.primary and (one.node_id in self._hubs or len(self._hubs) < MAX_HUBS):
+                if one.node_id == self.primary:
+                    self._book.record(one)  # the spoke has failed over, and its first hub may have moved
+                elif (known := self._hubs.get(one.node_id)) is not None:
+                    # A hub of an earlier release passes on no host names.
+                    self._hubs[one.node_id] = replace(one, hosts=one.hosts or known.hosts)
+                elif len(self._hubs) < MAX_HUBS:
                     self._hubs[one.node_id] = one
 
     def on_registered(self, node_id: str, registration: Registration, seen: str | None) -> None:
         """Save a known hub's announced addresses in the address book, preceded by ``seen``, the address at which it
         answered."""
         addrs = tuple(dict.fromkeys((*([seen] if seen else ()), *registration.addrs)))
-        if node_id in self._hubs and (addrs or registration.relays):
+        if node_id in self._hubs and (addrs or registration.relays or registration.hosts):
             with contextlib.suppress(TicketError):
-                self._book.record(Ticket(node_id, addrs, registration.relays))
+                self._book.record(Ticket(node_id, addrs, registration.relays, hosts=registration.hosts))
 
     def save(self) -> None:
         self._book.save()

@@ -18,6 +18,7 @@ from random import Random
 from typing import Any, Protocol
 
 from broker import _gossip_ext as ext
+from broker.discovery.connector import Connector
 from broker.discovery.ticket_file import TicketFile
 from broker.errors import Closed, ConnectError, ConnectionLost, EventTooLarge, FrameError, Refused, Unreachable
 from broker.events import Event
@@ -88,7 +89,7 @@ class LinkListener(Protocol):
     def on_hub_writable(self) -> None: ...
     def on_event(self, event: Event, frames: list[bytes], at: int) -> int: ...
     def on_datagram(self, payload: bytes) -> None: ...
-    def on_batch(self) -> None: ...
+    def on_batch(self, size: int) -> None: ...
 
 
 class Link:
@@ -111,6 +112,7 @@ class Link:
         self.peer_connections = PeerConnections(lambda: self.transport, PendingConnections(self._admit), clock, rng)
         self.references = EventReferences(ext.event_hash)
         self._bound: BoundTransport | None = None
+        self._connector: Connector
         self.transport: Transport | None = None
         self.endpoint: ext.Endpoint | None = None
         """The transport if it is an iroh endpoint; None for other transports."""
@@ -150,6 +152,7 @@ class Link:
         check_registration(self._listener.registration(), self.options.max_frame_bytes)
         bound = self._bound = self._network(self._secret, self.options, ticket, self, self._listener.swarms)
         self.transport, self.endpoint = bound.transport, bound.endpoint
+        self._connector = Connector(bound.transport, bound.endpoint, self.clock, self._on_dial_failed)
         if bound.endpoint is None:
             self.options = replace(self.options, gossip=False, direct=False)
         self.message_bytes = self.options.message_bytes(ticket) if self.options.gossip else 0
@@ -189,8 +192,9 @@ class Link:
                     self._raise_if_final()
                     await self._change.wait()
         except TimeoutError:
+            lookups = self._connector.lookup_problems(self._token) if self.transport is not None else []
             raise self._failure or Unreachable(
-                f"the hub did not answer within {round(timeout or 0, 2):g} s; "
+                f"the hub did not answer within {round(timeout or 0, 2):g} s; {''.join(f'{one}; ' for one in lookups)}"
                 "is it running, and does the ticket have its current address?"
             ) from None
 
@@ -215,6 +219,7 @@ class Link:
             with contextlib.suppress(asyncio.CancelledError):
                 await self._connect_task
         if self.transport is not None:
+            self._connector.close()
             if self._conn is not None:
                 self.transport.close_connection(self._conn, CloseCode.NORMAL, "closed by the spoke")
                 with contextlib.suppress(TimeoutError):
@@ -354,9 +359,11 @@ class Link:
     def opened(self, conn: int, node_id: str, incoming: bool, token: int) -> None:
         if incoming:
             self.peer_connections.on_incoming(conn, node_id)
-        elif token == self._token and self._conn is None:
+        elif (dial := self._connector.on_opened(conn, token)) is None:
+            pass
+        elif dial == self._token and self._conn is None:
             self._adopt(conn, node_id, False)
-        elif not self.peer_connections.on_dialled(conn, node_id, token):
+        elif not self.peer_connections.on_dialled(conn, node_id, dial):
             self._reject_second_hub(conn)
 
     def _admit(self, node_id: str, hub: Mapping[str, Any] | None) -> Acceptor | None:
@@ -430,6 +437,9 @@ class Link:
             self.peer_connections.on_drained(conn)
 
     def dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
+        self._connector.on_dial_failed(token, kind, code, message)
+
+    def _on_dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
         if token != self._token:
             self.peer_connections.on_dial_failed(token, kind, code, message)
             return
@@ -450,7 +460,7 @@ class Link:
             self._listener.on_datagram(payload)
 
     def batch_done(self, size: int) -> None:
-        self._listener.on_batch()
+        self._listener.on_batch(size)
 
     def on_register(self, hub_registration: Any) -> None:
         """Handle the hub's registration message (``hub.register``). The first one completes the connection; later ones
@@ -526,7 +536,7 @@ class Link:
         self._token = token = self.rng.getrandbits(62)
         try:
             timeout = min(self.options.dial_timeout, FAILOVER_DIAL_TIMEOUT if len(self.hubs) > 1 else math.inf)
-            self.transport.dial(token, ticket.node_id, list(ticket.addrs), list(ticket.relays), timeout=timeout)
+            self._connector.dial(token, ticket, timeout)
         except ValueError as error:
             self._failure = Unreachable(f"the ticket cannot be dialled: {error}")
             self._signal()
@@ -541,6 +551,7 @@ class Link:
             self.disconnect("no hub.register in time")
             self._failure = Unreachable("the hub accepted the connection but sent no hub.register")
             self._token = -1
+        self._connector.cancel(token)
         return self._registered
 
 

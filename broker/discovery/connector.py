@@ -1,0 +1,328 @@
+"""Dials tickets: resolves their host names anew each time, and gets past addresses that now belong to another node.
+
+The known addresses are dialled immediately, and those of the host names are added as they arrive.
+
+iroh sends one handshake to every address that its socket has ever had for a NodeId, and the first answer decides. A
+former address where another node answers can therefore fail every dial. The remedy is a *search*: move to a new socket,
+which knows no addresses, add the candidates one at a time, and rule out the one that brings the wrong answer. A new
+socket interrupts other connections (`ext.Endpoint.rebuild`), so what a search has found is kept for a growing time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple, Protocol
+
+from broker import _gossip_ext as ext
+from broker.discovery.resolver import RESOLVE_TIMEOUT, ResolveError, last_answer, resolve
+from broker.errors import Closed
+from broker.protocol.ticket import Ticket
+from broker.protocol.wire import CloseCode
+from broker.runtime.clock import Clock, Timer
+from broker.runtime.ffi import is_wrong_node
+
+__all__ = ["Connector"]
+
+log = logging.getLogger("broker.addresses")
+
+SEARCH_STEP: Final = 0.25
+"""Seconds that one address has to answer in a search before the next is added, as in Happy Eyeballs (RFC 8305)."""
+SEARCH_GRACE: Final = 2.0
+"""Seconds that a search waits after adding its last address, before it reports the wrong answer that started it."""
+FIRST_EXCLUSION, MAX_EXCLUSION = 30.0, 3_600.0
+"""Seconds for which the addresses that a search has ruled out are left out. The time doubles at each expiry."""
+MAX_CONFLICTS: Final = 64
+"""Maximum number of peers for which the result of a search is remembered."""
+MIN_TIMEOUT: Final = 1.0
+"""Seconds that an address has to answer if it is added near the end of a dial."""
+RELAYS: Final = ""
+"""The last candidate of a ticket with relays. It stands for a dial without any address."""
+
+_spare_tokens = itertools.count(-2, -1)
+"""The tokens of a dial's further attempts. They are unique in the process, because an endpoint may change owners."""
+
+
+class _Transport(Protocol):
+    def dial(self, token: int, node_id: str, addrs: list[str], relay_urls: list[str], timeout: float) -> None: ...
+    def close_connection(self, conn: int, code: int, reason: str) -> None: ...
+
+
+class _Failure(NamedTuple):
+    kind: str
+    code: int | None
+    message: str
+
+
+@dataclass(slots=True)
+class _Conflict:
+    """What is known about the addresses of a peer for which another node has answered."""
+
+    expires: float
+    exclusion: float = FIRST_EXCLUSION
+    wrong: set[str] = field(default_factory=set)
+    """The addresses that a search has ruled out."""
+    newest: frozenset[str] = frozenset()
+    """The addresses that the peer was last said to have. One that becomes new again is no longer ruled out."""
+    tainted: bool = True
+    """Whether the current socket knows an address where another node answers."""
+
+
+@dataclass(slots=True, eq=False)
+class _Dial:
+    """One call of `Connector.dial`. It makes one or more attempts, which are dials of the transport."""
+
+    token: int
+    ticket: Ticket
+    timeout: float
+    deadline: float
+    may_search: bool
+    resolved: dict[str, tuple[str, ...]]
+    lookups: dict[str, asyncio.Task[None]] = field(default_factory=dict)
+    problems: list[str] = field(default_factory=list)
+    attempts: set[int] = field(default_factory=set)
+    """The tokens of the attempts whose failure still matters."""
+    tried: list[str] = field(default_factory=list)
+    searching: bool = False
+    timer: Timer | None = None
+    failure: _Failure | None = None
+    wrong_answer: _Failure | None = None
+
+    @property
+    def named(self) -> list[str]:
+        """The addresses of the ticket's host names."""
+        return [address for addresses in self.resolved.values() for address in addresses]
+
+    @property
+    def candidates(self) -> list[str]:
+        """Everything to try, with the most likely first."""
+        return list(dict.fromkeys((*self.named, *self.ticket.addrs, *([RELAYS] if self.ticket.relays else ()))))
+
+
+class Connector:
+    """Dials tickets on one transport. Its owner passes it the transport's ``opened`` and ``dial_failed`` events.
+
+    Args:
+        endpoint: The iroh endpoint behind ``transport``, or None if there is none.
+        on_failed: Called with the token, kind, close code and message when a dial has failed at all addresses.
+    """
+
+    def __init__(
+        self,
+        transport: _Transport,
+        endpoint: ext.Endpoint | None,
+        clock: Clock,
+        on_failed: Callable[[int, str, int | None, str], None],
+    ) -> None:
+        self._transport, self._endpoint, self._clock, self._on_failed = transport, endpoint, clock, on_failed
+        self._dials: dict[int, _Dial] = {}
+        self._attempts: dict[int, _Dial] = {}
+        """The dial of each attempt that the transport has not reported yet, even if that dial is over."""
+        self._conflicts: dict[str, _Conflict] = {}
+
+    def dial(self, token: int, ticket: Ticket, timeout: float = 10.0, *, search: bool = True) -> None:
+        """Start connecting to a ticket's node. ``token`` must not be negative. Without ``search``, the socket is never
+        replaced.
+
+        Raises:
+            ValueError: An address is malformed.
+            Closed: The transport is closed.
+        """
+        now = self._clock.monotonic()
+        resolved = {host: last_answer(host) for host in ticket.hosts}
+        dial = _Dial(token, ticket, timeout, now + timeout, search and self._endpoint is not None, resolved)
+        if (conflict := self._conflicts.get(ticket.node_id)) is not None and now >= conflict.expires:
+            conflict.exclusion = min(2 * conflict.exclusion, MAX_EXCLUSION)
+            conflict.expires = now + conflict.exclusion
+            if len(dial.candidates) > 1:  # a single address is dialled even if it is ruled out
+                conflict.wrong.clear()
+        if not dial.candidates and not ticket.hosts:
+            self._attempt(dial, [])  # a lookup service may know the NodeId
+        else:
+            self._try_candidates(dial)
+        self._dials[token] = dial
+        for host in resolved:
+            dial.lookups[host] = asyncio.create_task(self._resolve(dial, host), name="broker-resolve")
+
+    def lookup_problems(self, token: int) -> list[str]:
+        """Describe the host names that a dial in progress has not resolved, for a caller that stops waiting for it."""
+        if (dial := self._dials.get(token)) is None:
+            return []
+        return [
+            *dial.problems,
+            *(f"the host name {host.rpartition(':')[0]} is not resolved yet" for host in dial.lookups),
+        ]
+
+    def cancel(self, token: int) -> None:
+        """Give up a dial. Nothing more is reported for it, and a connection that it still makes is closed."""
+        if (dial := self._dials.pop(token, None)) is not None:
+            self._end_attempts(dial)
+            for task in dial.lookups.values():
+                task.cancel()
+
+    def close(self) -> None:
+        """Give up all dials."""
+        for token in list(self._dials):
+            self.cancel(token)
+
+    # Events of the transport.
+
+    def on_opened(self, conn: int, token: int) -> int | None:
+        """Return the token of the dial that has made this connection, or close it and return None if that dial is over.
+        A token that is not this connector's is returned unchanged."""
+        dial = self._attempts.pop(token, None)
+        if dial is None and token >= 0:
+            return token
+        if dial is None or self._dials.get(dial.token) is not dial:
+            self._transport.close_connection(conn, CloseCode.NORMAL, "this connection is no longer needed")
+            return None
+        self.cancel(dial.token)
+        return dial.token
+
+    def on_dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
+        """Continue or fail the dial that this attempt belongs to. A token that is not this connector's goes to
+        ``on_failed`` unchanged."""
+        if (dial := self._attempts.pop(token, None)) is None:
+            self._on_failed(token, kind, code, message)
+            return
+        if token not in dial.attempts:
+            return
+        dial.attempts.remove(token)
+        failure = _Failure(kind, code, message)
+        if is_wrong_node(message):
+            dial.wrong_answer = dial.wrong_answer or failure
+            if dial.may_search:
+                self._on_wrong_answer(dial)
+        elif kind != "unreachable" or code is not None:  # the peer itself has answered, or the transport has closed
+            self._fail(dial, failure)
+            return
+        else:
+            dial.failure = failure
+        self._continue(dial)
+
+    # The course of a dial.
+
+    async def _resolve(self, dial: _Dial, host: str) -> None:
+        try:
+            dial.resolved[host] = await resolve(host, min(dial.timeout, RESOLVE_TIMEOUT))
+        except ResolveError as error:
+            dial.problems.append(str(error))
+        del dial.lookups[host]
+        self._continue(dial)
+
+    def _continue(self, dial: _Dial) -> None:
+        """Try what is left to try, and fail the dial if there is nothing to wait for."""
+        try:
+            self._try_candidates(dial)
+        except (ValueError, Closed) as error:
+            self._fail(dial, _Failure("closed" if isinstance(error, Closed) else "unreachable", None, str(error)))
+            return
+        if not dial.attempts and not dial.lookups:
+            self._fail(dial, self._explain(dial))
+
+    def _try_candidates(self, dial: _Dial) -> None:
+        """Make an attempt with the candidates that have not been tried: all together, or in a search the next one."""
+        candidates, conflict = dial.candidates, self._conflicts.get(dial.ticket.node_id)
+        if conflict is not None and dial.may_search:
+            newest = frozenset((*dial.named, *dial.ticket.addrs[:1]))
+            conflict.wrong -= newest - conflict.newest
+            conflict.newest = newest
+            if usable := [one for one in candidates if one not in conflict.wrong]:
+                candidates = usable
+                if conflict.tainted:
+                    conflict.tainted = False
+                    self._end_attempts(dial)
+                    dial.searching, dial.tried = True, []
+                    self._search(dial, usable[0], new_socket=True)
+                    return
+            elif dial.wrong_answer is not None:
+                return
+            else:
+                conflict.tainted = True  # with nothing else left, see whether the peer is back at one of them
+        if untried := [one for one in candidates if one not in dial.tried]:
+            if not dial.searching:
+                dial.tried += untried
+                self._attempt(dial, candidates)
+            elif dial.timer is None or not dial.attempts:
+                self._search(dial, untried[0])
+
+    def _search(self, dial: _Dial, address: str, *, new_socket: bool = False) -> None:
+        """Add one address to a search, and give it time to answer."""
+        assert self._endpoint is not None
+        dial.tried.append(address)
+        # Gossip has a list of addresses too, which every socket consults.
+        self._endpoint.learn(dial.ticket.node_id, [one for one in dial.tried if one], dial.ticket.relays)
+        self._attempt(dial, dial.tried, new_socket=new_socket)
+        self._set_timer(dial, SEARCH_STEP, self._on_step_ended)
+
+    def _on_step_ended(self, dial: _Dial) -> None:
+        dial.timer = None
+        self._continue(dial)
+        if dial.timer is None and dial.attempts and dial.wrong_answer is not None:
+            self._set_timer(dial, SEARCH_GRACE, self._on_grace_ended)
+
+    def _on_grace_ended(self, dial: _Dial) -> None:
+        dial.timer = None
+        self._continue(dial)
+        if dial.timer is None and dial.attempts and not dial.lookups:
+            self._fail(dial, self._explain(dial))
+
+    def _on_wrong_answer(self, dial: _Dial) -> None:
+        node_id = dial.ticket.node_id
+        if (conflict := self._conflicts.get(node_id)) is None:
+            if len(self._conflicts) >= MAX_CONFLICTS:
+                del self._conflicts[next(iter(self._conflicts))]
+            conflict = self._conflicts[node_id] = _Conflict(self._clock.monotonic() + FIRST_EXCLUSION)
+        if dial.searching:
+            conflict.wrong.add(dial.tried[-1])
+            log.info("%s is not the address of %s: another node answers there", dial.tried[-1], node_id[:10])
+        elif not conflict.tainted:
+            conflict.wrong.clear()  # an address has changed hands since the last search
+        conflict.tainted = True
+        self._end_attempts(dial)
+
+    def _attempt(self, dial: _Dial, candidates: list[str], *, new_socket: bool = False) -> None:
+        ticket, first = dial.ticket, dial.token not in self._dials
+        token = dial.token if first else next(_spare_tokens)
+        timeout = dial.timeout if first else max(round(dial.deadline - self._clock.monotonic(), 1), MIN_TIMEOUT)
+        addrs, relays = [one for one in candidates if one != RELAYS], list(ticket.relays)
+        if new_socket and self._endpoint is not None:
+            self._endpoint.dial(token, ticket.node_id, addrs, relays, timeout, new_socket=True)
+        else:
+            self._transport.dial(token, ticket.node_id, addrs, relays, timeout=timeout)
+        self._attempts[token] = dial
+        dial.attempts.add(token)
+
+    def _set_timer(self, dial: _Dial, delay: float, action: Callable[[_Dial], None]) -> None:
+        if dial.timer is not None:
+            dial.timer.cancel()
+        dial.timer = self._clock.call_later(delay, action, dial)
+
+    @staticmethod
+    def _end_attempts(dial: _Dial) -> None:
+        dial.attempts.clear()
+        if dial.timer is not None:
+            dial.timer.cancel()
+            dial.timer = None
+
+    def _explain(self, dial: _Dial) -> _Failure:
+        """Return the reason why a dial has reached its peer nowhere."""
+        conflict = self._conflicts.get(dial.ticket.node_id)
+        wrong = [one for one in dial.candidates if one and conflict is not None and one in conflict.wrong]
+        # If a host name may yet lead to the peer, a wrong answer at a former address is no reason to give up.
+        hopeful = dial.problems or any(one not in wrong for one in dial.named)
+        if dial.wrong_answer is not None and not hopeful:
+            return dial.wrong_answer
+        reasons = [*dial.problems, *([dial.failure.message] if dial.failure is not None else ())]
+        if dial.failure is None and (silent := [one for one in dial.tried if one and one not in wrong]):
+            reasons.append(f"nobody answered at {', '.join(silent)}")
+        if wrong:
+            reasons.append(f"another node answers at {', '.join(wrong)}")
+        return _Failure("unreachable", None, "; ".join(reasons))
+
+    def _fail(self, dial: _Dial, failure: _Failure) -> None:
+        self.cancel(dial.token)
+        self._on_failed(dial.token, *failure)
