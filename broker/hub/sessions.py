@@ -90,6 +90,10 @@ class Sessions(dict[int, Session]):
         """Return the sessions of the cluster's other hubs that are connected and registered."""
         return [session for session in self.values() if session.is_hub and session.registered]
 
+    def is_hub(self, peer: int) -> bool:
+        """Return whether a connection is that of another hub of the cluster."""
+        return (session := self.get(peer)) is not None and session.is_hub
+
     def close(self, peer: int, code: int, reason: str) -> None:
         """Close a connection. Its session stays in the table until the transport reports it as closed."""
         session = self.get(peer)

@@ -362,7 +362,7 @@ class GroupManager(Component, StoreListener):
         The caller must set the event at which it starts in each topic, and then call `catch_up`.
         """
         group = ConsumerGroup(name, patterns, self._rules, self._rng.getrandbits(40), in_order=in_order)
-        group.durability_rules = rules_for(self.store.rules, patterns)
+        group.durability_rules, group.progress.began = rules_for(self.store.rules, patterns), self.store.now()
         self._add(group)
         return group
 

@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from broker.hub.store import StoredRun, StoreReader
 from broker.hub.store.stored_topic import MAX_RUN_BYTES, StoredTopic
 from broker.hub.store.topic_store import TopicStore, find_first_index
-from broker.hub.topics.lagging import LaggingSubscribers
+from broker.hub.topics.lagging import LaggingSubscribers, Span
 from broker.hub.topics.state import ReadBatch, TopicState, lost_frame
 from broker.protocol.topics.cursor import Cursor, RingSequence
 from broker.protocol.topics.positions import RingSince
@@ -258,15 +258,14 @@ class Backlog(LaggingSubscribers):
         """
         sequences, now = state.ring.sequences, self._store.now()
         frames: list[bytes] = []
-        events = lost = 0
+        events, removed, lost = 0, list[Span](), list[Span]()
         if cursor.index < topic.first:
             for one in sequences.all():
                 first = max(one.first, cursor.skip.get(one, 0) + 1)
                 if one.newest_index >= cursor.index and first <= one.removed:
-                    frames.append(
-                        lost_frame(topic.name, one.publisher, one.epoch, first, one.removed, topic.removal_reason)
-                    )
-                    lost = min(lost + one.removed - first + 1, topic.first - cursor.index)
+                    removed.append((one.publisher, one.epoch, first, one.removed))
+            frames += (lost_frame(topic.name, *span, topic.removal_reason) for span in removed)
+            self.count_lost(state, peer, removed, at_most=topic.first - cursor.index)
         for run in runs:
             sequence = sequences.get(run.publisher, run.epoch)
             first = max(run.first, cursor.skip.get(sequence, 0) + 1) if sequence else run.first
@@ -274,12 +273,13 @@ class Backlog(LaggingSubscribers):
                 continue
             if reason := run.loss_reason(now):
                 frames.append(lost_frame(topic.name, run.publisher, run.epoch, first, run.last, reason))
-                lost += run.last - first + 1
+                lost.append((run.publisher, run.epoch, first, run.last))
             else:
                 sendable, too_large = _sendable_frames(topic, run, first, run.last, self._store.max_frame_bytes)
                 frames += sendable
-                events, lost = events + len(sendable) - too_large, lost + too_large
-        self._count_lost(state, peer, lost)
+                events += len(sendable) - len(too_large)
+                lost += too_large
+        self.count_lost(state, peer, lost)
         return ReadBatch(frames, events)
 
     def _read_gap(self, reads: _StoreReads, peer: int, topic: StoredTopic, gap: _Gap) -> None:
@@ -292,7 +292,7 @@ class Backlog(LaggingSubscribers):
         def found(runs: list[StoredRun]) -> None:
             until = min(last, runs[-1].last) if runs else last
             store = self._store
-            frames, events = _frames_for_range(
+            frames, events, lost = _frames_for_range(
                 topic, sequence, first, until, store.report_damaged(runs), store.now(), store.max_frame_bytes
             )
             if not self.try_send(
@@ -301,45 +301,44 @@ class Backlog(LaggingSubscribers):
                 reads.queue_full = True
                 return
             del reads.queue[gap]
-            self._count_read(state, events)
-            self._count_lost(state, peer, until - first + 1 - events)
+            self._count_read(state, peer, events)
+            self.count_lost(state, peer, lost)
             if until < gap.last:
                 self._repair(peer, *where, until + 1, gap.last)
 
         self._store.query(lambda store: store.find(*where, begin, MAX_RUN_BYTES), self._track_read(reads, peer, found))
 
-    def _count_lost(self, state: TopicState, peer: int, count: int) -> None:
-        state.counters.lost += count
-        self._sessions.count_lost(peer, count)
-
 
 def _sendable_frames(
     topic: StoredTopic, run: StoredRun, first: int, last: int, max_bytes: int
-) -> tuple[list[bytes], int]:
+) -> tuple[list[bytes], list[Span]]:
     """Return the frames of the stored events ``first`` to ``last``, with each one larger than ``max_bytes`` replaced by
-    a ``topic.lost`` message, and the number of replacements."""
+    a ``topic.lost`` message, and the replaced events."""
     frames = run.frames[first - run.first : last - run.first + 1]
     if max(map(len, frames), default=0) <= max_bytes:
-        return frames, 0
+        return frames, []
     sendable = [
         frame if len(frame) <= max_bytes else lost_frame(topic.name, run.publisher, run.epoch, seq, seq, "frame_limit")
         for seq, frame in enumerate(frames, first)
     ]
-    return sendable, sum(len(frame) > max_bytes for frame in frames)
+    too_large = (seq for seq, frame in enumerate(frames, first) if len(frame) > max_bytes)
+    return sendable, [(run.publisher, run.epoch, seq, seq) for seq in too_large]
 
 
 def _frames_for_range(
     topic: StoredTopic, sequence: RingSequence, first: int, last: int, runs: list[StoredRun], now: float, max_bytes: int
-) -> tuple[list[bytes], int]:
+) -> tuple[list[bytes], int, list[Span]]:
     """Build the reply to a request for a publisher's events ``first`` to ``last``: the stored events in order, and
-    ``topic.lost`` messages for the rest. Return the frames and how many of them are events."""
+    ``topic.lost`` messages for the rest. Return the frames, how many of them are events, and what is lost."""
     frames: list[bytes] = []
+    lost: list[Span] = []
     events = 0
 
     def lose(until: int, reason: str) -> None:
         nonlocal first
         if first <= (until := min(until, last)):
             frames.append(lost_frame(topic.name, sequence.publisher, sequence.epoch, first, until, reason))
+            lost.append((sequence.publisher, sequence.epoch, first, until))
             first = until + 1
 
     lose(sequence.removed, topic.removal_reason)
@@ -350,6 +349,7 @@ def _frames_for_range(
         elif first <= last:
             sendable, too_large = _sendable_frames(topic, run, first, last, max_bytes)
             frames += sendable
-            first, events = first + len(sendable), events + len(sendable) - too_large
+            lost += too_large
+            first, events = first + len(sendable), events + len(sendable) - len(too_large)
     lose(last, "")
-    return frames, events
+    return frames, events, lost

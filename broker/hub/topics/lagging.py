@@ -8,6 +8,7 @@ protocol/topics/ring.py decides which events may be overwritten while a subscrib
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Iterable, Sequence
 
@@ -24,7 +25,7 @@ from broker.protocol.topics.positions import SequenceStart
 from broker.runtime.clock import Clock
 from broker.transport import CALLS, TOPICS, Transport
 
-__all__ = ["LaggingSubscribers"]
+__all__ = ["LaggingSubscribers", "Span"]
 
 MAX_READ_EVENTS, MAX_READ_BYTES = 512, 262_144
 """Maximum events and bytes that are sent to a lagging subscriber at a time: a quarter of a connection's send queue for
@@ -48,6 +49,8 @@ REPAIR_CACHE_TTL = 0.6
 same events ask within 0.5 s of each other (``REPAIR_DELAY_RANGE`` in spoke/gossip/swarms.py). An expired reply is
 dropped with the next batch."""
 
+Span = tuple[str, str, int, int]
+"""A publisher, its epoch, and the first and last of a range of its sequence numbers."""
 _RepairReply = tuple[RangeResult, list[bytes]]
 
 
@@ -267,7 +270,7 @@ class LaggingSubscribers:
                 self._unread_topics.setdefault(peer, set()).add(state.topic)
                 break
             state.lagging[peer] = None
-            self._count_read(state, feed.events, repaired=peer not in state.held_back)
+            self._count_read(state, peer, feed.events, repaired=peer not in state.held_back)
             if caught_up:
                 self.rejoin(state, peer)
             elif not feed.frames:
@@ -283,7 +286,8 @@ class LaggingSubscribers:
         """
         frames, events = batch.frames, len(batch.frames)
         if batch.lost:
-            return ReadBatch([*self._lost_frames(state, peer, batch.lost), *frames], events)
+            self.count_lost(state, peer, batch.lost)
+            return ReadBatch([*(lost_frame(state.topic, *span) for span in batch.lost), *frames], events)
         if not events or batch.indexes[-1] - batch.indexes[0] >= events:
             return ReadBatch(frames, events)  # events were skipped, so the batch cannot be shared
         key = (state, batch.indexes[0], events)
@@ -294,9 +298,23 @@ class LaggingSubscribers:
             self.has_caches = True
         return ReadBatch(packed, events)
 
-    def _count_read(self, state: TopicState, events: int, *, repaired: bool = True) -> None:
-        state.counters.delivered += events
-        state.counters.repaired += events if repaired else 0
+    def _count_read(self, state: TopicState, peer: int, events: int, *, repaired: bool = True) -> None:
+        if not self._sessions.is_hub(peer):
+            state.counters.delivered += events
+            state.counters.repaired += events if repaired else 0
+
+    def count_lost(self, state: TopicState, peer: int, spans: Iterable[Span], at_most: float = math.inf) -> None:
+        """Count the events that a subscriber is told are lost, except history that it only asked to have replayed.
+
+        Another hub is no subscriber: it counts the loss for its own.
+        """
+        history = state.history.get(peer, {})
+        count = sum(
+            max(0, last - max(first - 1, history.get((publisher, epoch), 0))) for publisher, epoch, first, last in spans
+        )
+        if (count := int(min(count, at_most))) and not self._sessions.is_hub(peer):
+            state.counters.lost += count
+            self._sessions.count_lost(peer, count)
 
     def add(self, state: TopicState, peer: int) -> None:
         """Register a subscriber as lagging on a topic. The caller has already set its read position in the topic's ring
@@ -311,6 +329,7 @@ class LaggingSubscribers:
         state.ring.remove_cursor(peer)
         state.paused.discard(peer)
         state.held_back.discard(peer)
+        state.history.pop(peer, None)
         state.lagging.pop(peer, None)
         self._clear_behind(state, peer)
         if not state.ring.lagging_count:
@@ -378,17 +397,6 @@ class LaggingSubscribers:
         """
         return rows if peer in self.supports_pending else state.without_unsent(rows)
 
-    def _lost_frames(self, state: TopicState, peer: int, ranges: Sequence[tuple[str, str, int, int]]) -> list[bytes]:
-        """Return the ``topic.lost`` frames for ranges of events that a lagging subscriber will not get, and count those
-        events as lost."""
-        frames = []
-        for publisher, epoch, first, last in ranges:
-            count = last - first + 1
-            state.counters.lost += count
-            self._sessions.count_lost(peer, count)
-            frames.append(lost_frame(state.topic, publisher, epoch, first, last))
-        return frames
-
     def try_send(self, peer: int, frames: list[bytes]) -> bool:
         """Send frames to a connection in order with its events. Return False if its queue is full."""
         return not frames or (peer not in self._notices and self._transport.send(peer, frames, TOPICS))
@@ -450,11 +458,9 @@ class LaggingSubscribers:
                 return
             if not frames and not missing:
                 return
-            self._count_read(state, len(frames))
+            self._count_read(state, peer, len(frames))
             state.ingress.on_repair_sent(peer, sum(map(len, frames)))
-            lost = sum(b - a + 1 for a, b in missing)
-            state.counters.lost += lost
-            self._sessions.count_lost(peer, lost)
+            self.count_lost(state, peer, [(publisher, epoch, *span) for span in missing])
             first = next_seq
 
     def _build_repair_reply(self, state: TopicState, publisher: str, epoch: str, first: int, last: int) -> _RepairReply:

@@ -97,5 +97,4 @@ class Resends:
             start = SequenceStart(gap.publisher, gap.epoch, resend.first, resend.first - 1)
             frames.insert(0, begin_frame(gap.topic, [start], asked=True))
         if self._lagging.try_send(peer, frames):  # otherwise it asks again
-            state.counters.lost += gap.last - gap.first + 1
-            self._sessions.count_lost(peer, gap.last - gap.first + 1)
+            self._lagging.count_lost(state, peer, [(gap.publisher, gap.epoch, gap.first, gap.last)])

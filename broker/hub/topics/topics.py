@@ -240,7 +240,7 @@ class Topics(Component, StoreListener):
         subscribers = {*state.fan_out_set.members(), *state.lagging, *state.gossip_subscribers}
         for peer in subscribers:
             self.lagging.send_now(peer, frames)
-        state.counters.lost += len(subscribers) * (seq - first + 1)
+            self.lagging.count_lost(state, peer, [(publisher, epoch, first, seq)])
 
     def _flush_and_announce(self, state: TopicState, rows: list[SequenceStart]) -> None:
         """Send a topic's new events to its subscribers, and then tell them the first and newest sequence number of the
@@ -536,6 +536,8 @@ class Topics(Component, StoreListener):
             ring.seek(peer, since, options, now)
         if ring.is_lagging(peer):
             self.lagging.add(state, peer)
+            if since == "start":
+                state.history.setdefault(peer, {(one.publisher, one.epoch): one.newest for one in ring.sequences.all()})
             self.lagging.rewind_into_store(state, peer, since, after, watermark)
             self.lagging.feed(state, peer)
         else:

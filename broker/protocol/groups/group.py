@@ -101,6 +101,7 @@ class ConsumerGroup:
             "accepted": self.accepted_loss,
             "durable": self.durability_rules,
             "bypassed": self.bypassed,
+            "began": progress.began,
             "lost": progress.lost,
             "losses": list(map(list, progress.losses)),
         }
@@ -139,7 +140,7 @@ def restore(
                     name, head["patterns"], rules, head["generation"], in_order=head["inOrder"]
                 )
                 group.dead_count, group.progress.lost = head["dead"], head["lost"]
-                group.accepted_loss = head["accepted"]
+                group.accepted_loss, group.progress.began = head["accepted"], head.get("began", 0.0)
                 group.durability_rules, group.bypassed = head.get("durable"), head.get("bypassed", False)
                 group.progress.losses.extend(Loss(*loss) for loss in head["losses"])
             case [name, topic], [generation, edges, end, dispatched]:

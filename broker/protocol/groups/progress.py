@@ -144,6 +144,8 @@ class GroupProgress:
         self.failed = 0
         """The number of the consumer group's unfinished events that have failed at least once."""
         self.lost = 0
+        self.began = 0.0
+        """When the consumer group was created or rewound, in seconds since 1970; 0 if an earlier release did that."""
         self.losses: deque[Loss] = deque(maxlen=MAX_LOSSES)
         self.changed_topics: dict[str, None] = {}
         self.changed_attempts: dict[tuple[str, int], None] = {}
@@ -238,6 +240,13 @@ class GroupProgress:
             count += self.losses.pop().events
         self.losses.append(Loss(track.topic, reason, count))
 
+    def _skip_expired_history(self, track: TopicProgress, run: EventRun) -> None:
+        """Mark as finished, and not as lost, events that had expired before the consumer group began. The store had
+        merely not removed them yet."""
+        if 0 < run.expires <= self.began:
+            for index in range(run.start, track.read):
+                self.settle(track, index)
+
     def _settle_clears(self, track: TopicProgress, run: EventRun) -> int:
         """Mark as finished the events that only clear a topic's last value (``ttl=0`` and an empty payload), and return
         their number.
@@ -296,6 +305,7 @@ class GroupProgress:
         self._add_size(track, -sum(map(len, run.frames)))
         track.read = min(run.start + len(run.frames), track.end)
         self._settle_clears(track, run)
+        self._skip_expired_history(track, run)
         self._reschedule(track)
         return track, run._replace(frames=run.frames[: track.read - run.start])
 

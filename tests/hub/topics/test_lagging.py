@@ -56,7 +56,7 @@ class OneTopic:
 
     def __init__(self, ring: Ring, **options: Any) -> None:
         endpoint = self.endpoint = Endpoint()
-        sessions = self.sessions = Mock(spec=Sessions)
+        sessions = self.sessions = Mock(spec=Sessions, is_hub=lambda peer: False)
         clock, subscriptions = ManualClock(), SubscriptionTable()
         registry = TopicRegistry(max_topics=1, max_bytes=1 << 30, is_required=bool, record_limit=Mock())
         self.fan_out = FanOut(registry, sessions, clock, send=Mock())
