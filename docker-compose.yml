@@ -1,11 +1,11 @@
-# The testbed: a cluster of two hubs, nodes that generate traffic, an observer that checks it, Prometheus and Grafana.
+# The testbed: a cluster of two hubs on Redis, nodes that publish, call and work through a queue, an observer that
+# checks that every event arrives, Prometheus and Grafana. docs/testbed.md is its manual.
 #
-#   docker-compose up --build --scale spoke=10          (or: docker compose up ...)
-#   docker-compose --profile nat up --build             adds a hub and nodes behind routers, a relay between them
-#   Grafana http://127.0.0.1:3000   Prometheus http://127.0.0.1:9090   a hub's metrics http://127.0.0.1:9464/metrics
+#   docker-compose up --build          (or: docker compose up --build)
+#   Grafana http://127.0.0.1:3000   Console http://127.0.0.1:9464   Prometheus http://127.0.0.1:9090
 #
-# This file uses only features that both Compose 1.29 and v2 support. Variables select the base images, for machines
-# that cannot pull any (tests/testbed/images.sh builds replacements). Tickets are files in a volume, not part of an image.
+# This file uses only features that both Compose 1.29 and v2 support. hub1 builds the broker's image and `tools` the one
+# with network tools; every other service that uses one of them depends on its builder.
 
 x-bare: &bare
   restart: unless-stopped
@@ -18,48 +18,50 @@ x-bare: &bare
 x-broker: &broker
   <<: *bare
   image: ${BROKER_IMAGE:-iroh-broker:local}
-  build: &build
-    context: .
-    target: runtime
-    args: &arguments
-      BASE_IMAGE: ${BASE_IMAGE:-debian:bookworm-slim}
-      BUILD_IMAGE: ${BUILD_IMAGE:-rust:1.95-slim-bookworm}
   networks: [lab]
 
-# A hub that receives SIGKILL is restarted inside its container, so that the service that shares its network and PID
-# namespaces (chaos1, chaos2) keeps running. Any other exit ends the container.
+# Unused volumes of the image are replaced with a tmpfs. Otherwise each new container would leave a volume behind.
+x-node: &node
+  <<: *broker
+  tmpfs: [/tmp, /data]
+  volumes: ["tickets:/tickets:ro"]
+  depends_on: {hub1: {condition: service_healthy}}
+
 x-hub: &hub
   <<: *broker
+  environment:
+    BROKER_CONFIG: /tmp/hub.toml
+    HUB_TOML: |
+      [web]  # a browser on the host arrives from Docker's gateway, without TLS
+      proxies = ["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16"]
+      origins = ["http://127.0.0.1:${HUB_PORT:-9464}", "http://localhost:${HUB_PORT:-9464}"]
+      [store]
+      engine = "redis://redis"
+      [topics.retention]  # Redis holds all stored events in memory
+      "lab.>" = {age = 300, bytes = 8_000_000}
+      "lab.jobs" = {age = 0, events = 20_000}
+  # A hub whose volume has a SQLite store keeps that store and all its events: it leaves out [store] and what follows.
+  # `lab supervise` restarts a killed hub inside its container, so that chaos1 and chaos2 survive their own faults.
   entrypoint:
-    - tini
-    - -g
-    - --
     - bash
-    - -c
-    - >-
-      trap : TERM INT; while python3 -m broker "$$@"; status=$$?; [ $$status = 137 ]; do
-      echo "the hub was killed; restarting" >&2; done; exit $$status
+    - -ec
+    - |
+      echo "$$HUB_TOML" > /tmp/hub.toml
+      if [ -e /data/topics.db ]; then sed -i '/^.store/,$$d' /tmp/hub.toml; fi
+      exec tini -- python3 -m broker lab supervise -- python3 -m broker "$$@"
     - broker
-  healthcheck: &frequent
-    interval: 1s
-    timeout: 2s
-    retries: 30
-    test: ["CMD", "bash", "-c", "exec 3<>/dev/tcp/127.0.0.1/9464 && printf 'GET /readyz HTTP/1.0\r\n\r\n' >&3 && head -n 1 <&3 | grep -q ' 200 '"]
+  healthcheck: &frequent {interval: 1s, retries: 60}
 
 x-tools: &tools
   <<: *bare
   image: ${TOOLS_IMAGE:-iroh-broker-tools:local}
-  build:
-    context: .
-    target: tools
-    args: *arguments
   user: root
+  tmpfs: [/tmp, /data, /tickets]
+  depends_on: &built {tools: {condition: service_completed_successfully}}
 
-# Unused volumes of the image are replaced with a tmpfs. Otherwise each new container would leave a volume behind.
 x-router: &router
   <<: *tools
   profiles: [nat]
-  tmpfs: [/tmp, /data, /tickets]
   cap_add: [NET_ADMIN]
   sysctls: {net.ipv4.ip_forward: "1"}
   entrypoint: [tini, --, python3, -m, broker, lab, router, relay, --nat]
@@ -83,76 +85,166 @@ x-behind: &behind
     - broker
 
 services:
+  redis:
+    <<: *bare
+    image: ${REDIS_IMAGE:-redis:7.2-bookworm}
+    user: redis
+    command: [redis-server, --appendonly, "yes", --appendfsync, always, --save, "", --protected-mode, "no"]
+    healthcheck: {<<: *frequent, test: "redis-cli ping | grep -q PONG"}
+    volumes: ["redis:/data"]
+    networks: [lab]
+
+  # --advertise puts the service's name into the ticket, so that it stays valid when the container's address changes.
   hub1:
     <<: *hub
-    command: [hub, --open, --name, hub1, --data, /data, --bind, "0.0.0.0:4433", --http, "0.0.0.0:9464", --ticket-file, /tickets/hub1]
+    build:
+      context: .
+      target: runtime
+      args: &base-images
+        BASE_IMAGE: ${BASE_IMAGE:-debian:bookworm-slim}
+        BUILD_IMAGE: ${BUILD_IMAGE:-rust:1.95-slim-bookworm}
+    command: [hub, --open, --name, hub1, --advertise, "hub1:4433", --data, /data, --bind, "0.0.0.0:4433", --http, "0.0.0.0:9464", --ticket-file, /tickets/hub1]
     volumes: ["hub1:/data", "tickets:/tickets"]
     ports: ["127.0.0.1:${HUB_PORT:-9464}:9464"]
+    depends_on: {redis: {condition: service_healthy}}
 
-  # Creates the invite with which hub2 joins the cluster, using the admin key in hub1's data directory. A new invite is
-  # created only when hub1's key changes, which happens if its volume is new and this one is not. The ticket cannot be
-  # used to detect that, because it changes with hub1's addresses. No node can read the invite.
+  # Creates the invite with which hub2 joins the cluster, once for each name and key of hub1. No node can read it.
   invite:
     <<: *broker
     restart: "no"
     healthcheck: {disable: true}
-    entrypoint: [bash, -c]
+    entrypoint: [bash, -ec]
     command:
-      - sha256sum < /data/hub.key > /tmp/of && cmp -s /tmp/of /invites/of ||
-        (python3 -m broker invite @/tickets/hub1 --key /data/admin.key --scopes realm > /tmp/invite && cp /tmp/invite /invites/hub2 && cp /tmp/of /invites/of)
+      - |
+        echo hub1 | cat - /data/hub.key | sha256sum > /tmp/of
+        cmp -s /tmp/of /invites/of && exit
+        broker invite @/tickets/hub1 --key /data/admin.key --scopes realm > /tmp/hub2
+        cp /tmp/hub2 /tmp/of /invites
     volumes: ["hub1:/data:ro", "tickets:/tickets:ro", "invites:/invites"]
     depends_on: {hub1: {condition: service_healthy}}
 
   hub2:
     <<: *hub
-    command: [hub, --open, --name, hub2, --join, "@/invites/hub2", --data, /data, --bind, "0.0.0.0:4433", --http, "0.0.0.0:9464", --ticket-file, /tickets/hub2]
-    depends_on: {invite: {condition: service_completed_successfully}}
+    command: [hub, --open, --name, hub2, --advertise, "hub2:4433", --join, "@/invites/hub2", --data, /data, --bind, "0.0.0.0:4433", --http, "0.0.0.0:9464", --ticket-file, /tickets/hub2]
     volumes: ["hub2:/data", "tickets:/tickets", "invites:/invites:ro"]
+    depends_on: {invite: {condition: service_completed_successfully}}
 
+  # Each of these nodes publishes on a topic of its own, calls other nodes, and reads the broadcast.
   spoke:
-    <<: *broker
-    tmpfs: [/tmp, /data]
-    command: [lab, node, "@/tickets/hub1", --rate, "${SPOKE_RATE:-5}", --size, "${SPOKE_SIZE:-0}", --calls, "${SPOKE_CALLS:-1}", --http, "0.0.0.0:9464"]
-    volumes: ["tickets:/tickets:ro"]
-    # Nodes can wait for the ticket themselves, but fifty starting together would starve the starting hub of CPU.
-    depends_on: {hub1: {condition: service_healthy}}
+    <<: *node
+    command: [lab, node, "@/tickets/hub1", --subscribe, lab.broadcast, --rate, "${SPOKE_RATE:-5}", --size, "${SPOKE_SIZE:-0}", --calls, "${SPOKE_CALLS:-1}", --http, "0.0.0.0:9464"]
     deploy:
       replicas: ${SPOKES:-10}
 
-  observer:
-    <<: *broker
-    tmpfs: [/tmp, /data]
-    command: [lab, observer, "@/tickets/hub1", "lab.>", --http, "0.0.0.0:9464"]
-    volumes: ["tickets:/tickets:ro"]
+  publisher:
+    <<: *node
+    command: [lab, node, "@/tickets/hub1", --name, publisher, --topic, lab.broadcast, --topic, lab.jobs, --rate, "2", --calls, "0", --http, "0.0.0.0:9464"]
 
-  # The profile `chaos`: repeatedly injects faults into the hub with the most nodes, and checks the outcome. It shares
-  # the hub's network and PID namespaces and has no access to the Docker engine, so it cannot affect anything else.
+  # The members of the consumer group `workers`, at the other hub.
+  worker:
+    <<: *node
+    command: [lab, node, "@/tickets/hub2", --subscribe, lab.broadcast, --consume, lab.jobs, --rate, "0", --calls, "${SPOKE_CALLS:-1}", --http, "0.0.0.0:9464"]
+    depends_on: {hub2: {condition: service_healthy}}
+    deploy: {replicas: 2}
+
+  observer:
+    <<: *node
+    command: [lab, observer, "@/tickets/hub1", "lab.>", --http, "0.0.0.0:9464"]
+
+  # Copies the checkout's grafana/ into volumes and makes it readable, because Prometheus and Grafana are other users.
+  config:
+    <<: *bare
+    image: &prometheus ${PROMETHEUS_IMAGE:-prom/prometheus:v2.55.1}
+    restart: "no"
+    user: root
+    cap_add: [DAC_OVERRIDE]
+    network_mode: none
+    tmpfs: [/prometheus]
+    entrypoint: [sh, -ec, "cd /copy; for d in *; do rm -rf $$d/*; cp -r /checkout/$$d/* $$d; chmod -R a+rX $$d/*; done"]
+    volumes: ["./grafana:/checkout:ro", "prometheus-config:/copy/prometheus", "provisioning:/copy/provisioning", "dashboards:/copy/dashboards"]
+
+  # The lookback is short because, after `down` and `up`, queries return the previous nodes for that long.
+  prometheus:
+    image: *prometheus
+    command: [--config.file=/etc/prometheus/prometheus.yml, --storage.tsdb.path=/prometheus, --storage.tsdb.retention.time=2d, --enable-feature=exemplar-storage, --query.lookback-delta=10s]
+    restart: unless-stopped
+    read_only: true
+    cap_drop: [ALL]
+    init: true
+    volumes: ["prometheus-config:/etc/prometheus:ro", "prometheus:/prometheus", "targets:/targets:ro"]
+    ports: ["127.0.0.1:${PROMETHEUS_PORT:-9090}:9090"]
+    networks: [lab, public, home, away]
+    depends_on: &configured {config: {condition: service_completed_successfully}}
+
+  grafana:
+    <<: *bare
+    image: ${GRAFANA_IMAGE:-grafana/grafana:11.4.0}
+    # Anonymous read-only access. Login is disabled, so Grafana's well-known default password is useless.
+    environment:
+      GF_AUTH_ANONYMOUS_ENABLED: "true"
+      GF_AUTH_ANONYMOUS_ORG_ROLE: Viewer
+      GF_AUTH_DISABLE_LOGIN_FORM: "true"
+      GF_AUTH_BASIC_ENABLED: "false"
+      GF_ANALYTICS_REPORTING_ENABLED: "false"
+      GF_ANALYTICS_CHECK_FOR_UPDATES: "false"
+      GF_DASHBOARDS_DEFAULT_HOME_DASHBOARD_PATH: /etc/grafana/dashboards/overview.json
+    volumes: ["provisioning:/etc/grafana/provisioning:ro", "dashboards:/etc/grafana/dashboards:ro", "grafana:/var/lib/grafana"]
+    ports: ["127.0.0.1:${GRAFANA_PORT:-3000}:3000"]
+    networks: [lab]
+    depends_on: *configured
+
+  # The remaining services run only in a profile. This one builds their image, and exits.
+  tools:
+    <<: *tools
+    profiles: [chaos, nat, experiment]
+    build: {context: ., target: tools, args: *base-images}
+    restart: "no"
+    network_mode: none
+    entrypoint: ["true"]
+    depends_on: []
+
+  # `docker-compose run --rm experiment --nodes 20` compares the carriers (docs/experiments.md). The hub, the nodes and
+  # their emulated network all run in this one container.
+  experiment:
+    <<: *tools
+    profiles: [experiment]
+    restart: "no"
+    network_mode: none
+    cap_add: [NET_ADMIN]
+    devices: [/dev/net/tun]
+    healthcheck: {disable: true}
+    entrypoint: [tini, --, python3, -m, broker, lab, run]
+
+  # The profile `chaos` (docs/fault-injection.md) injects faults into the hub with the most nodes, and checks the outcome.
+  # It shares the hub's network and PID namespaces and has no access to the Docker engine.
   chaos1: &chaos
     <<: *tools
     profiles: [chaos]
-    cap_add: [NET_ADMIN, KILL]
+    restart: "no"
+    cap_add: [NET_ADMIN, KILL, DAC_OVERRIDE]
     network_mode: service:hub1
     pid: service:hub1
     entrypoint: [tini, -s, --, python3, -m, broker]
-    command: [lab, havoc, hub1, --seed, "${CHAOS_SEED:-1}", --rest, "${CHAOS_REST:-15}", --http, "0.0.0.0:9465", --shared, /targets]
+    command: [lab, havoc, hub1, --seed, "${CHAOS_SEED:-1}", --rest, "${CHAOS_REST:-15}", --rounds, "${CHAOS_ROUNDS:-0}", --scenario-file, /scenarios.toml, --shared, /targets]
     environment: {BROKER_LAB_SCENARIOS: "${CHAOS_SCENARIOS:-}"}
     healthcheck: {disable: true}
-    volumes: ["targets:/targets"]
-    depends_on: &both {hub1: {condition: service_healthy}, hub2: {condition: service_healthy}}
+    volumes: ["targets:/targets", {type: bind, source: "${CHAOS_FILE:-/dev/null}", target: /scenarios.toml, read_only: true}]
+    depends_on: {<<: *built, hub1: {condition: service_healthy}, hub2: {condition: service_healthy}}
 
   chaos2:
     <<: *chaos
     network_mode: service:hub2
     pid: service:hub2
-    command: [lab, havoc, hub2, --seed, "${CHAOS_SEED:-1}", --rest, "${CHAOS_REST:-15}", --http, "0.0.0.0:9465", --shared, /targets]
-    depends_on: *both
+    command: [lab, havoc, hub2, --seed, "${CHAOS_SEED:-1}", --rest, "${CHAOS_REST:-15}", --rounds, "${CHAOS_ROUNDS:-0}", --scenario-file, /scenarios.toml, --shared, /targets]
 
   # The profile `nat`: a hub and nodes behind two routers that drop unsolicited packets, and a relay on a public network.
   # Connections start through the relay and become direct if the routers allow it. HOME_NAT and AWAY_NAT are
   # port-keeping, symmetric or udp-blocked. Prometheus is attached to every network but does not route between them.
   relay:
-    <<: *broker
+    <<: *tools
     profiles: [nat]
+    user: broker
+    tmpfs: [/tmp]
     networks: [public]
     entrypoint: [tini, --, bash, -ec]
     command:
@@ -178,6 +270,7 @@ services:
   home-hub:
     <<: *behind
     networks: [home]
+    tmpfs: [/tmp]
     environment: {ROUTER: home-router}
     command: [hub, --open, --name, home-hub, --data, /data, --bind, "0.0.0.0:4433", --http, "0.0.0.0:9464", --ticket-file, /tickets/home-hub]
     volumes: ["home-hub:/data", "tickets:/tickets"]
@@ -204,37 +297,6 @@ services:
     volumes: ["tickets:/tickets:ro"]
     depends_on: {home-hub: {condition: service_healthy}, away-router: {condition: service_started}}
 
-  # The lookback is short because, after `down` and `up`, queries return the previous nodes for that long.
-  prometheus:
-    image: ${PROMETHEUS_IMAGE:-prom/prometheus:v2.55.1}
-    command: [--config.file=/etc/prometheus/prometheus.yml, --storage.tsdb.path=/prometheus, --storage.tsdb.retention.time=2d, --enable-feature=exemplar-storage, --query.lookback-delta=10s]
-    restart: unless-stopped
-    read_only: true
-    cap_drop: [ALL]
-    init: true
-    volumes: ["./grafana/prometheus:/etc/prometheus:ro", "prometheus:/prometheus", "targets:/targets:ro"]
-    ports: ["127.0.0.1:${PROMETHEUS_PORT:-9090}:9090"]
-    networks: [lab, public, home, away]
-
-  grafana:
-    <<: *bare
-    image: ${GRAFANA_IMAGE:-grafana/grafana:11.4.0}
-    # Anonymous read-only access. Login is disabled, so Grafana's well-known default password is useless.
-    environment:
-      GF_AUTH_ANONYMOUS_ENABLED: "true"
-      GF_AUTH_ANONYMOUS_ORG_ROLE: Viewer
-      GF_AUTH_DISABLE_LOGIN_FORM: "true"
-      GF_AUTH_BASIC_ENABLED: "false"
-      GF_ANALYTICS_REPORTING_ENABLED: "false"
-      GF_ANALYTICS_CHECK_FOR_UPDATES: "false"
-      GF_DASHBOARDS_DEFAULT_HOME_DASHBOARD_PATH: /etc/grafana/dashboards/overview.json
-    volumes:
-      - ./grafana/provisioning:/etc/grafana/provisioning:ro
-      - ./grafana/dashboards:/etc/grafana/dashboards:ro
-      - grafana:/var/lib/grafana
-    ports: ["127.0.0.1:${GRAFANA_PORT:-3000}:3000"]
-    networks: [lab]
-
 networks:
   lab:
   public:
@@ -242,6 +304,7 @@ networks:
   away:
 
 volumes:
+  redis:
   hub1:
   hub2:
   tickets:
@@ -250,4 +313,7 @@ volumes:
   relay:
   home-hub:
   prometheus:
+  prometheus-config:
   grafana:
+  provisioning:
+  dashboards:

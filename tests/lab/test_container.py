@@ -14,9 +14,10 @@ import pytest
 
 from broker.cli.lab_chaos import _run_havoc
 from broker.errors import UsageError
-from broker.lab.container import ContainerFaults, HubProcess, hub_process, paused_pids
-from broker.lab.rounds import Rounds, register_scrape_target, take_turn
-from broker.lab.scenario import Scenario, scenarios
+from broker.lab.chaos import ScenarioResult
+from broker.lab.container import ContainerFaults, HubProcess, guest_process, hub_process, paused_pids
+from broker.lab.rounds import Results, Rounds, register_scrape_target, take_turn
+from broker.lab.scenario import GUEST_FILE, Scenario, scenarios
 from tests.rig import until
 
 SUPPORTED = {"kill-hub", "pause-hub", "cut-hub", "cut-half-from-hub", "deaf-hub", "lossy-hub"}
@@ -135,3 +136,71 @@ def test_members_that_do_not_exist_are_named(monkeypatch: pytest.MonkeyPatch) ->
     step = Scenario(name="n", text="t", links=True, steps=scenarios()["cut-hub"].steps).steps[0]
     with pytest.raises(UsageError, match="no container matches"):
         ContainerFaults("hub1", 1, "127.0.0.1:1").apply(step, Mock())
+
+
+def test_a_guests_container_supports_only_scenarios_that_target_the_guest() -> None:
+    for_guests = scenarios(GUEST_FILE)
+    rounds = Rounds("mine", [*for_guests.values(), *scenarios().values()], 1, "127.0.0.1:1", guest=True)
+    assert len(rounds.skipped) == len(scenarios())
+    assert all(one.targets_guest and one.keeps_publishers for one in for_guests.values())
+    assert not any(one.targets_guest for one in scenarios().values())
+
+
+def test_the_guest_is_the_child_of_the_supervisor(tmp_path: Path) -> None:
+    supervised = ("broker", "lab", "supervise", "--", "node", "app.js")
+    _process(tmp_path, 1, 0, "S", "tini", "--", *supervised)
+    _process(tmp_path, 5, 1, "T", "vi", "an-orphan-that-tini-adopted")
+    _process(tmp_path, 7, 1, "T", "python3", "-m", *supervised)
+    assert (guest_process(tmp_path), paused_pids(tmp_path)) == (None, [7])
+    _process(tmp_path, 9, 7, "T", "node", "app.js")
+    assert (guest_process(tmp_path), sorted(paused_pids(tmp_path))) == (HubProcess(9, 7), [7, 9])
+
+
+def test_results_are_shared_within_a_team_until_its_last_member_leaves(tmp_path: Path) -> None:
+    with Results.join(tmp_path, "hubs") as first:
+        first.append(ScenarioResult("kill-hub", 1, passed=False))
+        with Results.join(tmp_path, "hubs") as second, Results.join(tmp_path, "mine") as other:
+            second.append(ScenarioResult("cut-hub", 1))
+            assert (first.refresh(), second.refresh(), other.refresh()) == (2, 2, 0)
+            assert (first.names, first.failed, second.failed) == (["kill-hub", "cut-hub"], 1, 1)
+    with Results.join(tmp_path, "hubs") as later:
+        assert later.refresh() == 0
+
+
+@pytest.fixture
+def busiest(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """Replace the testbed. The list ends with the hub that has the most spokes, which changes with each scenario.
+    Only lossy-hub fails."""
+    hubs = ["hub1"]
+
+    def chaos(faults: ContainerFaults, scenario: Scenario, *_: object, **__: object) -> Mock:
+        assert faults.target == hubs[-1]
+        hubs.append("hub2" if hubs[-1] == "hub1" else "hub1")
+        return Mock(run=lambda: ScenarioResult(scenario.name, faults.seed, passed=scenario.name != "lossy-hub"))
+
+    monkeypatch.setattr(ContainerFaults, "restore", lambda _: None)
+    monkeypatch.setattr("broker.lab.rounds.Chaos", chaos)
+    monkeypatch.setattr("broker.lab.rounds.busiest_hub", lambda _: hubs[-1])
+    monkeypatch.setattr("broker.lab.rounds.LOCK_POLL_INTERVAL", 0.005)
+    monkeypatch.setattr("broker.cli.lab_chaos.IDLE_POLL_INTERVAL", 0.005)
+    return hubs
+
+
+async def _havoc(hub: str, names: set[str], shared: Path) -> int:
+    rounds = Rounds(hub, [scenarios()[name] for name in sorted(names)], 1, "127.0.0.1:1")
+    return await _run_havoc(rounds, len(names), 0.0, "127.0.0.1:0", shared, False)
+
+
+@pytest.mark.parametrize(("names", "status"), [(SUPPORTED, 1), (SUPPORTED - {"lossy-hub"}, 0)], ids=["fails", "passes"])
+async def test_both_hubs_containers_end_with_the_status_of_all_rounds(
+    busiest: list[str], tmp_path: Path, names: set[str], status: int
+) -> None:
+    assert await asyncio.gather(_havoc("hub1", names, tmp_path), _havoc("hub2", names, tmp_path)) == [status, status]
+    ran = [json.loads(line)[0] for line in (tmp_path / "results-hubs").read_text().splitlines()]
+    assert sorted(ran) == sorted(names)
+
+
+@pytest.mark.usefixtures("busiest")
+async def test_a_container_does_not_wait_forever_for_the_other_hubs(tmp_path: Path) -> None:
+    with pytest.raises(UsageError, match="start both chaos1 and chaos2"):
+        await _havoc("hub1", SUPPORTED, tmp_path)

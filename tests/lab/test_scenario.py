@@ -8,6 +8,7 @@ import pytest
 
 from broker.errors import UsageError
 from broker.lab.scenario import LINK_ACTIONS, scenarios
+from tests.cli.processes import ROOT, broker, rows
 
 
 def _read(tmp_path: Path, text: str) -> None:
@@ -47,3 +48,21 @@ def test_a_faulty_scenario_is_named_with_its_fault(tmp_path: Path, steps: str, f
         _read(tmp_path, f'[odd]\ntext = "t"\nsteps = {steps}\n')
     assert str(error.value).startswith("s.toml, odd: ")
     assert fault in str(error.value)
+
+
+@pytest.mark.parametrize(
+    ("text", "fault"),
+    [("[odd", "is not valid TOML"), ('text = "t"', "text: a scenario must be a table"), (None, "cannot be read")],
+)
+def test_a_faulty_file_is_named(tmp_path: Path, text: str | None, fault: str) -> None:
+    file = tmp_path / "s.toml"
+    if text is not None:
+        file.write_text(text)
+    with pytest.raises(UsageError, match=rf"s\.toml.*{fault}"):
+        scenarios(file)
+
+
+def test_a_users_file_replaces_the_built_in_scenarios_unless_they_are_named() -> None:
+    listing = ("lab", "chaos", "--list", "--scenario-file", ROOT / "examples/service/scenarios.toml")
+    assert [row["scenario"] for row in rows(broker(*listing).stdout)] == ["reads-again-after-kill"]
+    assert [row["scenario"] for row in rows(broker(*listing, "--scenario", "kill-hub").stdout)] == ["kill-hub"]

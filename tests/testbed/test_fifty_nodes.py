@@ -24,8 +24,8 @@ def test_fifty_nodes_are_up_and_nothing_is_lost() -> None:
     try:
         bed.build()
         bed.up(spokes=NODES)
-        until(lambda: bed.value('sum(up{job="spoke"})') == NODES, f"{NODES} nodes are up in Prometheus", TIMEOUT)
-        until(lambda: bed.value("sum(broker_spoke_connected)") == NODES + 1, "all have a hub", TIMEOUT)
+        until(lambda: bed.value('sum(up{node="spoke"})') == NODES, f"{NODES} nodes are up in Prometheus", TIMEOUT)
+        until(lambda: bed.value("sum(broker_spoke_connected)") == NODES + 4, "all have a hub", TIMEOUT)
         until(lambda: bed.value(load) >= 0.9 * NODES * RATE, "the load is there", TIMEOUT)
         before = bed.wait_for_value(received)
         until(lambda: bed.value(received) > before + 20_000, "twenty seconds of it at the observer", TIMEOUT)
@@ -33,7 +33,7 @@ def test_fifty_nodes_are_up_and_nothing_is_lost() -> None:
         whole = f"{good} == sum(broker_observer_sequences)"
         until(lambda: bed.value(whole) >= NODES, "all sequences complete or repaired", TIMEOUT)
         assert bed.value("sum(broker_observer_events_lost_total)") == 0
-        assert bed.value('sum(up{job="spoke"})') == NODES
+        assert bed.value('sum(up{node="spoke"})') == NODES
     finally:
         bed.down()
     assert bed.leftovers() == []

@@ -4,36 +4,41 @@ from __future__ import annotations
 
 import json
 import os
-import re
+import subprocess
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
+import aiohttp
 import pytest
 
-from grafana.boards import BOARDS
+from broker import connect
+from grafana.boards import BOARDS, fill
 from grafana.draw import dashboard
-from tests.testbed.testbed import ROOT, Testbed, run, until
+from tests.testbed.testbed import ROOT, Testbed, fresh_wheel, run, until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(1200)]
 
 CHAOS_TIMEOUT = 300.0
-"""Seconds for two scenarios. Each may take RECOVERY_TIMEOUT (broker/lab/chaos.py) three times."""
+"""Seconds for three scenarios. Each may take RECOVERY_TIMEOUT (broker/lab/chaos.py) three times."""
 
 
 @pytest.fixture(scope="module")
 def testbed() -> Iterator[Testbed]:
     bed = Testbed(f"brokertest{os.getpid()}")
     try:
-        bed.build()
-        bed.up(spokes=3)
+        with fresh_wheel():  # a plain `up`, on a machine that has neither image
+            bed.compose("--profile", "chaos", "up", "tools")
+            bed.up(spokes=3)
         yield bed
     finally:
         bed.down()
 
 
 def _targets_up(bed: Testbed, spokes: int) -> bool:
-    up = [labels["job"] for labels, value in bed.query("up") if value == 1]
-    return {job: up.count(job) for job in ("hub", "spoke", "observer")} == {"hub": 2, "spoke": spokes, "observer": 1}
+    up = Counter(labels["node"] for labels, _ in bed.query('up{node!=""} == 1'))
+    return up == {"hub1": 1, "hub2": 1, "spoke": spokes, "publisher": 1, "worker": 2, "observer": 1}
 
 
 def _wait_for_traffic(bed: Testbed) -> None:
@@ -41,6 +46,17 @@ def _wait_for_traffic(bed: Testbed) -> None:
     received, answered = "sum(broker_observer_events_received_total)", 'sum(broker_calls_total{code="OK"})'
     before = bed.wait_for_value(received), bed.wait_for_value(answered)
     until(lambda: bed.value(received) > before[0] + 50 and bed.value(answered) > before[1] + 10, "traffic flows")
+
+
+def _wait_for_jobs(bed: Testbed) -> None:
+    """Wait until the consumer group acknowledges new events."""
+    before = bed.wait_for_value(done := 'sum(broker_name_acknowledged_total{name="workers"})')
+    until(lambda: bed.value(done) > before + 2, "the workers acknowledge jobs")
+
+
+def _group(bed: Testbed) -> Any:
+    """Return the row of the only consumer group in ``broker ls``."""
+    return json.loads(bed.broker("hub1", "ls", "@/tickets/hub1", "groups", "--json"))
 
 
 def _wait_until_complete(bed: Testbed, sequences: int) -> None:
@@ -57,14 +73,32 @@ def test_the_testbed_comes_up_and_traffic_flows(testbed: Testbed) -> None:
     _wait_until_complete(testbed, 3)
 
 
-def test_scaled_nodes_appear_by_themselves(testbed: Testbed) -> None:
-    (hub,) = testbed.compose("ps", "-q", "hub2").split()
-    invite = run("docker", "exec", hub, "cat", "/invites/hub2")
-    testbed.up(spokes=10)
-    assert run("docker", "exec", hub, "cat", "/invites/hub2") == invite, "another invite for the same first hub"
-    until(lambda: _targets_up(testbed, 10), "ten nodes are up in Prometheus")
-    until(lambda: testbed.value("sum(broker_spokes_connected)") >= 11, "all have a hub")
-    _wait_until_complete(testbed, 10)
+def test_every_node_at_both_hubs_reads_the_broadcast_by_gossip(testbed: Testbed) -> None:
+    readers = 'broker_topic_subscribers{topic="lab.broadcast", carrier="gossip"}'
+    wanted = {"hub1": 4, "hub2": 2}  # three nodes and the observer; two workers
+    until(lambda: {labels["node"]: count for labels, count in testbed.query(readers)} == wanted, wanted)
+    received = 'count(broker_spoke_events_received_total{node=~"spoke|worker"} > 0)'
+    until(lambda: testbed.value(received) == 5, "each has received events")
+
+
+def test_workers_at_the_second_hub_share_jobs_and_answer_calls(testbed: Testbed) -> None:
+    until(lambda: testbed.value('sum(broker_name_members{name="workers"})') == 2, "both have joined")
+    _wait_for_jobs(testbed)
+    until(lambda: testbed.value('sum(broker_calls_total{node="hub2", code="OK"})') > 0, "calls at hub2")
+
+
+async def test_the_console_works_from_the_host(testbed: Testbed) -> None:
+    """Opens the WebSocket as the page would, and logs in with the link that docs/testbed.md says how to create."""
+    origin = f"http://127.0.0.1:{testbed.env['HUB_PORT']}"
+    async with aiohttp.ClientSession(origin) as browser:
+        for own in (origin, origin.replace("127.0.0.1", "localhost")):
+            async with browser.ws_connect("/ws", origin=own, protocols=["alkhub.1"]) as socket:
+                assert (await socket.receive_json())["type"] == "hub.challenge"
+        with pytest.raises(aiohttp.WSServerHandshakeError, match="403"):
+            await browser.ws_connect("/ws", origin="http://elsewhere.example", protocols=["alkhub.1"])
+    admin = "--key", "/data/admin.key", "--scopes", "admin", "--web", origin
+    async with connect(testbed.broker("hub1", "invite", "@/tickets/hub1", *admin).strip(), timeout=60) as console:
+        assert await console.call("hub.invite", {"scopes": [], "ttl": 60}), "only an administrator may"
 
 
 def test_nodes_leave_no_volumes_when_they_go(testbed: Testbed) -> None:
@@ -77,26 +111,6 @@ def test_nodes_leave_no_volumes_when_they_go(testbed: Testbed) -> None:
 def test_the_broker_command_works_in_a_hubs_container(testbed: Testbed) -> None:
     output = testbed.compose("exec", "-T", "hub1", "broker", "ls", "@/tickets/hub1", "spokes", "--json")
     assert '"name":"observer"' in output
-
-
-def test_a_user_defined_service_is_scraped(testbed: Testbed, tmp_path: Path) -> None:
-    """Uses the example in docs/testbed.md."""
-    text = (ROOT / "docs/testbed.md").read_text()
-    (tmp_path / "own.yml").write_text(
-        text.partition("docker-compose.override.yml")[2].partition("```yaml\n")[2].partition("```")[0]
-    )
-    testbed.env["COMPOSE_FILE"] = f"{ROOT}/docker-compose.yml:{tmp_path}/own.yml"
-    testbed.env["COMPOSE_PROJECT_DIRECTORY"] = str(ROOT)
-    run("docker", "tag", testbed.env["BROKER_IMAGE"], "iroh-broker:local")
-    try:
-        testbed.compose("up", "-d", "--no-build", "--no-deps", "mine")
-        until(lambda: testbed.value('broker_spoke_connected{node="guest"}') == 1, "its metrics")
-        output = testbed.compose("exec", "-T", "hub1", "broker", "call", "@/tickets/hub1", "words", '"a b c"')
-        assert "3" in output
-    finally:
-        testbed.compose("rm", "--stop", "--force", "mine")
-        run("docker", "image", "rm", "iroh-broker:local")
-        del testbed.env["COMPOSE_FILE"], testbed.env["COMPOSE_PROJECT_DIRECTORY"]
 
 
 def test_the_hubs_form_a_cluster(testbed: Testbed) -> None:
@@ -115,12 +129,11 @@ def test_every_panel_shows_something(testbed: Testbed) -> None:
 def _wait_for_panel_data(bed: Testbed, profile: str) -> None:
     """Wait until all panels that need this Compose profile ("" for none) have data."""
     wanted: dict[tuple[str, ...], str] = {
-        (board.title, panel.title, legend): re.sub(r"\$\w+", ".*", expression)
+        (board.title, panel.title, legend): fill(expression)
         for board in BOARDS
-        for panels in board.rows.values()
-        for panel in panels
+        for panel in board.panels
         for legend, expression in panel.queries.items()
-        if not panel.empty and panel.profile == profile
+        if panel.profile == profile and (profile or not panel.empty)
     }
     assert wanted
     # A ratio of two rates has no value in an interval without events, so each query only needs data at some point.
@@ -146,7 +159,33 @@ def test_prometheus_evaluates_every_rule(testbed: Testbed) -> None:
     until(lambda: not _remove_answered(recorded, testbed), ("rules that give no series", recorded))
     for board in BOARDS:
         for annotation in json.loads(dashboard(board))["annotations"]["list"]:
-            assert testbed.api("query", query=annotation["expr"]) is not None, annotation
+            assert testbed.api("query", query=fill(annotation["expr"])) is not None, annotation
+
+
+def test_the_healthy_testbed_fires_no_alert(testbed: Testbed) -> None:
+    """Leaves out the alerts about speed, which depend on how busy this machine is."""
+    until(lambda: testbed.value('count_over_time(up{node="hub2"}[1h])') >= 20, "40 s of metrics")
+    fired = 'max_over_time(ALERTS{alertstate="firing", alertname!~"LoopLag|StoreSlow|CallsSlow"}[1h])'
+    assert testbed.query(fired) == []
+
+
+def test_a_killed_node_raises_an_alert(testbed: Testbed) -> None:
+    node, instance = testbed.container("spoke"), f"{testbed.address('spoke')}:9464"
+    run("docker", "kill", node)
+    alert = f'ALERTS{{alertname="SpokesGone", node="spoke", instance="{instance}", alertstate="firing"}}'
+    until(lambda: testbed.query(alert), "the alert fires")
+    run("docker", "start", node)
+    until(lambda: not testbed.query('ALERTS{alertname="SpokesGone", node="spoke"}'), "it is back")
+
+
+def test_scaled_nodes_appear_by_themselves(testbed: Testbed) -> None:
+    (hub,) = testbed.compose("ps", "-q", "hub2").split()
+    invite = run("docker", "exec", hub, "cat", "/invites/hub2")
+    testbed.up(spokes=10)
+    assert run("docker", "exec", hub, "cat", "/invites/hub2") == invite, "another invite for the same first hub"
+    until(lambda: _targets_up(testbed, 10), "ten nodes are up in Prometheus")
+    until(lambda: testbed.value("sum(broker_spokes_connected)") >= 11, "all have a hub")
+    _wait_until_complete(testbed, 10)
 
 
 def test_a_hub_that_is_killed_comes_back_and_nothing_is_lost(testbed: Testbed) -> None:
@@ -160,26 +199,91 @@ def test_a_hub_that_is_killed_comes_back_and_nothing_is_lost(testbed: Testbed) -
     _wait_until_complete(testbed, 10)
 
 
-def test_a_killed_node_raises_an_alert(testbed: Testbed) -> None:
-    node, *_ = testbed.compose("ps", "-q", "spoke").split()
-    run("docker", "kill", node)
-    until(lambda: testbed.query('ALERTS{alertname="SpokesGone", node="spoke", alertstate="firing"}'), "the alert fires")
-    run("docker", "start", node)
-    until(lambda: not testbed.query('ALERTS{alertname="SpokesGone", node="spoke"}'), "it is back")
+def test_after_down_and_up_with_other_addresses_events_cross_and_the_group_continues(testbed: Testbed) -> None:
+    testbed.compose("stop", "worker")
+    testbed.broker("hub1", "pub", "@/tickets/hub1", "lab.jobs", '"left for later"')
+    before = {testbed.address(hub) for hub in ("hub1", "hub2")}
+    testbed.compose("down", "--timeout", "10")
+    with testbed.addresses_taken(max(int(address.rpartition(".")[2]) for address in before)):
+        testbed.compose("up", "-d", "hub2")
+        assert not before & {testbed.address(hub) for hub in ("hub1", "hub2")}
+        until(lambda: testbed.is_healthy("hub2"), "hub2 is ready")
+        assert testbed.crosses("after.up")
+        assert _group(testbed)["waiting"] >= 1
+        testbed.up(spokes=4)
+    until(lambda: _targets_up(testbed, 4), "all targets are up in Prometheus")
+    until(lambda: testbed.value("sum(broker_cluster_peer_up)") == 2, "each hub reaches the other")
+    until(lambda: _group(testbed)["waiting"] == 0, "the group has worked through its backlog")
+    _wait_for_jobs(testbed)
+    assert (_group(testbed)["lost"], _group(testbed)["unknown"]) == (0, False)
 
 
-def test_the_chaos_profile_injects_and_reports_faults(testbed: Testbed) -> None:
+@pytest.fixture(scope="module")
+def guest(testbed: Testbed) -> Testbed:
+    """The testbed with the service of examples/service."""
+    testbed.env["COMPOSE_FILE"] += f":{ROOT}/examples/service/docker-compose.override.yml"
+    testbed.compose("up", "-d", "--no-deps", "mine")
+    return testbed
+
+
+def test_the_example_service_is_built_and_scraped(guest: Testbed) -> None:
+    until(lambda: guest.value('broker_spoke_connected{node="guest"}') == 1, "the spoke's metrics")
+    until(lambda: guest.value("sizes_broadcasts_total") > 0, "the service's own metric")
+    assert "1.5 MB" in guest.broker("hub1", "call", "@/tickets/hub1", "size.format", "1500000")
+
+
+def _start_chaos(bed: Testbed, *services: str, **variables: str) -> None:
+    command = "docker-compose", "--profile", "chaos", "up", "-d", "--no-deps", "--force-recreate", *services
+    run(*command, env=bed.env | variables)
+
+
+def _wait_for_chaos(bed: Testbed, *services: str) -> tuple[list[int], str]:
+    """Wait until the services have ended, and return their exit statuses and their log."""
+    statuses = run("docker", "wait", *map(bed.container, services), timeout=CHAOS_TIMEOUT).split()
+    return list(map(int, statuses)), bed.compose("--profile", "chaos", "logs", "--no-color", *services)
+
+
+def test_faults_in_the_example_service_are_injected_and_checked(guest: Testbed) -> None:
+    names = "reads-again-after-kill", "pause-guest", "cut-guest"
+    file = "./examples/service/scenarios.toml"
+    _start_chaos(guest, "chaos-mine", CHAOS_ROUNDS="3", GUEST_SCENARIOS=" ".join(names), GUEST_FILE=file)
+    statuses, log = _wait_for_chaos(guest, "chaos-mine")
+    assert statuses == [0], log
+    assert all(f"{name}: passed" in log for name in names), log
+    assert "python3 was killed; restarting" in guest.compose("logs", "mine")
+
+
+def test_faults_in_the_hubs_are_injected_and_checked_despite_the_example_service(guest: Testbed) -> None:
     """Runs two scenarios that kill or pause the hub with the most nodes, from inside its container."""
-    testbed.compose("--profile", "chaos", "up", "-d", "--no-build", "--no-recreate", "chaos1", "chaos2")
-    until(lambda: testbed.query("broker_chaos_active == 1"), "something is being broken, and Prometheus knows what")
-    ended = "broker_chaos_scenarios_total"
-    until(lambda: testbed.value(f"sum({ended})") >= 2, "two scenarios are over", CHAOS_TIMEOUT)
-    assert testbed.value('sum(broker_chaos_scenarios_total{judgement="failed"})') == 0, testbed.compose(
-        "logs", "--no-color", "chaos1", "chaos2"
-    )
-    testbed.compose("--profile", "chaos", "stop", "chaos1", "chaos2")
-    until(lambda: not testbed.query('up{job="chaos"}'), "whoever broke things is gone from Prometheus")
-    until(lambda: testbed.value("min(broker_spoke_connected)") == 1, "what it broke is whole again")
+    _start_chaos(guest, "chaos1", "chaos2", CHAOS_ROUNDS="2", CHAOS_SCENARIOS="kill-hub pause-hub")
+    until(lambda: guest.query("broker_chaos_active == 1"), "something is being broken, and Prometheus knows what")
+    _wait_for_panel_data(guest, "chaos")
+    statuses, log = _wait_for_chaos(guest, "chaos1", "chaos2")
+    assert statuses == [0, 0], log
+    assert "kill-hub: passed" in log
+    assert "pause-hub: passed" in log
+    until(lambda: not guest.query('up{job="chaos"}'), "whoever broke things is gone from Prometheus")
+    _wait_for_jobs(guest)
+
+
+def test_a_failed_scenario_of_the_users_ends_both_chaos_services_with_status_1(guest: Testbed, tmp_path: Path) -> None:
+    file = tmp_path / "own.toml"
+    file.write_text('[never]\ntext = "t"\nsteps = [{see = "no_such_metric", within = 0.1}]\n')
+    file.chmod(0o600)
+    _start_chaos(guest, "chaos1", "chaos2", CHAOS_ROUNDS="1", CHAOS_FILE=str(file))
+    statuses, log = _wait_for_chaos(guest, "chaos1", "chaos2")
+    assert statuses == [1, 1], log
+    assert "FAILED: not seen within 0.1 s: no_such_metric" in log
+
+
+def test_the_experiment_service_passes_on_its_status(testbed: Testbed) -> None:
+    options = "--nodes 3 --rate 20 --duration 1s --carrier stream,gossip --expect gossip:p99<0.001ms --json"
+    command = ["docker-compose", "run", "--rm", "-T", "experiment", *options.split()]
+    done = subprocess.run(command, cwd=ROOT, env=testbed.env, capture_output=True, text=True, timeout=300, check=False)
+    assert done.returncode == 1, done.stderr
+    stream, gossip = json.loads(done.stdout)["results"]
+    assert (stream["delivered"], gossip["delivered"]) == (60, 60)
+    assert (len(stream["failures"]), len(gossip["failures"])) == (0, 1)
 
 
 AWAY = 3
@@ -219,6 +323,8 @@ def test_containers_have_no_rights_they_do_not_need(testbed: Testbed) -> None:
     (hub,) = testbed.compose("ps", "-q", "hub1").split()
     inspected = run("docker", "inspect", "--format", "{{.HostConfig.ReadonlyRootfs}} {{.Config.User}}", hub)
     assert inspected.split() == ["true", "broker"]
+    for service in ("redis", "prometheus"):
+        assert run("docker", "exec", testbed.container(service), "id", "-u").strip() != "0"
     with pytest.raises(AssertionError, match="Read-only file system"):
         run("docker", "exec", hub, "touch", "/opt/broker/x")
 

@@ -5,6 +5,8 @@
 
 from __future__ import annotations
 
+import atexit
+import functools
 import json
 import math
 import os
@@ -23,8 +25,9 @@ from tests.builds import alone
 
 ROOT: Final = Path(__file__).parents[2]
 IMAGES: Final = Path(__file__).with_name("images.sh")
-SERVICES: Final = ("hub1", "invite", "hub2", "spoke", "observer", "prometheus")
-"""The services that the tests start. Grafana is omitted because it has no replacement image for offline machines."""
+SERVICES: Final = ("hub1", "invite", "hub2", "spoke", "publisher", "worker", "observer", "prometheus")
+"""The services that the tests start, besides those that they depend on. Grafana is omitted because it has no
+replacement image for offline machines."""
 BEHIND_NAT: Final = ("relay", "home-router", "away-router", "home-hub", "away-spoke", "away-observer")
 """The services of the Compose profile nat."""
 BUILD_TIMEOUT: Final = 900.0
@@ -71,6 +74,29 @@ def hide_wheels(dist: Path) -> Iterator[None]:
             wheel.rename(wheel.with_name(wheel.name.removesuffix(".aside")))
 
 
+@contextmanager
+def fresh_wheel() -> Iterator[None]:
+    """Have a wheel of the current sources in dist/, which avoids compiling all Rust dependencies in Docker."""
+    with hide_wheels(ROOT / "dist"):
+        with alone():
+            run(str(ROOT / ".venv/bin/maturin"), "build", "--release", "--out", "dist")
+        yield
+
+
+def remove_images(*tags: str) -> None:
+    subprocess.run(["docker", "image", "rm", *tags], capture_output=True, check=False)
+
+
+@functools.cache
+def built_images() -> Mapping[str, str]:
+    """Build the runtime and tools images once for this process, and return the variables that name them and the base
+    images. They are removed when the process exits."""
+    bed = Testbed(f"brokerimages{os.getpid()}")
+    atexit.register(remove_images, bed.env["BROKER_IMAGE"], bed.env["TOOLS_IMAGE"])
+    bed.build()
+    return {name: value for name, value in bed.env.items() if name.endswith("_IMAGE")}
+
+
 class Testbed:
     __test__ = False
 
@@ -88,27 +114,68 @@ class Testbed:
             "COMPOSE_PROJECT_NAME": project,
             "BROKER_IMAGE": f"{project}:test",
             "TOOLS_IMAGE": f"{project}:tools",
+            "SERVICE_IMAGE": f"{project}:service",
+            "COMPOSE_FILE": str(ROOT / "docker-compose.yml"),
             "PROMETHEUS_PORT": str(port),
             "HUB_PORT": str(free_port()),
             "GRAFANA_PORT": str(free_port()),
             "SPOKES": "3",
             "AWAY_SPOKES": "2",
             "CHAOS_REST": "0",
-            "CHAOS_SCENARIOS": "kill-hub pause-hub",
         }
 
     def compose(self, *arguments: str) -> str:
         return run("docker-compose", *arguments, env=self.env)
 
+    def container(self, service: str) -> str:
+        """Return the id of a service's first container."""
+        return self.compose("ps", "-q", service).split()[0]
+
+    def broker(self, service: str, *arguments: str) -> str:
+        """Run a ``broker`` command in a service's container, and return its output."""
+        return run("docker", "exec", self.container(service), "broker", *arguments, timeout=TIMEOUT)
+
     def build(self) -> None:
-        """Build the images from a locally built wheel, which avoids compiling all Rust dependencies in Docker."""
-        with hide_wheels(ROOT / "dist"):
-            with alone():
-                run(str(ROOT / ".venv/bin/maturin"), "build", "--release", "--out", "dist")
-            self.compose("--profile", "chaos", "build", "--quiet", "hub1", "chaos1")
+        with fresh_wheel():
+            self.compose("--profile", "chaos", "build", "--quiet", "hub1", "tools")
 
     def up(self, *, spokes: int) -> None:
-        self.compose("up", "-d", "--no-build", "--scale", f"spoke={spokes}", *SERVICES)
+        """Start the default services. Compose builds the broker's image if it is missing."""
+        self.env["SPOKES"] = str(spokes)
+        self.compose("up", "-d", "--scale", f"spoke={spokes}", *SERVICES)
+
+    @contextmanager
+    def addresses_taken(self, count: int) -> Iterator[None]:
+        """Create the testbed's network, and occupy its first addresses, so that the services get others than before."""
+        self.compose("up", "--no-start", "redis")
+        idle = [
+            "docker",
+            "run",
+            "-d",
+            "--rm",
+            "--network",
+            f"{self.project}_lab",
+            self.env["BASE_IMAGE"],
+            "sleep",
+            "900",
+        ]
+        holders = [run(*idle).strip() for _ in range(count)]
+        try:
+            yield
+        finally:
+            run("docker", "rm", "--force", *holders)
+
+    def is_healthy(self, service: str) -> bool:
+        status = run("docker", "inspect", "--format", "{{.State.Health.Status}}", self.container(service))
+        return status.strip() == "healthy"
+
+    def crosses(self, topic: str) -> bool:
+        """Publish an event at hub1, and return whether a subscriber at hub2 receives it."""
+        self.broker("hub1", "pub", "@/tickets/hub1", topic, '"across"')
+        return "across" in self.broker("hub2", "sub", "@/tickets/hub2", topic, "--since", "start", "--count", "1")
+
+    def address(self, service: str) -> str:
+        return run("docker", "exec", self.container(service), "hostname", "-i").strip()
 
     def up_nat(self, **variables: str) -> None:
         """Start the services of the profile `nat`. They are recreated, because each looks up its router only at its
@@ -123,8 +190,7 @@ class Testbed:
         self.compose(
             "--profile", "chaos", "--profile", "nat", "down", "--volumes", "--remove-orphans", "--timeout", "5"
         )
-        images = self.env["BROKER_IMAGE"], self.env["TOOLS_IMAGE"]
-        subprocess.run(["docker", "image", "rm", *images], capture_output=True, check=False)
+        remove_images(*(f"{self.project}:{tag}" for tag in ("service", "test", "tools")))
 
     def query(self, expression: str) -> list[tuple[dict[str, str], float]]:
         """An instant query: (labels, value) of each series, without NaN; empty while Prometheus does not answer."""
