@@ -156,12 +156,15 @@ class Connector:
             *(f"the host name {host.rpartition(':')[0]} is not resolved yet" for host in dial.lookups),
         ]
 
-    def cancel(self, token: int) -> None:
-        """Give up a dial. Nothing more is reported for it, and a connection that it still makes is closed."""
-        if (dial := self._dials.pop(token, None)) is not None:
-            self._end_attempts(dial)
-            for task in dial.lookups.values():
-                task.cancel()
+    def cancel(self, token: int) -> bool:
+        """Give up a dial, and return whether it was in progress. Nothing more is reported for it, and a connection that
+        it still makes is closed."""
+        if (dial := self._dials.pop(token, None)) is None:
+            return False
+        self._end_attempts(dial)
+        for task in dial.lookups.values():
+            task.cancel()
+        return True
 
     def close(self) -> None:
         """Give up all dials."""
@@ -240,7 +243,7 @@ class Connector:
                     return
             elif dial.wrong_answer is not None:
                 return
-            else:
+            elif candidates:
                 conflict.tainted = True  # with nothing else left, see whether the peer is back at one of them
         if untried := [one for one in candidates if one not in dial.tried]:
             if not dial.searching:
@@ -317,8 +320,11 @@ class Connector:
         if dial.wrong_answer is not None and not hopeful:
             return dial.wrong_answer
         reasons = [*dial.problems, *([dial.failure.message] if dial.failure is not None else ())]
-        if dial.failure is None and (silent := [one for one in dial.tried if one and one not in wrong]):
-            reasons.append(f"nobody answered at {', '.join(silent)}")
+        others = [one for one in dial.tried if one and one not in wrong]
+        if dial.wrong_answer is not None and not wrong:
+            reasons.append(f"another node answers at one of {', '.join(others)}")
+        elif dial.failure is None and others:
+            reasons.append(f"nobody answered at {', '.join(others)}")
         if wrong:
             reasons.append(f"another node answers at {', '.join(wrong)}")
         return _Failure("unreachable", None, "; ".join(reasons))

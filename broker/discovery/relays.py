@@ -11,7 +11,7 @@ from broker.errors import ConfigError
 from broker.protocol.ticket import Ticket
 from broker.runtime.files import read_whole
 
-__all__ = ["all_on_loopback", "plan_endpoint", "read_authorities"]
+__all__ = ["all_on_loopback", "needs_new_endpoint", "plan_endpoint", "read_authorities"]
 
 
 def read_authorities(path: Path | str | None, *, key: str = "relay_ca") -> bytes | None:
@@ -46,6 +46,14 @@ def plan_endpoint(ticket: Ticket | None, own_relays: Iterable[str]) -> tuple[lis
     v4, v6 = ("127.0.0.1:0", "[::1]:0") if all_on_loopback(addrs, relays) else ("0.0.0.0:0", "[::]:0")
     needs_v6 = any(address.startswith("[") for address in addrs) or any(hub.hosts for hub in hubs)
     return [v4, v6] if needs_v6 else [v4], relays
+
+
+def needs_new_endpoint(bound_for: Ticket, ticket: Ticket, own_relays: Iterable[str], *, fixed_bind: bool) -> bool:
+    """Return whether an endpoint that was planned for the ticket ``bound_for`` lacks a socket or the relay support that
+    ``ticket`` needs. With ``fixed_bind`` the program has chosen the sockets."""
+    (sockets, relays), (wanted, wanted_relays) = (plan_endpoint(one, own_relays) for one in (bound_for, ticket))
+    on_loopback = all_on_loopback(sockets, ()) and not all_on_loopback(wanted, ())
+    return bool(wanted_relays and not relays) or (not fixed_bind and (on_loopback or len(wanted) > len(sockets)))
 
 
 def all_on_loopback(addrs: Iterable[str], relays: Iterable[str]) -> bool:

@@ -1,4 +1,4 @@
-"""Reads a ticket given as ``@FILE``. A hub may write that file later, and another hub may overwrite it."""
+"""Reads a ticket given as ``@FILE``. A hub may write that file later, and rewrite it when it moves."""
 
 from __future__ import annotations
 

@@ -26,6 +26,7 @@ tickets = st.builds(
     st.lists(text, max_size=MAX_RELAYS).map(tuple),
     st.none() | text,
     message_bytes=st.none() | st.integers(512, 65_536),
+    hosts=st.lists(st.sampled_from(["hub:1", "my_hub-1.example.org.:65535"]), max_size=8).map(tuple),
 )
 
 
@@ -42,6 +43,14 @@ def test_round_trip(ticket: Ticket) -> None:
     assert Ticket.decode(encoded) == ticket
     wrapped = "\n ".join(encoded[at : at + 30] for at in range(0, len(encoded), 30))
     assert Ticket.decode(f"  {wrapped.upper()}\r\n") == ticket
+
+
+@pytest.mark.parametrize(
+    "hosts", ["hub:1", [7], ["hub"], ["hub:0"], ["hub:65536"], ["a b:1"], ["a..b:1"], ["10.0.0.1:1"], ["hub:1"] * 9]
+)
+def test_hosts_must_be_names_with_ports(hosts: Any) -> None:
+    with pytest.raises(TicketError, match="its hosts must be a list of at most 8 host names with ports"):
+        Ticket.at({"id": ID, "hosts": hosts})
 
 
 def test_every_changed_character_is_detected() -> None:

@@ -143,6 +143,7 @@ class Dialler(Component):
         if (dialled := self._targets.pop(node_id, None)) is None:
             return False
         self._cancel_retry(dialled)
+        self.connector.cancel(dialled.token)
         self._tokens = {token: whose for token, whose in self._tokens.items() if whose != node_id}
         if dialled.conn is not None:
             self._sessions.close(dialled.conn, CloseCode.NORMAL, "this hub has stopped dialling this node")
@@ -239,6 +240,8 @@ class Dialler(Component):
 
     def _dial(self, dialled: _DialTarget) -> None:
         self._cancel_retry(dialled)
+        if self.connector.cancel(dialled.token):  # otherwise both dials would connect
+            del self._tokens[dialled.token]
         ticket = self._addresses(dialled.ticket)
         token = self._rng.getrandbits(62)
         try:

@@ -157,6 +157,14 @@ class PeerConnections:
             self._failed_at = self._clock.monotonic()
             handler.on_dial_failed(token, kind, code, message)
 
+    def on_endpoint_closing(self, reason: str) -> None:
+        """End all dials and connections, because their endpoint is being replaced and will report nothing more."""
+        for token in list(self._dials):
+            self.on_dial_failed(token, "closed", None, reason)
+        for conn in list(self._handlers):
+            self.on_closed(conn, None, reason, False)
+        self.incoming = PendingConnections(self.incoming.admit)
+
     def _close_if_pending(self, conn: int) -> None:
         if self.incoming.remove(conn) is not None:
             self.close(conn, CloseCode.NOT_ADMITTED, f"not admitted: {NOT_ADMITTED_REASON}")

@@ -19,8 +19,19 @@ from typing import Any, Protocol
 
 from broker import _gossip_ext as ext
 from broker.discovery.connector import Connector
+from broker.discovery.relays import needs_new_endpoint
 from broker.discovery.ticket_file import TicketFile
-from broker.errors import Closed, ConnectError, ConnectionLost, EventTooLarge, FrameError, Refused, Unreachable
+from broker.errors import (
+    BindError,
+    Closed,
+    ConfigError,
+    ConnectError,
+    ConnectionLost,
+    EventTooLarge,
+    FrameError,
+    Refused,
+    Unreachable,
+)
 from broker.events import Event
 from broker.protocol.backoff import backoff_delay
 from broker.protocol.chunks import split_message
@@ -86,6 +97,7 @@ class LinkListener(Protocol):
     def needs_fast_reconnect(self) -> bool: ...
     def on_hub_connected(self, hub: ConnectedHub) -> None: ...
     def on_hub_disconnected(self) -> None: ...
+    def on_endpoint_closing(self) -> None: ...
     def on_hub_writable(self) -> None: ...
     def on_event(self, event: Event, frames: list[bytes], at: int) -> int: ...
     def on_datagram(self, payload: bytes) -> None: ...
@@ -112,6 +124,7 @@ class Link:
         self.peer_connections = PeerConnections(lambda: self.transport, PendingConnections(self._admit), clock, rng)
         self.references = EventReferences(ext.event_hash)
         self._bound: BoundTransport | None = None
+        self._bound_for: Ticket | None = None
         self._connector: Connector
         self.transport: Transport | None = None
         self.endpoint: ext.Endpoint | None = None
@@ -150,12 +163,35 @@ class Link:
     def bind(self, ticket: Ticket | None = None) -> None:
         """Open a transport that can reach the ticket's hubs. Raises BindError, ConfigError or DeclarationError."""
         check_registration(self._listener.registration(), self.options.max_frame_bytes)
-        bound = self._bound = self._network(self._secret, self.options, ticket, self, self._listener.swarms)
+        self._use(self._network(self._secret, self.options, ticket, self, self._listener.swarms), ticket)
+
+    def _use(self, bound: BoundTransport, ticket: Ticket | None) -> None:
+        self._bound, self._bound_for = bound, ticket
         self.transport, self.endpoint = bound.transport, bound.endpoint
         self._connector = Connector(bound.transport, bound.endpoint, self.clock, self._on_dial_failed)
         if bound.endpoint is None:
             self.options = replace(self.options, gossip=False, direct=False)
         self.message_bytes = self.options.message_bytes(ticket) if self.options.gossip else 0
+
+    def _follow_ticket_file(self) -> None:
+        """Switch to the ticket file's ticket if it has been rewritten. Replace the endpoint if it cannot reach that
+        ticket's hubs, as when a hub has left loopback or has its first relay."""
+        ticket, old, options = self.hubs.reload_ticket_file(), self._bound, self.options
+        if ticket is None or ticket.url or old is None or old.endpoint is None or self._bound_for is None:
+            return
+        if not needs_new_endpoint(self._bound_for, ticket, options.relays, fixed_bind=bool(options.bind)):
+            return
+        try:
+            new = self._network(self._secret, options, ticket, self, self._listener.swarms)
+        except (BindError, ConfigError, ValueError) as error:
+            log.warning("restart this spoke to use all addresses and relays of its new ticket: %s", error)
+            return
+        self._connector.close()
+        self._listener.on_endpoint_closing()
+        self.peer_connections.on_endpoint_closing("this spoke has opened a new socket to reach its hub")
+        old.detach()
+        old.close(QUICK_CLOSE_TIMEOUT)
+        self._use(new, ticket)
 
     def start(self, ticket: Ticket, file: TicketFile | None = None) -> None:
         """Start the task that connects to the ticket's hubs and reconnects whenever the connection is lost."""
@@ -507,7 +543,8 @@ class Link:
         attempt = turn = 0
         logged = set[type]()  # the types of failure that were already logged during this outage
         while True:
-            self.hubs.reload_ticket_file()
+            if self._conn is None:
+                self._follow_ticket_file()
             if await self._dial(self.hubs.nth(turn)):
                 since = self.clock.monotonic()
                 if self.connects > 1:  # at the same level as the message about the disconnect
