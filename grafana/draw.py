@@ -1,4 +1,4 @@
-"""Writes the generated files of this folder: the dashboards, as the testbed's Grafana loads them.
+"""Writes the generated files of this folder: the dashboards and the rules, and with them docs/runbook.md.
 
 python -m grafana.draw           writes the files
 python -m grafana.draw --check   exits with 1 if they are out of date
@@ -12,6 +12,7 @@ from typing import Final
 
 from broker.monitoring.boards.render import render as dashboard
 from grafana.boards import BOARDS
+from scripts import alerts
 
 __all__ = ["FOLDER", "dashboard", "generate", "main"]
 
@@ -20,7 +21,7 @@ FOLDER: Final = Path(__file__).with_name("dashboards")
 
 def generate() -> dict[Path, str]:
     """Return the text that each generated file should have."""
-    return {FOLDER / f"{board.name}.json": dashboard(board) for board in BOARDS}
+    return {FOLDER / f"{board.name}.json": dashboard(board) for board in BOARDS} | alerts.files()
 
 
 def main() -> int:

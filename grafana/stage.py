@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import shutil
 import signal
 import socket
@@ -11,19 +10,22 @@ import subprocess
 import time
 import urllib.parse
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
 from broker.lab.process_lab import ProcessLab
 
-__all__ = ["Prometheus", "stage"]
+__all__ = ["Prometheus", "run_prometheus", "stage"]
 
 RULES: Final = Path(__file__).with_name("prometheus")
 SPOKES: Final = 10
 EVENTS, CALLS = 20.0, 5.0
 """The events and calls that each spoke generates per second."""
+BROADCAST, JOBS = "lab.broadcast", "jobs.resize"
+WORKERS: Final = 3
+"""The first spoke broadcasts to all others by gossip. The second queues jobs for a consumer group of this many."""
 TIMEOUT: Final = 60.0
 SCRAPE_INTERVAL: Final = "1s"
 WARM_UP_SECONDS: Final = 35.0
@@ -68,7 +70,7 @@ def _wait_until(condition: Callable[[], bool], what: str) -> None:
         except OSError:
             pass  # Prometheus is still starting
         if time.monotonic() > deadline:
-            raise SystemExit(f"timed out after {TIMEOUT:g} s waiting for {what}; the logs are in the lab's directory")
+            raise SystemExit(f"timed out after {TIMEOUT:g} s waiting for {what}")
         time.sleep(0.2)
 
 
@@ -76,78 +78,104 @@ def _wait_until(condition: Callable[[], bool], what: str) -> None:
 def stage(directory: Path, seconds: float) -> Iterator[tuple[Prometheus, float, float]]:
     """Run a testbed for ``seconds``, then yield its Prometheus and the start and end times of the run.
 
-    One spoke is paused for the second third of the run. At the start of the last third, a hub is killed and restarted.
+    One member of the consumer group is paused for the second third of the run. At the start of the last third, a hub
+    is killed and restarted.
     """
-    program = shutil.which("prometheus")
-    if program is None:
-        raise SystemExit("prometheus is not installed; run `make system-packages` as root")
-    lab = _build_lab(directory)
-    try:
-        for name in lab.members:
-            if not lab.is_running(name):
-                lab.start(name)
-        with _prometheus(program, directory) as prometheus:
+    for program in ("prometheus", "redis-server"):
+        if shutil.which(program) is None:
+            raise SystemExit(f"{program} is not installed; run `make system-packages` as root")
+    with _run_lab(directory) as lab:
+        members = lab.with_role("hub", "spoke", "observer", "relay")
+        targets = [(one.http, {"job": one.role, "instance": one.name}) for one in members]
+        with run_prometheus(directory / "pictures", targets, [RULES / "rules.yml", RULES / "alerts.yml"]) as prometheus:
             prometheus.wait_until("sum(broker_spokes_connected)", SPOKES + 1)
             time.sleep(WARM_UP_SECONDS)
             began = time.time()
             time.sleep(seconds / 3)
-            lab.send("spoke2", signal.SIGSTOP)
+            lab.send("spoke3", signal.SIGSTOP)
             time.sleep(seconds / 3)
-            lab.send("spoke2", signal.SIGCONT)
+            lab.send("spoke3", signal.SIGCONT)
             lab.stop("hub1", signal.SIGKILL)
             prometheus.wait_until("sum(1 - up)", 1)
             lab.start("hub1")
             time.sleep(seconds / 3)
             yield prometheus, began, time.time()
-    finally:
-        lab.down()
-
-
-def _build_lab(directory: Path) -> ProcessLab:
-    lab = ProcessLab(directory, network=None)
-    lab.create()
-    relay = lab.add_relay("relay")
-    lab.start("relay")
-    lab.add_hub("hub1", *relay)
-    lab.start("hub1")
-    lab.add_hub("hub2", "--join", f"@{lab.invite('hub2')}", *relay)
-    for number in range(1, SPOKES + 1):
-        lab.add_node(f"spoke{number}", "hub1", rate=EVENTS, size=0, calls=CALLS)
-    lab.add_observer("observer", "hub1")
-    return lab
 
 
 @contextmanager
-def _prometheus(program: str, directory: Path) -> Iterator[Prometheus]:
-    """Run a Prometheus server that scrapes every lab member under its name, with the testbed's rules and alerts."""
-    folder = directory / "pictures"
-    folder.mkdir()
-    targets = folder / "targets.json"
-    lab = ProcessLab.load(directory)
-    rows = [
-        {"targets": [one.http], "labels": {"job": one.role, "instance": one.name}}
-        for one in lab.with_role("hub", "spoke", "observer", "relay")
-    ]
-    targets.write_text(json.dumps(rows))
-    every = {
-        "scrape_interval": SCRAPE_INTERVAL,
-        "scrape_timeout": SCRAPE_INTERVAL,
-        "evaluation_interval": SCRAPE_INTERVAL,
-    }
+def _run_lab(directory: Path) -> Iterator[ProcessLab]:
+    """Run a relay, two hubs that share a Redis store, the nodes and an observer."""
+    lab = ProcessLab(directory, network=None)
+    lab.create()
+    port = _free_port()
+    config = directory / "hub.toml"
+    config.write_text(f'store.engine = "redis://127.0.0.1:{port}"\ntopics.carriers."{BROADCAST}" = "gossip"\n')
+    redis = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--dir", str(directory), "--appendonly", "yes"]
+    with _running(redis):
+        try:
+            flags = "--config", str(config), *lab.add_relay("relay")
+            lab.start("relay")
+            lab.add_hub("hub1", *flags)
+            lab.start("hub1")
+            lab.add_hub("hub2", "--join", f"@{lab.invite('hub2')}", *flags)
+            _add_nodes(lab)
+            for name in lab.members:
+                if not lab.is_running(name):
+                    lab.start(name)
+            yield lab
+        finally:
+            lab.down()
+
+
+def _add_nodes(lab: ProcessLab) -> None:
+    for number in range(1, SPOKES + 1):
+        node = lab.add_node(f"spoke{number}", "hub1", rate=EVENTS, size=1000 if number == 1 else 0, calls=CALLS)
+        node.command += ["--topic", BROADCAST] if number == 1 else ["--subscribe", BROADCAST]
+        if number == 2:
+            node.command += ["--topic", JOBS]
+        elif 2 < number <= 2 + WORKERS:
+            node.command += ["--consume", JOBS]
+    lab.add_observer("observer", "hub1")
+
+
+@contextmanager
+def run_prometheus(
+    folder: Path, targets: Iterable[tuple[str, dict[str, str]]], rules: Iterable[Path] = ()
+) -> Iterator[Prometheus]:
+    """Run a Prometheus server on a free port of loopback, with its data in ``folder``/data.
+
+    Args:
+        folder: The directory for its files.
+        targets: The address and the labels of each target, which is scraped every second.
+        rules: The rule files to load.
+    """
+    folder.mkdir(exist_ok=True)
+    static = [{"targets": [address], "labels": labels} for address, labels in targets]
     config = {
-        "global": every,
-        "rule_files": [str(RULES / "rules.yml"), str(RULES / "alerts.yml")],
-        "scrape_configs": [{"job_name": "lab", "file_sd_configs": [{"files": [str(targets)]}]}],
+        "global": dict.fromkeys(("scrape_interval", "scrape_timeout", "evaluation_interval"), SCRAPE_INTERVAL),
+        "rule_files": [str(path) for path in rules],
+        "scrape_configs": [{"job_name": "lab", "static_configs": static}],
     }
     (folder / "prometheus.yml").write_text(json.dumps(config))  # JSON is YAML
+    address = f"127.0.0.1:{_free_port()}"
+    command = ["prometheus", f"--config.file={folder / 'prometheus.yml'}", f"--storage.tsdb.path={folder / 'data'}"]
+    command += [f"--web.listen-address={address}", "--enable-feature=exemplar-storage", "--log.level=error"]
+    with _running(command):
+        prometheus = Prometheus(address)
+        prometheus.wait_until("vector(1)", 1)
+        yield prometheus
+
+
+@contextmanager
+def _running(command: list[str]) -> Iterator[None]:
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL, start_new_session=True) as process:
+        try:
+            yield
+        finally:
+            process.terminate()
+
+
+def _free_port() -> int:
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
-        address = f"127.0.0.1:{probe.getsockname()[1]}"
-    command = [program, f"--config.file={folder / 'prometheus.yml'}", f"--storage.tsdb.path={folder / 'data'}"]
-    command += [f"--web.listen-address={address}", "--enable-feature=exemplar-storage", "--log.level=error"]
-    process = subprocess.Popen(command, env={**os.environ}, start_new_session=True)
-    try:
-        yield Prometheus(address)
-    finally:
-        process.terminate()
-        process.wait()
+        return int(probe.getsockname()[1])

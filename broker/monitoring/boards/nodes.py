@@ -24,6 +24,7 @@ NODES: Final = Board(
         "Transports and cluster": [
             Panel(
                 title="Bytes by transport",
+                width=12,
                 unit="Bps",
                 queries={
                     "{{transport}} {{direction}}": sum_rate("broker_transport_bytes_total", "transport, direction")
@@ -32,6 +33,7 @@ NODES: Final = Board(
             ),
             Panel(
                 title="Frames by transport",
+                width=12,
                 unit="cps",
                 queries={
                     "{{transport}} {{direction}}": sum_rate("broker_transport_frames_total", "transport, direction")
@@ -39,10 +41,19 @@ NODES: Final = Board(
             ),
             Panel(
                 title="Peer hubs",
+                width=12,
                 unit="none",
                 queries={"{{instance}} to {{peer}}": "broker_cluster_peer_up"},
                 text="1 if the hub is connected to this other hub of its cluster, otherwise 0.",
                 empty="no hub is part of a cluster",
+            ),
+            Panel(
+                title="Topics missing from other hubs",
+                unit="none",
+                width=12,
+                bad=1,
+                queries={"{{instance}} {{reason}}": "broker_topics_unshared"},
+                text="Topics whose events this hub does not receive from the other hubs of its cluster.",
             ),
         ],
         "Paths": [

@@ -59,7 +59,7 @@ class Panel:
         """The text and the Grafana colour that the panel shows if its queries return nothing."""
         if self.empty:
             return self.empty[0].upper() + self.empty[1:], "text"
-        return ("No hub is known" if self.kind == "stat" else "No data"), "orange"
+        return ("No data from hubs" if self.kind == "stat" else "No data"), "orange"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

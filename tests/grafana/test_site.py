@@ -1,0 +1,212 @@
+"""The dashboards in a Prometheus that is not the testbed's: other job names and exporters, two installations, no
+recording rules, one scrape a minute."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import socket
+import subprocess
+import time
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from pathlib import Path
+from urllib.parse import urlsplit
+from urllib.request import urlopen
+
+import pytest
+from aiohttp import web
+from prometheus_client.parser import text_string_to_metric_families
+
+from broker import Hub
+from broker.monitoring.boards import BOARDS, render_dashboards
+from grafana.boards import fill
+from grafana.stage import RULES, run_prometheus
+from tests.grafana.reader import Reader, eventually
+from tests.rig import TIMEOUT, MetricValues, a_hub, serving, spokes, take, until
+
+pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
+
+PROD, TEST = 'namespace="prod"', 'namespace="test"'
+HEALTH = ("Hubs up", "Hubs down", "Targets down", "Alerts firing")
+HEALTHY = [(1, "green"), (0, "green"), (0, "green"), (0, "green")]
+UNKNOWN = ("No data from hubs", "orange")
+
+Scrape = dict[str, float]
+"""The value of each series, whose name is followed by ``{`` and its labels, each with a comma."""
+
+
+def address(hub: Hub) -> str:
+    return urlsplit(hub.url).netloc
+
+
+async def broadcast(hub: Hub, events: int, subscribers: int) -> None:
+    """Publish on a new topic, and wait until the subscribers have reported all events."""
+    async with AsyncExitStack() as stack:
+        publisher, *readers = await stack.enter_async_context(spokes(hub.ticket, "publisher", *"r" * subscribers))
+        subscriptions = [await stack.enter_async_context(one.subscribe("news")) for one in readers]
+        for one in subscriptions:
+            await one.settle(TIMEOUT)
+        for number in range(events):
+            await publisher.publish("news", number)
+        for one in subscriptions:
+            await take(one, events)
+        await until(lambda: MetricValues(hub)("subscriber_received_events_total") >= events * subscribers)
+
+
+@asynccontextmanager
+async def database_exporter() -> AsyncIterator[str]:
+    async def metrics(_: web.BaseRequest) -> web.Response:
+        started = f"process_start_time_seconds {time.time()}"
+        return web.Response(text=f"process_resident_memory_bytes 9e9\nprocess_cpu_seconds_total 1\n{started}\n")
+
+    runner = web.ServerRunner(web.Server(metrics))
+    await runner.setup()
+    try:
+        await web.TCPSite(runner, "127.0.0.1", 0).start()
+        yield f"127.0.0.1:{runner.addresses[0][1]}"
+    finally:
+        await runner.cleanup()
+
+
+async def test_each_installation_sees_only_itself(tmp_path: Path) -> None:
+    """Two hubs have the same job and instance, beside a database, a dead printer and an alert that always fires."""
+    watchdog = tmp_path / "watchdog.yml"
+    theirs = {"alert": "Watchdog", "expr": "vector(1)", "labels": {"namespace": "prod"}}
+    ours = {"alert": "Down", "expr": 'up{namespace="test"} == 0', "labels": {"product": "broker"}}
+    watchdog.write_text(json.dumps({"groups": [{"name": "site", "rules": [theirs, ours]}]}))
+    async with AsyncExitStack() as stack, AsyncExitStack() as test_installation:
+        prod = await stack.enter_async_context(a_hub(http="127.0.0.1:0"))
+        test = await test_installation.enter_async_context(a_hub(http="127.0.0.1:0"))
+        printer = stack.enter_context(socket.socket())
+        printer.bind(("127.0.0.1", 0))  # and does not listen
+        targets = [
+            (address(prod), {"job": "bus", "instance": "hub:9464", "namespace": "prod"}),
+            (address(test), {"job": "bus", "instance": "hub:9464", "namespace": "test"}),
+            (await stack.enter_async_context(database_exporter()), {"job": "hub", "namespace": "prod"}),
+            (f"127.0.0.1:{printer.getsockname()[1]}", {"job": "snmp", "namespace": "prod"}),
+        ]
+        start = int(time.time())
+        rules = [watchdog, RULES / "rules.yml"]
+        prometheus = stack.enter_context(run_prometheus(tmp_path / "prometheus", targets, rules))
+
+        def looks(selector: str, *titles: str) -> list[tuple[float | str, str]]:
+            return list(map(Reader(prometheus, start, selector=selector).look, titles))
+
+        await asyncio.gather(broadcast(prod, 30, 2), broadcast(test, 5, 1))
+        await asyncio.to_thread(prometheus.wait_until, 'count(count_over_time(up[1m]) > 2 or ALERTS{job=""})', 5)
+        await eventually(lambda: looks(PROD, *HEALTH), HEALTHY)
+        await eventually(lambda: looks(TEST, *HEALTH), HEALTHY)
+        for selector, count in {PROD: 60, TEST: 5, "": 65, 'namespace=~"[[:alpha:]]rod$"': 60}.items():
+            await eventually(lambda selector=selector: looks(selector, "Delivered"), [(count, "text")])
+        assert looks('namespace="other"', *HEALTH, "Events lost", "Events waiting") == [UNKNOWN] * 6
+
+        shown = Reader(prometheus, start, selector=PROD)
+        for title in ("Processor", "Memory"):
+            await eventually(lambda title=title: list(Reader(prometheus, start).lines(title)), ["hub:9464"])
+        assert shown.lines("Delivered", job="snmp") == {}
+        restarts = shown.boards["overview.json"]["annotations"]["list"][0]["expr"]
+        assert "hub" not in [labels["job"] for labels, _ in shown.query(restarts)], "that job is the database"
+
+        await test_installation.aclose()
+        dead = stack.enter_context(socket.socket())
+        dead.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        dead.bind(("127.0.0.1", int(targets[1][0].rpartition(":")[2])))  # the port stays ours
+        await eventually(lambda: looks(TEST, *HEALTH), [(0, "red"), (1, "red"), (1, "red"), (1, "red")])
+        await eventually(lambda: looks(PROD, *HEALTH), HEALTHY)
+        await eventually(lambda: looks("", "Hubs up", "Hubs down"), [(1, "green"), (1, "red")])
+
+
+async def scrape(hub: Hub) -> Scrape:
+    def read() -> str:
+        with urlopen(f"http://{address(hub)}/metrics", timeout=TIMEOUT) as answer:
+            return answer.read().decode()
+
+    samples = [
+        one for family in text_string_to_metric_families(await asyncio.to_thread(read)) for one in family.samples
+    ]
+    return {
+        one.name + "{" + "".join(f"{name}={json.dumps(value)}," for name, value in one.labels.items()): one.value
+        for one in samples
+    } | {"up{": 1}
+
+
+def backfill(folder: Path, scrapes: list[Scrape], start: int) -> None:
+    """Store scrapes in the data directory of a Prometheus, one a minute."""
+    lines = [
+        f'{series}job="bus",instance="hub:9464"}} {one[series]} {start + 60 * minute}'
+        for series in sorted({series for one in scrapes for series in one})
+        for minute, one in enumerate(scrapes)
+        if series in one
+    ]
+    folder.mkdir()
+    (folder / "scrapes").write_text("\n".join([*lines, "# EOF\n"]))
+    command = ["promtool", "tsdb", "create-blocks-from", "openmetrics", folder / "scrapes", folder / "data"]
+    subprocess.run(command, check=True, capture_output=True)
+
+
+async def test_one_scrape_a_minute_without_rules(tmp_path: Path) -> None:
+    """A broadcast begins and ends between two scrapes. Later the hub restarts, and then it stays down."""
+
+    async def works() -> None: ...
+
+    async with (
+        a_hub(http="127.0.0.1:0", data=tmp_path / "hub") as hub,
+        serving(hub.ticket, "service", works=works),
+        spokes(hub.ticket, "caller") as [caller],
+    ):
+        before = await scrape(hub)
+        await caller.call("works")
+        await broadcast(hub, 30, 2)
+        after = await scrape(hub)
+    async with a_hub(http="127.0.0.1:0") as hub:
+        restarted = await scrape(hub)
+    scrapes = [before] * 3 + [after] * 7 + [restarted] * 3 + [{"up{": 0}] * 10
+    start = int(time.time()) - 3600
+    for minute, one in enumerate(scrapes):  # the process has just started at minute 10, and only then
+        if "process_start_time_seconds{" in one:
+            scrapes[minute] = one | {"process_start_time_seconds{": start + (550 if minute >= 10 else -999)}
+    backfill(tmp_path / "prometheus", scrapes, start)
+
+    with run_prometheus(tmp_path / "prometheus", []) as prometheus:
+
+        def during(first: int, last: int) -> Reader:
+            return Reader(prometheus, start + first * 60 + 10, start + last * 60 + 10)
+
+        shown = during(0, 4)
+        assert [shown.look(title) for title in HEALTH] == HEALTHY
+        assert [shown.value(title) for title in ("Published", "Delivered", "Deliveries per event")] == [30, 60, 2]
+        # Grafana's rate window is four scrape intervals.
+        empty = [
+            (panel.title, legend)
+            for board in BOARDS
+            for panel in board.panels
+            for legend, query in panel.queries.items()
+            if (board is BOARDS[0] or not panel.empty) and not shown.query(query, window=240)
+        ]
+        assert empty == []
+
+        assert during(4, 9).value("Delivered") == 0, "the broadcast was before this time range"
+        assert during(0, 12).value("Delivered") == 60, "the restart does not erase it"
+        restarts = shown.boards["overview.json"]["annotations"]["list"][0]["expr"]
+        assert [minute for minute in range(13) if during(0, minute).query(restarts)] == [10]
+        assert [during(0, 22).look(title) for title in HEALTH] == [(0, "red"), (1, "red"), (1, "red"), UNKNOWN]
+
+
+@pytest.mark.parametrize(("replaced", "down"), [(False, 1), (True, 0)])
+def test_the_rules_show_a_hub_that_left_service_discovery_as_down(tmp_path: Path, replaced: bool, down: int) -> None:
+    lives = {"stays": "1x30", "leaves": "1x20 stale"} | ({"comes": "_x20 1x10"} if replaced else {})
+    series = [
+        {"series": f'{metric}{{job="bus",instance="{instance}"}}', "values": values}
+        for instance, values in lives.items()
+        for metric in ("up", "broker_build_info", "broker_connects_total")
+    ]
+    panels = {one["title"]: one for one in json.loads(render_dashboards()["overview.json"])["panels"]}
+    checks = [
+        {"expr": fill(panels[title]["targets"][0]["expr"]), "eval_time": "28m", "exp_samples": [{"value": down}]}
+        for title in ("Hubs down", "Targets down")
+    ]
+    tests = [{"interval": "1m", "input_series": series, "promql_expr_test": checks}]
+    (tmp_path / "test.yml").write_text(json.dumps({"rule_files": [str(RULES / "rules.yml")], "tests": tests}))
+    done = subprocess.run(["promtool", "test", "rules", tmp_path / "test.yml"], capture_output=True, check=False)
+    assert done.returncode == 0, (done.stdout + done.stderr).decode()
