@@ -217,6 +217,9 @@ class SpokeRuntime:
         for component in reversed(self.components):  # the publisher asks the swarms what works without a hub
             component.on_hub_disconnected()
 
+    def on_endpoint_closing(self) -> None:
+        self.swarms.leave_all()
+
     def on_hub_writable(self) -> None:
         for component in self.components:
             component.on_hub_writable()

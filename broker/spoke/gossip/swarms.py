@@ -286,6 +286,11 @@ class SpokeSwarms(Component):
         for entry in list(self._topics.values()):
             self._step(entry, m.HubDown())
 
+    def leave_all(self) -> None:
+        """Leave all gossip swarms while the hub is disconnected. The next hub invites the spoke again."""
+        for entry in list(self._topics.values()):
+            self._step(entry, m.Dismissed())
+
     def close(self) -> None:
         """Leave all gossip swarms, and fail pending joins. The extension keeps sending queued messages for a moment."""
         self._alarm.cancel()
