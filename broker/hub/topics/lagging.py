@@ -49,6 +49,10 @@ REPAIR_CACHE_TTL = 0.6
 same events ask within 0.5 s of each other (``REPAIR_DELAY_RANGE`` in spoke/gossip/swarms.py). An expired reply is
 dropped with the next batch."""
 
+HISTORY_TTL = 30.0
+"""Seconds for which the hub remembers which history a subscriber asked to have replayed, once it has caught up. The
+subscriber may still request what was not in the replay."""
+
 Span = tuple[str, str, int, int]
 """A publisher, its epoch, and the first and last of a range of its sequence numbers."""
 _RepairReply = tuple[RangeResult, list[bytes]]
@@ -93,6 +97,8 @@ class LaggingSubscribers:
         self._packed: dict[tuple[TopicState, int, int], ext.Frames] = {}
         """Encoded batches of events that lagging subscribers share, by topic, first log position and number
         of events."""
+        self._replayed: dict[tuple[TopicState, int], float] = {}
+        """When each entry of `TopicState.history` expires, by topic and subscriber, once the replay has ended."""
         self.has_caches = False
         """Whether any encoded events are cached for resending to subscribers, so that `expire_caches` has
         work to do."""
@@ -323,13 +329,20 @@ class LaggingSubscribers:
         self.behind.setdefault(peer, set()).add(state)
         self.topics[state] = None
 
+    def on_replay(self, state: TopicState, peer: int) -> None:
+        """Record that a lagging subscriber asked for whichever of a topic's past events the hub still has."""
+        state.history[peer] = {(one.publisher, one.epoch): one.newest for one in state.ring.sequences.all()}
+        self._replayed.pop((state, peer), None)
+
     def remove(self, state: TopicState, peer: int) -> None:
         """Discard a subscriber's read position and catch-up state on a topic. ``peer`` may also be the id of a
         reservation for a disconnected subscriber."""
         state.ring.remove_cursor(peer)
         state.paused.discard(peer)
         state.held_back.discard(peer)
-        state.history.pop(peer, None)
+        if peer in state.history and (state, peer) not in self._replayed:
+            self._replayed[state, peer] = self._clock.monotonic() + HISTORY_TTL
+            self.has_caches = True
         state.lagging.pop(peer, None)
         self._clear_behind(state, peer)
         if not state.ring.lagging_count:
@@ -498,10 +511,13 @@ class LaggingSubscribers:
         catch-up batches. Called after each batch of input."""
         if not self.topics:
             self._packed.clear()
-        now = self._clock.monotonic() if self._repair_cache else 0.0
+        now = self._clock.monotonic() if self._repair_cache or self._replayed else 0.0
+        while self._replayed and self._replayed[first := next(iter(self._replayed))] <= now:
+            state, peer = first
+            del self._replayed[first], state.history[peer]
         while self._repair_cache and self._repair_cache[oldest := next(iter(self._repair_cache))][0] <= now:
             del self._repair_cache[oldest]
-        self.has_caches = bool(self._packed or self._repair_cache)
+        self.has_caches = bool(self._packed or self._repair_cache or self._replayed)
 
     def release_acks(self) -> None:
         """Let publishers continue where slow subscribers have read on or left, by sending the acknowledgements that the

@@ -207,7 +207,7 @@ class TopicState:
         """The subscribers that lag only because the hub paused their stream in favour of the topic's gossip swarm. What
         they read is not counted as repaired."""
         self.history: dict[int, Mapping[tuple[str, str], int]] = {}
-        """For each subscriber that is catching up from ``since="start"``, the newest sequence number of each
+        """For each subscriber that has just replayed from ``since="start"``, the newest sequence number of each
         (publisher, epoch) when it subscribed.
 
         It asked for whichever of those events the hub still has, so the others are not counted as lost.

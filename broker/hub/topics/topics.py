@@ -537,7 +537,7 @@ class Topics(Component, StoreListener):
         if ring.is_lagging(peer):
             self.lagging.add(state, peer)
             if since == "start":
-                state.history.setdefault(peer, {(one.publisher, one.epoch): one.newest for one in ring.sequences.all()})
+                self.lagging.on_replay(state, peer)
             self.lagging.rewind_into_store(state, peer, since, after, watermark)
             self.lagging.feed(state, peer)
         else:
