@@ -45,6 +45,7 @@ from tests.sim.world import Failure, Process
 
 __all__ = ["SimHub"]
 
+REPLAY = b'"since":"start"'
 REPAIR_PREFIX = b'{"type":"topic.repair"'
 
 
@@ -76,6 +77,26 @@ def config(hub_spec: HubSpec, scopes: Mapping[str, ScopeConfig], nodes: Mapping[
             "gossip": GossipConfig(enabled=hub_spec.gossips, message_bytes=MESSAGE_BYTES),
         }
     )
+
+
+class HubEndpoint(SimEndpoint):
+    """A hub's endpoint, which also counts what the hub's metrics should show.
+
+    They leave out other hubs, and losses at the connections in ``replaying``, which subscribed with ``since="start"``.
+    """
+
+    def __init__(self, hub: SimHub, node_id: str, gossip: Gossip) -> None:
+        super().__init__(hub, node_id, gossip)
+        self._hub, self.replaying = hub, set[int]()
+        self.sent_to_spokes = self.lost_to_spokes = 0
+
+    def send(self, conn: int, *args: Any, **more: Any) -> bool:
+        sent, lost = self.sent_events, self.reported_lost_events
+        took = super().send(conn, *args, **more)
+        if not self._hub.router.sessions.is_hub(conn):
+            self.sent_to_spokes += self.sent_events - sent
+            self.lost_to_spokes += 0 if conn in self.replaying else self.reported_lost_events - lost
+        return took
 
 
 class SimHub(Process):
@@ -113,7 +134,7 @@ class SimHub(Process):
         self.disk = disk if previous is None else previous.disk
         self.repairs = 0
         """Number of repair requests received."""
-        self.endpoint = SimEndpoint(self, node_id, gossip)
+        self.endpoint = HubEndpoint(self, node_id, gossip)
         self.endpoint.dials = lambda token, peer: dial(self, token, peer)
         self.ticket = Ticket(node_id, tuple(self.endpoint.addrs()))
         self.cluster: Cluster
@@ -187,6 +208,8 @@ class SimHub(Process):
     def on_frames(self, connection: SimConnection, frames: list[bytes]) -> None:
         if connection.id in self.endpoint.connections:
             self.repairs += sum(frame.startswith(REPAIR_PREFIX) for frame in frames)
+            if any(REPLAY in frame for frame in frames):
+                self.endpoint.replaying.add(connection.id)
             self.run(self.router.frames, connection.id, frames)
             self.run(self.router.batch_done, 1)
 
@@ -258,18 +281,20 @@ class SimHub(Process):
 
     def check_metrics(self, taken: int) -> None:
         """Check the hub's event counters against the traffic that the simulator observed."""
-        topics, totals = list(self.router.metrics._topics._counters.values()), self.router.swarms.totals
+        rows, totals = self.router.metrics._topics.rows.values(), self.router.swarms.totals
+        topics = [counters for row in rows for counters in row.by_carrier.values()]
         published, delivered, lost = (
             sum(getattr(one, what) for one in topics) for what in ("published", "delivered", "lost")
         )
+        sent = self.endpoint.sent_to_spokes + sum(counts.delivered for counts in self.router.groups.counts.values())
         if published != taken:
             raise Failure(f"{self.name} counts {published} published, but accepted {taken}")
-        if delivered != self.endpoint.sent_events:
-            raise Failure(f"{self.name} counts {delivered} delivered, but sent {self.endpoint.sent_events}")
+        if delivered != sent:
+            raise Failure(f"{self.name} counts {delivered} delivered, but sent {sent}")
         # A subscriber that lags behind retention is told the whole removed range, but only what it missed is counted.
         removed = self.disk is not None and any(self.router.topics.store.rules.values())
-        if lost < self.endpoint.reported_lost_events and not removed:
-            raise Failure(f"{self.name} counts {lost} lost, but reported {self.endpoint.reported_lost_events}")
+        if lost < self.endpoint.lost_to_spokes and not removed:
+            raise Failure(f"{self.name} counts {lost} lost, but reported {self.endpoint.lost_to_spokes}")
         if not totals.repairs_served <= self.repairs:
             raise Failure(f"{self.name} counts {totals.repairs_served} repairs, but was asked {self.repairs} times")
 

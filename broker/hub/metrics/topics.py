@@ -36,7 +36,7 @@ EVENT_COUNTER_HELP: Final = {
     ),
     "originated": (
         "Events published by spokes that are connected to this hub, by topic and carrier. The sum over a cluster "
-        "counts each event once."
+        "counts each event once, except those in flight while their publisher moves to another hub."
     ),
     "delivered": (
         "Copies that the hub sent to subscribers and to members of consumer groups, plus events that subscribers "
