@@ -24,7 +24,6 @@ from broker import _gossip_ext as ext
 from broker.runtime.batch_sizes import BATCH_BOUNDS, BatchSizes
 
 __all__ = [
-    "BATCH_ITEMS_HELP",
     "DIRECTIONS",
     "RTT_BUCKETS",
     "batch_family",

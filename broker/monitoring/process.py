@@ -12,7 +12,7 @@ from prometheus_client.core import GaugeMetricFamily, HistogramMetricFamily, Met
 from broker.monitoring.exposition import Histogram
 from broker.runtime.memory import memory_limit
 
-__all__ = ["LAG_BUCKETS", "LAG_INTERVAL", "build_info_family", "loop_lag_family", "process_families", "watch_loop_lag"]
+__all__ = ["LAG_BUCKETS", "LAG_INTERVAL", "process_families", "watch_loop_lag"]
 
 LAG_BUCKETS: Final = (0.0001, 0.00025, 0.0005, 0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
 """Upper bounds, in seconds, of the buckets of the event loop lag histogram."""
@@ -22,15 +22,15 @@ LAG_INTERVAL: Final = 0.5
 
 def process_families(version: str, lag: Histogram | None = None) -> Iterator[Metric]:
     """Yield the metrics about this process: its version, its memory limit if it has one, and ``lag`` if given."""
-    yield build_info_family(version)
+    yield _build_info_family(version)
     if (limit := memory_limit()) is not None:
         text = "The memory limit of the process's control group (cgroup), such as its container. Absent without one."
         yield GaugeMetricFamily("broker_memory_limit_bytes", text, value=limit)
     if lag is not None:
-        yield loop_lag_family(lag)
+        yield _loop_lag_family(lag)
 
 
-def build_info_family(version: str) -> Metric:
+def _build_info_family(version: str) -> Metric:
     """Build the metric ``broker_build_info`` for this version of the package."""
     text = "Always 1. The labels give the versions of the broker and of Python."
     family = GaugeMetricFamily("broker_build_info", text, labels=("version", "python"))
@@ -38,7 +38,7 @@ def build_info_family(version: str) -> Metric:
     return family
 
 
-def loop_lag_family(lag: Histogram) -> Metric:
+def _loop_lag_family(lag: Histogram) -> Metric:
     """Build the metric ``broker_loop_lag_seconds`` from the measurements of :func:`watch_loop_lag`."""
     text = f"Event loop lag: how late a timer fires. Measured every {LAG_INTERVAL:g} s."
     return HistogramMetricFamily("broker_loop_lag_seconds", text, buckets=lag.buckets(), sum_value=lag.total)

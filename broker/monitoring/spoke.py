@@ -92,8 +92,7 @@ class SpokeCounts(Protocol):
 
 
 def spoke_families(spoke: SpokeCounts, batches: BatchSizes) -> Iterator[Metric]:
-    """Yield those metrics of one spoke that can be summed over several. Without an iroh endpoint, it has no network
-    metrics."""
+    """Yield those metrics of one spoke that can be summed over several, except those of its endpoint."""
     counts = spoke.counts()
     text = "Calls whose handlers are currently running in this spoke."
     yield GaugeMetricFamily("broker_spoke_calls_running", text, value=counts["calls_running"])
@@ -104,8 +103,6 @@ def spoke_families(spoke: SpokeCounts, batches: BatchSizes) -> Iterator[Metric]:
     yield from swarm_families(spoke.gossip_counts(), spoke.verdict_counts())
     yield from direct_families(spoke.direct_counts())
     yield batch_family(batches)
-    if (endpoint := spoke.endpoint) is not None:
-        yield from endpoint_families(endpoint.counters(), endpoint.overview(RTT_BUCKETS))
 
 
 class Source(Protocol):
@@ -115,7 +112,26 @@ class Source(Protocol):
     def loop(self) -> asyncio.AbstractEventLoop | None: ...
     @property
     def connected(self) -> bool: ...
+    @property
+    def endpoint(self) -> ext.Endpoint | None: ...
     def families(self) -> Iterator[Metric]: ...
+
+
+class _Share:
+    """What one spoke has added to a collector's totals so far."""
+
+    def __init__(self) -> None:
+        self._counted: Counted = {}
+        self._endpoint: ext.Endpoint | None = None
+        self._endpoint_counted: Counted = {}
+
+    def update(self, source: Source, totals: Totals) -> None:
+        """Add a new reading of the spoke to the totals."""
+        totals.add(source.families(), self._counted)
+        if (endpoint := source.endpoint) is not self._endpoint:  # a spoke's new endpoint counts from 0
+            self._endpoint, self._endpoint_counted = endpoint, {}
+        if endpoint is not None:
+            totals.add(endpoint_families(endpoint.counters(), endpoint.overview(RTT_BUCKETS)), self._endpoint_counted)
 
 
 class SpokeCollector(Collector):
@@ -129,7 +145,7 @@ class SpokeCollector(Collector):
 
     def __init__(self, registry: CollectorRegistry) -> None:
         self._registry = weakref.ref(registry)
-        self._sources = weakref.WeakKeyDictionary[Source, Counted]()
+        self._sources = weakref.WeakKeyDictionary[Source, _Share]()
         self._totals = Totals()
         # Reentrant, because the garbage collector can close an abandoned spoke in the middle of a scrape.
         self._totals_lock = threading.RLock()
@@ -155,9 +171,8 @@ class SpokeCollector(Collector):
                     registry.register(collector)
                 return collector
             collector = cls(registry)
-            # The spoke may have no endpoint yet, but a scrape that asks for names finds only those described here.
-            families = (*collector.collect(), *example.families(), *empty_endpoint_families())
-            collector._description = list({family.name: family for family in families}.values())
+            # A scrape that asks for names finds only those described here.
+            collector._description = [*collector.collect(), *example.families(), *empty_endpoint_families()]
             registry.register(collector)
             cls._by_registry[registry] = collector
             return collector
@@ -170,13 +185,13 @@ class SpokeCollector(Collector):
     def add(self, source: Source) -> None:
         """Include a spoke from now on, with all that it has counted so far."""
         with self._totals_lock:
-            self._sources[source] = {}
+            self._sources[source] = _Share()
 
     def remove(self, source: Source) -> None:
         """Read a spoke's counters for the last time, and forget the spoke. An unknown one is ignored."""
         with self._totals_lock:
-            if (counted := self._sources.pop(source, None)) is not None:
-                self._totals.add(source.families(), counted)
+            if (share := self._sources.pop(source, None)) is not None:
+                share.update(source, self._totals)
 
     def record_call(self, operation: str, code: str, seconds: float) -> None:
         """Count a call that a spoke has answered."""
@@ -196,8 +211,8 @@ class SpokeCollector(Collector):
         with self._totals_lock:
             self._totals.clear_gauges()
             sources = list(self._sources.items())
-            for source, counted in sources:
-                self._totals.add(source.families(), counted)
+            for source, share in sources:
+                share.update(source, self._totals)
             totals = self._totals.families()
         connected = bool(sources) and all(source.connected for source, _ in sources)
         with self._timings_lock:

@@ -12,6 +12,7 @@ from contextlib import suppress
 from prometheus_client import REGISTRY, CollectorRegistry
 from prometheus_client.core import Metric
 
+from broker import _gossip_ext as ext
 from broker.errors import Closed
 from broker.monitoring.spoke import SpokeCollector, SpokeCounts, spoke_families
 from broker.spoke.component import Component
@@ -82,6 +83,11 @@ class MetricsExporter(Component):
         """Whether the spoke is connected. One whose loop ended without closing it is not, whatever it last knew."""
         loop = self.loop
         return self._spoke.connected and not (loop is not None and loop.is_closed())
+
+    @property
+    def endpoint(self) -> ext.Endpoint | None:
+        """The spoke's current iroh endpoint, if it has one."""
+        return self._spoke.endpoint
 
     def families(self) -> Iterator[Metric]:
         """Yield the spoke's metrics for its current run."""

@@ -202,7 +202,7 @@ class SpokeRuntime:
             None,
         )
 
-    def on_batch(self, size: int = 0) -> None:
+    def on_batch(self, size: int) -> None:
         self.batches.add(size)
         self.subscriptions.on_batch()
 

@@ -17,6 +17,7 @@ from prometheus_client.openmetrics import exposition, parser
 from broker import Spoke, connect
 from broker.monitoring.process import LAG_INTERVAL
 from broker.monitoring.totals import Totals
+from broker.relay_server import RelayConfig, RelayServer
 from tests.cli.processes import environment
 from tests.rig import FAST, TIMEOUT, a_hub, serving, spokes, take, until
 from tests.spoke.gossip.rig import publish, reading, swarm_of
@@ -205,6 +206,28 @@ async def test_a_restarted_spoke_goes_on_counting(registry):
             await app.close()
             app.export_metrics(late)
             assert [one.get_sample_value(PUBLISHED) for one in (registry, late)] == [turn, turn]
+
+
+async def test_network_counters_go_on_when_a_spoke_replaces_its_endpoint(registry, tmp_path):
+    def frames():
+        return registry.get_sample_value("broker_frames_total", {"direction": "out"})
+
+    app, file = Spoke(options=FAST), tmp_path / "ticket"
+    app.export_metrics(registry)
+    async with a_hub(ticket_file=file):
+        app.start(f"@{file}")
+        await app.wait_connected(TIMEOUT)
+        for _ in range(50):
+            await app.call("hub.spokes")
+        first, before = app.endpoint, frames()
+    async with (
+        RelayServer(RelayConfig(open=True, bind="127.0.0.1:0", http="off")) as relay,
+        a_hub(ticket_file=file, relays=[relay.url]) as hub,
+    ):
+        await until(lambda: app.connected and app.hub_node_id == hub.node_id)
+        assert app.endpoint is not first
+        assert frames() > before >= 50
+        await app.close()
 
 
 async def test_gossip_counters_survive_the_close(registry):
