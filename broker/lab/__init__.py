@@ -4,4 +4,5 @@
 - process_lab.py runs hubs and spokes as local processes, in the namespaces of network.py and internet.py.
 - chaos.py runs the fault scenarios of scenarios.toml, and nat.py tests NAT traversal.
 - deployment.py runs fleets of spokes on the emulated wide-area network of wan.py.
+- experiment.py compares the carriers on that network (``broker lab run``).
 """

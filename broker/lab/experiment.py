@@ -120,7 +120,8 @@ class _Run:
         lab.wan.configure([self._nodes[n * plan.nodes // behind] for n in range(behind)], firewall=Firewall.STATEFUL)
         processes = _count_node_processes(plan)
         self._publisher, *self._fleets = [await lab.start_fleet() for _ in range(1 + processes)]
-        await lab.start_hub("--data", "data", config=f'[topics]\ncarrier = "{self._carrier}"\n')
+        # Without a data directory the topic is not durable, so this machine's disk is no part of the result.
+        await lab.start_hub(config=f'[topics]\ncarrier = "{self._carrier}"\n')
 
         self._on_progress("connecting", 0)
         await self._publisher.connect([PUBLISHER], timeout=CONNECT_SECONDS)
@@ -170,7 +171,7 @@ class _Run:
                 "nat": sum(one.blocked for one in traffic.values()),
                 "queue": sum(one.queue_drops for one in traffic.values()),
             },
-            cpu_limited=cpu.saturated_seconds,
+            cpu_limited=cpu.limited_seconds,
             overruns=overruns,
         )
 

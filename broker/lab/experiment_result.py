@@ -156,8 +156,8 @@ def find_failures(plan: Plan, result: Result) -> Iterator[str]:
 def find_warnings(result: Result) -> Iterator[str]:
     """Yield a sentence for each way in which this machine, and not the emulated network, limited a carrier."""
     if result.cpu_limited:
-        processes = ", ".join(f"{name} for {seconds:.0f}s" for name, seconds in result.cpu_limited.items())
-        yield f"this machine's CPU was a limit ({processes}), so the latencies are not the network's alone"
+        processes = ", ".join(f"{name} for {seconds:.1f}s" for name, seconds in result.cpu_limited.items())
+        yield f"this machine's CPU was a limit ({processes}), which inflates the latencies"
     if result.overruns:
         yield f"this machine's CPU was too slow for the emulated network, which dropped {result.overruns:,} packets"
 
