@@ -24,7 +24,7 @@ from tests.cli.processes import environment
 from tests.discovery.rig import FakeResolver, address_of, port_of, slow_path, sockets_of, ticket_at
 from tests.hub.cluster.rig import invite_ticket
 from tests.relay_server.rig import RelayRig
-from tests.rig import FAST, TIMEOUT, a_hub, details, serving, spokes, take, until
+from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, details, serving, spokes, take, until
 
 QUICK = replace(FAST, dial_timeout=0.5)
 
@@ -67,6 +67,19 @@ async def test_a_spoke_with_an_old_ticket_learns_the_names_and_saves_them(dns, t
     async with a_hub(advertise=[host]) as hub, spokes(ticket_at(hub, address_of(hub)), "old", options=options):
         assert invite_ticket(hub).hosts == (host,)
     assert AddressBook(options.address_book).find(hub.node_id).hosts == (host,)
+
+
+async def test_a_hub_does_not_notice_the_spare_connection_of_a_dial(dns):
+    name = dns.new_name("127.0.0.1")
+    async with a_hub(open=False) as hub, slow_path(address_of(hub)) as stored, slow_path(address_of(hub)) as named:
+        ticket = replace(invite_ticket(hub), addrs=(stored,), hosts=(named.replace("127.0.0.1", name),))
+        async with spokes(ticket, "invited") as (spoke,):
+            await until(lambda: spoke.endpoint.counters()["dialled"] == 2)
+            await until(lambda: len(spoke.endpoint.overview(()).paths) == 1)
+            assert [row["name"] for row in await spoke.call("hub.spokes")] == ["invited"]
+            metrics = MetricValues(hub)
+            assert [metrics(f"{one}_total") for one in ("connects", "disconnects", "refused")] == [1, 0, 0]
+            assert spoke.counts()["connects"] == 1
 
 
 async def test_an_event_target_endpoint_dials_a_name(dns):
