@@ -110,10 +110,10 @@ def _run_lab(directory: Path) -> Iterator[ProcessLab]:
     port = _free_port()
     config = directory / "hub.toml"
     config.write_text(f'store.engine = "redis://127.0.0.1:{port}"\ntopics.carriers."{BROADCAST}" = "gossip"\n')
-    redis = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--dir", str(directory), "--appendonly", "yes"]
-    with _running(redis):
+    redis = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--dir", str(directory)]
+    with _running([*redis, "--appendonly", "yes", "--appendfsync", "always"]):
         try:
-            flags = "--config", str(config), *lab.add_relay("relay")
+            flags = "--config", str(config), *lab.add_relay("relay", _free_port())
             lab.start("relay")
             lab.add_hub("hub1", *flags)
             lab.start("hub1")
