@@ -169,12 +169,12 @@ async def _announce(hub: Hub, writer: LineWriter, json: bool) -> None:
     if json:
         row = {"event": "ready", "node_id": hub.node_id, "ticket": hub.ticket, "http": hub.http_address}
         row |= {"url": hub.url} if hub.url else {}
+        row |= {"metrics": hub.metrics_url} if hub.config.metrics.http else {}
         await writer.json(row if hub.config.name is None else {**row, "name": hub.config.name})
         return
     if not writer.terminal:
         await writer.write(f"{hub.ticket}\n".encode())
         return
-    scheme = "https" if hub.config.web.cert else "http"
     file = hub.config.ticket_file
     ticket = f"@{file}" if file else hub.ticket
     lines: list[str | Text] = [
@@ -184,7 +184,7 @@ async def _announce(hub: Hub, writer: LineWriter, json: bool) -> None:
         labelled("hub", hub.node_id),
         labelled("ticket", hub.ticket),
         *([labelled("url", hub.url)] if hub.url else []),
-        labelled("metrics", f"{scheme}://{hub.http_address}/metrics" if hub.http_address else "off"),
+        labelled("metrics", hub.metrics_url or "off"),
         "",
         *([] if hub.config.open else ["Only allowed or invited NodeIds may connect (--open admits everybody).", ""]),
         *_console_lines(hub),
