@@ -16,9 +16,12 @@ IDLE_BYTES: Final = 64 * MIB
 """Memory that a hub needs before it has any spokes or events."""
 MIN_BUFFER_BYTES: Final = 8 * MIB
 """The smallest default of a buffer: the unacknowledged events of one publisher on one topic."""
-SHARES: Final = {("topics", "log_bytes_total"): 1 / 4, ("store", "waiting_bytes"): 1 / 8}
+SHARES: Final = {("topics", "log_bytes_total"): 1 / 4, ("store", "waiting_bytes"): 1 / 3}
 """The config keys that bound the hub's large buffers, each with the share of the remaining memory that its default may
-take. The rest is for connections, copies on the way to the store, and the allocator's overhead."""
+take. The two overlap, because events wait for the store in their rings. The rest is for connections, reads from the
+store, and the allocator's overhead."""
+MAX_SHARE: Final = 2 / 3
+"""The share of the remaining memory above which a size that the user has set gets a warning."""
 
 
 def fit_to_memory(config: HubConfig, limit: int | None) -> HubConfig:
@@ -37,7 +40,7 @@ def fit_to_memory(config: HubConfig, limit: int | None) -> HubConfig:
         if key not in table.model_fields_set:
             config = config.model_copy(update={name: table.model_copy(update={key: fitting})})
             log.info("%s.%s is %d MiB, to fit the memory limit of %d MiB", name, key, fitting // MIB, limit // MIB)
-        elif size > 3 * fitting:
+        elif size > available * MAX_SHARE:
             log.warning(
                 "%s.%s is %d MiB, which does not fit the memory limit of %d MiB, so the kernel may kill the hub; "
                 "raise the limit, or remove the key to get %d MiB",
