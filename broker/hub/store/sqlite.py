@@ -11,7 +11,7 @@ import logging
 import os
 import shutil
 import sqlite3
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice
 from pathlib import Path
 from typing import Any, Final, TypeVar
@@ -55,11 +55,15 @@ SETTINGS: Final = """
     PRAGMA fullfsync = ON;
     PRAGMA secure_delete = FAST;
     PRAGMA journal_size_limit = 67108864;
+    PRAGMA temp_store = MEMORY;
 """
 """The pragmas for every writable connection. With ``synchronous = NORMAL`` a power cut would lose commits, and Debian's
-default for ``secure_delete`` makes deleting ten times slower."""
-ROWS_PER_STATEMENT: Final = 64
-"""Maximum number of rows that one SQL statement writes."""
+default for ``secure_delete`` makes deleting ten times slower. A container may have no writable temporary directory."""
+STATEMENT_ROWS: Final = (1, 8, 64)
+"""The numbers of rows for which there is an SQL statement that writes them. They are few, because each statement stays
+in Python's cache with a copy of the last events that it wrote."""
+STATEMENT_BYTES: Final = 4 << 20
+"""Bytes of events at which an SQL statement takes no further row. They are copied twice while it runs."""
 FEW_RUNS, MAX_RUNS = 8, 512
 """The row limits of the two SQL queries with which a read fetches the headers of stored events.
 
@@ -363,7 +367,7 @@ def _commit(db: sqlite3.Connection, batch: WriteBatch, cuts: list[tuple[Any, ...
         _delete(db, f"{table} WHERE topic = ?", [(topic,) for topic in batch.deleted])
     _delete(db, CUT, cuts)
     _replace(db, "topic", [(name, *topic) for name, topic in batch.topics.items()])
-    _replace(db, "run", [_row(run) for run in batch.runs])
+    _replace(db, "run", map(_row, batch.runs))
     _replace(db, "sequence", [(*key, *one) for key, one in sequences if one])
     _delete(db, "sequence WHERE (topic, author, epoch) = (?, ?, ?)", [key for key, one in sequences if not one])
     _replace(db, "record", [(*key, one) for key, one in records if one is not None])
@@ -400,11 +404,27 @@ def _json(db: sqlite3.Connection, fields: str, rows: str, values: tuple[Any, ...
     return orjson.loads(db.execute(query, values).fetchall()[0][0].decode(errors="replace"))
 
 
-def _replace(db: sqlite3.Connection, table: str, rows: list[tuple[Any, ...]]) -> None:
-    for at in range(0, len(rows), ROWS_PER_STATEMENT):
-        some = rows[at : at + ROWS_PER_STATEMENT]
-        slots = ",".join([f"({','.join('?' * len(some[0]))})"] * len(some))
-        db.execute(f"REPLACE INTO {table} VALUES {slots}", list(chain.from_iterable(some)))
+def _replace(db: sqlite3.Connection, table: str, rows: Iterable[tuple[Any, ...]]) -> None:
+    """Write rows with few statements. A statement with more slots than rows is filled up with NULLs, which it skips."""
+    for some in _by_statement(rows):
+        count, width = next(count for count in STATEMENT_ROWS if count >= len(some)), len(some[0])
+        slots = ",".join([f"({','.join('?' * width)})"] * count)
+        values = [*chain.from_iterable(some), *[None] * (width * (count - len(some)))]
+        db.execute(f"REPLACE INTO {table} SELECT * FROM (VALUES {slots}) WHERE column1 IS NOT NULL", values)
+
+
+def _by_statement(rows: Iterable[tuple[Any, ...]]) -> Iterator[list[tuple[Any, ...]]]:
+    """Split rows into those of each SQL statement. Only a row's last column can be large."""
+    some: list[tuple[Any, ...]] = []
+    size = 0
+    for row in rows:
+        some.append(row)
+        size += len(row[-1]) if isinstance(row[-1], bytes) else 0
+        if len(some) == STATEMENT_ROWS[-1] or size >= STATEMENT_BYTES:
+            yield some
+            some, size = [], 0
+    if some:
+        yield some
 
 
 def _delete(db: sqlite3.Connection, where: str, keys: list[tuple[Any, ...]]) -> None:
