@@ -7,19 +7,26 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import logging
 import re
 import tempfile
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import EnumType
 from pathlib import Path
 from typing import Any, Literal, get_args, get_origin
+from unittest import mock
 
 import orjson
 import typer.main
+from prometheus_client.registry import Collector
 
 from broker.cli.app import app
 from broker.config import ENVIRONMENT_PREFIX, HubConfig, KeyDescription, Table, describe_keys
 from broker.config.loading import ENTRY_MODELS, spellings
+from broker.lab.authority import Authority
+from broker.lab.rounds import Rounds
+from broker.lab.scenario import scenarios
+from broker.monitoring.certificates import CertificateExpiry
 from broker.relay_server import RELAY_PREFIX, RelayConfig
 from tests.compatibility.surface import metrics, servers
 
@@ -202,17 +209,47 @@ PROGRAMS = {
     "hub": ("Hub", ""),
     "spoke": ("Spoke", "Only `broker lab observer` has the `broker_observer_*` metrics."),
     "relay": ("Relay", ""),
+    "chaos": ("Fault injection", "`broker lab havoc` serves these in the [testbed](../testbed.md)."),
 }
+Described = dict[str, tuple[str, set[str], str]]
+"""The type, label names and description of each metric, by name."""
 
 
-def metrics_page() -> str:
-    """Return the reference of the metrics, read from a hub, a spoke and a relay that run on loopback."""
+def all_metrics() -> dict[str, Described]:
+    """Return the metrics of each program, including those that exist only with TLS or a memory limit.
 
-    async def scrape() -> dict[str, dict[str, tuple[str, set[str], str]]]:
+    Most are read from a hub, a spoke and a relay that run on loopback.
+    """
+
+    async def scrape() -> dict[str, Described]:
         async with servers() as addresses:
             return {program: await metrics(address) for program, address in addresses.items()}
 
-    scraped, blocks = asyncio.run(scrape()), ["# Metrics reference", METRICS_INTRODUCTION]
+    with mock.patch("broker.monitoring.process.memory_limit", return_value=2**30):
+        found = asyncio.run(scrape())
+    with tempfile.TemporaryDirectory() as directory:
+        certificate = Authority(Path(directory)).file
+        expiry = CertificateExpiry(certificate, logging.getLogger(__name__))
+        expiry.on_loaded(certificate.read_bytes())
+    for program in ("hub", "relay"):
+        found[program] |= _describe(expiry)
+    return found | {"chaos": _describe(Rounds("hub1", scenarios().values(), 0, "").registry)}
+
+
+def _describe(collector: Collector) -> Described:
+    return {
+        family.name + "_total" * (family.type == "counter"): (
+            family.type,
+            {label for sample in family.samples for label in sample.labels},
+            family.documentation,
+        )
+        for family in collector.collect()
+    }
+
+
+def metrics_page() -> str:
+    """Return the reference of the metrics."""
+    scraped, blocks = all_metrics(), ["# Metrics reference", METRICS_INTRODUCTION]
     for program, (title, remark) in PROGRAMS.items():
         rows = [
             [_code(name), kind, _code(*sorted(labels)), _prose(description)]

@@ -33,7 +33,7 @@ groups:
       - alert: PeerHubUnreachable
         expr: |-
           broker_cluster_peer_up < 1
-        for: 1m30s
+        for: 2m
         labels: {severity: warn, product: broker}
         annotations:
           summary: "hub {{ $labels.instance }} cannot reach its peer {{ $labels.peer }}"
@@ -306,34 +306,6 @@ groups:
         annotations:
           summary: "gossip saves no bandwidth for topic {{ $labels.topic }} at hub {{ $labels.instance }}"
           runbook: docs/runbook.md#gossipineffective
-      - alert: GossipDegraded
-        expr: |-
-          (
-            (
-              (
-                broker_subscriber_repaired_events_total unless broker_subscriber_repaired_events_total offset 3m
-                and on (job, instance) broker_build_info offset 3m
-                or increase(broker_subscriber_repaired_events_total[3m])
-              )
-              / sum without (carrier) (
-                broker_subscriber_received_events_total unless broker_subscriber_received_events_total offset 3m
-                and on (job, instance) broker_build_info offset 3m
-                or increase(broker_subscriber_received_events_total[3m])
-              )
-            ) > 0.1
-          )
-          and (
-            (
-              broker_subscriber_repaired_events_total unless broker_subscriber_repaired_events_total offset 3m
-              and on (job, instance) broker_build_info offset 3m
-              or increase(broker_subscriber_repaired_events_total[3m])
-            ) > 50
-          )
-        for: 5m
-        labels: {severity: warn, product: broker}
-        annotations:
-          summary: "{{ $value | humanizePercentage }} of the events of topic {{ $labels.topic }} at hub {{ $labels.instance }} arrive late, by repair"
-          runbook: docs/runbook.md#gossipdegraded
       - alert: CallsFailing
         expr: |-
           (

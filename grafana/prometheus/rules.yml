@@ -32,7 +32,7 @@ groups:
         expr: |-
           (broker:target:up == 1) * on (job, cluster, namespace, environment, env, service, app, broker_role) group_left () clamp_min(floor(
             quantile_over_time(0.25, job:broker_targets_up:sum{broker_selector=""}[30m]) and job:broker_targets_up:sum{broker_selector=""} offset 5m
-            or quantile_over_time(0.5, job:broker_targets_up:sum{broker_selector=""}[30m])
+            or quantile_over_time(0.75, job:broker_targets_up:sum{broker_selector=""}[30m])
           ), 1)
           or (broker:target:expected unless broker:target:expected <= on (job, cluster, namespace, environment, env, service, app, broker_role) group_left () job:broker_targets_up:sum{broker_selector=""}) and (
             last_over_time(broker:target:up{broker_role="hub"}[1h])

@@ -92,14 +92,18 @@ RULES: Final = (
         name="PeerHubUnreachable",
         severity="warn",
         condition=Metric("broker_cluster_peer_up") < 1,
-        wait=90,
+        wait=120,
         summary="{hub} cannot reach its peer {peer}",
         runbook="""
             A hub has no connection to another hub of its [cluster](failover.md), so their spokes may not receive each
             other's events.
 
-            If the peer is down, see HubDown. If both hubs are running, check that UDP passes between them, and that
-            the names or addresses in the ticket given to `--join` still lead to the peer.
+            The hub's log gives the reason. If the peer is down, see HubDown. If both hubs are running, check that UDP
+            passes between them. If their addresses have changed, give each hub a name with `--advertise NAME:PORT`, or
+            restart one with `--join` and the other's current ticket.
+
+            For a hub that was retired on purpose, the alert stays until you
+            [remove it from the cluster](failover.md#remove-a-hub).
             """,
         console=Console("Events may not cross between the hubs. Check that the peer runs and that UDP reaches it."),
     ),

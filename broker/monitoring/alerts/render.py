@@ -128,4 +128,4 @@ def render_runbook(site: Site, *, in_manual: bool = False) -> str:
             facts,
         ]
     text = "\n\n".join(blocks) + "\n"
-    return text if in_manual else re.sub(r"\[([^]]+)\]\(([\w-]+\.md)\)", r"\1 (`docs/\2` in the manual)", text)
+    return text if in_manual else re.sub(r"\[([^]]+)\]\(([\w-]+\.md)[^)]*\)", r"\1 (`docs/\2` in the manual)", text)

@@ -128,11 +128,11 @@ def _expected(selector: str) -> str:
     recent = "\n  or ".join(
         f"last_over_time({targets(selector, role)}[{duration(seconds)}])" for role, seconds in VANISHED_FOR.items()
     )
-    # The lower quartile ignores the extra replicas of a deployment. In a new group it would reflect the start-up.
+    # The lower quartile ignores the extra replicas of a deployment. In a new group it reflects the start-up.
     return (
         f"({targets(selector)} == 1) * {same_group} clamp_min(floor(\n"
         f"  quantile_over_time(0.25, {history}) and {size} offset 5m\n"
-        f"  or quantile_over_time(0.5, {history})\n"
+        f"  or quantile_over_time(0.75, {history})\n"
         "), 1)\n"
         f"or ({expected} unless {expected} <= {same_group} {size}) and (\n  {recent}\n)"
     )

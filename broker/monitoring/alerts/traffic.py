@@ -15,7 +15,6 @@ Failures are counted over this many seconds, so that those of a rarely used oper
 MAX_FAILED_SHARE: Final = 0.05
 SLOW_CALL_SECONDS, MAX_SLOW_SHARE = 1.0, 0.01
 """When a call is slow (a bucket's bound), and the share of calls that may be."""
-MAX_REPAIRED_SHARE, MAX_REPAIRS = 0.1, 50
 
 FAILED_CALLS: Final = Metric("broker_calls_total", ("code",), skip={"code": ("OK", "ABORTED")})
 """Failed calls by operation. A call that its caller aborted has not failed."""
@@ -31,7 +30,6 @@ _timed = _count("broker_call_seconds_count")
 _slow = _timed - Increase(
     Metric("broker_call_seconds_bucket", ("le",), only={"le": str(SLOW_CALL_SECONDS)}), from_zero=True
 )
-_repaired = _count("broker_subscriber_repaired_events_total")
 _reported_missing = _count("broker_subscriber_dropped_events_total") + _count("broker_subscriber_lost_events_total")
 _missing = Increase(Metric("broker_spoke_events_dropped_total")) + Increase(Metric("broker_spoke_events_lost_total"))
 _handler_errors = Metric("broker_spoke_handler_errors_total")
@@ -181,24 +179,6 @@ RULES: Final = (
             topics between hubs.
             """,
         console=Console("Check that subscribers can reach each other, or use streams (topics.carriers).", "topics"),
-    ),
-    Rule(
-        name="GossipDegraded",
-        severity="warn",
-        condition=(_repaired / _count("broker_subscriber_received_events_total", "carrier") > MAX_REPAIRED_SHARE)
-        & (_repaired > MAX_REPAIRS),
-        wait=300,
-        summary="{value:percent} of the events of topic {topic} at {hub} arrive late, by repair",
-        runbook=f"""
-            Subscribers had to ask for more than {MAX_REPAIRED_SHARE:.0%} of a topic's events, and for more than
-            {MAX_REPAIRS} {RECENTLY}, because live delivery missed them. Nothing is lost, but these events arrive about
-            a second late and the hub sends them itself.
-
-            For a gossip topic, check that UDP passes between its subscribers, or set the topic to `"stream"` in
-            `topics.carriers`. For any topic, subscribers that keep reconnecting have the same effect; see
-            ConnectionChurn.
-            """,
-        console=Console("Check that UDP passes between the subscribers, or use streams (topics.carriers).", "topics"),
     ),
     Rule(
         name="CallsFailing",

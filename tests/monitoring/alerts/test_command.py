@@ -1,0 +1,144 @@
+"""``broker monitoring``, and a running Prometheus that loads what it writes."""
+
+import json
+import re
+import socket
+import subprocess
+from contextlib import contextmanager, suppress
+from urllib.request import ProxyHandler, build_opener
+
+import pytest
+
+from broker.cli.app import main
+from tests.cli.processes import ROOT, Running, broker, eventually
+
+URL = "https://wiki.example.com/broker?page=runbook"
+SITE = ["--selector", 'namespace="prod"', "--page-severity", "critical", "--warn-severity", "P3", "--runbook-url", URL]
+
+
+def contents(directory):
+    return {str(path.relative_to(directory)): path.read_text() for path in directory.rglob("*") if path.is_file()}
+
+
+def test_the_defaults_are_the_committed_files(tmp_path, capsys):
+    directory = tmp_path / "new/broker"
+    assert main(["monitoring", str(directory)]) == 0
+    written = contents(directory)
+    for name in ("rules.yml", "alerts.yml"):
+        assert written[name] == (ROOT / "grafana/prometheus" / name).read_text()
+    assert json.loads(written["dashboards/overview.json"])["panels"]
+    assert f'rule_files: ["{directory}/rules.yml", "{directory}/alerts.yml"]' in capsys.readouterr().out
+    anchors = re.findall(r"runbook: docs/runbook\.md#(\w+)", written["alerts.yml"])
+    assert anchors == [name.lower() for name in re.findall(r"^## (\w+)$", written["runbook.md"], re.MULTILINE)]
+    assert "](" not in written["runbook.md"], "links into the manual would be broken"
+
+
+@pytest.mark.parametrize(
+    ("flag", "value"),
+    [
+        ("--selector", "namespace=prod"),
+        ("--page-severity", "{{ 1 }}"),
+        ("--warn-severity", ""),
+        ("--runbook-url", "wiki/runbook"),
+        ("--runbook-url", "https://example.com/{{.Value}}"),
+        ("--runbook-url", "https://example.com/runbook#top"),
+    ],
+)
+def test_a_bad_value_is_refused_before_anything_is_written(tmp_path, capsys, flag, value):
+    assert main(["monitoring", str(tmp_path / "out"), flag, value]) == 2
+    assert repr(value) in capsys.readouterr().err
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_only_its_own_unedited_files_are_replaced(tmp_path, capsys):
+    (tmp_path / "prometheus.yml").write_text("mine")
+    assert main(["monitoring", str(tmp_path)]) == 0
+    assert main(["monitoring", str(tmp_path), *SITE]) == 0
+    assert 'namespace=\\"prod\\"' in contents(tmp_path)["dashboards/overview.json"]
+    with (tmp_path / "alerts.yml").open("a") as file:
+        file.write("# edited\n")
+    before = contents(tmp_path)
+    assert main(["monitoring", str(tmp_path)]) == 2
+    assert "alerts.yml" in capsys.readouterr().err
+    assert contents(tmp_path) == before
+    assert main(["monitoring", str(tmp_path), "--force"]) == 0
+    assert "edited" not in contents(tmp_path)["alerts.yml"].splitlines()[-1]
+    assert contents(tmp_path)["prometheus.yml"] == "mine"
+
+
+@pytest.mark.parametrize("name", ["rules.yml", "dashboards", "runbook.md/notes"])
+def test_a_file_that_is_in_the_way_is_kept(tmp_path, name):
+    (tmp_path / name).parent.mkdir(exist_ok=True)
+    (tmp_path / name).write_text("mine")
+    assert main(["monitoring", str(tmp_path)]) == 2
+    assert contents(tmp_path) == {name: "mine"}
+
+
+@contextmanager
+def prometheus(directory, config):
+    """Run a Prometheus server. Yields a function that returns the data of an API path, or {} while it starts."""
+    (directory / "prometheus.yml").write_text(json.dumps(config))  # JSON is YAML
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{probe.getsockname()[1]}"
+
+    def api(path):
+        assert server.poll() is None
+        with (
+            suppress(OSError),
+            build_opener(ProxyHandler({})).open(f"http://{address}/api/v1/{path}", timeout=10) as reply,
+        ):
+            return json.load(reply)["data"]
+        return {}
+
+    flags = ["--config.file=prometheus.yml", "--storage.tsdb.path=data", f"--web.listen-address={address}"]
+    with subprocess.Popen(["prometheus", *flags, "--log.level=warn"], cwd=directory) as server:
+        try:
+            yield api
+        finally:
+            server.kill()
+
+
+@pytest.mark.system
+@pytest.mark.timeout(120)
+def test_a_running_prometheus_pages_for_the_dead_hub_of_one_installation(tmp_path):
+    assert broker("monitoring", tmp_path / "prod", *SITE).returncode == 0
+    assert broker("monitoring", tmp_path / "staging", "--selector", 'namespace="staging"').returncode == 0
+    command = ("hub", "--open", "--http", "127.0.0.1:0", "--json")
+    with Running(*command, errors=tmp_path / "1.log") as prod, Running(*command, errors=tmp_path / "2.log") as staging:
+        addresses = {"prod": prod.row()["http"], "staging": staging.row()["http"]}
+        targets = [{"targets": [address], "labels": {"namespace": name}} for name, address in addresses.items()]
+        config = {
+            "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
+            "rule_files": ["prod/*.yml", "staging/*.yml"],
+            "scrape_configs": [{"job_name": "messaging", "static_configs": targets}],
+        }
+        with prometheus(tmp_path, config) as api:
+
+            def pages():
+                alerts = api("alerts").get("alerts", [])
+                return [
+                    one
+                    for one in alerts
+                    if one["state"] == "firing" and one["labels"]["severity"] in ("page", "critical")
+                ]
+
+            eventually(
+                lambda: len(api("query?query=count_over_time(broker_connects_total[1m])>8").get("result", [])) == 2
+            )
+            assert pages() == []
+            prod.process.kill()
+            eventually(pages)
+            (alert,), groups = pages(), api("rules")["groups"]
+
+    assert [rule["name"] for group in groups for rule in group["rules"] if rule["health"] != "ok"] == []
+    assert len(groups) == 4
+    assert alert["labels"] == {
+        **{"alertname": "HubDown", "severity": "critical", "product": "broker", "broker_role": "hub"},
+        **{"job": "messaging", "instance": addresses["prod"], "namespace": "prod"},
+    }
+    assert alert["annotations"] == {
+        "summary": f"hub {addresses['prod']} cannot be scraped",
+        "runbook": f"{URL}#hubdown",
+        "runbook_url": f"{URL}#hubdown",
+    }

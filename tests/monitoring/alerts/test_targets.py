@@ -1,0 +1,145 @@
+"""Alerts about targets that fail, vanish, move and are replaced, at different scrape intervals."""
+
+import pytest
+
+from broker.monitoring.alerts.render import Site
+from tests.monitoring.alerts.replay import FAILED, FILTERED, UNFILTERED, Target, fired, names, query, summaries
+
+pytestmark = pytest.mark.system
+
+COPIES = pytest.mark.parametrize("sites", [UNFILTERED, FILTERED], ids=["one copy", "two filtered copies"])
+
+
+def pod(name, scrapes, **labels):
+    """A target whose address and several other labels change with each deployment."""
+    own = {"instance": name, "pod": f"pod-{name}", "node": f"machine-{name}", "revision": name}
+    return Target({"job": "pods", "namespace": "prod", **own, **labels}, scrapes)
+
+
+def subjects(alerts):
+    return sorted((one["alertname"], one.get("instance")) for one in alerts)
+
+
+@COPIES
+def test_a_process_that_fails_or_vanishes_is_named(healthy, neighbours, sites):
+    targets = [
+        pod(f"{role}-{fate}", [healthy[role]] * 8 + [scrape] * 8)
+        for role in healthy
+        for fate, scrape in (("fails", FAILED), ("vanishes", None), ("lives", healthy[role]))
+    ]
+    alerts = fired([*targets, *neighbours(16)], sites=sites)
+    assert subjects(alerts) == [
+        *(("HubDown", "hub-fails"), ("HubDown", "hub-vanishes")),
+        *(("RelayDown", "relay-fails"), ("RelayDown", "relay-vanishes")),
+        *(("SpokeDown", "spoke-fails"), ("SpokesGone", "spoke-vanishes")),
+    ]
+    assert all(pod(one["instance"], []).labels.items() <= one.items() for one in alerts)
+    assert {one["product"] for one in alerts} == {"broker"}
+
+
+def test_the_only_hub_is_missed_although_another_installation_gains_one(healthy, neighbours):
+    hub = healthy["hub"]
+    targets = [pod("hub", [hub] * 8 + [None] * 8), pod("new", [None] * 7 + [hub] * 9, namespace="staging")]
+    assert summaries([*targets, *neighbours(16)], "HubDown") == {"hub hub cannot be scraped"}
+
+
+def test_filtered_copies_may_differ_in_any_label(healthy):
+    hub, sites = healthy["hub"], [Site(selector=f'pod=~"pod-{team}.*"') for team in "ab"]
+    targets = [pod("a1", [hub] * 8 + [None] * 6), pod("b1", [hub] * 14), pod("b2", [None] * 7 + [hub] * 7)]
+    assert subjects(fired(targets, sites=sites)) == [("HubDown", "a1")]
+
+
+def rolling(role, scrape, *, start, step, overlap, length):
+    """Three replicas, each replaced in turn. With a negative overlap, the old one stops before the new one starts.
+
+    Each fails one scrape as it stops or starts, and a new spoke is not yet connected at its first.
+    """
+    first = {key: value * (key[0] != "broker_spoke_connected") for key, value in scrape.items()}
+    for number in range(3):
+        begins = start + number * step
+        old = [scrape] * (begins + overlap) + [FAILED]
+        new = [None] * (begins - 1) + [FAILED, first]
+        yield pod(f"{role}-old-{number}", old + [None] * (length - len(old)))
+        yield pod(f"{role}-new-{number}", new + [scrape] * (length - len(new)))
+
+
+@pytest.mark.parametrize(
+    ("interval", "evaluation", "start", "step", "overlap", "length", "sites"),
+    [
+        (60, 60, 10, 2, 2, 26, UNFILTERED),
+        (60, 60, 10, 2, 2, 26, FILTERED),
+        (60, 20, 6, 4, -1, 20, UNFILTERED),
+        (2, 4, 60, 5, 5, 100, UNFILTERED),
+    ],
+    ids=["new first", "new first, filtered", "old first", "scraped every 2 s"],
+)
+def test_a_rolling_deployment_fires_nothing(
+    healthy, neighbours, interval, evaluation, start, step, overlap, length, sites
+):
+    targets = [
+        target
+        for role, scrape in healthy.items()
+        for target in rolling(role, scrape, start=start, step=step, overlap=overlap, length=length)
+    ]
+    assert fired([*targets, *neighbours(length)], sites=sites, interval=interval, evaluation=evaluation) == []
+
+
+def test_a_loss_after_a_deployment_names_only_the_lost_hub(healthy):
+    *others, last = rolling("hub", healthy["hub"], start=10, step=2, overlap=1, length=26)
+    lost = last._replace(scrapes=last.scrapes[:20] + [None] * 6)
+    assert subjects(fired([*others, lost])) == [("HubDown", "hub-new-2")]
+
+
+def test_frequent_scrapes_alert_within_half_a_minute_of_a_loss(healthy):
+    """As in the testbed: the spokes start one after another, and the loss comes a minute later."""
+    hub, spoke = healthy["hub"], healthy["spoke"]
+    disconnected = spoke | {("broker_spoke_connected", ()): 0}
+    targets = [
+        pod("hub", [hub] * 30 + [FAILED] * 15),
+        pod("killed", [spoke] * 30 + [None] * 15),
+        pod("cut-off", [None] * 3 + [spoke] * 27 + [disconnected] * 15),
+        pod("late", [None] * 8 + [spoke] * 37),
+    ]
+    expected = [("HubDown", "hub"), ("SpokeWithoutHub", "cut-off"), ("SpokesGone", "killed")]
+    assert subjects(fired(targets, interval=2, evaluation=2)) == expected
+
+
+def test_a_hub_that_is_dead_for_days_stays_down(healthy, neighbours):
+    targets = [pod("hub", [healthy["hub"]] + [FAILED] * 80), *neighbours(81)]
+    (firing,) = query(targets, ['ALERTS{alertstate="firing"}'], interval=3600, evaluation=3600)
+    assert subjects(labels for labels, _ in firing) == [("HubDown", "hub")]
+
+
+def test_the_last_hub_to_vanish_is_down_and_then_absent(healthy):
+    targets = [pod("hub", [healthy["hub"]] * 5 + [None] * 70)]
+    firing, together = query(targets, ['ALERTS{alertstate="firing"}', "max_over_time(count(ALERTS)[2h:1m])"])
+    assert names(labels for labels, _ in firing) == {"HubAbsent"}
+    assert together == [({}, 1)]
+
+
+def test_a_hub_that_was_never_scraped_is_absent(healthy, neighbours):
+    never = pod("hub", [FAILED] * 8)
+    assert names(fired([never])) == {"HubAbsent"}
+    (alert,) = fired([never, *neighbours(8)], sites=FILTERED)
+    assert (alert["alertname"], alert["namespace"]) == ("HubAbsent", "prod")
+    assert fired([pod("spoke", [healthy["spoke"]] * 8)]) == [], "its hub is somebody else's to monitor"
+
+
+def test_a_selector_stays_text(healthy):
+    selector = r'team=~"a\\.b$|{{ \"x\" }}: #$1"'
+    (alert,) = fired([pod("hub", [healthy["hub"]] * 8)], sites=[Site(selector=selector)])
+    assert alert["broker_selector"] == selector
+
+
+@COPIES
+def test_records_cover_only_our_targets(healthy, neighbours, sites):
+    targets = [pod("hub", [healthy["hub"]] * 8), pod("spoke", [healthy["spoke"]] * 6 + [None] * 2), *neighbours(8)]
+    cpu, down, gone = query(
+        targets, ["instance:process_cpu:rate30s", "broker:target:down", "node:up:gone > 0"], sites=sites
+    )
+    ours = {"hub", "staging-hub", "staging-spoke"}
+    assert ours <= {labels["instance"] for labels, _ in cpu} <= {*ours, "staging-relay"}
+    assert {labels["instance"]: value for labels, value in down} == dict.fromkeys([*ours, "staging-relay"], 0) | {
+        "spoke": 1
+    }
+    assert [(labels["node"], value) for labels, value in gone] == [("machine-spoke", 1)]
