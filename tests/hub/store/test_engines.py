@@ -1,7 +1,10 @@
 """The storage engines that need no server, and the SQLite file format."""
 
 import contextlib
+import os
 import sqlite3
+import subprocess
+import sys
 
 import pytest
 
@@ -56,3 +59,29 @@ class TestSqlite(Contract):
         store.write(WriteBatch(cuts={"t": 1}, topics={"t": TopicRow(1, 1)}))
         store.close()
         assert store.path.stat().st_size < 800_000
+
+
+SQLITE_LOAD = """
+import pathlib, sys, psutil
+from broker.hub.store import StoredRun, TopicRow, WriteBatch
+from broker.hub.store.sqlite import SqliteStore
+
+store, end, frames = SqliteStore(pathlib.Path(sys.argv[1])), 0, [bytes(50_000)]
+before = psutil.Process().memory_info().rss
+for count in range(1, 65):
+    runs = [StoredRun("t", at, "a", "e", at + 1, 1, 50_000, 1, 1.0, 0.0, frames) for at in range(end, end + count)]
+    store.write(WriteBatch(runs=runs, cuts={"t": end}, topics={"t": TopicRow(end, end + count)}))
+    end += count
+# A statement that changes many existing pages writes them to a journal of its own first.
+store.write(WriteBatch(topics={f"{number * 7919 % 5000:099}": TopicRow() for number in range(5000)}))
+print(psutil.Process().memory_info().rss - before)
+"""
+
+
+def test_sqlite_needs_no_temporary_directory_and_does_not_hold_on_to_written_events(tmp_path):
+    """The commits, of 1 to 64 rows, add up to over 100 MB."""
+    (temporary := tmp_path / "temporary").mkdir()
+    os.utime(temporary, (0, 0))  # SQLite deletes a temporary file immediately, but that changes this time
+    command = [sys.executable, "-c", SQLITE_LOAD, tmp_path / "topics.db"]
+    growth = int(subprocess.check_output(command, env={**os.environ, "SQLITE_TMPDIR": str(temporary)}))
+    assert (temporary.stat().st_mtime, growth < 40_000_000) == (0, True)
