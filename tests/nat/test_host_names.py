@@ -16,7 +16,7 @@ from broker.protocol.ticket import Ticket
 from tests.cli.processes import COMMAND
 from tests.faults.gossip_rig import START_TIMEOUT, Program, a_network, until
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.timeout(240)]  # up to eight processes start one after another
 
 SUBSCRIBER = """
 import asyncio, json, sys
