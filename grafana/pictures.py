@@ -13,6 +13,7 @@ import importlib
 import io
 import re
 import tempfile
+import textwrap
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -36,6 +37,8 @@ LEGEND: Final = 1.55
 """The width in inches of the legend beside a plot."""
 HEAD: Final = 0.45
 """The height in inches of the dashboard's title."""
+HEADING_LETTERS: Final = 13
+"""The letters of a row's heading that fit into an inch."""
 DPI: Final = 80
 COLOURS: Final = 64
 """The size of an image's palette. It is enough for line plots, and reduces the file to a fifth of its size."""
@@ -63,7 +66,7 @@ def format_value(value: float, unit: str) -> str:
         for size, suffix in ((1.0, "s"), (1e-3, "ms"), (1e-6, "µs")):
             if abs(value) >= size * 0.9995:
                 return f"{value / size:.3g} {suffix}"
-    tail = {"cps": "/s", "s": " s"}.get(unit, "")
+    tail = {"cps": "/s", "s": " s", "d": " d"}.get(unit, "")
     return _scaled(value, 1000, ("", "k", "M", "G")).rstrip() + tail
 
 
@@ -123,14 +126,15 @@ def _draw(board: Board, prometheus: Prometheus, start: float, end: float) -> byt
             axes.set_title(panel.title, fontsize=9, loc="left", fontweight="bold")
             if title and panel is panels[0]:
                 at = (0.1 / WIDTH, (below + tall / 2) / height)
-                figure.text(*at, title, fontsize=8, color=PALE, rotation=90, va="center")
+                heading = textwrap.fill(title, int(tall * HEADING_LETTERS))
+                figure.text(*at, heading, fontsize=8, color=PALE, rotation=90, va="center")
             left += wide
     buffer = io.BytesIO()
     figure.savefig(buffer, dpi=DPI)
     pyplot.close(figure)
     image: Any = importlib.import_module("PIL.Image")
     small = io.BytesIO()
-    image.open(buffer).convert("RGB").quantize(COLOURS).save(small, "PNG", optimize=True)
+    image.open(buffer).convert("RGB").quantize(COLOURS, image.Quantize.FASTOCTREE).save(small, "PNG", optimize=True)
     return small.getvalue()
 
 
@@ -142,7 +146,7 @@ def _stat(axes: Any, panel: Panel, found: list[tuple[str, float]]) -> None:
     for position, (name, value) in enumerate(found):
         left, alone = position / len(found), len(panel.queries) == 1
         style = {"color": PALETTE[colour_of(panel, value)], "va": "center", "fontweight": "bold"}
-        axes.text(left, 0.3 if alone else 0.1, format_value(value, panel.unit), fontsize=22 if alone else 14, **style)
+        axes.text(left, 0.3 if alone else 0.1, format_value(value, panel.unit), fontsize=22 if alone else 12, **style)
         if not alone:
             axes.text(left, 0.6, name, fontsize=8, color=PALE)
 

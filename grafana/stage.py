@@ -98,6 +98,7 @@ def stage(directory: Path, seconds: float) -> Iterator[tuple[Prometheus, float, 
             lab.stop("hub1", signal.SIGKILL)
             prometheus.wait_until("sum(1 - up)", 1)
             lab.start("hub1")
+            prometheus.wait_until("count(broker_connects_total)", 2)
             time.sleep(seconds / 3)
             yield prometheus, began, time.time()
 

@@ -258,9 +258,9 @@ NODES: Final = Board(
             ),
             Panel(
                 title="Certificate validity left",
-                unit="s",
+                unit="d",
                 width=12,
-                queries={"{{instance}}": "broker_certificate_expiry_timestamp_seconds - time()"},
+                queries={"{{instance}}": "(broker_certificate_expiry_timestamp_seconds - time()) / 86400"},
                 empty="no hub or relay uses TLS",
             ),
         ],
