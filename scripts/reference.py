@@ -201,7 +201,8 @@ def _choices(parameter: Any) -> Sequence[str]:
 # Metrics.
 
 METRICS_INTRODUCTION = """\
-`broker hub`, `broker serve --http` and `broker relay` serve these Prometheus metrics at `/metrics`. \
+`broker hub` and `broker relay` serve these Prometheus metrics at `/metrics`. So do `broker serve`, `broker sub` and \
+`broker bridge` with `--http`, and a Python spoke exports them with [`export_metrics()`](../spoke-metrics.md). \
 [Monitoring](../monitoring.md) explains how to collect them and which ones to look at. A histogram is exposed as the \
 series `_bucket`, `_sum` and `_count`. In metric and label names, `name` means a consumer group and `carrier` a \
 delivery mode."""

@@ -2,7 +2,7 @@
 
 A process that is down exports nothing, so the rules remember what each target was. They also tell a loss from a
 deployment by counting: a target that leaves service discovery was replaced if its group still has its usual size.
-docs/decisions/0019-one-table-of-alerts.md gives the reasons.
+docs/decisions/0020-one-table-of-alerts.md gives the reasons.
 """
 
 from __future__ import annotations

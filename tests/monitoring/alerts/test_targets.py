@@ -104,6 +104,11 @@ def test_frequent_scrapes_alert_within_half_a_minute_of_a_loss(healthy):
     assert subjects(fired(targets, interval=2, evaluation=2)) == expected
 
 
+def test_a_spoke_in_a_crash_loop_is_named(healthy):
+    scrapes = [healthy["spoke"] | {("process_start_time_seconds", ()): 60 * minute} for minute in range(4)]
+    assert summaries([pod("till", scrapes)], "ProcessRestarts") == {"till of job pods restarted 3 times in 15 minutes"}
+
+
 def test_a_hub_that_is_dead_for_days_stays_down(healthy, neighbours):
     targets = [pod("hub", [healthy["hub"]] + [FAILED] * 80), *neighbours(81)]
     (firing,) = query(targets, ['ALERTS{alertstate="firing"}'], interval=3600, evaluation=3600)
