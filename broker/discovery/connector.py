@@ -261,16 +261,19 @@ class Connector:
         self._attempt(dial, dial.tried, new_socket=new_socket)
         self._set_timer(dial, SEARCH_STEP, self._on_step_ended)
 
-    def _on_step_ended(self, dial: _Dial) -> None:
-        dial.timer = None
+    def _on_timer(self, dial: _Dial, if_idle: Callable[[_Dial], None]) -> None:
+        """Add the next address to a search, or call ``if_idle`` if it is only waiting for answers."""
+        self._clear_timer(dial)
         self._continue(dial)
-        if dial.timer is None and dial.attempts and dial.wrong_answer is not None:
+        if dial.timer is None and dial.attempts:
+            if_idle(dial)
+
+    def _on_step_ended(self, dial: _Dial) -> None:
+        if dial.wrong_answer is not None:
             self._set_timer(dial, SEARCH_GRACE, self._on_grace_ended)
 
     def _on_grace_ended(self, dial: _Dial) -> None:
-        dial.timer = None
-        self._continue(dial)
-        if dial.timer is None and dial.attempts and not dial.lookups:
+        if not dial.lookups:
             self._fail(dial, self._explain(dial))
 
     def _on_wrong_answer(self, dial: _Dial) -> None:
@@ -299,14 +302,16 @@ class Connector:
         self._attempts[token] = dial
         dial.attempts.add(token)
 
-    def _set_timer(self, dial: _Dial, delay: float, action: Callable[[_Dial], None]) -> None:
-        if dial.timer is not None:
-            dial.timer.cancel()
-        dial.timer = self._clock.call_later(delay, action, dial)
+    def _set_timer(self, dial: _Dial, delay: float, if_idle: Callable[[_Dial], None]) -> None:
+        self._clear_timer(dial)
+        dial.timer = self._clock.call_later(delay, self._on_timer, dial, if_idle)
+
+    def _end_attempts(self, dial: _Dial) -> None:
+        dial.attempts.clear()
+        self._clear_timer(dial)
 
     @staticmethod
-    def _end_attempts(dial: _Dial) -> None:
-        dial.attempts.clear()
+    def _clear_timer(dial: _Dial) -> None:
         if dial.timer is not None:
             dial.timer.cancel()
             dial.timer = None

@@ -188,6 +188,14 @@ async def test_a_wrong_address_rules_out_only_itself():
                 pass
 
 
+async def test_a_search_does_not_wait_out_a_silent_address():
+    async with a_hub() as hub, a_hub() as other, slow_path(address_of(hub), delay=3_600) as silent:
+        patient = replace(FAST, dial_timeout=10 * TIMEOUT, idle_timeout=10 * TIMEOUT)
+        with pytest.raises(Refused, match="another NodeId than the ticket's"):
+            async with connect(ticket_at(hub, silent, address_of(other)), options=patient, timeout=TIMEOUT):
+                pass
+
+
 async def test_a_wrong_answer_is_no_refusal_while_a_name_may_still_lead_to_the_hub(dns):
     name = dns.new_name()
     async with a_hub() as hub, a_hub() as other:
