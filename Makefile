@@ -167,8 +167,9 @@ fifty: setup system-packages  ## Check that 50 nodes in containers lose nothing 
 	.venv/bin/python -m pytest -m large $(ARGS)
 
 .PHONY: dashboards
-dashboards: setup  ## Write grafana/dashboards/*.json from grafana/boards/
+dashboards: setup  ## Regenerate the dashboards and rules in grafana/, and docs/runbook.md
 	.venv/bin/python -m grafana.draw
+	.venv/bin/python -m scripts.alerts
 
 .PHONY: reference
 reference: setup  ## Regenerate the config, command and metric references in docs/reference/
