@@ -169,7 +169,6 @@ fifty: setup system-packages  ## Check that 50 nodes in containers lose nothing 
 .PHONY: dashboards
 dashboards: setup  ## Regenerate the dashboards and rules in grafana/, and docs/runbook.md
 	.venv/bin/python -m grafana.draw
-	.venv/bin/python -m scripts.alerts
 
 .PHONY: reference
 reference: setup  ## Regenerate the config, command and metric references in docs/reference/
