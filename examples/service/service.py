@@ -17,7 +17,7 @@ broadcasts = Counter("sizes_broadcasts", "Broadcast events that this service has
 @app.operation("size.format")
 async def format_size(size: int) -> str:
     """Return a number of bytes as text, such as "1.5 MB"."""
-    return humanize.naturalsize(size)
+    return str(humanize.naturalsize(size))
 
 
 @app.on("lab.broadcast")
