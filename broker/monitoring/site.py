@@ -1,6 +1,6 @@
 """PromQL that finds this product's processes in a Prometheus that also scrapes other systems.
 
-A target is recognised by a metric that it exports, never by its job name. A *selector* limits a query to one
+A target is recognised by a metric that it exports, whatever its job is named. A *selector* limits a query to one
 installation. It is a list of label matchers without braces, such as ``namespace="prod"``; an empty one matches all.
 
 Alert rules and dashboards build their queries from these functions. alerts/targets.py has the recording rules that

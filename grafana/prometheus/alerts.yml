@@ -43,7 +43,7 @@ groups:
           (broker:target:down{broker_role="spoke"} == 1) unless on (job, instance) (
             last_over_time(broker_spoke_connected[2m30s])
             unless max_over_time(count_over_time(broker_spoke_connected[1m])[3m:10s]) > 7
-          ) and broker:target:up{broker_role="spoke"}
+          ) and (broker:target:up or broker:target:presumed)
         for: 20s
         labels: {severity: warn, product: broker}
         annotations:
@@ -54,7 +54,7 @@ groups:
           (broker:target:down{broker_role="spoke"} == 1) unless on (job, instance) (
             last_over_time(broker_spoke_connected[2m30s])
             unless max_over_time(count_over_time(broker_spoke_connected[1m])[3m:10s]) > 7
-          ) unless broker:target:up{broker_role="spoke"}
+          ) unless (broker:target:up or broker:target:presumed)
         for: 20s
         labels: {severity: warn, product: broker}
         annotations:

@@ -27,6 +27,44 @@ groups:
       - record: job:broker_targets_up:sum
         expr: |-
           sum by (job, cluster, namespace, environment, env, service, app, broker_role) (broker:target:up)
+      # The groups in which another exporter answers, or did until it failed.
+      - record: job:broker_other_exporters:group
+        expr: |-
+          group by (job, cluster, namespace, environment, env, service, app) (
+            up == 1 unless on (job, instance) (broker_connects_total or broker_spoke_connected or broker_relay_server_clients)
+            and on (job, cluster, namespace, environment, env, service, app) (broker:target:up or up{job=~"hub|spoke|observer|relay"})
+            or last_over_time(job:broker_other_exporters:group{broker_selector=""}[24h]) and on (job, cluster, namespace, environment, env, service, app) up == 0
+          )
+      # `up` of each target that has never answered, and whose group or job name suggests a hub.
+      - record: broker:target:presumed
+        expr: |-
+          up == 0 and up offset 2m30s == 0 unless ignoring (broker_role) broker:target:up
+          and on (job, cluster, namespace, environment, env, service, app) (
+            (job:broker_targets_up:sum{broker_role="hub",broker_selector=""} or up{job=~"hub"})
+            unless on (job, cluster, namespace, environment, env, service, app) (job:broker_targets_up:sum{broker_role!="hub",broker_selector=""} or job:broker_other_exporters:group{broker_selector=""})
+            or up{job=~"hub"} and on (job, cluster, namespace, environment, env, service, app) job:broker_targets_up:sum{broker_role="hub",broker_selector=""}
+          )
+        labels: {broker_role: hub}
+      # `up` of each target that has never answered, and whose group or job name suggests a spoke.
+      - record: broker:target:presumed
+        expr: |-
+          up == 0 and up offset 2m30s == 0 unless ignoring (broker_role) broker:target:up
+          and on (job, cluster, namespace, environment, env, service, app) (
+            (job:broker_targets_up:sum{broker_role="spoke",broker_selector=""} or up{job=~"spoke|observer"})
+            unless on (job, cluster, namespace, environment, env, service, app) (job:broker_targets_up:sum{broker_role!="spoke",broker_selector=""} or job:broker_other_exporters:group{broker_selector=""})
+            or up{job=~"spoke|observer"} and on (job, cluster, namespace, environment, env, service, app) job:broker_targets_up:sum{broker_role="spoke",broker_selector=""}
+          )
+        labels: {broker_role: spoke}
+      # `up` of each target that has never answered, and whose group or job name suggests a relay.
+      - record: broker:target:presumed
+        expr: |-
+          up == 0 and up offset 2m30s == 0 unless ignoring (broker_role) broker:target:up
+          and on (job, cluster, namespace, environment, env, service, app) (
+            (job:broker_targets_up:sum{broker_role="relay",broker_selector=""} or up{job=~"relay"})
+            unless on (job, cluster, namespace, environment, env, service, app) (job:broker_targets_up:sum{broker_role!="relay",broker_selector=""} or job:broker_other_exporters:group{broker_selector=""})
+            or up{job=~"relay"} and on (job, cluster, namespace, environment, env, service, app) job:broker_targets_up:sum{broker_role="relay",broker_selector=""}
+          )
+        labels: {broker_role: relay}
       # The usual size of each target's group. A vanished target stays until the group has that size again.
       - record: broker:target:expected
         expr: |-
@@ -42,10 +80,10 @@ groups:
       # 1 for a target that fails its scrapes or has vanished without a replacement, otherwise 0.
       - record: broker:target:down
         expr: |-
-          broker:target:up == bool 0 or broker:target:expected > bool 0
+          broker:target:up == bool 0 or broker:target:presumed == bool 0 or broker:target:expected > bool 0
       - record: node:up:gone
         expr: |-
-          sum by (job, cluster, namespace, environment, env, service, app, node) (broker:target:down unless broker:target:up or 0 * broker:target:up)
+          sum by (job, cluster, namespace, environment, env, service, app, node) (broker:target:down unless broker:target:up unless broker:target:presumed or 0 * broker:target:up)
       - record: job:broker_call_seconds:p99
         expr: |-
           histogram_quantile(0.99, sum by (job, cluster, namespace, environment, env, service, app, le) (rate(broker_call_seconds_bucket[3m])))

@@ -57,6 +57,9 @@ RULES: Final = (
             restart it with the same data directory, so that it keeps its ticket. Spokes then reconnect automatically,
             and publishers resend the events that were not acknowledged.
 
+            If the target has never answered, check its address and port in Prometheus, and the hub's `--http`. The
+            rules [presume](alerts.md#targets-that-have-never-answered) from its job that it is a hub.
+
             For a hub that has left service discovery, the alert ends after {in_words(targets.VANISHED_FOR["hub"])}.
             Silence it for that long when you remove a hub on purpose, or rename its job.
             """,

@@ -2,6 +2,7 @@
 
 A process that is down exports nothing, so the rules remember what each target was. They also tell a loss from a
 deployment by counting: a target that leaves service discovery was replaced if its group still has its usual size.
+A target that has never answered is presumed to be what the rest of its group is.
 docs/decisions/0020-one-table-of-alerts.md gives the reasons.
 """
 
@@ -56,9 +57,14 @@ SILENCE: Final = 150
 quick restart at a new address can hide a process for two minutes."""
 MAX_RESTARTS, RESTART_WINDOW = 2, 900
 """More restarts than this within this many seconds are a crash loop."""
+TESTBED_JOBS: Final[dict[Role, str]] = {"hub": "hub", "spoke": "spoke|observer", "relay": "relay"}
+"""The job names that suggest a role, as regular expressions. The testbed uses them, and earlier rules required them."""
 
 _GROUP_SIZE: Final = "job:broker_targets_up:sum"
 _EXPECTED: Final = "broker:target:expected"
+_SHARED: Final = "job:broker_other_exporters:group"
+_PRESUMED: Final = "broker:target:presumed"
+_GROUP: Final = ", ".join(GROUP_LABELS)
 
 
 class Record(NamedTuple):
@@ -72,12 +78,16 @@ class Record(NamedTuple):
 
 def records(selector: str) -> list[Record]:
     """Return the recording rules for the targets that match ``selector``, in the order of their evaluation."""
-    up, window, group = targets(selector), duration(WINDOW), ", ".join(GROUP_LABELS)
+    up, presumed, window = targets(selector), select(_PRESUMED, selector), duration(WINDOW)
     copy = {SELECTOR_LABEL: selector} if selector else {}
     calls, lag = (select(f"broker_{name}_seconds_bucket", selector) for name in ("call", "loop_lag"))
     return [
         *(_known(selector, role) for role in MARKERS),
-        Record(_GROUP_SIZE, f"sum by ({group}, {ROLE_LABEL}) ({up})", copy, "The targets that are up in each group."),
+        Record(_GROUP_SIZE, f"sum by ({_GROUP}, {ROLE_LABEL}) ({up})", copy, "The targets that are up in each group."),
+        Record(
+            _SHARED, _shared(selector), copy, "The groups in which another exporter answers, or did until it failed."
+        ),
+        *(_presumed(selector, role) for role in MARKERS),
         Record(
             _EXPECTED,
             _expected(selector),
@@ -86,18 +96,18 @@ def records(selector: str) -> list[Record]:
         ),
         Record(
             TARGET_DOWN,
-            f"{up} == bool 0 or {select(_EXPECTED, selector)} > bool 0",
+            f"{up} == bool 0 or {presumed} == bool 0 or {select(_EXPECTED, selector)} > bool 0",
             {},
             "1 for a target that fails its scrapes or has vanished without a replacement, otherwise 0.",
         ),
         Record(
             "node:up:gone",
-            f"sum by ({group}, node) ({select(TARGET_DOWN, selector)} unless {up} or 0 * {up})",
+            f"sum by ({_GROUP}, node) ({select(TARGET_DOWN, selector)} unless {up} unless {presumed} or 0 * {up})",
             copy,
         ),
         Record(
             "job:broker_call_seconds:p99",
-            f"histogram_quantile(0.99, sum by ({group}, le) (rate({calls}[{window}])))",
+            f"histogram_quantile(0.99, sum by ({_GROUP}, le) (rate({calls}[{window}])))",
             copy,
         ),
         Record("instance:broker_loop_lag_seconds:p99", f"histogram_quantile(0.99, rate({lag}[{window}]))", {}),
@@ -121,10 +131,43 @@ def _known(selector: str, role: Role) -> Record:
     return Record(TARGET_UP, query, {ROLE_LABEL: role}, comment)
 
 
+def _of_copy(record: str, selector: str, *matchers: str) -> str:
+    """Select the series that this copy of the rules has recorded for groups of targets."""
+    return select(record, *matchers, f"{SELECTOR_LABEL}={json.dumps(selector, ensure_ascii=False)}")
+
+
+def _shared(selector: str) -> str:
+    up, named = select("up", selector), select("up", f'job=~"{"|".join(TESTBED_JOBS.values())}"', selector)
+    ours = " or ".join(select(marker, selector) for marker in MARKERS.values())
+    before = f"last_over_time({_of_copy(_SHARED, selector)}[{duration(REMEMBERED_FOR['hub'])}])"
+    return (
+        f"group by ({_GROUP}) (\n"
+        f"  {up} == 1 unless on (job, instance) ({ours})\n"
+        f"  and on ({_GROUP}) ({targets(selector)} or {named})\n"
+        f"  or {before} and on ({_GROUP}) {up} == 0\n"
+        ")"
+    )
+
+
+def _presumed(selector: str, role: Role) -> Record:
+    up, named = select("up", selector), select("up", f'job=~"{TESTBED_JOBS[role]}"', selector)
+    alike, unlike = (_of_copy(_GROUP_SIZE, selector, f'{ROLE_LABEL}{sign}"{role}"') for sign in ("=", "!="))
+    query = (
+        f"{up} == 0 and {up} offset {duration(SILENCE)} == 0 unless ignoring ({ROLE_LABEL}) {targets(selector)}\n"
+        f"and on ({_GROUP}) (\n"
+        f"  ({alike} or {named})\n"
+        f"  unless on ({_GROUP}) ({unlike} or {_of_copy(_SHARED, selector)})\n"
+        f"  or {named} and on ({_GROUP}) {alike}\n"
+        ")"
+    )
+    comment = f"`up` of each target that has never answered, and whose group or job name suggests a {role}."
+    return Record(_PRESUMED, query, {ROLE_LABEL: role}, comment)
+
+
 def _expected(selector: str) -> str:
-    size = select(_GROUP_SIZE, f"{SELECTOR_LABEL}={json.dumps(selector, ensure_ascii=False)}")
+    size = _of_copy(_GROUP_SIZE, selector)
     history, expected = f"{size}[{duration(USUAL_SIZE_WINDOW)}]", select(_EXPECTED, selector)
-    same_group = f"on ({', '.join(GROUP_LABELS)}, {ROLE_LABEL}) group_left ()"
+    same_group = f"on ({_GROUP}, {ROLE_LABEL}) group_left ()"
     recent = "\n  or ".join(
         f"last_over_time({targets(selector, role)}[{duration(seconds)}])" for role, seconds in VANISHED_FOR.items()
     )
@@ -154,12 +197,16 @@ def down(selector: str, role: Role) -> str:
 
 def spokes_down(selector: str) -> str:
     """Return PromQL for the spokes that are down and that service discovery still lists."""
-    return f"{down(selector, 'spoke')} and {targets(selector, 'spoke')}"
+    return f"{down(selector, 'spoke')} and {_listed(selector)}"
 
 
 def spokes_gone(selector: str) -> str:
     """Return PromQL for the spokes that have left service discovery without a replacement."""
-    return f"{down(selector, 'spoke')} unless {targets(selector, 'spoke')}"
+    return f"{down(selector, 'spoke')} unless {_listed(selector)}"
+
+
+def _listed(selector: str) -> str:
+    return f"({targets(selector)} or {select(_PRESUMED, selector)})"
 
 
 def without_hub(selector: str) -> str:

@@ -41,7 +41,8 @@ def neighbours(healthy):
             ),
             Target({"job": "pods", "namespace": "prod", "instance": "database"}, database),
             Target({"job": "pods", "namespace": "prod", "instance": "batch"}, [database[0], FAILED, None]),
-            Target({"job": "hub", "namespace": "prod", "instance": "usb-hub"}, [FAILED] * count),
+            Target({"job": "hub", "namespace": "prod", "instance": "usb-hub"}, database),
+            Target({"job": "hub", "namespace": "prod", "instance": "unplugged-usb-hub"}, [FAILED] * count),
         ]
 
     return targets

@@ -130,6 +130,48 @@ def test_a_hub_that_was_never_scraped_is_absent(healthy, neighbours):
     assert fired([pod("spoke", [healthy["spoke"]] * 8)]) == [], "its hub is somebody else's to monitor"
 
 
+@COPIES
+def test_a_target_that_never_answered_has_the_role_of_its_group(healthy, sites):
+    hub, spoke, other, never = [healthy["hub"]] * 8, [healthy["spoke"]] * 8, {("jobs_total", ()): 1}, [FAILED] * 8
+    jobs = {f"{role}s": [[scrape] * 8] for role, scrape in healthy.items()} | {
+        "two-roles": [hub, spoke],
+        "shared": [hub, [other] * 8],
+        "nothing-known": [],
+    }
+    targets = [
+        *(pod(f"{job}-{n}", one, job=job) for job, known in jobs.items() for n, one in enumerate([never, *known])),
+        pod("elsewhere", never, job="hubs", namespace="staging"),
+        pod("staging", hub, namespace="staging"),
+    ]
+    expected = [("HubDown", "hubs-0"), ("RelayDown", "relays-0"), ("SpokeDown", "spokes-0")]
+    assert subjects(fired(targets, sites=sites)) == expected
+    assert query(targets, ["node:up:gone > 0"], sites=sites) == [[]]
+
+
+def test_the_job_names_of_the_testbed_suggest_a_role(healthy):
+    other, never = [{("jobs_total", ()): 1}] * 9, [FAILED] * 9
+    targets = [
+        *(pod(job, never, job=job) for job in ("hub", "spoke", "observer", "relay")),
+        *(pod("guest", other, job="spoke"), pod("worker", [healthy["spoke"]] * 9, job="spoke")),
+        *(pod(f"mail-{n}", one, job="relay", namespace="mail") for n, one in enumerate([never, other])),
+    ]
+    expected = [("HubDown", "hub"), ("RelayDown", "relay"), ("SpokeDown", "observer"), ("SpokeDown", "spoke")]
+    assert subjects(fired(targets)) == expected
+
+
+def test_another_exporter_that_is_dead_for_days_does_not_become_a_hub(healthy):
+    targets = [pod("hub", [healthy["hub"]] * 60), pod("database", [{("jobs_total", ()): 1}] + [FAILED] * 59)]
+    assert fired(targets, interval=3600, evaluation=3600) == []
+
+
+@pytest.mark.parametrize(("interval", "failures"), [(60, 2), (5, 28)])
+def test_a_new_hub_may_be_listed_before_it_listens(healthy, interval, failures):
+    new = [None] * 3 + [FAILED] * failures + [healthy["hub"]] * 3
+    targets = [pod("old", [healthy["hub"]] * len(new)), pod("new", new)]
+    ever = query(targets, ["max_over_time(broker:target:down[1h]) > 0"], interval=interval, evaluation=interval)
+    assert ever == [[]]
+
+
 def test_a_selector_stays_text(healthy):
     selector = r'team=~"a\\.b$|{{ \"x\" }}: #$1"'
     (alert,) = fired([pod("hub", [healthy["hub"]] * 8)], sites=[Site(selector=selector)])
