@@ -159,7 +159,7 @@ class SubscribeMessage(_PatternsMessage):
 
     ``policy`` says what the hub does if the subscriber is slow, and ``patience`` for how many seconds it may delay
     publishers. The hub checks both later, so that a wrong value gets an error reply and does not close the connection.
-    ``since`` is validated by `parse_since`.
+    ``since`` is validated by `parse_since`. ``settle`` marks a repeated request that is sent only for its reply.
     """
 
     TYPE = "__subscribe"
@@ -168,6 +168,7 @@ class SubscribeMessage(_PatternsMessage):
     since: Any = None
     again: Flag = False
     tag: Tag | None = None
+    settle: Flag = False
 
 
 class UnsubscribeMessage(_PatternsMessage):

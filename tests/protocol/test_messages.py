@@ -14,7 +14,15 @@ NODE, EPOCH = "a" * 64, "0" * 16
 RANGE = {"topic": "t", "author": NODE, "epoch": EPOCH, "from": 1, "to": 4}
 RIGHT = {
     m.HubError: {"code": "LIMIT", "message": "no room", "about": "t", "action": "publish"},
-    m.SubscribeMessage: {"topics": ["t"], "policy": "block", "patience": 1, "since": 3, "again": True, "tag": "1"},
+    m.SubscribeMessage: {
+        "topics": ["t"],
+        "policy": "block",
+        "patience": 1,
+        "since": 3,
+        "again": True,
+        "tag": "1",
+        "settle": True,
+    },
     m.UnsubscribeMessage: {"topics": ["t"]},
     m.PauseMessage: {"topics": ["t"]},
     m.ResumeMessage: {"topics": ["t"], "tag": "1"},

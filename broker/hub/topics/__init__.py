@@ -10,6 +10,7 @@ inherited      history that other hubs of the cluster no longer know
 watermarks     tells subscribers where sequences begin and how far they are up to date
 missing        topics whose events at other hubs do not reach this one
 metrics        the gauges that are read from the table of topics
+replays        the history that subscribers asked to have replayed
 resends        events that a reconnected publisher is sending again
 reservations   backpressure on behalf of subscribers whose connection broke
 topics         the component that ties these together

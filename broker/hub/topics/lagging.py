@@ -17,6 +17,7 @@ from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.sessions import Sessions
 from broker.hub.topics.fan_out import FanOut
 from broker.hub.topics.registry import TopicRegistry
+from broker.hub.topics.replays import Replays
 from broker.hub.topics.state import RangeResult, ReadBatch, TopicState, begin_frame, head_frames, lost_frame
 from broker.protocol.messages import SyncMessage
 from broker.protocol.topics.cursor import ReadResult
@@ -48,10 +49,6 @@ REPAIR_CACHE_TTL = 0.6
 """Seconds for which the reply to a request for missing events is cached for other subscribers. Spokes that miss the
 same events ask within 0.5 s of each other (``REPAIR_DELAY_RANGE`` in spoke/gossip/swarms.py). An expired reply is
 dropped with the next batch."""
-
-HISTORY_TTL = 30.0
-"""Seconds for which the hub remembers which history a subscriber asked to have replayed, once it has caught up. The
-subscriber may still request what was not in the replay."""
 
 Span = tuple[str, str, int, int]
 """A publisher, its epoch, and the first and last of a range of its sequence numbers."""
@@ -97,8 +94,7 @@ class LaggingSubscribers:
         self._packed: dict[tuple[TopicState, int, int], ext.Frames] = {}
         """Encoded batches of events that lagging subscribers share, by topic, first log position and number
         of events."""
-        self._replayed: dict[tuple[TopicState, int], float] = {}
-        """When each entry of `TopicState.history` expires, by topic and subscriber, once the replay has ended."""
+        self.replays = Replays()
         self.has_caches = False
         """Whether any encoded events are cached for resending to subscribers, so that `expire_caches` has
         work to do."""
@@ -314,7 +310,7 @@ class LaggingSubscribers:
 
         Another hub is no subscriber: it counts the loss for its own.
         """
-        history = state.history.get(peer, {})
+        history = self.replays.newest(peer, state.topic)
         count = sum(
             max(0, last - max(first - 1, history.get((publisher, epoch), 0))) for publisher, epoch, first, last in spans
         )
@@ -329,20 +325,12 @@ class LaggingSubscribers:
         self.behind.setdefault(peer, set()).add(state)
         self.topics[state] = None
 
-    def on_replay(self, state: TopicState, peer: int) -> None:
-        """Record that a lagging subscriber asked for whichever of a topic's past events the hub still has."""
-        state.history[peer] = {(one.publisher, one.epoch): one.newest for one in state.ring.sequences.all()}
-        self._replayed.pop((state, peer), None)
-
     def remove(self, state: TopicState, peer: int) -> None:
         """Discard a subscriber's read position and catch-up state on a topic. ``peer`` may also be the id of a
         reservation for a disconnected subscriber."""
         state.ring.remove_cursor(peer)
         state.paused.discard(peer)
         state.held_back.discard(peer)
-        if peer in state.history and (state, peer) not in self._replayed:
-            self._replayed[state, peer] = self._clock.monotonic() + HISTORY_TTL
-            self.has_caches = True
         state.lagging.pop(peer, None)
         self._clear_behind(state, peer)
         if not state.ring.lagging_count:
@@ -511,13 +499,10 @@ class LaggingSubscribers:
         catch-up batches. Called after each batch of input."""
         if not self.topics:
             self._packed.clear()
-        now = self._clock.monotonic() if self._repair_cache or self._replayed else 0.0
-        while self._replayed and self._replayed[first := next(iter(self._replayed))] <= now:
-            state, peer = first
-            del self._replayed[first], state.history[peer]
+        now = self._clock.monotonic() if self._repair_cache else 0.0
         while self._repair_cache and self._repair_cache[oldest := next(iter(self._repair_cache))][0] <= now:
             del self._repair_cache[oldest]
-        self.has_caches = bool(self._packed or self._repair_cache or self._replayed)
+        self.has_caches = bool(self._packed or self._repair_cache)
 
     def release_acks(self) -> None:
         """Let publishers continue where slow subscribers have read on or left, by sending the acknowledgements that the
@@ -553,6 +538,7 @@ class LaggingSubscribers:
         self._notices.pop(peer, None)
         self._syncs.discard(peer)
         self.replies.pop(peer, None)
+        self.replays.remove(peer)
         for state in list(self.topics):
             if peer in state.lagging:
                 self.leave(state, peer)

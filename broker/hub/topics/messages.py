@@ -209,6 +209,7 @@ class TopicMessages(Component):
             tag,
             supports_begin=supports_begin,
             resubscribe=again,
+            settle=request.settle,
             denied=len(patterns) < len(request.topics),
         )
         for pattern, error in refused:

@@ -6,7 +6,7 @@ A sequence is the events of one publisher and epoch on one topic, numbered from 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -138,7 +138,6 @@ class TopicState:
         "gossip_bytes",
         "gossip_subscribers",
         "held_back",
-        "history",
         "ingress",
         "lagging",
         "paused",
@@ -206,12 +205,6 @@ class TopicState:
         self.held_back: set[int] = set()
         """The subscribers that lag only because the hub paused their stream in favour of the topic's gossip swarm. What
         they read is not counted as repaired."""
-        self.history: dict[int, Mapping[tuple[str, str], int]] = {}
-        """For each subscriber that has just replayed from ``since="start"``, the newest sequence number of each
-        (publisher, epoch) when it subscribed.
-
-        It asked for whichever of those events the hub still has, so the others are not counted as lost.
-        """
         self.acks_withheld = False
         """Whether the hub has stopped acknowledging the topic's events, to slow its publishers down while the queue
         into its gossip swarm is full."""
@@ -234,6 +227,10 @@ class TopicState:
         for key in [key for key, (*_, seq) in self.announced.items() if newest(*key) >= seq]:
             del self.announced[key]
         return [SequenceStart(*key, received + 1, seq) for key, (received, _, seq) in self.announced.items()]
+
+    def streams_to(self, peer: int) -> bool:
+        """Return whether a connection is sent all of the topic's events by stream, live or lagging."""
+        return peer not in self.gossip_subscribers and (peer in self.fan_out_set or peer in self.lagging)
 
     def beginnings(
         self, since: RingSince, after: int | None = None, *, changed_only: bool = False

@@ -458,6 +458,7 @@ class Topics(Component, StoreListener):
         *,
         supports_begin: bool = False,
         resubscribe: bool = False,
+        settle: bool = False,
         denied: bool = False,
     ) -> list[tuple[str, TopicError]]:
         """Subscribe a connection to topic patterns, and start delivery on the matching topics at the position
@@ -467,6 +468,8 @@ class Topics(Component, StoreListener):
             tag: Echoed in the reply.
             supports_begin: The subscriber understands ``topic.begin``. An older one is sent ``topic.head`` instead.
             resubscribe: The subscriber already knows the sequences that existed at its watermark.
+            settle: The subscription has started on this connection, and only wants the reply. Its streams already carry
+                all its events, so they are not rewound.
             denied: The request had further patterns, which access control or a limit has refused.
         Returns:
             The invalid patterns with their errors. All other patterns are subscribed.
@@ -506,6 +509,8 @@ class Topics(Component, StoreListener):
                         tag=tag,
                     ),
                 )
+            if settle and state.streams_to(peer):
+                start = StartPosition(None)
             self._start_subscriber(state, peer, start)
         return refused
 
@@ -537,7 +542,7 @@ class Topics(Component, StoreListener):
         if ring.is_lagging(peer):
             self.lagging.add(state, peer)
             if since == "start":
-                self.lagging.on_replay(state, peer)
+                self.lagging.replays.add(peer, state.topic, ring.sequences.all())
             self.lagging.rewind_into_store(state, peer, since, after, watermark)
             self.lagging.feed(state, peer)
         else:

@@ -197,7 +197,7 @@ class SubscriptionManager(Component):
 
     def resubscribe(self, subscription: Subscription) -> None:
         if self._connected:
-            self._subscribe_from_position(subscription)
+            self._subscribe_from_position(subscription, settle=True)
 
     def pause(self, subscription: Subscription) -> None:
         self._update_pauses(subscription.patterns)
@@ -516,13 +516,19 @@ class SubscriptionManager(Component):
     # Requests, routing and repairs.
 
     def _subscribe_from_position(
-        self, subscription: Subscription, patterns: Iterable[str] | None = None, *, exact: bool = False
+        self,
+        subscription: Subscription,
+        patterns: Iterable[str] | None = None,
+        *,
+        exact: bool = False,
+        settle: bool = False,
     ) -> None:
         """Send the hub a subscription's subscribe request, saying where to start.
 
         A subscription that has already started resumes after the events that it has received, and a new one starts at
         its ``since``. ``patterns`` restricts the request to some of its patterns. With ``exact``, the request gives the
-        sequence numbers reached in all topics, not only in those that arrive by gossip.
+        sequence numbers reached in all topics, not only in those that arrive by gossip. With ``settle``, it asks the
+        hub not to send again what it has already streamed on this connection.
         """
         if (
             subscription.since == "last"
@@ -536,7 +542,8 @@ class SubscriptionManager(Component):
             return
         if self._hub_reports_starts:
             since, again = subscription.handshake.subscribe_position(exact=exact)
-            self._subscribe(subscription, {"since": since, "again": again}, patterns)
+            fields = {"since": since, "again": again}
+            self._subscribe(subscription, {**fields, "settle": True} if settle else fields, patterns)
             return
         had_start = subscription.handshake.has_start
         subscription.handshake.on_legacy_hub()

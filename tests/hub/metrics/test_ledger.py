@@ -11,7 +11,7 @@ from broker.errors import AccessDenied, CallError
 from tests.hub.cluster.test_cluster import cluster_invite
 from tests.hub.metrics.rig import HTTP, scrape, shows
 from tests.redis.servers import DURABLE, RedisServer
-from tests.rig import FAST, TIMEOUT, a_hub, serving, take, until
+from tests.rig import FAST, TIMEOUT, a_hub, details, serving, take, until
 
 STREAM_ONLY = replace(FAST, gossip=False)
 CONFIG = {
@@ -24,7 +24,7 @@ CONFIG = {
             "app": {
                 "call": ["stock.*"],
                 "offer": ["stock.*"],
-                "publish": ["orders", "news", "ticks", "positions", "prices", "jobs"],
+                "publish": ["orders", "news", "ticks", "positions", "prices", "jobs", "logs"],
                 "subscribe": [">"],
             }
         },
@@ -142,6 +142,20 @@ async def from_trimmed_history(stage):
     stage.ledger["subscriber_received_events_total topic=prices"] = 5
 
 
+async def with_settle(stage):
+    """settle() makes the hub resend neither the replay nor the events since the last watermark."""
+    publisher, reader = await stage.spoke(0, STREAM_ONLY), await stage.spoke(-1, STREAM_ONLY)
+    await publish(publisher, "logs", range(20))
+    await shows(stage.hubs, {"events_published_total topic=logs": 20 * len(stage.hubs)})
+    events = await stage.subscribe(reader, "logs", since="start")
+    await publish(publisher, "logs", range(20, 30))
+    assert details(await take(events, 30)) == list(range(30))
+    assert await events.settle(TIMEOUT) == "complete"
+    assert reader.counts()["received"] == 30
+    stage.record("logs", published=30, delivered=30)
+    stage.ledger["events_repaired_total topic=logs"] = 20
+
+
 async def start_worker(stage, hub):
     """Join the group ``w``. The job "flaky" fails once, and the job "bad" always."""
     worker = Spoke("worker", options=FAST)
@@ -198,7 +212,7 @@ async def calls_and_denials(stage):
 
 async def check_workload(stage, *more):
     parts = by_stream_and_websocket, by_gossip, by_datagram, to_a_subscriber_that_drops, from_trimmed_history
-    await asyncio.gather(*(part(stage) for part in (*parts, calls_and_denials, *more)))
+    await asyncio.gather(*(part(stage) for part in (*parts, with_settle, calls_and_denials, *more)))
     nothing = (
         *("events_lost_total", "events_dropped_total", "subscriber_lost_events_total", "slow_consumers"),
         *("topics_unlabelled", "topics_unshared", "hubs_unshared", "events_published_total topic=other"),
