@@ -17,6 +17,9 @@ DEAD_LETTER_PREFIX: Final = "hub.dead."
 PRESENCE_PREFIX: Final = "hub.presence."
 HUB_TOPIC_PREFIXES: Final = (DEAD_LETTER_PREFIX, PRESENCE_PREFIX)
 """The prefixes of the topics on which only the hub publishes: dead letters of consumer groups, and presence."""
+PROBE_REQUEST: Final = {"operationId": "hub.topics", "input": {"limit": 1}}
+"""The call that is sent only to get a reply from a hub or peer. Any reply serves, including the error from one that
+lacks or denies this operation."""
 GOSSIP: Final = "gossip/1"
 """The capability of a peer that can join a topic's gossip swarm."""
 MANAGED_GOSSIP: Final = "gossip/2"

@@ -19,6 +19,7 @@ from broker.protocol.calls.table import HUB, CallEnded, CallTable, Effect, SendH
 from broker.protocol.codec import decode, encode, encode_again
 from broker.protocol.registration import Registration
 from broker.protocol.reports.message import RECEIPTS
+from broker.protocol.wire import PROBE_REQUEST
 from broker.runtime.clock import Clock
 
 __all__ = ["CallRouter"]
@@ -51,16 +52,18 @@ class CallRouter(Component):
 
     def _on_requested(self, session: Session, detail: Any) -> None:
         now_ms = self._clock.time() * 1e3
-        grant, refused = session.permissions, self._limits.check_call(session)
+        grant, refused, denied_probe = session.permissions, self._limits.check_call(session), False
         if not grant.everything:
             operation = detail.get("operationId") if type(detail) is dict else None
             # Receipts check the right to publish to the topic instead.
             if type(operation) is str and operation != RECEIPTS and not grant.may("call", operation):
                 refused = CallRefused("ACCESS_DENIED", grant.denial("call", operation))
-                self._sessions.record_denial(session, "call", operation)
-        self.perform(
-            self.table.on_requested(session.peer, session.identity, detail, self._clock.monotonic(), now_ms, refused)
-        )
+                # The library sends probes whatever the scopes are, so a denied one is no failure of the program's.
+                if not (denied_probe := PROBE_REQUEST.items() <= detail.items()):
+                    self._sessions.record_denial(session, "call", operation)
+        now = self._clock.monotonic()
+        effects = self.table.on_requested(session.peer, session.identity, detail, now, now_ms, refused)
+        self.perform([one for one in effects if type(one) is not CallEnded] if denied_probe else effects)
 
     def record_denial(self, node_id: str, operation: str) -> None:
         """Count and log that one of the hub's own operations refused a caller."""

@@ -29,6 +29,7 @@ from broker.errors import (
 from broker.protocol.calls import caller
 from broker.protocol.codec import request_id_of
 from broker.protocol.values import convert_to
+from broker.protocol.wire import PROBE_REQUEST
 from broker.runtime.clock import Alarm
 from broker.runtime.loop import push
 from broker.runtime.owner_loop import OwnerLoop
@@ -49,10 +50,6 @@ MAX_BURST: Final = 32
 """The number of consecutive RPC calls after which their queued requests are sent without waiting for the end of the
 event loop iteration. Otherwise all concurrent calls travel as one batch, and only one of caller, hub and provider works
 at a time."""
-
-PROBE_REQUEST: Final = {"operationId": "hub.topics", "input": {"limit": 1}}
-"""The request that is sent only to get a reply from a hub or peer. Any reply serves, including the error from one that
-lacks this operation."""
 
 CallReporter = Callable[[str, str, str, float], None]
 """A callback that receives the request id, operation, result code and duration in seconds of a finished call."""

@@ -118,6 +118,17 @@ async def test_denials_are_counted_and_logged_within_a_limit(caplog):
     assert (len(lines), caplog.text.count("no more are logged")) == (MAX_LINES, 1)
 
 
+async def test_the_librarys_own_probes_are_not_counted_as_denials(caplog):
+    access = {"default": ["shop"], "scopes": {"shop": {"publish": ["orders"]}}}
+    async with a_hub(http=HTTP, access=access) as hub:
+        async with connect(hub.ticket, options=FAST, timeout=TIMEOUT) as till:
+            with pytest.raises(AccessDenied):
+                await till.call("hub.topics")
+            await till.publish("orders", 1, carrier="datagram")  # so that closing needs a round trip to the hub
+        await shows([hub], {"disconnects_total": 1, "access_denied_total": 1, "calls_total": 1})
+    assert caplog.text.count("access denied") == 1
+
+
 async def test_a_dead_letter_is_unhandled_until_it_is_redelivered_and_acknowledged(tmp_path):
     async def fail(event):
         raise Retry
