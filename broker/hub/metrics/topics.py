@@ -22,7 +22,11 @@ They are coarse because timestamps have a resolution of 1 ms and clock offsets a
 
 BY_TOPIC: Final = {
     "bytes": ("topic_published_bytes", "Bytes of published events, by topic. Datagrams are not counted."),
-    "swarm_bytes": ("topic_gossip_sent_bytes", "Bytes that the hub sent into a topic's gossip swarm, by topic."),
+    "swarm_bytes": (
+        "topic_gossip_sent_bytes",
+        "Bytes that the hub sent into a topic's gossip swarm, by topic. This includes heartbeats and, in a cluster, "
+        "what it sent to the other hubs.",
+    ),
 }
 REPORTED: Final = {
     "repaired": "Events that subscribers report as received through the repair of a gap, by topic.",

@@ -55,7 +55,8 @@ class TopicGauges(Collector):
             row[1] += len(state.gossip_subscribers) - len(hubs & state.gossip_subscribers)
         family = GaugeMetricFamily(
             "broker_topic_subscribers",
-            "Connected subscribers of each topic, by delivery mode (the label carrier).",
+            "Connected subscribers of each topic, by delivery mode (the label carrier). A subscriber with a "
+            "wildcard counts once for each topic that it matches, also where topics share a label value.",
             labels=("topic", "carrier"),
         )
         for label, (by_stream, by_gossip) in counts.items():
