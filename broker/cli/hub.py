@@ -33,9 +33,10 @@ def _flag(name: str, metavar: str, text: str, key: str = "") -> Any:
     """Declare a ``broker hub`` option that overrides a config key.
 
     The help text names the key's environment variable, but typer does not read it, because the config loader does.
+    Nor does typer check that a path is readable, because the hub's own error names the uid and the owner.
     """
     variable = "BROKER_" + (key or name.removeprefix("--").replace("-", "_")).upper()
-    return typer.Option(name, metavar=metavar, help=f"{text} \\[{variable}]", show_default=False)
+    return typer.Option(name, metavar=metavar, help=f"{text} \\[{variable}]", show_default=False, readable=False)
 
 
 def hub(
@@ -47,6 +48,7 @@ def hub(
             metavar="F",
             help="TOML config file; `broker check` validates it.",
             show_default=False,
+            readable=False,
         ),
     ] = None,
     data: Annotated[

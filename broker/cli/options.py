@@ -74,6 +74,7 @@ KeyFile = Annotated[
         metavar="FILE",
         help="Identity file, from `broker key new FILE`. Without it, each run has a new identity.",
         show_default=False,
+        readable=False,  # the error of `keys.load` names the uid and the owner
     ),
 ]
 SpokeName = Annotated[
