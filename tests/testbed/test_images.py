@@ -1,16 +1,20 @@
-"""Error messages when the testbed cannot start: no Docker engine, no Compose, a port in use or a stale wheel."""
+"""Building the image, and the errors when the testbed cannot start: no Docker engine or Compose, or a port in use."""
 
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import socket
 import subprocess
+import zipfile
 from pathlib import Path
 
 import pytest
 
-from tests.testbed.testbed import BUILD_TIMEOUT, IMAGES, ROOT, Testbed, hide_wheels
+from broker import _gossip_ext
+from broker.version import VERSION
+from tests.testbed.testbed import BUILD_TIMEOUT, IMAGES, ROOT, Testbed, built_images, hide_wheels, run
 
 pytestmark = pytest.mark.system
 
@@ -68,6 +72,85 @@ def test_a_wheel_of_older_sources_is_refused(tmp_path: Path) -> None:
     done = subprocess.run(build, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert done.returncode != 0
     assert "broker/new.py is newer than dist/one.whl: rebuild the wheel or remove it" in done.stdout + done.stderr
+
+
+@pytest.fixture
+def checkout(tmp_path: Path) -> Path:
+    """Return a copy of the files that the image is built from, without a wheel."""
+    for name in ("broker", "gossip_ext", "scripts"):
+        shutil.copytree(ROOT / name, tmp_path / name, ignore=shutil.ignore_patterns("target", "fuzz", "*.so", "*.pyc"))
+    for name in ("Dockerfile", ".dockerignore", "pyproject.toml", "README.md", "LICENSE"):
+        shutil.copy(ROOT / name, tmp_path)
+    return tmp_path
+
+
+@pytest.fixture
+def build():
+    """Return a function that builds an image with the classic builder, and returns its tag and the commands that were
+    run and not taken from the cache. The images are removed after the test."""
+    images, tags = built_images(), []
+    arguments = [f"--build-arg={name}={images[name]}" for name in ("BASE_IMAGE", "BUILD_IMAGE")]
+
+    def build(context: Path, *options: str) -> tuple[str, str]:
+        tag = f"brokerbuild{os.getpid()}:{len(tags)}"
+        command = ["docker", "build", "--force-rm", "--tag", tag, *arguments, *options, str(context)]
+        output = run(*command, env={**os.environ, "DOCKER_BUILDKIT": "0"})
+        tags.append(tag)
+        return tag, "\n".join(re.findall(r"^Step \S+ : RUN (.*)\n ---> Running in", output, re.MULTILINE))
+
+    yield build
+    for tag in reversed(tags):
+        run("docker", "image", "rm", tag)
+
+
+@pytest.mark.timeout(BUILD_TIMEOUT)
+def test_only_a_rust_edit_compiles_rust_again(checkout: Path, build) -> None:
+    """The stand-in base image has no Rust, so a script in place of cargo delivers the extension that the tests use."""
+    (tools := checkout / "gossip_ext/stand-in").mkdir()
+    shutil.copy(_gossip_ext.__file__, tools / "extension")
+    script = "install -D /usr/local/bin/extension /target/release/lib_gossip_ext.so"
+    (tools / "cargo").write_text(f"#!/bin/sh\ntest -f Cargo.lock -a -f src/lib.rs && {script}  # {checkout}\n")
+    (tools / "cargo").chmod(0o755)
+    dockerfile, stage = checkout / "Dockerfile", " AS extension\n"
+    dockerfile.write_text(dockerfile.read_text().replace(stage, f"{stage}COPY gossip_ext/stand-in /usr/local/bin/\n"))
+    assert "cargo rustc" in build(checkout, "--target", "extension")[1]
+
+    for name in ("broker/version.py", "README.md", "pyproject.toml"):
+        with (checkout / name).open("a") as file:
+            file.write("VERSION += ' edited'\n" if name.endswith(".py") else "# edited\n")
+    tag, commands = build(checkout)
+    assert "compileall" in commands
+    assert re.findall(r"cargo rustc|-r /requirements.txt|apt-get", commands) == []
+    assert run("docker", "run", "--rm", tag, "--version") == f"broker {VERSION} edited\n"
+
+    with (checkout / "gossip_ext/src/lib.rs").open("a") as file:
+        file.write("// edited\n")
+    assert "cargo rustc" in build(checkout, "--target", "extension")[1]
+
+
+@pytest.mark.timeout(BUILD_TIMEOUT)
+def test_the_newest_wheel_is_installed(checkout: Path, build) -> None:
+    (checkout / "dist").mkdir()
+    for version, time in (("1", 4e9), ("2", 4.1e9), ("3", 1e9)):
+        path, info = checkout / f"dist/iroh_broker-{version}-py3-none-any.whl", f"iroh_broker-{version}.dist-info"
+        with zipfile.ZipFile(path, "w") as wheel:
+            wheel.writestr(f"{info}/METADATA", f"Metadata-Version: 2.1\nName: iroh-broker\nVersion: {version}\n")
+            wheel.writestr(f"{info}/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\n")
+            wheel.writestr(f"{info}/RECORD", "")
+        os.utime(path, (time, time))
+    tag, _ = build(checkout, "--target", "sources")
+    assert run("docker", "run", "--rm", tag, "ls", "/inputs/package") == "iroh_broker-2.dist-info\n"
+
+
+@pytest.mark.timeout(BUILD_TIMEOUT)
+def test_pip_installs_into_a_derived_image(tmp_path: Path, build) -> None:
+    (tmp_path / "requirements.txt").write_text("humanize\niroh-broker[redis]\n")
+    steps = "COPY requirements.txt .\nRUN pip install -r requirements.txt\n"
+    (tmp_path / "Dockerfile").write_text(f"FROM {built_images()['BROKER_IMAGE']}\n{steps}")
+    (tmp_path / "requirements.txt").chmod(0o644)
+    tag, _ = build(tmp_path)
+    python = ["docker", "run", "--rm", "--user", "1234", "--entrypoint", "python3", tag]
+    assert run(*python, "-c", "import humanize, broker; print(broker.__file__)") == "/opt/broker/broker/__init__.py\n"
 
 
 def test_existing_wheels_are_hidden_and_restored(tmp_path: Path) -> None:
