@@ -106,7 +106,7 @@ class Gate(Component):
         """Forget a closed connection, and return its session if it had one."""
         self.guests.pop(conn, None)
         if (session := self._sessions.remove(conn)) is not None:
-            log.info("spoke %s disconnected: %s", session.label, reason)
+            log.info("spoke %s disconnected: %s", session.label, reason or "no reason given")
             self._metrics.record_disconnect(code)
         return session
 
