@@ -98,6 +98,8 @@ def spoke_families(spoke: SpokeCounts, batches: BatchSizes) -> Iterator[Metric]:
     yield GaugeMetricFamily("broker_spoke_calls_running", text, value=counts["calls_running"])
     for name, key, text in COUNTERS:
         yield CounterMetricFamily(name, text, value=counts[key])
+    text = "Times that this spoke has connected again after losing its hub. The first connection is not counted."
+    yield CounterMetricFamily("broker_spoke_reconnects", text, value=max(counts["connects"] - 1, 0))
     errors = {kind: counts[f"{kind}_errors"] for kind in ("listener", "group")}
     yield labelled_counter("spoke_handler_errors", HANDLER_ERRORS_HELP, "kind", errors)
     yield from swarm_families(spoke.gossip_counts(), spoke.verdict_counts())

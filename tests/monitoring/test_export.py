@@ -23,6 +23,7 @@ from tests.rig import FAST, TIMEOUT, a_hub, serving, spokes, take, until
 from tests.spoke.gossip.rig import publish, reading, swarm_of
 
 PUBLISHED, CONNECTED = "broker_spoke_events_published_total", "broker_spoke_connected"
+CONNECTS, RECONNECTS = "broker_spoke_connects_total", "broker_spoke_reconnects_total"
 
 
 @pytest.fixture
@@ -206,6 +207,7 @@ async def test_a_restarted_spoke_goes_on_counting(registry):
             await app.close()
             app.export_metrics(late)
             assert [one.get_sample_value(PUBLISHED) for one in (registry, late)] == [turn, turn]
+    assert [registry.get_sample_value(name) for name in (CONNECTS, RECONNECTS)] == [2, 0]
 
 
 async def test_network_counters_go_on_when_a_spoke_replaces_its_endpoint(registry, tmp_path):
@@ -227,6 +229,7 @@ async def test_network_counters_go_on_when_a_spoke_replaces_its_endpoint(registr
         await until(lambda: app.connected and app.hub_node_id == hub.node_id)
         assert app.endpoint is not first
         assert frames() > before >= 50
+        assert [registry.get_sample_value(name) for name in (CONNECTS, RECONNECTS)] == [2, 1]
         await app.close()
 
 
