@@ -43,8 +43,8 @@ async def test_calls_beyond_the_scopes_are_denied_and_identity_carries_the_scope
         for operation in ("till.open", "hub.topics", "no.such", "x" * 10_000):
             with pytest.raises(AccessDenied, match=r"scopes \(user\) do not let it call"):
                 await spoke.call(operation)
-        assert MetricValues(hub)("calls_total", operation="till.open") == 0
-        assert MetricValues(hub)("calls_total", operation="other", code="ACCESS_DENIED") == 4
+        assert MetricValues(hub)("calls_total", operation="till.open", code="ACCESS_DENIED") == 1
+        assert MetricValues(hub)("calls_total", operation="other", code="ACCESS_DENIED") == 3
 
 
 async def test_a_denied_call_under_the_id_of_a_live_one_does_not_end_that() -> None:
