@@ -410,6 +410,16 @@ class HubConfig(Table):
             raise ValueError("the engine sqlite needs a data directory: set data, or leave the engine out")
         return value
 
+    @field_validator("metrics")
+    @classmethod
+    def _check_metrics_port(cls, value: MetricsConfig, info: ValidationInfo) -> MetricsConfig:
+        if value.http and value.http == info.data.get("http") and not value.http.endswith(":0"):
+            raise ValueError(
+                f"metrics.http and http are both {value.http}; choose another port, or remove metrics.http to serve "
+                "/metrics on the main one"
+            )
+        return value
+
     @field_validator("gossip")
     @classmethod
     def _check_gossip_is_enabled(cls, value: GossipConfig, info: ValidationInfo) -> GossipConfig:

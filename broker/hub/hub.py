@@ -333,7 +333,7 @@ class Hub:
             watching = asyncio.create_task(watch.run(), name="broker-relay-watch")
             self._stack.push_async_callback(_cancel_and_wait, watching)
         for watcher in (
-            watch_addresses(lambda: (addrs(), endpoint.relay_urls()), self._publish_addresses),
+            watch_addresses(lambda: (*addrs(), *endpoint.relay_urls()), self._publish_addresses),
             self._advertised.follow(),
             follow_join_file(config.join, router.links.use_join_ticket),
         ):

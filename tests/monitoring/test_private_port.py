@@ -6,6 +6,7 @@ import ssl
 import aiohttp
 import pytest
 
+from broker import HubConfig
 from broker.errors import BindError
 from broker.lab.authority import Authority
 from tests.rig import a_hub, spokes
@@ -69,6 +70,11 @@ async def test_off_serves_metrics_nowhere(get):
 async def test_the_separate_port_works_without_the_main_one(get):
     async with a_hub(metrics={"http": "127.0.0.1:0"}) as hub:
         assert (hub.http_address, hub.url, (await get(hub.metrics_url))[0]) == (None, None, 200)
+
+
+def test_the_main_ports_address_is_refused_in_the_config():
+    with pytest.raises(ValueError, match=r"metrics\.http and http are both 127\.0\.0\.1:9464"):
+        HubConfig(metrics={"http": "127.0.0.1:9464"})
 
 
 async def test_an_address_in_use_names_the_key():
