@@ -162,4 +162,6 @@ def _label_of(name: str, patterns: Sequence[str]) -> str:
     for pattern in patterns:
         if matches(pattern, name):
             return pattern
+    if not _NODE_ID.search(name):
+        return name
     return ".".join("*" if _NODE_ID.search(token) else token for token in name.split("."))
