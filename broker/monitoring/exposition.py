@@ -21,7 +21,19 @@ from prometheus_client.openmetrics import exposition as openmetrics_exposition
 from prometheus_client.registry import Collector
 from prometheus_client.samples import Sample
 
-__all__ = ["OTHER", "CounterTable", "Histogram", "HistogramTable", "TracedHistogram", "content_type", "encode"]
+__all__ = [
+    "OTHER",
+    "CounterTable",
+    "Histogram",
+    "HistogramTable",
+    "TracedHistogram",
+    "content_type",
+    "encode",
+    "read_series",
+]
+
+Labels = tuple[tuple[str, str], ...]
+"""The labels of a series as (name, value), sorted by name."""
 
 OTHER: Final = "other"
 """The catch-all metric label value, under which topics or operations beyond the limit on distinct labels
@@ -95,6 +107,11 @@ def _format_labels(names: tuple[str, ...], values: tuple[str, ...]) -> str:
     return ",".join(f'{name}="{_escape(value)}"' for name, value in sorted(zip(names, values, strict=True)))
 
 
+@lru_cache(maxsize=4_096)
+def _pair_labels(names: tuple[str, ...], values: tuple[str, ...]) -> Labels:
+    return tuple(sorted(zip(names, values, strict=True)))
+
+
 def _escape(value: str) -> str:
     return value.replace("\\", r"\\").replace("\n", r"\n").replace('"', r"\"")
 
@@ -107,6 +124,10 @@ class FastFamily(Metric):
         name = self.name if openmetrics or self.type != "counter" else f"{self.name}_total"
         yield f"# HELP {name} {self.documentation}\n# TYPE {name} {self.type}\n"
         yield from self._lines(openmetrics)
+
+    @abstractmethod
+    def series(self, name: str, bound: str | None) -> Iterable[tuple[Labels, float]]:
+        """Implement `read_series` without building samples."""
 
     @abstractmethod
     def _lines(self, openmetrics: bool) -> Iterator[str]: ...
@@ -133,6 +154,9 @@ class CounterTable(FastFamily):
         super().__init__(name, text, "counter")
         self._names, self._rows = labels, rows
 
+    def series(self, name: str, bound: str | None) -> Iterable[tuple[Labels, float]]:
+        return [(_pair_labels(self._names, values), count) for values, count in self._rows]
+
     def _lines(self, openmetrics: bool) -> Iterator[str]:
         name, names = f"{self.name}_total", self._names
         for values, count in self._rows:
@@ -150,6 +174,15 @@ class HistogramTable(FastFamily):
     def __init__(self, name: str, text: str, label: str, rows: Iterable[tuple[str, TracedHistogram]]) -> None:
         super().__init__(name, text, "histogram")
         self._label, self._rows = label, list(rows)
+
+    def series(self, name: str, bound: str | None) -> Iterable[tuple[Labels, float]]:
+        for value, one in self._rows:
+            if not name.endswith("_bucket"):
+                yield ((self._label, value),), one.total if name.endswith("_sum") else sum(one.counts)
+                continue
+            for edge, count in zip(one.edges, accumulate(one.counts), strict=True):
+                if bound in (None, edge):
+                    yield _pair_labels((self._label, "le"), (value, edge)), count
 
     def _lines(self, openmetrics: bool) -> Iterator[str]:
         name = self.name
@@ -176,6 +209,20 @@ def _format_exemplar(exemplar: Exemplar | None) -> str:
     if exemplar is None:
         return ""
     return f' # {{{TRACE_LABEL}="{_escape(exemplar.labels[TRACE_LABEL])}"}} {exemplar.value!r}'
+
+
+def read_series(family: Metric, name: str, bound: str | None = None) -> Iterable[tuple[Labels, float]]:
+    """Return the labels and values of a family's series.
+
+    Args:
+        family: A collected metric family.
+        name: The name of the series, with a suffix such as ``_total`` or ``_bucket``.
+        bound: If given, only the buckets with this value of ``le`` are returned.
+    """
+    if isinstance(family, FastFamily):
+        return family.series(name, bound)
+    samples = (one for one in family.samples if one.name == name and bound in (None, one.labels.get("le")))
+    return [(tuple(sorted(one.labels.items())), one.value) for one in samples]
 
 
 class _Collected(Collector):

@@ -83,14 +83,14 @@ groups:
             (
               sum without (reason) (
                 broker_disconnects_total{reason!~"normal|going_away"} unless broker_disconnects_total{reason!~"normal|going_away"} offset 5m
-                and on (job, instance) broker_build_info offset 5m
+                and on (job, instance) (broker_build_info offset 5m or abs(time() - process_start_time_seconds) < 300)
                 or increase(broker_disconnects_total{reason!~"normal|going_away"}[5m])
               ) > 10
             )
             and (
               sum without (reason) (
                 broker_disconnects_total{reason!~"normal|going_away"} unless broker_disconnects_total{reason!~"normal|going_away"} offset 5m
-                and on (job, instance) broker_build_info offset 5m
+                and on (job, instance) (broker_build_info offset 5m or abs(time() - process_start_time_seconds) < 300)
                 or increase(broker_disconnects_total{reason!~"normal|going_away"}[5m])
               )
               > (sum without (transport, path) (broker_spokes_connected) * 2)
@@ -225,7 +225,7 @@ groups:
           (
             sum without (carrier) (
               broker_events_lost_total unless broker_events_lost_total offset 3m
-              and on (job, instance) broker_build_info offset 3m
+              and on (job, instance) (broker_build_info offset 3m or abs(time() - process_start_time_seconds) < 180)
               or increase(broker_events_lost_total[3m])
             ) > 0
           )
@@ -254,7 +254,7 @@ groups:
         expr: |-
           sum without (carrier) (
             broker_events_dropped_total unless broker_events_dropped_total offset 3m
-            and on (job, instance) broker_build_info offset 3m
+            and on (job, instance) (broker_build_info offset 3m or abs(time() - process_start_time_seconds) < 180)
             or increase(broker_events_dropped_total[3m])
           ) > 0
         labels: {severity: warn, product: broker}
@@ -267,25 +267,50 @@ groups:
             (
               (
                 broker_subscriber_dropped_events_total unless broker_subscriber_dropped_events_total offset 3m
-                and on (job, instance) broker_build_info offset 3m
+                and on (job, instance) (broker_build_info offset 3m or abs(time() - process_start_time_seconds) < 180)
                 or increase(broker_subscriber_dropped_events_total[3m])
               )
               + (
                 broker_subscriber_lost_events_total unless broker_subscriber_lost_events_total offset 3m
-                and on (job, instance) broker_build_info offset 3m
+                and on (job, instance) (broker_build_info offset 3m or abs(time() - process_start_time_seconds) < 180)
                 or increase(broker_subscriber_lost_events_total[3m])
               )
             ) > 0
           )
-          or ((increase(broker_spoke_events_dropped_total[3m]) + increase(broker_spoke_events_lost_total[3m])) > 0)
+          or (
+            (
+              (
+                broker_spoke_events_dropped_total unless broker_spoke_events_dropped_total offset 3m
+                and on (job, instance) (broker_build_info offset 3m or abs(time() - process_start_time_seconds) < 180)
+                or increase(broker_spoke_events_dropped_total[3m])
+              )
+              + (
+                broker_spoke_events_lost_total unless broker_spoke_events_lost_total offset 3m
+                and on (job, instance) (broker_build_info offset 3m or abs(time() - process_start_time_seconds) < 180)
+                or increase(broker_spoke_events_lost_total[3m])
+              )
+            ) > 0
+          )
         labels: {severity: warn, product: broker}
         annotations:
           summary: "subscribers at {{ $labels.instance }} dropped or lost {{ printf \"%.0f\" $value }} event{{ if ne (printf \"%.0f\" $value) \"1\" }}s{{ end }}{{ with $labels.topic }} of topic {{ . }}{{ end }} in the last 3 minutes"
           runbook: docs/runbook.md#subscribersmissevents
       - alert: HandlersFailing
         expr: |-
-          (increase(broker_spoke_handler_errors_total[10m]) > 5)
-          and (increase(broker_spoke_handler_errors_total[3m]) > 0)
+          (
+            (
+              broker_spoke_handler_errors_total unless broker_spoke_handler_errors_total offset 10m
+              and on (job, instance) (broker_build_info offset 10m or abs(time() - process_start_time_seconds) < 600)
+              or increase(broker_spoke_handler_errors_total[10m])
+            ) > 5
+          )
+          and (
+            (
+              broker_spoke_handler_errors_total unless broker_spoke_handler_errors_total offset 3m
+              and on (job, instance) (broker_build_info offset 3m or abs(time() - process_start_time_seconds) < 180)
+              or increase(broker_spoke_handler_errors_total[3m])
+            ) > 0
+          )
         labels: {severity: warn, product: broker}
         annotations:
           summary: "{{ $labels.kind }} handlers of spoke {{ $labels.instance }} failed {{ printf \"%.0f\" $value }} time{{ if ne (printf \"%.0f\" $value) \"1\" }}s{{ end }} in 10 minutes"
@@ -312,12 +337,12 @@ groups:
             (
               sum without (code) (
                 broker_calls_total{code!~"OK|ABORTED"} unless broker_calls_total{code!~"OK|ABORTED"} offset 3m
-                and on (job, instance) broker_build_info offset 3m
+                and on (job, instance) (broker_build_info offset 3m or abs(time() - process_start_time_seconds) < 180)
                 or increase(broker_calls_total{code!~"OK|ABORTED"}[3m])
               )
               / sum without (code) (
                 broker_calls_total unless broker_calls_total offset 3m
-                and on (job, instance) broker_build_info offset 3m
+                and on (job, instance) (broker_build_info offset 3m or abs(time() - process_start_time_seconds) < 180)
                 or increase(broker_calls_total[3m])
               )
             ) > 0.05
@@ -326,14 +351,14 @@ groups:
             (
               sum without (code) (
                 broker_calls_total{code!~"OK|ABORTED"} unless broker_calls_total{code!~"OK|ABORTED"} offset 3m
-                and on (job, instance) broker_build_info offset 3m
+                and on (job, instance) (broker_build_info offset 3m or abs(time() - process_start_time_seconds) < 180)
                 or increase(broker_calls_total{code!~"OK|ABORTED"}[3m])
               ) > 5
             )
             or (
               sum without (code) (
                 broker_calls_total{code!~"OK|ABORTED"} unless broker_calls_total{code!~"OK|ABORTED"} offset 10m
-                and on (job, instance) broker_build_info offset 10m
+                and on (job, instance) (broker_build_info offset 10m or abs(time() - process_start_time_seconds) < 600)
                 or increase(broker_calls_total{code!~"OK|ABORTED"}[10m])
               ) > 5
             )
@@ -349,12 +374,12 @@ groups:
             (
               (
                 broker_call_seconds_count unless broker_call_seconds_count offset 3m
-                and on (job, instance) broker_build_info offset 3m
+                and on (job, instance) (broker_build_info offset 3m or abs(time() - process_start_time_seconds) < 180)
                 or increase(broker_call_seconds_count[3m])
               )
               - sum without (le) (
                 broker_call_seconds_bucket{le="1.0"} unless broker_call_seconds_bucket{le="1.0"} offset 3m
-                and on (job, instance) broker_build_info offset 3m
+                and on (job, instance) (broker_build_info offset 3m or abs(time() - process_start_time_seconds) < 180)
                 or increase(broker_call_seconds_bucket{le="1.0"}[3m])
               )
             ) > 5
@@ -364,18 +389,18 @@ groups:
               (
                 (
                   broker_call_seconds_count unless broker_call_seconds_count offset 3m
-                  and on (job, instance) broker_build_info offset 3m
+                  and on (job, instance) (broker_build_info offset 3m or abs(time() - process_start_time_seconds) < 180)
                   or increase(broker_call_seconds_count[3m])
                 )
                 - sum without (le) (
                   broker_call_seconds_bucket{le="1.0"} unless broker_call_seconds_bucket{le="1.0"} offset 3m
-                  and on (job, instance) broker_build_info offset 3m
+                  and on (job, instance) (broker_build_info offset 3m or abs(time() - process_start_time_seconds) < 180)
                   or increase(broker_call_seconds_bucket{le="1.0"}[3m])
                 )
               )
               / (
                 broker_call_seconds_count unless broker_call_seconds_count offset 3m
-                and on (job, instance) broker_build_info offset 3m
+                and on (job, instance) (broker_build_info offset 3m or abs(time() - process_start_time_seconds) < 180)
                 or increase(broker_call_seconds_count[3m])
               )
             ) > 0.01
@@ -462,8 +487,8 @@ groups:
           runbook: docs/runbook.md#nameunattended
       - alert: DeadLetters
         expr: |-
-          increase(broker_name_dead_total[3m]) > 0
+          (broker_name_dead_unhandled > 0) or (increase(broker_name_dead_total[3m]) > 0)
         labels: {severity: warn, product: broker}
         annotations:
-          summary: "consumer group {{ $labels.name }} has {{ printf \"%.0f\" $value }} new dead letter{{ if ne (printf \"%.0f\" $value) \"1\" }}s{{ end }}"
+          summary: "consumer group {{ $labels.name }} has {{ printf \"%.0f\" $value }} dead letter{{ if ne (printf \"%.0f\" $value) \"1\" }}s{{ end }}"
           runbook: docs/runbook.md#deadletters

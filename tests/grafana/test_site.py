@@ -193,6 +193,44 @@ async def test_one_scrape_a_minute_without_rules(tmp_path: Path) -> None:
         assert [during(0, 22).look(title) for title in HEALTH] == [(0, "red"), (1, "red"), (1, "red"), UNKNOWN]
 
 
+def expect_panels(folder: Path, series: list[dict[str, str]], values: dict[str, int]) -> None:
+    """Assert the values of Overview panels after 28 minutes of these promtool series, with the recording rules."""
+    panels = {one["title"]: one for one in json.loads(render_dashboards()["overview.json"])["panels"]}
+    checks = [
+        {
+            "expr": fill(panels[title]["targets"][0]["expr"], span=600, end=28 * 60),
+            "eval_time": "28m",
+            "exp_samples": [{"value": value}],
+        }
+        for title, value in values.items()
+    ]
+    tests = [{"interval": "1m", "input_series": series, "promql_expr_test": checks}]
+    (folder / "test.yml").write_text(json.dumps({"rule_files": [str(RULES / "rules.yml")], "tests": tests}))
+    done = subprocess.run(["promtool", "test", "rules", folder / "test.yml"], capture_output=True, check=False)
+    assert done.returncode == 0, (done.stdout + done.stderr).decode()
+
+
+def test_traffic_between_hubs_does_not_reduce_the_saving(tmp_path: Path) -> None:
+    series = [
+        {"series": f'{metric}topic="{topic}"}}', "values": f"0x22 {size}x8"}
+        for topic, sizes in {"news": (500, 100), "replies": (0, 9_000)}.items()
+        for metric, size in zip(
+            ('broker_subscriber_received_bytes_total{carrier="gossip",', "broker_topic_gossip_sent_bytes_total{"),
+            sizes,
+            strict=True,
+        )
+    ]
+    expect_panels(tmp_path, series, {"Saved by gossip": 400})
+
+
+def test_the_rules_show_a_hub_that_never_answered_as_down(tmp_path: Path) -> None:
+    series = [
+        {"series": f'{name}{{job="bus",instance="a"}}', "values": "1x30"} for name in ("up", "broker_connects_total")
+    ]
+    series.append({"series": 'up{job="bus",instance="b"}', "values": "0x30"})
+    expect_panels(tmp_path, series, {"Hubs up": 1, "Hubs down": 1, "Targets down": 1})
+
+
 @pytest.mark.parametrize(("replaced", "down"), [(False, 1), (True, 0)])
 def test_the_rules_show_a_hub_that_left_service_discovery_as_down(tmp_path: Path, replaced: bool, down: int) -> None:
     lives = {"stays": "1x30", "leaves": "1x20 stale"} | ({"comes": "_x20 1x10"} if replaced else {})
@@ -201,12 +239,4 @@ def test_the_rules_show_a_hub_that_left_service_discovery_as_down(tmp_path: Path
         for instance, values in lives.items()
         for metric in ("up", "broker_build_info", "broker_connects_total")
     ]
-    panels = {one["title"]: one for one in json.loads(render_dashboards()["overview.json"])["panels"]}
-    checks = [
-        {"expr": fill(panels[title]["targets"][0]["expr"]), "eval_time": "28m", "exp_samples": [{"value": down}]}
-        for title in ("Hubs down", "Targets down")
-    ]
-    tests = [{"interval": "1m", "input_series": series, "promql_expr_test": checks}]
-    (tmp_path / "test.yml").write_text(json.dumps({"rule_files": [str(RULES / "rules.yml")], "tests": tests}))
-    done = subprocess.run(["promtool", "test", "rules", tmp_path / "test.yml"], capture_output=True, check=False)
-    assert done.returncode == 0, (done.stdout + done.stderr).decode()
+    expect_panels(tmp_path, series, {"Hubs down": down, "Targets down": down})

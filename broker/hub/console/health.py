@@ -6,17 +6,18 @@ them, and sends the result to the console.
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
+from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import pairwise
 from typing import Any, Final
 
 from prometheus_client.core import Metric as Family
 
-from broker.monitoring.alerts.expression import Expression, Labels, Metric, Reading
+from broker.monitoring.alerts.expression import Expression, Labels, Metric, Reading, Vector
 from broker.monitoring.alerts.rule import Console, Rule, Severity
 from broker.monitoring.alerts.table import RULES
 from broker.monitoring.alerts.traffic import FAILED_CALLS
+from broker.monitoring.exposition import read_series
 
 __all__ = ["READING_INTERVAL", "Health"]
 
@@ -51,8 +52,8 @@ class Health:
     def __init__(self, collect: Callable[[], Iterable[Family]], not_ready: Callable[[], str | None]) -> None:
         self._collect, self._not_ready = collect, not_ready
         self._readings: deque[Reading] = deque(maxlen=MAX_READINGS)
-        self._samples: dict[str, list[tuple[Mapping[str, str], float]]] = defaultdict(list)
-        """The last reading's labels and values, by the name of the series."""
+        self._families: dict[str, Family] = {}
+        """The metric families of the last reading, by name."""
         self._pending_since: dict[str, dict[Labels, float]] = {}
         """For each alert, the monotonic time since which its condition has held for each subject."""
         self._alerts: dict[str, dict[str, Any]] = {}
@@ -83,22 +84,26 @@ class Health:
     def sum_by(self, label: str, counter: str) -> dict[str, float]:
         """Sum a counter, named without ``_total``, by ``label``, as of the last reading."""
         sums: dict[str, float] = {}
-        for labels, value in self._samples[f"{counter}_total"]:
-            sums[labels[label]] = sums.get(labels[label], 0) + value
+        for labels, value in self._series(f"{counter}_total"):
+            key = dict(labels)[label]
+            sums[key] = sums.get(key, 0) + value
         return sums
 
     def failures(self) -> dict[str, float]:
         """Return the total number of failed calls by operation. Calls that the caller aborted do not count."""
-        failed = FAILED_CALLS.read(self._samples[FAILED_CALLS.name])
+        failed = self._read(FAILED_CALLS)
         return {name: failed.get((("operation", name),), 0) for name in self.sum_by("operation", "broker_calls")}
 
+    def _series(self, name: str, bound: str | None = None) -> Iterable[tuple[Labels, float]]:
+        family = self._families.get(name) or self._families.get(name.rpartition("_")[0])
+        return read_series(family, name, bound) if family else ()
+
+    def _read(self, metric: Metric) -> Vector:
+        return metric.read(self._series(metric.name, metric.only.get("le")))
+
     def _take_reading(self, now: float, time: float) -> Reading:
-        self._samples.clear()
-        for family in self._collect():
-            if family.name in _FAMILIES:
-                for sample in family.samples:
-                    self._samples[sample.name].append((sample.labels, sample.value))
-        values = {metric: metric.read(self._samples[metric.name]) for metric in _METRICS}
+        self._families = {family.name: family for family in self._collect() if family.name in _FAMILIES}
+        values = {metric: self._read(metric) for metric in _METRICS}
         if self._readings:  # to save memory, share what has not changed
             values |= {metric: old for metric, old in self._readings[-1].values.items() if old == values[metric]}
         return Reading(now, time, values)

@@ -13,6 +13,7 @@ import operator
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import lru_cache
 from textwrap import indent
 from typing import Final, NamedTuple
 
@@ -115,12 +116,11 @@ class Metric(Expression):
         """Wrap a PromQL query over the metric's series in the sum that removes the labels ``without``."""
         return f"sum without ({', '.join(self.without)}) ({query})" if self.without else query
 
-    def read(self, samples: Iterable[tuple[Mapping[str, str], float]]) -> Vector:
+    def read(self, samples: Iterable[tuple[Labels, float]]) -> Vector:
         """Filter and sum the metric's samples, which are given as (labels, value)."""
         sums: Vector = {}
         for labels, value in samples:
-            if self.only.items() <= labels.items() and not any(labels.get(k) in v for k, v in self.skip.items()):
-                key = tuple(sorted(item for item in labels.items() if item[0] not in self.without))
+            if (key := _subject(self, labels)) is not None:
                 sums[key] = sums.get(key, 0) + value
         return sums
 
@@ -132,6 +132,15 @@ class Metric(Expression):
 
     def metrics(self) -> Iterator[Metric]:
         yield self
+
+
+@lru_cache(maxsize=8_192)
+def _subject(metric: Metric, labels: Labels) -> Labels | None:
+    """Return the labels under which a metric sums a series, or None if it leaves the series out."""
+    values = dict(labels)
+    if metric.only.items() <= values.items() and not any(values.get(k) in v for k, v in metric.skip.items()):
+        return tuple(item for item in labels if item[0] not in metric.without)
+    return None
 
 
 @dataclass(frozen=True, eq=False)
@@ -155,7 +164,8 @@ class Growth(Expression):
         yield self.metric
 
     def _first(self, labels: Labels, vectors: Sequence[Vector]) -> float:
-        return next(vector[labels] for vector in vectors if labels in vector)
+        first = vectors[0].get(labels)
+        return next(vector[labels] for vector in vectors if labels in vector) if first is None else first
 
 
 @dataclass(frozen=True, eq=False)
@@ -163,8 +173,8 @@ class Increase(Growth):
     """The increase of a counter over the last ``window`` seconds.
 
     Attributes:
-        from_zero: A series that appears in a running process has counted from zero. Set it for counters by topic or
-            operation, whose first sample can hold a whole incident that PromQL's ``increase`` would not see.
+        from_zero: A new series has counted from zero. Set it for counters whose first sample can hold a whole incident,
+            which PromQL's ``increase`` would not see. Do not set it for counts that a hub loads from its store.
     """
 
     from_zero: bool = False
@@ -173,9 +183,12 @@ class Increase(Growth):
         series, window = self.metric.series(selector), duration(self.window)
         query = f"increase({series}[{window}])"
         if self.from_zero:
-            # The target must have been scraped then. Otherwise a new target's whole history would count.
-            scraped = f"on (job, instance) {select('broker_build_info', selector)} offset {window}"
-            query = _group([f"{series} unless {series} offset {window}", f"and {scraped}", f"or {query}"])
+            # The process must have been scraped then, or have started since. Otherwise the whole history of a process
+            # that is added to Prometheus would count.
+            scraped = f"{select('broker_build_info', selector)} offset {window}"
+            young = f"abs(time() - {select('process_start_time_seconds', selector)}) < {self.window}"
+            new = [f"{series} unless {series} offset {window}", f"and on (job, instance) ({scraped} or {young})"]
+            query = _group([*new, f"or {query}"])
             return self.metric.summed(query[1:-1]) if self.metric.without else query
         return self.metric.summed(query)
 

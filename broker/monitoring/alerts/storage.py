@@ -172,13 +172,17 @@ RULES: Final = (
     Rule(
         name="DeadLetters",
         severity="warn",
-        condition=Increase(Metric("broker_name_dead_total")) > 0,
-        summary="consumer group {name} has {value:new dead letter}",
-        runbook="""
-            Events of a consumer group failed their last attempt and became dead letters.
+        condition=(Metric("broker_name_dead_unhandled") > 0) | (Increase(Metric("broker_name_dead_total")) > 0),
+        summary="consumer group {name} has {value:dead letter}",
+        runbook=f"""
+            Events of a consumer group failed their last attempt and became dead letters. The alert stays while a stored
+            dead letter is unacknowledged, or if there was a new one {RECENTLY}.
 
             `broker sub TICKET hub.dead.GROUP --since start --json` shows the errors. After you have fixed the cause,
             redeliver the events with `broker group TICKET GROUP --retry-dead --key DATA/admin.key`.
+
+            To dismiss them instead, acknowledge them in another group:
+            `broker sub TICKET hub.dead.GROUP --group dismissed-GROUP --since start --count N`, where N is their number.
             """,
         console=Console(
             "They failed their last attempt. Fix the handler, then redeliver them with “broker group --retry-dead”.",

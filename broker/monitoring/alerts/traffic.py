@@ -21,7 +21,7 @@ FAILED_CALLS: Final = Metric("broker_calls_total", ("code",), skip={"code": ("OK
 
 
 def _count(name: str, *without: str) -> Increase:
-    """Return the increase of a counter by topic or by operation, whose series appear with their first count."""
+    """Return the increase of a counter whose first scrape may already hold a count."""
     return Increase(Metric(name, without), from_zero=True)
 
 
@@ -31,8 +31,10 @@ _slow = _timed - Increase(
     Metric("broker_call_seconds_bucket", ("le",), only={"le": str(SLOW_CALL_SECONDS)}), from_zero=True
 )
 _reported_missing = _count("broker_subscriber_dropped_events_total") + _count("broker_subscriber_lost_events_total")
-_missing = Increase(Metric("broker_spoke_events_dropped_total")) + Increase(Metric("broker_spoke_events_lost_total"))
-_handler_errors = Metric("broker_spoke_handler_errors_total")
+_missing = _count("broker_spoke_events_dropped_total") + _count("broker_spoke_events_lost_total")
+_raised, _raised_lately = (
+    Increase(Metric("broker_spoke_handler_errors_total"), window, from_zero=True) for window in (WINDOW, FAILURE_WINDOW)
+)
 
 RULES: Final = (
     Rule(
@@ -129,7 +131,7 @@ RULES: Final = (
     Rule(
         name="HandlersFailing",
         severity="warn",
-        condition=(Increase(_handler_errors, FAILURE_WINDOW) > MAX_FAILURES) & (Increase(_handler_errors) > 0),
+        condition=(_raised_lately > MAX_FAILURES) & (_raised > 0),
         summary=f"{{kind}} handlers of spoke {{instance}} failed {{value:time}} in {in_words(FAILURE_WINDOW)}",
         runbook=f"""
             Event handlers of a [scraped spoke](spoke-metrics.md) raised more than {MAX_FAILURES} exceptions in

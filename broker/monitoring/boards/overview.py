@@ -24,6 +24,10 @@ def _in_range(*counters: str) -> str:
     return or_zero("round(" + " + ".join(f"sum({total(counter)})" for counter in counters) + ")")
 
 
+def _by_topic(counter: str) -> str:
+    return f"sum by (topic) ({total(counter)})"
+
+
 HEALTH: Final = [
     _stat(
         title="Hubs up",
@@ -72,7 +76,8 @@ DELIVERY: Final = [
         title="Subscribers",
         width=3,
         queries={"subscribers": or_zero(f"sum(broker_topic_subscribers{TOPIC})")},
-        text="Subscribers that are connected now, counted once per topic.",
+        text="Subscribers that are connected now, counted once per topic. A subscription to a pattern counts once for"
+        " each topic that it matches, so choose one topic to compare this with the deliveries per event.",
     ),
     _stat(
         title="Events lost",
@@ -94,9 +99,9 @@ DELIVERY: Final = [
     _stat(
         title="Saved by gossip",
         unit="bytes",
-        queries={"saved": or_zero(f"sum({total(GOSSIP_BYTES)}) - sum({total(SWARM_BYTES)})")},
-        text="The bytes that subscribers received by gossip, less those that hubs sent into the swarms. Below zero,"
-        " gossip cost the hubs more than streams would have.",
+        queries={"saved": or_zero(f"sum(({_by_topic(GOSSIP_BYTES)} > 0) - {_by_topic(SWARM_BYTES)})")},
+        text="The bytes that subscribers received by gossip, less those that hubs sent into these topics' swarms. Below"
+        " zero, gossip cost the hubs more than streams would have. Topics that only hubs exchange are left out.",
     ),
 ]
 

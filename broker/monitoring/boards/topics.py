@@ -110,7 +110,8 @@ TOPICS: Final = Board(
                 queries={
                     "{{topic}}": f"topk(20, {sum_rate(GOSSIP_BYTES, 'topic')} - {sum_rate(SWARM_BYTES, 'topic')})"
                 },
-                text="Below zero, gossip costs the hubs more than streams would.",
+                text="Below zero, gossip costs the hubs more than streams would. In a cluster, the cost includes the"
+                " traffic between hubs.",
             ),
         ],
         "Gossip": [

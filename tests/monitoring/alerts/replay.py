@@ -125,10 +125,10 @@ def console(scrapes):
     """Return the last summary of each alert that a hub's console would have shown, given one scrape a minute."""
 
     def collect():
+        families = {name: Metric(name, "", "unknown") for name, _ in current}
         for (name, labels), value in current.items():
-            family = Metric(name, "", "unknown")
-            family.add_sample(name, dict(labels), value)
-            yield family
+            families[name].add_sample(name, dict(labels), value)
+        return families.values()
 
     health, alerts = Health(collect, lambda: None), []
     for minute, current in enumerate(scrapes):

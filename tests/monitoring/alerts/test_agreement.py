@@ -43,7 +43,7 @@ def random_process(rng, label_names):
 
 def evaluate(condition, scrapes):
     def read(metric, scrape):
-        return metric.read((dict(labels), value) for (name, labels), value in scrape.items() if name == metric.name)
+        return metric.read((labels, value) for (name, labels), value in scrape.items() if name == metric.name)
 
     return condition.evaluate(
         [

@@ -10,6 +10,7 @@ from broker.hub.metrics.metrics import HubMetrics
 from broker.monitoring.alerts.expression import Expression
 from broker.monitoring.alerts.render import Site, render_alerts, render_rules
 from broker.monitoring.alerts.table import RULES
+from broker.monitoring.exposition import read_series
 from broker.monitoring.site import validate_selector
 from scripts.alerts import files
 
@@ -59,6 +60,18 @@ def test_a_summary_names_every_label_that_its_condition_keeps(rule, label_names)
 
 def test_the_console_can_evaluate_its_rules():
     assert [rule.name for rule in RULES if rule.console and not isinstance(rule.condition, Expression)] == []
+
+
+def test_the_console_reads_the_same_series_as_a_scrape():
+    metrics = HubMetrics()
+    metrics.topic("t").lost = 3
+    for seconds in (0.5, 0.7, 2):
+        metrics.call_ended("resize", "OK", seconds)
+    for family in metrics.collect():
+        for name, bound in {(one.name, bound) for one in family.samples for bound in (None, one.labels.get("le"))}:
+            scraped = [one for one in family.samples if one.name == name and bound in (None, one.labels.get("le"))]
+            expected = [(tuple(sorted(one.labels.items())), one.value) for one in scraped]
+            assert list(read_series(family, name, bound)) == expected
 
 
 def test_the_console_names_the_worst_subject_and_counts_the_others():

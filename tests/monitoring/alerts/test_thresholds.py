@@ -86,6 +86,7 @@ ROWS = [
     ("SubscribersMissEvents", {"spoke_events_dropped_total": ONE_MORE, "spoke_events_lost_total": 0}),
     ("SubscribersMissEvents", {"spoke_events_dropped_total": 0, "spoke_events_lost_total": ONE_MORE}),
     ("HandlersFailing", {"spoke_handler_errors_total": rate(4.9, 5.1, 10)}),
+    ("HandlersFailing", {"spoke_handler_errors_total": 6, "process_start_time_seconds": Either(-DAY, -5)}),
     ("TopicsNotShared", {"topics_unshared": ONE, "hubs_unshared": 0}),
     ("TopicsNotShared", {"topics_unshared": 0, "hubs_unshared": ONE}),
     ("GossipIneffective", {"gossip_ineffective": Either(lasts(2, 1, 0), lasts(3, 1, 0))}),
@@ -107,6 +108,7 @@ ROWS = [
     ("NameUnattended", {"name_waiting": ONE, "name_members": 0}),
     ("NameUnattended", {"name_waiting": 1, "name_members": Either(lasts(5, 0, 1), lasts(6, 0, 1))}),
     ("DeadLetters", {"name_dead_total": ONE_MORE}),
+    ("DeadLetters", {"name_dead_total": 1, "name_dead_unhandled": ONE}),
 ]
 
 
