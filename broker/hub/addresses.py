@@ -5,8 +5,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
-from typing import Any, Final
+from collections.abc import Callable, Sequence
+from typing import Final
 
 from broker import _gossip_ext as ext
 from broker.config import HubConfig
@@ -76,7 +76,7 @@ class AdvertisedAddresses:
         return list(dict.fromkeys(address for addresses in self._entries.values() for address in addresses))
 
 
-async def watch_addresses(get_addresses: Callable[[], Any], on_change: Callable[[], None]) -> None:
+async def watch_addresses(get_addresses: Callable[[], Sequence[str]], on_change: Callable[[], None]) -> None:
     """Poll ``get_addresses`` until cancelled, and call ``on_change`` when its result changes. If that raises OSError,
     log it and try again at the next poll."""
     last = get_addresses()
@@ -85,7 +85,7 @@ async def watch_addresses(get_addresses: Callable[[], Any], on_change: Callable[
         current = get_addresses()
         if current == last:
             continue
-        log.info("the hub's addresses have changed to %s", current)
+        log.info("the hub's addresses have changed to %s", ", ".join(current) or "none")
         try:
             on_change()
             last = current
