@@ -159,7 +159,7 @@ class Dialler(Component):
 
     def rows(self) -> list[dict[str, Any]]:
         """Return one listing row for each peer that the hub dials, with its connection status, last failure and
-        addresses."""
+        addresses. Another hub of the cluster is left out while it is connected by its own dial."""
         return [
             {
                 "node_id": node_id,
@@ -169,6 +169,7 @@ class Dialler(Component):
                 "addrs": list(self._addresses(one.ticket).addrs),
             }
             for node_id, one in self._targets.items()
+            if one.conn is not None or one.on_failure is None or node_id not in self._sessions.by_node
         ]
 
     def stop(self) -> None:

@@ -13,6 +13,7 @@ from broker.hub.cluster_state import Cluster
 from broker.protocol.ticket import Ticket
 from tests.discovery.rig import FakeResolver, address_of, port_of
 from tests.hub.cluster.rig import invite_ticket
+from tests.hub.cluster.test_cluster import two_hubs
 from tests.rig import a_hub, until
 
 
@@ -98,3 +99,8 @@ def test_only_a_hub_itself_replaces_its_stored_addresses():
         sender: Ticket(sender, ("10.0.0.2:1",)),
         third: Ticket(third, ("10.0.0.1:1",), hosts=("hub:1",)),
     }
+
+
+async def test_a_healthy_cluster_lists_no_dial_as_disconnected(tmp_path):
+    async with two_hubs(tmp_path) as hubs:
+        await until(lambda: [row["connected"] for hub in hubs for row in hub.router.dialling.rows()] == [True])
