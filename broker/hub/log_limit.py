@@ -22,10 +22,11 @@ class LimitedLog:
     Args:
         overflow: The warning when a window has too many subjects. Its two ``%d`` are `MAX_LINES` and the seconds that
             the window has left.
+        level: The log level of the lines.
     """
 
-    def __init__(self, overflow: str) -> None:
-        self._overflow = overflow
+    def __init__(self, overflow: str, level: int = logging.WARNING) -> None:
+        self._overflow, self._level = overflow, level
         self._window_end = -math.inf
         self._logged: set[Hashable] = set()
 
@@ -37,6 +38,6 @@ class LimitedLog:
             return
         self._logged.add(subject)
         if len(self._logged) <= MAX_LINES:
-            log.warning(message, *args)
+            log.log(self._level, message, *args)
         else:
-            log.warning(self._overflow, MAX_LINES, math.ceil(self._window_end - now))
+            log.log(self._level, self._overflow, MAX_LINES, math.ceil(self._window_end - now))

@@ -6,16 +6,18 @@ The routing decisions are in protocol/calls/table.py, and the hub's own operatio
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from typing import Any
 
 from broker.hub.access.limits import NodeLimits
 from broker.hub.component import Component, ControlHandler
+from broker.hub.log_limit import LimitedLog
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
 from broker.protocol.calls.answering import CallRefused
-from broker.protocol.calls.table import HUB, CallEnded, CallTable, Effect, SendHubError, SendToPeer
+from broker.protocol.calls.table import HUB, MAX_QUOTED_LENGTH, CallEnded, CallTable, Effect, SendHubError, SendToPeer
 from broker.protocol.codec import decode, encode, encode_again
 from broker.protocol.registration import Registration
 from broker.protocol.reports.message import RECEIPTS
@@ -41,6 +43,9 @@ class CallRouter(Component):
         self._sessions, self.table, self._limits, self._metrics = sessions, table, limits, metrics
         self._clock = clock
         self._on_local_call = on_local_call
+        self._not_offered = LimitedLog(
+            "more than %d operations were called that no spoke offers; no more are logged for %d s", logging.INFO
+        )
         self.controls = {
             "call.requested": self._on_requested,
             "call.responded": self._handler_for(table.on_responded),
@@ -107,8 +112,16 @@ class CallRouter(Component):
                 # a stream's duration is not a latency
                 seconds = None if effect.kind == "subscription" else effect.seconds
                 self._metrics.call_ended(effect.operation, code, seconds, effect.request_id)
+                if code == "OPERATION_NOT_FOUND" and effect.answerer is None:
+                    self._log_not_offered(effect)
             elif type(effect) is SendHubError:
                 self._sessions.send_error(effect.peer, effect.code, effect.message, effect.about)
+
+    def _log_not_offered(self, call: CallEnded) -> None:
+        """Log the name of an operation that nobody offers, which the metrics may show only as ``other``."""
+        if (session := self._sessions.get(call.caller)) is not None:
+            name, now = call.operation[:MAX_QUOTED_LENGTH], self._clock.monotonic()
+            self._not_offered.warn(now, name, "%s called %r, which no connected spoke offers", session.label, name)
 
     def _send(self, effect: SendToPeer) -> bool:
         """Queue an RPC message for a peer, and return False if it is too large or the peer's queue is congested.

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from broker import Retry, connect
-from broker.errors import AccessDenied
+from broker.errors import AccessDenied, CallError
 from broker.hub.log_limit import MAX_LINES
 from tests.groups.test_consumer_groups import handle, idle, publish, stage, working
 from tests.hub.cluster.test_cluster import cluster_invite, two_hubs
@@ -116,6 +116,17 @@ async def test_denials_are_counted_and_logged_within_a_limit(caplog):
             for request in ("publish 'refunds'", "call 'hub.invite'", "subscribe 'salaries.*'")
         ]
     assert (len(lines), caplog.text.count("no more are logged")) == (MAX_LINES, 1)
+
+
+async def test_an_operation_that_nobody_offers_is_named_in_the_log_once(caplog):
+    caplog.set_level("INFO", "broker.hub")
+    async with a_hub(http=HTTP) as hub, spokes(hub.ticket, "till-7") as (till,):
+        for _ in range(3):
+            with pytest.raises(CallError):
+                await till.call("stock.get")
+        await shows([hub], {"calls_total operation=other code=OPERATION_NOT_FOUND": 3})
+        line = f"till-7 ({till.node_id[:10]}) called 'stock.get', which no connected spoke offers"
+        assert caplog.messages.count(line) == 1
 
 
 async def test_the_librarys_own_probes_are_not_counted_as_denials(caplog):
