@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import hashlib
 import json
+import re
+import shlex
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Final
@@ -17,6 +19,8 @@ __all__ = ["monitoring"]
 
 CHECKSUMS: Final = ".broker-monitoring"
 """The file that lists the SHA-256 of each written file, so that a later run can tell whether it was edited."""
+OPTIONS: Final = "# options: "
+"""The start of the line of that file that has the run's options."""
 
 
 def monitoring(
@@ -59,10 +63,19 @@ def monitoring(
             f"nothing was written, because these files in {directory} were edited or are not from this command: "
             f"{', '.join(foreign)}\nchoose another directory, or replace them with --force"
         )
+    flags = {"selector": site.selector, "page-severity": site.page, "warn-severity": site.warn}
+    flags["runbook-url"] = site.runbook_url
+    options = OPTIONS + " ".join(f"--{flag} {shlex.quote(value)}" for flag, value in flags.items() if value)
+    for line in _last_run(directory):
+        if line.startswith(OPTIONS) and line != options:
+            typer.echo(f"warning: replacing files that had other options: {line.removeprefix(OPTIONS)}", err=True)
+    if label := re.search(r'(?:^|",)(topic|operation|carrier)[=!]', site.selector):
+        typer.echo(f"warning: the rules will see no hub unless your scrape targets have the label {label[1]}", err=True)
     (directory / "dashboards").mkdir(parents=True, exist_ok=True)
     for name, content in files.items():
         write_atomically(directory / name, content)
-    write_atomically(directory / CHECKSUMS, "".join(_checksum(*one) + "\n" for one in files.items()).encode())
+    record = [options, *(_checksum(*one) for one in files.items()), ""]
+    write_atomically(directory / CHECKSUMS, "\n".join(record).encode())
     typer.echo(_next_steps(directory.absolute(), site.selector, site.runbook_url))
 
 
@@ -78,10 +91,14 @@ def _check_layout(directory: Path, files: Mapping[str, bytes]) -> None:
 
 def _foreign_files(directory: Path, files: Mapping[str, bytes]) -> list[str]:
     """Return the names of the existing files whose content is neither the new one nor that of the last run."""
-    record = directory / CHECKSUMS
-    written = record.read_text(errors="replace").splitlines() if record.exists() else []
+    written = _last_run(directory)
     found = {name: (directory / name).read_bytes() for name in files if (directory / name).exists()}
     return [name for name, old in found.items() if old != files[name] and _checksum(name, old) not in written]
+
+
+def _last_run(directory: Path) -> list[str]:
+    record = directory / CHECKSUMS
+    return record.read_text("utf-8", errors="replace").splitlines() if record.exists() else []
 
 
 def _checksum(name: str, content: bytes) -> str:

@@ -193,14 +193,14 @@ async def test_one_scrape_a_minute_without_rules(tmp_path: Path) -> None:
         assert [during(0, 22).look(title) for title in HEALTH] == [(0, "red"), (1, "red"), (1, "red"), UNKNOWN]
 
 
-def expect_panels(folder: Path, series: list[dict[str, str]], values: dict[str, int]) -> None:
+def expect_panels(folder: Path, series: list[dict[str, str]], values: dict[str, int | None]) -> None:
     """Assert the values of Overview panels after 28 minutes of these promtool series, with the recording rules."""
     panels = {one["title"]: one for one in json.loads(render_dashboards()["overview.json"])["panels"]}
     checks = [
         {
-            "expr": fill(panels[title]["targets"][0]["expr"], span=600, end=28 * 60),
+            "expr": fill(panels[title]["targets"][0]["expr"], window=240, span=600, end=28 * 60),
             "eval_time": "28m",
-            "exp_samples": [{"value": value}],
+            "exp_samples": [] if value is None else [{"value": value}],
         }
         for title, value in values.items()
     ]
@@ -221,6 +221,15 @@ def test_traffic_between_hubs_does_not_reduce_the_saving(tmp_path: Path) -> None
         )
     ]
     expect_panels(tmp_path, series, {"Saved by gossip": 400})
+
+
+@pytest.mark.parametrize(("errors", "waiting"), [("3x30", 0), ("0+1x30", None)])
+def test_a_failing_store_does_not_show_an_empty_queue(tmp_path: Path, errors: str, waiting: int | None) -> None:
+    series = [
+        {"series": "broker_connects_total", "values": "1x30"},
+        {"series": "broker_store_errors_total", "values": errors},
+    ]
+    expect_panels(tmp_path, series, {"Events waiting": waiting, "Groups without members": waiting})
 
 
 def test_the_rules_show_a_hub_that_never_answered_as_down(tmp_path: Path) -> None:

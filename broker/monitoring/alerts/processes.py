@@ -31,7 +31,10 @@ _disconnects = Increase(
     CHURN_WINDOW,
     from_zero=True,
 )
-_reconnects = Increase(Metric("broker_spoke_connects_total"), CHURN_WINDOW)
+# Spokes of earlier releases count only all connects, which include the first of each spoke in a process.
+_reconnects = Increase(Metric("broker_spoke_reconnects_total"), CHURN_WINDOW) | Increase(
+    Metric("broker_spoke_connects_total"), CHURN_WINDOW
+).unless(Metric("broker_spoke_reconnects_total"))
 _lag, _timers = Increase(Metric("broker_loop_lag_seconds_sum")), Increase(Metric("broker_loop_lag_seconds_count"))
 _late = _timers - Increase(Metric("broker_loop_lag_seconds_bucket", ("le",), only={"le": str(LATE_SECONDS)}))
 _memory = Metric("process_resident_memory_bytes") & Metric(MARKERS["hub"])
@@ -166,7 +169,7 @@ RULES: Final = (
         wait=60,
         summary=f"{{instance}} lost {{value:connection}} in {in_words(CHURN_WINDOW)}",
         runbook=f"""
-            Connections keep breaking. Within {in_words(CHURN_WINDOW)}, either a scraped spoke connected more than
+            Connections keep breaking. Within {in_words(CHURN_WINDOW)}, either a scraped spoke reconnected more than
             {MAX_DISCONNECTS} times, or a hub lost more than {MAX_DISCONNECTS} connections and more than
             {MAX_DISCONNECTS_EACH} for each connected spoke. The hub does not count connections that close in an orderly
             way.

@@ -29,13 +29,15 @@ RULES: Final = (
             A commit or a read failed, or stored events are damaged. The log says which. While commits fail, no event of
             a durable topic is acknowledged.
 
+            - If the store is [Redis](redis.md#as-the-hubs-store), check that it runs and that the hub reaches it. The
+              hub reconnects by itself. Until then, it exports no metrics of consumer groups.
             - If the disk is full, free some space. The hub recovers by itself.
             - The hub [skips damaged events](store.md). `broker store DIR --check` lists the affected topics.
             - If the hub cannot open the database file, [restore it from a backup](store.md) or move it away.
             """,
         console=Console(
-            "While commits fail, no event of a durable topic is acknowledged. The log gives the cause. If the disk is "
-            "full, free some space; the hub then recovers by itself."
+            "While commits fail, no event of a durable topic is acknowledged. The log gives the cause. Free some "
+            "disk space, or bring Redis back; the hub then recovers by itself."
         ),
     ),
     Rule(

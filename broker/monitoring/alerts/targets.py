@@ -184,13 +184,15 @@ def _expected(selector: str) -> str:
 def down(selector: str, role: Role) -> str:
     """Return PromQL for the targets of a role that are down, and not just between two scrapes of a restart.
 
-    A target that is scraped at least every 7 s is down immediately, and any other after `SILENCE` seconds.
+    A target that is scraped at least every 7 s is down immediately, and any other after `SILENCE` seconds. These
+    need not be consecutive, because a process in a crash loop answers now and then.
     """
-    marker = select(MARKERS[role], selector)
+    marker, up, window = select(MARKERS[role], selector), select("up", selector), duration(2 * SILENCE)
     return (
         f"{down_targets(selector, role)} unless on (job, instance) (\n"
         f"  last_over_time({marker}[{duration(SILENCE)}])\n"
         f"  unless max_over_time(count_over_time({marker}[1m])[{duration(WINDOW)}:10s]) > 7\n"
+        f"  unless (avg_over_time({up}[{window}]) < 0.5 and {up} offset {window})\n"
         ")"
     )
 

@@ -24,6 +24,12 @@ def _in_range(*counters: str) -> str:
     return or_zero("round(" + " + ".join(f"sum({total(counter)})" for counter in counters) + ")")
 
 
+def _of_groups(expression: str) -> str:
+    """Give an aggregate over consumer groups the value 0 if it has none, unless a failing store may be hiding them."""
+    unknown = f"{rate('broker_store_errors_total')} > 0 unless on () broker_name_waiting"
+    return f"({or_zero(expression)}) unless on () ({unknown})"
+
+
 def _by_topic(counter: str) -> str:
     return f"sum by (topic) ({total(counter)})"
 
@@ -58,8 +64,8 @@ HEALTH: Final = [
     _stat(title="Spokes connected", queries={"spokes": "sum(broker_spokes_connected)"}),
     _stat(
         title="Calls failed",
-        queries={"failed": _in_range('broker_calls_total{code!="OK"}')},
-        text="Calls that ended with an error code in the time range.",
+        queries={"failed": _in_range('broker_calls_total{code!~"OK|ABORTED"}')},
+        text="Calls that ended with an error code in the time range. Those that the caller aborted do not count.",
     ),
 ]
 
@@ -108,25 +114,25 @@ DELIVERY: Final = [
 WORK: Final = [
     _stat(
         title="Events waiting",
-        queries={"waiting": or_zero("sum(broker_name_waiting)")},
+        queries={"waiting": _of_groups("sum(broker_name_waiting)")},
         text="Events of consumer groups that are not yet assigned to a member.",
     ),
     _stat(
         title="Events in progress",
-        queries={"in progress": or_zero("sum(broker_name_out)")},
+        queries={"in progress": _of_groups("sum(broker_name_out)")},
         text="Events that members of consumer groups have received and not yet acknowledged.",
     ),
     _stat(
         title="Oldest event",
         unit="s",
         warn=300,
-        queries={"age": or_zero("max(broker_name_oldest_seconds)")},
+        queries={"age": _of_groups("max(broker_name_oldest_seconds)")},
         text="The age of the oldest event that a consumer group has not acknowledged.",
     ),
     _stat(
         title="Groups without members",
         warn=1,
-        queries={"groups": or_zero("count(broker_name_waiting > 0 and broker_name_members == 0)")},
+        queries={"groups": _of_groups("count(broker_name_waiting > 0 and broker_name_members == 0)")},
         text="Consumer groups that have waiting events and no connected member.",
     ),
     _stat(

@@ -50,6 +50,16 @@ def test_a_bad_value_is_refused_before_anything_is_written(tmp_path, capsys, fla
     assert list(tmp_path.iterdir()) == []
 
 
+def test_forgotten_options_and_a_selector_of_topics_are_warned_about(tmp_path, capsys):
+    def warnings(*options):
+        assert main(["monitoring", str(tmp_path), *options]) == 0
+        return capsys.readouterr().err
+
+    assert warnings(*SITE) == warnings(*SITE) == ""
+    assert """other options: --selector 'namespace="prod"' --page-severity critical""" in warnings()
+    assert "the label topic" in warnings("--selector", 'env="a",topic="x"')
+
+
 def test_only_its_own_unedited_files_are_replaced(tmp_path, capsys):
     (tmp_path / "prometheus.yml").write_text("mine")
     assert main(["monitoring", str(tmp_path)]) == 0

@@ -109,6 +109,15 @@ def test_a_spoke_in_a_crash_loop_is_named(healthy):
     assert summaries([pod("till", scrapes)], "ProcessRestarts") == {"till of job pods restarted 3 times in 15 minutes"}
 
 
+def test_a_hub_that_answers_only_now_and_then_is_down(healthy):
+    hub = [healthy["hub"]]
+    targets = [
+        pod("looping", hub * 20 + ([FAILED] * 5 + hub) * 3),
+        pod("restarted", hub * 20 + [FAILED] * 8 + hub * 10),
+    ]
+    assert subjects(fired(targets, interval=15, evaluation=15)) == [("HubDown", "looping")]
+
+
 def test_a_hub_that_is_dead_for_days_stays_down(healthy, neighbours):
     targets = [pod("hub", [healthy["hub"]] + [FAILED] * 80), *neighbours(81)]
     (firing,) = query(targets, ['ALERTS{alertstate="firing"}'], interval=3600, evaluation=3600)

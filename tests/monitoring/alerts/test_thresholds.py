@@ -61,6 +61,7 @@ ROWS = [
     ("ProcessRestarts", RELAY | RESTARTS),
     ("ConnectionChurn", {BROKEN: rate(9.9, 10.1, 5), SPOKES: 1}),
     ("ConnectionChurn", {BROKEN: grows(21, 5), SPOKES: Either(11, 10)}),
+    ("ConnectionChurn", {"spoke_connects_total": grows(99), "spoke_reconnects_total": rate(9.9, 10.1, 5)}),
     ("ConnectionChurn", {"spoke_connects_total": rate(9.9, 10.1, 5)}),
     ("RelayDown", RELAY | {"up": FAILS}),
     ("HubNotReachableByRelay", {"relay_reachable relay=a": 0, "relay_reachable relay=b": Either(1, 0)}),
