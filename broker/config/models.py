@@ -137,7 +137,7 @@ class StoreConfig(Table):
     """Bytes to leave free on the disk. While less is free, the largest topics lose their oldest events."""
     waiting_bytes: Annotated[Amount, Field(ge=MIB)] = 256 * MIB
     """Maximum bytes of events that wait to be stored. A spoke that publishes beyond it is disconnected, and resends
-    its events."""
+    its events. The default is lower under a cgroup memory limit."""
     unsafe: bool = False
     """Accept a Redis server that confirms writes before they are on disk. Acknowledged events can then be lost."""
 
@@ -150,7 +150,8 @@ class TopicsConfig(Table):
     ring_bytes: Annotated[int, Field(ge=64 * KIB, le=16_384 * MIB)] = 64 * MIB
     """Maximum bytes of events in a topic's ring."""
     log_bytes_total: Annotated[int, Field(ge=MIB, le=1_048_576 * MIB)] = 1_024 * MIB
-    """Maximum bytes in the rings of all topics. Above it, the least active topics lose their oldest buffered events."""
+    """Maximum bytes in the rings of all topics. Above it, the least active topics lose their oldest buffered events.
+    The default is lower under a cgroup memory limit."""
     max_topics: Annotated[Count, renamed("most_topics", to="max_topics")] = 100_000
     """Maximum number of topics. Above it, the hub evicts a topic together with its stored events."""
     retention: Annotated[
