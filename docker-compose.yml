@@ -5,7 +5,7 @@
 #   Grafana http://127.0.0.1:3000   Console http://127.0.0.1:9464   Prometheus http://127.0.0.1:9090
 #
 # This file uses only features that both Compose 1.29 and v2 support. hub1 builds the broker's image and `tools` the one
-# with network tools; every other service that uses one of them depends on its builder.
+# with network tools; every other service that uses one of them depends on its builder, and does not try to pull it.
 
 x-bare: &bare
   restart: unless-stopped
@@ -18,6 +18,7 @@ x-bare: &bare
 x-broker: &broker
   <<: *bare
   image: ${BROKER_IMAGE:-iroh-broker:local}
+  pull_policy: never
   networks: [lab]
 
 # Unused volumes of the image are replaced with a tmpfs. Otherwise each new container would leave a volume behind.
@@ -55,6 +56,7 @@ x-hub: &hub
 x-tools: &tools
   <<: *bare
   image: ${TOOLS_IMAGE:-iroh-broker-tools:local}
+  pull_policy: never
   user: root
   tmpfs: [/tmp, /data, /tickets]
   depends_on: &built {tools: {condition: service_completed_successfully}}
@@ -97,6 +99,7 @@ services:
   # --advertise puts the service's name into the ticket, so that it stays valid when the container's address changes.
   hub1:
     <<: *hub
+    pull_policy: if_not_present
     build:
       context: .
       target: runtime
@@ -197,6 +200,7 @@ services:
   tools:
     <<: *tools
     profiles: [chaos, nat, experiment]
+    pull_policy: if_not_present
     build: {context: ., target: tools, args: *base-images}
     restart: "no"
     network_mode: none

@@ -16,6 +16,7 @@ services:
   # Kills, pauses and cuts off the service from inside its namespaces, taking turns with chaos1 and chaos2.
   chaos-mine:
     image: ${TOOLS_IMAGE:-iroh-broker-tools:local}
+    pull_policy: never
     profiles: [chaos]
     network_mode: service:mine
     pid: service:mine

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import subprocess
+import time
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
@@ -101,11 +102,11 @@ async def test_the_console_works_from_the_host(testbed: Testbed) -> None:
         assert await console.call("hub.invite", {"scopes": [], "ttl": 60}), "only an administrator may"
 
 
-def test_nodes_leave_no_volumes_when_they_go(testbed: Testbed) -> None:
-    for service in ("spoke", "observer"):
-        container, *_ = testbed.compose("ps", "-q", service).split()
-        mounts = run("docker", "inspect", "--format", "{{range .Mounts}}{{.Name}} {{end}}", container)
-        assert mounts.split() == [f"{testbed.project}_tickets"]
+def test_containers_leave_no_volumes_when_they_go(testbed: Testbed) -> None:
+    containers = testbed.compose("ps", "-q").split()
+    mounts = run("docker", "inspect", "--format", "{{range .Mounts}}{{.Name}} {{end}}", *containers).split()
+    assert f"{testbed.project}_tickets" in mounts
+    assert [name for name in mounts if not name.startswith(f"{testbed.project}_")] == []
 
 
 def test_the_broker_command_works_in_a_hubs_container(testbed: Testbed) -> None:
@@ -170,6 +171,8 @@ def test_the_healthy_testbed_fires_no_alert(testbed: Testbed) -> None:
 
 
 def test_a_killed_node_raises_an_alert(testbed: Testbed) -> None:
+    usual = 'min(broker:target:expected{node="spoke"})'
+    until(lambda: testbed.value(usual) == 6, "the rules know the usual number of nodes, which started one by one")
     node, instance = testbed.container("spoke"), f"{testbed.address('spoke')}:9464"
     run("docker", "kill", node)
     alert = f'ALERTS{{alertname="SpokesGone", node="spoke", instance="{instance}", alertstate="firing"}}'
@@ -204,6 +207,7 @@ def test_after_down_and_up_with_other_addresses_events_cross_and_the_group_conti
     testbed.broker("hub1", "pub", "@/tickets/hub1", "lab.jobs", '"left for later"')
     before = {testbed.address(hub) for hub in ("hub1", "hub2")}
     testbed.compose("down", "--timeout", "10")
+    stopped = time.time()
     with testbed.addresses_taken(max(int(address.rpartition(".")[2]) for address in before)):
         testbed.compose("up", "-d", "hub2")
         assert not before & {testbed.address(hub) for hub in ("hub1", "hub2")}
@@ -213,9 +217,11 @@ def test_after_down_and_up_with_other_addresses_events_cross_and_the_group_conti
         testbed.up(spokes=4)
     until(lambda: _targets_up(testbed, 4), "all targets are up in Prometheus")
     until(lambda: testbed.value("sum(broker_cluster_peer_up)") == 2, "each hub reaches the other")
-    until(lambda: _group(testbed)["waiting"] == 0, "the group has worked through its backlog")
     _wait_for_jobs(testbed)
-    assert (_group(testbed)["lost"], _group(testbed)["unknown"]) == (0, False)
+    oldest = "min(timestamp(broker_name_oldest_seconds) - broker_name_oldest_seconds)"
+    until(lambda: testbed.value(oldest) > stopped, "no job from before `down` is left")
+    group = _group(testbed)
+    assert (group["lost"], group["unknown"]) == (0, False)
 
 
 @pytest.fixture(scope="module")
@@ -229,7 +235,7 @@ def guest(testbed: Testbed) -> Testbed:
 def test_the_example_service_is_built_and_scraped(guest: Testbed) -> None:
     until(lambda: guest.value('broker_spoke_connected{node="guest"}') == 1, "the spoke's metrics")
     until(lambda: guest.value("sizes_broadcasts_total") > 0, "the service's own metric")
-    assert "1.5 MB" in guest.broker("hub1", "call", "@/tickets/hub1", "size.format", "1500000")
+    assert "1.5 MB" in guest.broker("hub1", "call", "@/tickets/hub1", "size.format", '{"size": 1500000}')
 
 
 def _start_chaos(bed: Testbed, *services: str, **variables: str) -> None:
