@@ -60,6 +60,7 @@ OBSERVER_METRICS: Final = {
     "received": "broker_observer_events_received_total",
     "repaired": "broker_observer_events_repaired_total",
 }
+NONE_PENDING: Final = '(sum(broker_observer_sequences{verdict="pending"}) == bool 0)'
 UNACCOUNTED: Final = (
     f'sum(broker_spoke_events_published_total{{job="spoke", {OWN}}})'
     f" - sum({OBSERVER_METRICS['received']}) - sum({OBSERVER_METRICS['lost']})"
@@ -197,6 +198,7 @@ class Chaos:
             self._scenario = self._scenario.for_hub(hub).with_start_time(time.time())
             self.note(f"the hub with the most spokes is {hub}")
             self._faults.check(self._scenario)
+            self.expect(NONE_PENDING, RECOVERY_TIMEOUT)  # repairs of earlier gaps would distort the baseline
             self._before, self._unaccounted = self._observer_counts(), self._wait_for_value(UNACCOUNTED)
             self._check_not_yet_true()
             for step in self._scenario.steps:
@@ -292,7 +294,7 @@ class Chaos:
     def _check_verdicts(self) -> None:
         """Raise CheckFailed if the observing subscriber's counts of lost and unaccounted events are worse than the
         fault scenario allows. Earlier losses do not count."""
-        self.expect('(sum(broker_observer_sequences{verdict="pending"}) == bool 0)', RECOVERY_TIMEOUT)
+        self.expect(NONE_PENDING, RECOVERY_TIMEOUT)
         counts = self._observer_counts()
         if counts["received"] >= self._before["received"]:  # otherwise the observer has restarted
             counts = {what: count - self._before[what] for what, count in counts.items()}

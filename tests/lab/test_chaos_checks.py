@@ -111,6 +111,7 @@ def test_a_healthy_lab_passes(run_scenario: Runner) -> None:
         ({(f"sum({OBSERVER_METRICS['received']})", "after"): None}, "no data"),
         ({(f"sum({OBSERVER_METRICS['received']}) !=", "after"): None}, "not seen"),
         ({('(sum(broker_observer_sequences{verdict="pending"})', "after"): 0}, "not seen"),
+        ({('(sum(broker_observer_sequences{verdict="pending"})', "before"): 0}, "not seen"),
         ({("(abs(", "after"): 0}, "not seen"),
         ({UNACCOUNTED: None}, "no data"),
         ({SEEN: None}, f"not seen within 0.05 s: {SEEN}"),
