@@ -16,6 +16,7 @@ from typing import Final, Literal
 from broker.errors import UsageError
 
 __all__ = [
+    "GROUP_LABELS",
     "MARKERS",
     "PRODUCT",
     "ROLE_LABEL",
@@ -38,6 +39,8 @@ MARKERS: Final[dict[Role, str]] = {
     "relay": "broker_relay_server_clients",
 }
 """For each kind of process, a metric that only this kind exports, from its start and in every release."""
+GROUP_LABELS: Final = ("job", "cluster", "namespace", "environment", "env", "service", "app")
+"""Targets of one role can replace each other if they agree in these labels. A site needs none of them but ``job``."""
 PRODUCT: Final = "broker"
 """The value of the label ``product``, which every alert has."""
 ROLE_LABEL: Final = "broker_role"

@@ -4,7 +4,7 @@ groups:
     rules:
       - alert: HubDown
         expr: |-
-          (broker:target:down{broker_role="hub"} == 1) unless on (job, instance) (
+          (broker:target:down{broker_role="hub"} == 1) unless ignoring (broker_role) (
             last_over_time(broker_connects_total[2m30s])
             unless max_over_time(count_over_time(broker_connects_total[1m])[3m:10s]) > 7
             unless (avg_over_time(up[5m]) < 0.5 and up offset 5m)
@@ -41,7 +41,7 @@ groups:
           runbook: docs/runbook.md#peerhubunreachable
       - alert: SpokeDown
         expr: |-
-          (broker:target:down{broker_role="spoke"} == 1) unless on (job, instance) (
+          (broker:target:down{broker_role="spoke"} == 1) unless ignoring (broker_role) (
             last_over_time(broker_spoke_connected[2m30s])
             unless max_over_time(count_over_time(broker_spoke_connected[1m])[3m:10s]) > 7
             unless (avg_over_time(up[5m]) < 0.5 and up offset 5m)
@@ -53,7 +53,7 @@ groups:
           runbook: docs/runbook.md#spokedown
       - alert: SpokesGone
         expr: |-
-          (broker:target:down{broker_role="spoke"} == 1) unless on (job, instance) (
+          (broker:target:down{broker_role="spoke"} == 1) unless ignoring (broker_role) (
             last_over_time(broker_spoke_connected[2m30s])
             unless max_over_time(count_over_time(broker_spoke_connected[1m])[3m:10s]) > 7
             unless (avg_over_time(up[5m]) < 0.5 and up offset 5m)
@@ -112,7 +112,7 @@ groups:
           runbook: docs/runbook.md#connectionchurn
       - alert: RelayDown
         expr: |-
-          (broker:target:down{broker_role="relay"} == 1) unless on (job, instance) (
+          (broker:target:down{broker_role="relay"} == 1) unless ignoring (broker_role) (
             last_over_time(broker_relay_server_clients[2m30s])
             unless max_over_time(count_over_time(broker_relay_server_clients[1m])[3m:10s]) > 7
             unless (avg_over_time(up[5m]) < 0.5 and up offset 5m)
@@ -458,7 +458,11 @@ groups:
           runbook: docs/runbook.md#clockjumped
       - alert: NameLoses
         expr: |-
-          increase(broker_name_lost_total[3m]) > 0
+          (
+            (broker_name_lost_total unless broker_name_lost_total offset 3m)
+            - on (job, cluster, namespace, environment, env, service, app, name) group_left () max by (job, cluster, namespace, environment, env, service, app, name) (last_over_time(broker_name_lost_total[1d] offset 3m)) > 0
+            or increase(broker_name_lost_total[3m])
+          ) > 0
         labels: {severity: page, product: broker}
         annotations:
           summary: "consumer group {{ $labels.name }} lost {{ printf \"%.0f\" $value }} event{{ if ne (printf \"%.0f\" $value) \"1\" }}s{{ end }} in the last 3 minutes"

@@ -17,7 +17,7 @@ from functools import lru_cache
 from textwrap import indent
 from typing import Final, NamedTuple
 
-from broker.monitoring.site import select
+from broker.monitoring.site import GROUP_LABELS, select
 
 __all__ = ["TIME", "WINDOW", "Expression", "Growth", "Increase", "Labels", "Metric", "Reading", "Vector", "duration"]
 
@@ -175,13 +175,21 @@ class Increase(Growth):
     Attributes:
         from_zero: A new series has counted from zero. Set it for counters whose first sample can hold a whole incident,
             which PromQL's ``increase`` would not see. Do not set it for counts that a hub loads from its store.
+        stored_by: For a count that hubs load from their store, the label that names its subject. A series that appears
+            continues from the last day's value at any hub of its group, so what happened in an outage counts.
     """
 
     from_zero: bool = False
+    stored_by: str = ""
 
     def promql(self, selector: str) -> str:
         series, window = self.metric.series(selector), duration(self.window)
         query = f"increase({series}[{window}])"
+        if self.stored_by:
+            same = ", ".join((*GROUP_LABELS, self.stored_by))
+            before = f"max by ({same}) (last_over_time({series}[1d] offset {window}))"
+            new = [f"({series} unless {series} offset {window})", f"- on ({same}) group_left () {before} > 0"]
+            query = _group([*new, f"or {query}"])
         if self.from_zero:
             # The process must have been scraped then, or have started since. Otherwise the whole history of a process
             # that is added to Prometheus would count.

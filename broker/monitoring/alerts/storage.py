@@ -91,7 +91,7 @@ RULES: Final = (
     Rule(
         name="NameLoses",
         severity="page",
-        condition=Increase(Metric("broker_name_lost_total")) > 0,
+        condition=Increase(Metric("broker_name_lost_total"), stored_by="name") > 0,
         summary=f"consumer group {{name}} lost {{value:event}} {RECENTLY}",
         runbook="""
             Events were removed, expired or damaged before a [consumer group](consumer-groups.md) had acknowledged them.
@@ -185,6 +185,7 @@ RULES: Final = (
 
             To dismiss them instead, acknowledge them in another group:
             `broker sub TICKET hub.dead.GROUP --group dismissed-GROUP --since start --count N`, where N is their number.
+            If the hub has scopes, add `--key DATA/admin.key` to `broker sub` too.
             """,
         console=Console(
             "They failed their last attempt. Fix the handler, then redeliver them with “broker group --retry-dead”.",

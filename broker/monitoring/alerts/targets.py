@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 
 from broker.monitoring.alerts.expression import WINDOW, duration
 from broker.monitoring.site import (
+    GROUP_LABELS,
     MARKERS,
     ROLE_LABEL,
     TARGET_DOWN,
@@ -25,7 +26,6 @@ from broker.monitoring.site import (
 )
 
 __all__ = [
-    "GROUP_LABELS",
     "MAX_RESTARTS",
     "RESTART_WINDOW",
     "SELECTOR_LABEL",
@@ -41,8 +41,6 @@ __all__ = [
     "without_hub",
 ]
 
-GROUP_LABELS: Final = ("job", "cluster", "namespace", "environment", "env", "service", "app")
-"""Targets of one role can replace each other if they agree in these labels. A site needs none of them but ``job``."""
 SELECTOR_LABEL: Final = "broker_selector"
 """The label that holds the selector on series that sum over targets. It keeps two filtered copies of the rules from
 writing to the same series."""
@@ -189,7 +187,7 @@ def down(selector: str, role: Role) -> str:
     """
     marker, up, window = select(MARKERS[role], selector), select("up", selector), duration(2 * SILENCE)
     return (
-        f"{down_targets(selector, role)} unless on (job, instance) (\n"
+        f"{down_targets(selector, role)} unless ignoring ({ROLE_LABEL}) (\n"
         f"  last_over_time({marker}[{duration(SILENCE)}])\n"
         f"  unless max_over_time(count_over_time({marker}[1m])[{duration(WINDOW)}:10s]) > 7\n"
         f"  unless (avg_over_time({up}[{window}]) < 0.5 and {up} offset {window})\n"

@@ -200,7 +200,7 @@ RULES: Final = (
             |---|---|
             | `EXECUTION_ERROR` | The handler fails in the spoke that provides the operation. |
             | `TIMEOUT` | The providing spoke is too slow. |
-            | `OPERATION_NOT_FOUND` | The providing spoke is not connected. |
+            | `OPERATION_NOT_FOUND` | The providing spoke is not connected. The hub's log names the operation. |
             | `ACCESS_DENIED` | The caller's scopes do not allow the call. |
             """,
         console=Console(

@@ -43,6 +43,27 @@ def test_the_only_hub_is_missed_although_another_installation_gains_one(healthy,
     assert summaries([*targets, *neighbours(16)], "HubDown") == {"hub hub cannot be scraped"}
 
 
+def test_a_process_is_down_although_another_installation_has_one_of_the_same_name(healthy):
+    targets = [
+        pod(role, [scrape] * 5 + [later] * 6, namespace=namespace)
+        for role, scrape in healthy.items()
+        for namespace, later in (("prod", FAILED), ("staging", scrape))
+    ]
+    alerts = sorted((one["alertname"], one["namespace"]) for one in fired(targets))
+    assert alerts == [("HubDown", "prod"), ("RelayDown", "prod"), ("SpokeDown", "prod")]
+
+
+def test_a_consumer_group_loses_events_while_its_hub_is_down(healthy):
+    before, after = (
+        healthy["hub"] | {("broker_name_lost_total", (("name", name),)): n for name, n in (("mail", lost), ("old", 5))}
+        for lost in (2, 10)
+    )
+    restarted = [pod("hub", [before] * 5 + [FAILED] * 6 + [after] * 5)]
+    replaced = [pod("one", [before] * 5 + [None] * 11), pod("two", [None] * 11 + [after] * 5)]
+    for targets in (restarted, replaced):
+        assert summaries(targets, "NameLoses") == {"consumer group mail lost 8 events in the last 3 minutes"}
+
+
 def test_filtered_copies_may_differ_in_any_label(healthy):
     hub, sites = healthy["hub"], [Site(selector=f'pod=~"pod-{team}.*"') for team in "ab"]
     targets = [pod("a1", [hub] * 8 + [None] * 6), pod("b1", [hub] * 14), pod("b2", [None] * 7 + [hub] * 7)]
