@@ -59,7 +59,7 @@ SETTINGS: Final = """
 """
 """The pragmas for every writable connection. With ``synchronous = NORMAL`` a power cut would lose commits, and Debian's
 default for ``secure_delete`` makes deleting ten times slower. A container may have no writable temporary directory."""
-STATEMENT_ROWS: Final = (1, 8, 64)
+STATEMENT_ROWS: Final = (1, 4, 16, 64)
 """The numbers of rows for which there is an SQL statement that writes them. They are few, because each statement stays
 in Python's cache with a copy of the last events that it wrote."""
 STATEMENT_BYTES: Final = 4 << 20
@@ -405,11 +405,12 @@ def _json(db: sqlite3.Connection, fields: str, rows: str, values: tuple[Any, ...
 
 
 def _replace(db: sqlite3.Connection, table: str, rows: Iterable[tuple[Any, ...]]) -> None:
-    """Write rows with few statements. A statement with more slots than rows is filled up with NULLs, which it skips."""
+    """Write rows with few statements. A statement's spare slots get rows that begin with NULL, which it skips."""
     for some in _by_statement(rows):
         count, width = next(count for count in STATEMENT_ROWS if count >= len(some)), len(some[0])
         slots = ",".join([f"({','.join('?' * width)})"] * count)
-        values = [*chain.from_iterable(some), *[None] * (width * (count - len(some)))]
+        filler = [None, *[0] * (width - 1)]  # sqlite3 binds None many times more slowly than an integer
+        values = [*chain.from_iterable(some), *filler * (count - len(some))]
         db.execute(f"REPLACE INTO {table} SELECT * FROM (VALUES {slots}) WHERE column1 IS NOT NULL", values)
 
 
