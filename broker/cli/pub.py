@@ -232,8 +232,13 @@ async def _publish(
             raise
         finally:
             work.cancel()
-        timeout = publishing.timeout if interrupted is None else drain_timeout
-        await _finish(common, writer, spoke, publishing, timeout, started)
+        if interrupted is None:
+            flushing = asyncio.create_task(spoke.flush(publishing.timeout))
+            try:
+                await wait_for_either(flushing, stop)  # a signal shortens this wait to drain_timeout
+            finally:
+                flushing.cancel()
+        await _finish(common, writer, spoke, publishing, drain_timeout, started)
     return 0 if interrupted is None else INTERRUPTED
 
 

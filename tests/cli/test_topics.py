@@ -274,8 +274,10 @@ def test_an_oversized_line_is_reported_with_a_summary_of_earlier_ones(hub: Runni
     assert json.loads(done.stdout)["count"] == 2
 
 
-@pytest.mark.parametrize("signals", [0, 1, 2])
-def test_a_publisher_waits_for_a_frozen_hub_until_its_timeout(start: Start, hub: Running, signals: int) -> None:
+@pytest.mark.parametrize(("signals", "input_ended"), [(0, False), (1, False), (1, True), (2, False)])
+def test_a_publisher_waits_for_a_frozen_hub_until_its_timeout(
+    start: Start, hub: Running, signals: int, input_ended: bool
+) -> None:
     """The wait is --timeout without a signal, --drain-timeout after one, and zero after a second one."""
     times = ("--timeout", 0.5 if signals == 0 else 60, "--drain-timeout", 0.5 if signals == 1 else 60)
     pub = start("pub", hub.ticket, "a.b", "--file", "-", *times)
@@ -287,6 +289,8 @@ def test_a_publisher_waits_for_a_frozen_hub_until_its_timeout(start: Start, hub:
     try:
         pub.process.stdin.write(b"2\n3\n")
         pub.process.stdin.flush()
+        if input_ended:
+            pub.process.stdin.close()
         time.sleep(0.3)  # it has read them, and two signals at once would be one
         for _ in range(signals):
             pub.process.send_signal(signal.SIGTERM)
