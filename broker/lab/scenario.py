@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import difflib
 import tomllib
 from pathlib import Path
 from typing import Annotated, Any, Final, Literal
@@ -164,7 +165,20 @@ def scenarios(file: Path = FILE) -> dict[str, Scenario]:
         try:
             found[name] = Scenario.model_validate({**row, "name": name})
         except ValidationError as error:
-            fault = error.errors()[0]
-            where = ".".join(map(str, fault["loc"]))
-            raise UsageError(f"{file.name}, {name}: {where + ': ' if where else ''}{fault['msg']}") from None
+            raise UsageError(f"{file.name}, {name}: {_describe(error)}") from None
     return found
+
+
+def _describe(error: ValidationError) -> str:
+    """Return the first fault of a scenario, with the number of its step and a suggestion for a mistyped key."""
+    fault = error.errors()[0]
+    path, text = [str(part) for part in fault["loc"]], fault["msg"].removeprefix("Value error, ")
+    in_step = len(path) > 1 and path[0] == "steps"
+    if in_step:
+        path[:2] = [f"step {int(path[1]) + 1}"]
+    if fault["type"] == "extra_forbidden":
+        known = [field.alias or key for key, field in (Step if in_step else Scenario).model_fields.items()]
+        key = path.pop()
+        near = difflib.get_close_matches(key, known, n=1)
+        text = f"unknown key {key}; " + (f"did you mean {near[0]}?" if near else f"use one of {', '.join(known)}")
+    return ": ".join([*path, text])
