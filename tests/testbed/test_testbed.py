@@ -78,6 +78,9 @@ def test_every_node_at_both_hubs_reads_the_broadcast_by_gossip(testbed: Testbed)
     readers = 'broker_topic_subscribers{topic="lab.broadcast", carrier="gossip"}'
     wanted = {"hub1": 4, "hub2": 2}  # three nodes and the observer; two workers
     until(lambda: {labels["node"]: count for labels, count in testbed.query(readers)} == wanted, wanted)
+    rows = testbed.compose("exec", "-T", "hub1", "broker", "ls", "@/tickets/hub1", "topics", "--json").splitlines()
+    (row,) = [row for row in map(json.loads, rows) if row["topic"] == "lab.broadcast"]
+    assert row["by_gossip"] <= row["subscribers"]  # the other hub is in the swarm, but is no subscriber
     received = 'count(broker_spoke_events_received_total{node=~"spoke|worker"} > 0)'
     until(lambda: testbed.value(received) == 5, "each has received events")
 

@@ -192,12 +192,13 @@ class Listings:
                 nothing = {"by_gossip": 0, "carrier": "stream", "authors": 0, "events": 0, "kept": 0, "stored": None}
                 yield name, {"topic": name, "subscribers": patterns[name], **nothing}
             else:
+                subscribers = topics.subscriptions.match(name)
                 yield (
                     name,
                     {
                         "topic": name,
-                        "subscribers": len(topics.subscriptions.match(name)),
-                        "by_gossip": len(state.gossip_subscribers),
+                        "subscribers": len(subscribers),
+                        "by_gossip": len(state.gossip_subscribers.intersection(subscribers)),  # not other hubs
                         "carrier": state.ingress.name,
                         "authors": len({author for author, _, _ in state.ring.heads()}),
                         "events": state.published,
