@@ -162,6 +162,7 @@ def render(plan: Plan, results: Sequence[Result]) -> Group:
     """Return an experiment's report: the conditions, a row for each carrier, the best carriers and any problems."""
     from broker.lab.experiment_plan import BYTES, TIME
     from broker.lab.experiment_result import find_failures, find_warnings
+    from broker.protocol.gossip.mode import MIN_SUBSCRIBERS
 
     figures = ("delivered", "late", "lost", "p50", "p99", "hub bytes", "on gossip")
     columns = (Column(header, justify="right", overflow="fold") for header in figures)
@@ -184,8 +185,14 @@ def render(plan: Plan, results: Sequence[Result]) -> Group:
         fastest = min(complete, key=lambda result: result.delivery.p99).carrier
         cheapest = min(complete, key=lambda result: result.hub_bytes).carrier
         lines.append(f"Of the carriers that delivered everything, lowest p99: {fastest}; fewest hub bytes: {cheapest}.")
+    if results:
+        sent = (f"{result.carrier} {BYTES.format(result.busiest_node_bytes)}" for result in results)
+        lines.append(f"The busiest node sent: {', '.join(sent)}.")
+    if plan.nodes < MIN_SUBSCRIBERS and any(result.carrier == "auto" for result in results):
+        lines.append(f"auto stays on streams with fewer than {MIN_SUBSCRIBERS} nodes.")
     lines += [f"warning: {result.carrier}: {text}" for result in results for text in find_warnings(result)]
     failures = [f"FAILED: {result.carrier}: {text}" for result in results for text in find_failures(plan, result)]
-    failures += [f"FAILED: {carrier}: not measured" for carrier in plan.carriers[len(results) :]]
+    if left := plan.carriers[len(results) :]:
+        failures.append(f"STOPPED: the run ended before it had measured {', '.join(left)}")
     passed = f"PASSED: every node received every event{', and all expectations hold' if plan.expectations else ''}."
     return Group(join_lines([plan.describe(), ""]), table, join_lines(["", *lines, *(failures or [passed])]))

@@ -158,7 +158,9 @@ def test_an_expectation_applies_to_its_carrier():
 
 def test_the_report_has_a_row_per_carrier_and_names_the_best():
     stream, gossip = result("stream", node(), node()), result("gossip", node(step=0.02), node(), hub_bytes=250_000)
-    assert report(plan(), stream, replace(gossip, cpu_limited={"nodes": 2.0}, on_gossip=2)) == [
+    assert report(
+        plan(), stream, replace(gossip, cpu_limited={"nodes": 2.0}, on_gossip=2, busiest_node_bytes=400_000)
+    ) == [
         "nodes 2 (0 behind NAT), events 100 of 1kB at 100/s",
         "hub uplink 5mbit, node uplink unlimited, one-way delay 20ms, packet loss 0%",
         "",
@@ -167,6 +169,7 @@ def test_the_report_has_a_row_per_carrier_and_names_the_best():
         "gossip 100% 0 0 670ms 1.96s 250kB 2 2 complete",
         "",
         "Of the carriers that delivered everything, lowest p99: stream; fewest hub bytes: gossip.",
+        "The busiest node sent: stream 0B, gossip 400kB.",
         "warning: gossip: this machine's CPU was a limit (nodes for 2.0s), which inflates the latencies",
         "PASSED: every node received every event.",
     ]
@@ -178,6 +181,7 @@ def test_a_carrier_that_loses_events_fails_and_cannot_win():
         "gossip 50.5% 0 99 1s - 1B 0 2 complete",
         "",
         "Of the carriers that delivered everything, lowest p99: stream; fewest hub bytes: stream.",
+        "The busiest node sent: stream 0B, gossip 0B.",
         "FAILED: gossip: 99 of 200 deliveries lost",
         "FAILED: gossip: 1 of 200 deliveries duplicated",
         "FAILED: gossip: 1 of 2 nodes missed events despite a verdict of complete or repaired",
@@ -191,7 +195,13 @@ def test_an_experiment_with_a_carrier_left_over_has_not_passed():
     stream = result("stream", node(), node())
     assert to_json(plan(carriers=["stream"]), [stream])["passed"]
     assert not to_json(plan(), [stream])["passed"]
-    assert report(plan(), stream)[-1] == "FAILED: gossip: not measured"
+    assert report(plan(), stream)[-1] == "STOPPED: the run ended before it had measured gossip"
+
+
+def test_the_report_says_when_the_fleet_is_too_small_for_auto():
+    auto, note = result("auto", node(), node()), "auto stays on streams with fewer than 8 nodes."
+    assert note in report(plan(carriers=["auto"]), auto)
+    assert note not in report(replace(plan(carriers=["auto"]), nodes=8), auto)
 
 
 def test_only_a_busy_process_counts_as_short_of_cpu():
