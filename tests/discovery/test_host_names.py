@@ -6,6 +6,7 @@ import asyncio
 import subprocess
 import sys
 import threading
+from contextlib import suppress
 from dataclasses import replace
 
 import pytest
@@ -253,6 +254,8 @@ async def test_a_rewritten_file_brings_a_spoke_to_another_address_family(key, tm
         async with a_hub(key=key, bind="[::1]:0", ticket_file=file):
             await hub.__aexit__(None, None, None)
             await until(lambda: spoke.counts()["connects"] == caller.counts()["connects"] == 2)
+            with suppress(Unreachable):  # this can join a dial to the former address that is still in progress
+                await caller.direct("follows")
             await caller.direct("follows")
             assert await caller.call("ping") == "pong"
             assert caller.direct_counts()["asked"] == 1

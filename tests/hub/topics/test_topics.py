@@ -90,7 +90,7 @@ async def test_events_that_left_the_ring_are_reported_as_lost_to_a_late_joiner()
             assert events.verdict == "lost([1, 200])"
             (verdict,) = events.verdicts
             assert verdict.received + 200 == 300
-            assert MetricValues(hub)("events_lost_total", topic="a") == 200
+            assert MetricValues(hub)("events_lost_total", topic="a") == 0, "they were gone before it subscribed"
             assert MetricValues(hub)("events_dropped_total", topic="a") == 0, "nobody was too slow"
 
 
