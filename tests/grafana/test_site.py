@@ -158,6 +158,8 @@ async def test_one_scrape_a_minute_without_rules(tmp_path: Path) -> None:
         before = await scrape(hub)
         await caller.call("works")
         await broadcast(hub, 30, 2)
+        samples = MetricValues(hub)("loop_lag_seconds_count")
+        await until(lambda: MetricValues(hub)("loop_lag_seconds_count") > samples)  # a percentile needs one
         after = await scrape(hub)
     async with a_hub(http="127.0.0.1:0") as hub:
         restarted = await scrape(hub)
