@@ -67,7 +67,7 @@ def _build_extension(commit: str, directory: Path) -> None:
     """Build in the Makefile's target directory, with maturin's settings, so that the dependencies are reused."""
     # Cargo identifies a workspace's crate by name, not by location, and judges freshness by modification time. Under
     # its own name a release would overwrite the checkout's build or be mistaken for it. With another name the two share
-    # no output file, so the lock of tests/builds.py is not needed. The name of the Python module is set in the source.
+    # no output file. The name of the Python module is set in the source.
     crate = directory / "gossip_ext"
     for path in (crate / "Cargo.toml", crate / "Cargo.lock"):
         text = path.read_text()

@@ -14,7 +14,6 @@ from pathlib import Path
 import pytest
 
 from scripts.wheels import Repository, address_of, description
-from tests.builds import alone
 
 ROOT = Path(__file__).resolve().parent.parent
 VERSION = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
@@ -46,8 +45,7 @@ def test_sdist_holds_what_a_build_needs_and_no_more(sdist: Path) -> None:
 def test_make_wheels_builds_packages_that_pypi_accepts(tmp_path: Path) -> None:
     """The script builds from the sdist, checks with twine and auditwheel, and runs the demo in a new environment."""
     command = [sys.executable, "-m", "scripts.wheels", "--repository", REPOSITORY_URL, "--out", tmp_path]
-    with alone():
-        subprocess.run(command, cwd=ROOT, check=True)
+    subprocess.run(command, cwd=ROOT, check=True)
     [wheel], [sdist] = tmp_path.glob("*.whl"), tmp_path.glob("*.tar.gz")
     assert "-cp311-abi3-manylinux_" in wheel.name
     assert wheel.stat().st_size < MAX_WHEEL_BYTES

@@ -7,21 +7,22 @@ from __future__ import annotations
 
 import atexit
 import functools
+import importlib.metadata
 import json
 import math
 import os
+import platform
 import shutil
 import socket
 import subprocess
 import time
 import urllib.parse
 import urllib.request
+import zipfile
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
-
-from tests.builds import alone
 
 ROOT: Final = Path(__file__).parents[2]
 IMAGES: Final = Path(__file__).with_name("images.sh")
@@ -76,10 +77,27 @@ def hide_wheels(dist: Path) -> Iterator[None]:
 
 @contextmanager
 def fresh_wheel() -> Iterator[None]:
-    """Have a wheel of the current sources in dist/, which avoids compiling all Rust dependencies in Docker."""
-    with hide_wheels(ROOT / "dist"):
-        with alone():
-            run(str(ROOT / ".venv/bin/maturin"), "build", "--release", "--out", "dist")
+    """Have a wheel of the current sources in dist/, which avoids compiling all Rust dependencies in Docker.
+
+    It is packed from the extension that the tests use, because maturin would compile the crate again for minutes.
+    tests/test_packaging.py checks maturin's own wheel.
+    """
+    installed = importlib.metadata.distribution("iroh-broker")
+    name, tag = f"iroh_broker-{installed.version}", f"cp311-abi3-linux_{platform.machine()}"
+    metadata = {
+        "METADATA": installed.read_text("METADATA"),
+        "entry_points.txt": installed.read_text("entry_points.txt"),
+        "WHEEL": f"Wheel-Version: 1.0\nRoot-Is-Purelib: false\nTag: {tag}\n",
+        "RECORD": "",
+    }
+    (dist := ROOT / "dist").mkdir(exist_ok=True)
+    with hide_wheels(dist):
+        with zipfile.ZipFile(dist / f"{name}-{tag}.whl", "w") as wheel:
+            for path in sorted((ROOT / "broker").rglob("*")):
+                if path.is_file() and "__pycache__" not in path.parts:
+                    wheel.write(path, path.relative_to(ROOT))
+            for file, text in metadata.items():
+                wheel.writestr(f"{name}.dist-info/{file}", text)
         yield
 
 
