@@ -159,6 +159,8 @@ def test_prometheus_evaluates_every_rule(testbed: Testbed) -> None:
     recorded: dict[tuple[str, ...], str] = {
         ("rule", rule["name"]): rule["name"] for rule in rules if rule["type"] == "recording"
     }
+    # These list only targets that have never answered, and other exporters in the jobs of our own.
+    del recorded["rule", "broker:target:presumed"], recorded["rule", "job:broker_other_exporters:group"]
     assert len(recorded) >= 3
     until(lambda: not _remove_answered(recorded, testbed), ("rules that give no series", recorded))
     for board in BOARDS:
