@@ -1,4 +1,4 @@
-"""Dials tickets: resolves their host names anew each time, and gets past addresses that now belong to another node.
+"""Dials tickets: resolves their host names at each dial, and gets past addresses that now belong to another node.
 
 The known addresses are dialled immediately, and those of the host names are added as they arrive.
 
@@ -59,7 +59,7 @@ class _Failure(NamedTuple):
 
 @dataclass(slots=True)
 class _Conflict:
-    """What is known about the addresses of a peer for which another node has answered."""
+    """The wrong and the newest addresses of a peer for which another node has answered."""
 
     expires: float
     exclusion: float = FIRST_EXCLUSION

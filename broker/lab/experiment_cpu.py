@@ -16,7 +16,8 @@ SAMPLE_SECONDS: Final = 0.3
 SATURATED: Final = 0.8
 """The share of an interval from which a process that is running, or waiting for a core, counts as short of CPU time."""
 STARVED: Final = 0.25
-"""The same for the waiting alone, which delays events even if the process needs little time."""
+"""The share of an interval spent waiting for a core from which a process counts as short of CPU time. Waiting delays
+events even if the process needs little time."""
 
 
 class CpuWatch:

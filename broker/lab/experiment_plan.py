@@ -107,7 +107,7 @@ class Expectation:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """What an experiment does, with the same conditions for each carrier. The fields are the options of
+    """The settings of an experiment, which are the same for each carrier. The fields are the options of
     ``broker lab run``: times in seconds, uplinks in bit/s (None is unlimited), and shares from 0 to 1."""
 
     nodes: int

@@ -31,7 +31,7 @@ class NodeRecord(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Delivery:
-    """What became of one carrier's events. Counts are summed over the nodes.
+    """The delivery counts and latencies of one carrier in an experiment. Counts are summed over the nodes.
 
     Attributes:
         expected: Events times nodes; the sum of the next three.

@@ -120,7 +120,7 @@ class Source(Protocol):
 
 
 class _Share:
-    """What one spoke has added to a collector's totals so far."""
+    """The counts that one spoke has added to a collector's totals so far."""
 
     def __init__(self) -> None:
         self._counted: Counted = {}

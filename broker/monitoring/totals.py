@@ -23,7 +23,7 @@ class Totals:
     """The sum of each series over all sources. No series disappears, and no counter decreases.
 
     Counters and histograms grow by the increase that each source reports, so they keep the share of a source that has
-    ended. Gauges are summed anew after each :meth:`clear_gauges`.
+    ended. Gauges are summed again after each :meth:`clear_gauges`.
     """
 
     def __init__(self) -> None:

@@ -1,4 +1,4 @@
-"""What a process needs to know about the image that it runs in, and what it tells the image's health check.
+"""Detects whether a process is the command of the project's image, and tells the image's health check where to ask.
 
 Outside the image, where ``BROKER_CONTAINER`` is not 1, nothing here has an effect.
 """

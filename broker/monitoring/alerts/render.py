@@ -28,7 +28,7 @@ _SEVERITY: Final = re.compile(r"\w[\w.-]*")
 
 @dataclass(frozen=True, kw_only=True)
 class Site:
-    """What differs between the Prometheus servers that load the rules.
+    """The settings that adapt the alert rules to one Prometheus server.
 
     Attributes:
         selector: Label matchers that limit the rules to one installation. Empty for all targets.

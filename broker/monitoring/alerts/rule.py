@@ -17,7 +17,7 @@ _SCALES: Final = {"percent": (100, "%"), "bytes": (1e-6, " MB"), "number": (1, "
 
 
 class Console(NamedTuple):
-    """What the web console adds to an alert: short advice, and the name of its page that has details."""
+    """An alert's short advice for the web console, and the name of the console page that has details."""
 
     advice: str
     page: str = ""
