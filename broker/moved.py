@@ -99,7 +99,7 @@ MOVED: Final = {
     "broker.spoke.outbox": "broker.spoke.topics.outbox",
     "broker.spoke.peers": "broker.spoke.direct.peers",
     "broker.spoke.publisher": "broker.spoke.topics.publisher",
-    "broker.spoke.refusals": "broker.spoke.link.link",
+    "broker.spoke.refusals": "broker.spoke.link.failures",
     "broker.spoke.registering": "broker.spoke.runtime",
     "broker.spoke.repairs": "broker.spoke.gossip.repairs",
     "broker.spoke.resuming": "broker.spoke.direct.resuming",

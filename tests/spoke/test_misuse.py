@@ -7,7 +7,7 @@ import pytest
 
 from broker import Spoke, SpokeOptions, connect
 from broker.errors import TopicError
-from broker.spoke.link.link import refusal_error
+from broker.spoke.link.failures import refusal_error
 from tests.rig import a_hub, spokes, take
 
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import math
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import replace
@@ -33,7 +32,6 @@ from broker.errors import (
     Unreachable,
 )
 from broker.events import Event
-from broker.protocol.backoff import backoff_delay
 from broker.protocol.chunks import split_message
 from broker.protocol.codec import decode, encode
 from broker.protocol.gossip.references import EventReferences
@@ -42,9 +40,11 @@ from broker.protocol.registration import check_registration, parse
 from broker.protocol.ticket import Ticket
 from broker.protocol.wire import HUB_TOPIC_PREFIXES, MAX_HUB_FRAME_BYTES, RESERVED_PREFIXES, CloseCode
 from broker.runtime.clock import Clock
-from broker.runtime.ffi import SwarmHandler, explain
+from broker.runtime.ffi import SwarmHandler
 from broker.spoke.component import Acceptor, ConnectedHub, Control
 from broker.spoke.link.connections import PeerConnections
+from broker.spoke.link.dialler import REGISTER_TIMEOUT, HubDialler
+from broker.spoke.link.failures import is_refusal, refusal_error
 from broker.spoke.link.hubs import KnownHubs
 from broker.spoke.link.incoming import HubAdmission, PendingConnections
 from broker.spoke.link.network import BoundTransport, Network
@@ -69,19 +69,6 @@ operations and can fill a frame."""
 QUICK_CLOSE_TIMEOUT = 0.1
 """Seconds allowed for closing a spoke's transport when the hub is unreachable, which is enough to notify directly
 connected spokes and gossip neighbours."""
-REGISTER_TIMEOUT = 10.0
-"""Seconds within which a hub that accepted the connection must send its ``hub.register``, or the attempt fails."""
-STABLE_AFTER = 5.0
-"""Seconds that a connection to the hub must last before the reconnect backoff is reset, so that one that fails
-immediately is not redialled at the shortest delay forever."""
-FAILOVER_DIAL_TIMEOUT = 3.0
-"""Dial timeout in seconds for one hub, if the spoke knows others to fail over to."""
-MAX_SWARM_BACKOFF = 3.0
-"""Maximum reconnect backoff, in seconds, for a member of a gossip swarm. Split swarms merge through the hub and should
-do so within 10 s after a partition, and a dial that is in progress can take that long to fail."""
-
-ADMISSION_CODES = (CloseCode.NOT_ADMITTED, CloseCode.BANNED, CloseCode.KICKED)
-PROTOCOL_ERROR_CODES = range(CloseCode.EMPTY_FRAME, CloseCode.BAD_MESSAGE + 1)
 
 
 class LinkListener(Protocol):
@@ -125,12 +112,12 @@ class Link:
         self.references = EventReferences(ext.event_hash)
         self._bound: BoundTransport | None = None
         self._bound_for: Ticket | None = None
-        self._connector: Connector
+        self.connector: Connector
         self.transport: Transport | None = None
         self.endpoint: ext.Endpoint | None = None
         """The transport if it is an iroh endpoint; None for other transports."""
         self.hub_node_id = ""
-        self._token = self.connects = self.message_bytes = 0
+        self.connects = self.message_bytes = 0
         self.changes = 0
         """A counter of the changes to this spoke's operations and subscriptions. Automatic direct connections use it to
         hold calls back until the hub has seen those changes."""
@@ -142,7 +129,7 @@ class Link:
         self._registered = self._closing = False
         self._change = asyncio.Event()
         self._failure: ConnectError | None = None
-        self._connect_task: asyncio.Task[None] | None = None
+        self._dialler = HubDialler(self, lambda: listener.needs_fast_reconnect())
 
     # Lifecycle.
 
@@ -168,12 +155,12 @@ class Link:
     def _use(self, bound: BoundTransport, ticket: Ticket | None) -> None:
         self._bound, self._bound_for = bound, ticket
         self.transport, self.endpoint = bound.transport, bound.endpoint
-        self._connector = Connector(bound.transport, bound.endpoint, self.clock, self._on_dial_failed)
+        self.connector = Connector(bound.transport, bound.endpoint, self.clock, self._on_dial_failed)
         if bound.endpoint is None:
             self.options = replace(self.options, gossip=False, direct=False)
         self.message_bytes = self.options.message_bytes(ticket) if self.options.gossip else 0
 
-    def _follow_ticket_file(self) -> None:
+    def follow_ticket_file(self) -> None:
         """Switch to the ticket file's ticket if it has been rewritten. Replace the endpoint if it cannot reach that
         ticket's hubs, as when a hub has left loopback or has its first relay."""
         ticket, old, options = self.hubs.reload_ticket_file(), self._bound, self.options
@@ -186,7 +173,7 @@ class Link:
         except (BindError, ConfigError, ValueError) as error:
             log.warning("restart this spoke to use all addresses and relays of its new ticket: %s", error)
             return
-        self._connector.close()
+        self.connector.close()
         self._listener.on_endpoint_closing()
         self.peer_connections.on_endpoint_closing("this spoke has opened a new socket to reach its hub")
         old.detach()
@@ -196,7 +183,7 @@ class Link:
     def start(self, ticket: Ticket, file: TicketFile | None = None) -> None:
         """Start the task that connects to the ticket's hubs and reconnects whenever the connection is lost."""
         self.hubs.set_ticket(ticket, file)
-        self._connect_task = asyncio.create_task(self._stay_connected(), name="broker-link")
+        self._dialler.start()
 
     @property
     def conn(self) -> int | None:
@@ -228,7 +215,7 @@ class Link:
                     self._raise_if_final()
                     await self._change.wait()
         except TimeoutError:
-            lookups = self._connector.lookup_problems(self._token) if self.transport is not None else []
+            lookups = self.connector.lookup_problems(self._dialler.token) if self.transport is not None else []
             raise self._failure or Unreachable(
                 f"the hub did not answer within {round(timeout or 0, 2):g} s; {''.join(f'{one}; ' for one in lookups)}"
                 "is it running, and does the ticket have its current address?"
@@ -250,12 +237,9 @@ class Link:
         self._closing = True
         self.hubs.save()
         self._signal()
-        if self._connect_task is not None:
-            self._connect_task.cancel()
-            with contextlib.suppress(asyncio.CancelledError):
-                await self._connect_task
+        await self._dialler.stop()
         if self.transport is not None:
-            self._connector.close()
+            self.connector.close()
             if self._conn is not None:
                 self.transport.close_connection(self._conn, CloseCode.NORMAL, "closed by the spoke")
                 with contextlib.suppress(TimeoutError):
@@ -395,9 +379,9 @@ class Link:
     def opened(self, conn: int, node_id: str, incoming: bool, token: int) -> None:
         if incoming:
             self.peer_connections.on_incoming(conn, node_id)
-        elif (dial := self._connector.on_opened(conn, token)) is None:
+        elif (dial := self.connector.on_opened(conn, token)) is None:
             pass
-        elif dial == self._token and self._conn is None:
+        elif dial == self._dialler.token and self._conn is None:
             self._adopt(conn, node_id, False)
         elif not self.peer_connections.on_dialled(conn, node_id, dial):
             self._reject_second_hub(conn)
@@ -473,23 +457,13 @@ class Link:
             self.peer_connections.on_drained(conn)
 
     def dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
-        self._connector.on_dial_failed(token, kind, code, message)
+        self.connector.on_dial_failed(token, kind, code, message)
 
     def _on_dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
-        if token != self._token:
-            self.peer_connections.on_dial_failed(token, kind, code, message)
-            return
-        message = explain(message)
-        if kind == "refused":
-            self._failure = refusal_error(code, message, self.node_id)
+        if token == self._dialler.token:
+            self._dialler.on_dial_failed(kind, code, message)
         else:
-            self._failure = Unreachable(
-                f"the hub did not answer: {message}; is it running, and is the ticket its current one?"
-            )
-            if self.endpoint is not None:
-                self.endpoint.renew_relays()  # a relay connection may be dead, or be in a long reconnect backoff
-        self._token = -1
-        self._signal()
+            self.peer_connections.on_dial_failed(token, kind, code, message)
 
     def datagram(self, conn: int, payload: bytes) -> None:
         if conn == self._conn:
@@ -517,7 +491,7 @@ class Link:
     def _on_cluster_update(self, detail: Any) -> None:
         self.hubs.on_cluster_update(ClusterHubsMessage.read_leniently(detail).hubs)
 
-    # Connection state and reconnecting.
+    # Connection state.
 
     @property
     def node_id(self) -> str:
@@ -526,87 +500,22 @@ class Link:
 
     def _reset_connection(self) -> None:
         was_up, self._registered, self._conn = self._registered, False, None
-        self._token = -1  # ends the attempt, even if it opened and closed within one batch
+        self._dialler.end_attempt()  # ends the attempt, even if it opened and closed within one batch
         self._backlog.clear()
         self._backlog_bytes, self._coalesced = 0, None
         if was_up:
             self._listener.on_hub_disconnected()
         self._signal()
 
+    def set_failure(self, failure: ConnectError) -> None:
+        """Record why the latest attempt to connect has failed."""
+        self._failure = failure
+        self._signal()
+
+    async def changed(self) -> None:
+        """Wait until the connection opens, is registered or ends, or an attempt fails."""
+        await self._change.wait()
+
     def _signal(self) -> None:
         self._change.set()
         self._change = asyncio.Event()
-
-    async def _stay_connected(self) -> None:
-        """Keep the spoke connected to a hub, reconnecting until cancelled. After a failure, try the next hub
-        immediately, and back off once all have been tried."""
-        attempt = turn = 0
-        logged = set[type]()  # the types of failure that were already logged during this outage
-        while True:
-            if self._conn is None:
-                self._follow_ticket_file()
-            if await self._dial(self.hubs.nth(turn)):
-                since = self.clock.monotonic()
-                if self.connects > 1:  # at the same level as the message about the disconnect
-                    log.warning("connected to hub %s", self.hub_node_id[:10])
-                while self._conn is not None:
-                    await self._change.wait()
-                log.warning("%s; connecting again", self._failure)
-                logged = {ConnectionLost, Unreachable}
-                if self.clock.monotonic() - since >= STABLE_AFTER:
-                    attempt = 0
-            elif type(self._failure) not in logged:
-                log.warning("not connected yet, still trying: %s", self._failure)
-                logged.add(type(self._failure))
-            turn += 1
-            if len(self.hubs) > 1 and turn % len(self.hubs):
-                continue
-            maximum = self.options.backoff_most
-            if self._listener.needs_fast_reconnect():
-                maximum = min(maximum, MAX_SWARM_BACKOFF)
-            await asyncio.sleep(backoff_delay(self.rng.uniform, attempt, self.options.backoff_first, maximum))
-            attempt += 1
-
-    async def _dial(self, ticket: Ticket) -> bool:
-        """Make one attempt to connect to a hub, and return whether the hub answered with its registration message."""
-        assert self.transport is not None
-        self._token = token = self.rng.getrandbits(62)
-        try:
-            timeout = min(self.options.dial_timeout, FAILOVER_DIAL_TIMEOUT if len(self.hubs) > 1 else math.inf)
-            self._connector.dial(token, ticket, timeout)
-        except ValueError as error:
-            self._failure = Unreachable(f"the ticket cannot be dialled: {error}")
-            self._signal()
-            return False
-        try:
-            async with asyncio.timeout(self.options.dial_timeout + REGISTER_TIMEOUT):
-                while self._token == token and self._conn is None:
-                    await self._change.wait()
-                while self._conn is not None and not self._registered:
-                    await self._change.wait()
-        except TimeoutError:
-            self.disconnect("no hub.register in time")
-            self._failure = Unreachable("the hub accepted the connection but sent no hub.register")
-            self._token = -1
-        self._connector.cancel(token)
-        return self._registered
-
-
-def is_refusal(code: int | None, *, registered: bool) -> bool:
-    """Return whether a connection's close code means that the hub refuses this spoke, so that reconnecting would fail
-    in the same way.
-
-    A protocol error counts only until the hub has sent its registration (``registered``). Before that, its only
-    possible cause is this spoke's own ``hub.register``.
-    """
-    return code in ADMISSION_CODES or (code in PROTOCOL_ERROR_CODES and not registered)
-
-
-def refusal_error(code: int | None, reason: str, node_id: str) -> Refused:
-    """Build the Refused error for a hub's close code and reason, with advice if the spoke was not admitted."""
-    text = f"the hub refused this spoke: {reason}"
-    if code in ADMISSION_CODES:
-        # The transport words its reason for any kind of endpoint, and includes the NodeId.
-        text = text.replace(f"NodeId {node_id} is not on this node's", "it is not on the hub's")
-        text += f" (code {code}); its NodeId is {node_id}: ask whoever runs the hub to admit it"
-    return Refused(text, close_code=code or 0, reason=reason)

@@ -150,10 +150,10 @@ async def test_only_a_stable_connection_resets_the_backoff(
     await turns()
     await come_and_go(1, registers=False)  # in one batch: opened and closed before the connect task ran
     await come_and_go(2, registers=False)
-    monkeypatch.setattr("broker.spoke.link.link.STABLE_AFTER", 0.0)
+    monkeypatch.setattr("broker.spoke.link.dialler.STABLE_AFTER", 0.0)
     await come_and_go(3, registers=True)
     await come_and_go(4, registers=False)
-    monkeypatch.setattr("broker.spoke.link.link.STABLE_AFTER", 3600.0)
+    monkeypatch.setattr("broker.spoke.link.dialler.STABLE_AFTER", 3600.0)
     await come_and_go(5, registers=True)  # closed again before it counted as stable
     assert asked == [(0, 1.0), (0, 2.0), (0, 1.0), (0, 2.0), (0, 4.0)]
     assert link.connects == 2
