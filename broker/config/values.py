@@ -9,11 +9,12 @@ import ipaddress
 import re
 from typing import Annotated, Final, Literal
 
-from pydantic import AfterValidator, BeforeValidator, Field
+from pydantic import AfterValidator, BeforeValidator, Field, ValidatorFunctionWrapHandler, WrapValidator
 
 from broker import _gossip_ext as ext
 from broker.errors import TopicError, UsageError
 from broker.protocol.access.policy import ADMIN, MAX_ENTRIES, check_operation_pattern
+from broker.protocol.relay_ticket import UrlWithSecret, decode_relay_ticket, is_relay_ticket
 from broker.protocol.topics.patterns import check_pattern
 from broker.protocol.url import HubUrl
 from broker.protocol.wire import CLUSTER_SCOPE
@@ -115,22 +116,54 @@ def relay_url(text: str) -> str:
     """Normalise a relay's URL, so that all spellings of one relay compare equal.
 
     Args:
-        text: An ``http://`` or ``https://`` URL without a path.
+        text: An ``http://`` or ``https://`` URL without a path, a pinned one such as ``https://PIN@HOST:PORT``, or the
+            relay ticket that ``broker relay --data`` prints.
 
     Returns:
-        The URL in lower case and ASCII, without a default port or trailing slash.
+        The URL in lower case and ASCII, without a default port or trailing slash. The result for a relay ticket also
+        gets a hub admitted at the relay, but it prints and serialises without the ticket's secret.
 
     Raises:
-        ValueError: The text is not such a URL.
+        ValueError: The text is none of these.
     """
-    match = re.fullmatch(r"(https?)://([^/\s?#@]+?)/?", text, re.IGNORECASE)
+    if isinstance(text, UrlWithSecret):
+        return text
+    if is_relay_ticket(text):
+        url, secret = decode_relay_ticket(text)
+        return UrlWithSecret.of(_normalize_relay_url(url), secret)
+    return _normalize_relay_url(text.strip())
+
+
+def _normalize_relay_url(text: str) -> str:
+    match = re.fullmatch(r"(https?)://(?:([^/\s?#@]*)@)?([^/\s?#@]+?)/?", text, re.IGNORECASE)
     if match is None:
-        raise ValueError(f"{text!r} is not a relay's URL, such as https://relay.example.org")
-    scheme, host = match[1].lower(), match[2].lower()
+        shown = text if "://" in text or len(text) <= 40 else f"{text[:8]}..."  # it may be most of a relay ticket
+        raise ValueError(
+            f"{shown!r} is not a relay's URL, such as https://relay.example.org, or a relay ticket, which starts with "
+            "'relay1'"
+        )
+    scheme, pin, host = match[1].lower(), match[2], match[3].lower()
+    if pin is None and NODE_ID.fullmatch(host):
+        raise ValueError(f"{text!r} ends after the pin: a pinned relay's URL is https://PIN@HOST:PORT")
     host = host.removesuffix(":443" if scheme == "https" else ":80")
     if (address := re.fullmatch(r"\[([0-9a-f:.]+)\](:\d+)?", host)) is not None:
         host = f"[{ipaddress.IPv6Address(address[1])}]{address[2] or ''}"
-    return f"{scheme}://{host if host.isascii() else host.encode('idna').decode()}"
+    host = host if host.isascii() else host.encode("idna").decode()
+    if pin is None:
+        return f"{scheme}://{host}"
+    if not NODE_ID.fullmatch(pin) or not ext.is_node_id(pin.lower()):
+        raise ValueError(
+            f"the pin of the relay {host}, before the @ of its URL, must be the relay's public key of 64 hex digits; "
+            "copy the URL again from where `broker relay` printed it"
+        )
+    if scheme != "https":
+        raise ValueError(f"the URL of the relay {host} has a pin, so it must start with https://")
+    return f"https://{pin.lower()}@{host}"
+
+
+def _relay(value: object, validate_string: ValidatorFunctionWrapHandler) -> str:
+    """Validate a relay in a config. Pydantic's own validation would drop the secret of an already decoded ticket."""
+    return value if isinstance(value, UrlWithSecret) else relay_url(validate_string(value))
 
 
 def _node_id(text: str) -> str:
@@ -234,7 +267,7 @@ TopicPatterns = tuple[TopicPattern, ...]
 CarrierChoice = Literal["auto", "stream", "gossip"]
 OperationPatterns = tuple[Annotated[str, AfterValidator(_operation_pattern)], ...]
 PkarrUrl = Annotated[str, AfterValidator(_pkarr_url)]
-RelayUrl = Annotated[str, AfterValidator(relay_url)]
+RelayUrl = Annotated[str, WrapValidator(_relay)]
 Seconds = Annotated[float, Field(gt=0, le=86_400, allow_inf_nan=False)]
 Count = Annotated[int, Field(ge=1, le=100_000_000)]
 UdpAddress = Annotated[str, AfterValidator(_udp_address)]
