@@ -214,6 +214,8 @@ class Endpoint:
         advertise: Sequence[str] = ...,
         relay_quic_port: int = 0,
         receive_limit: int | None = None,
+        outage_timeout: float | None = None,
+        metered: bool = False,
     ) -> Endpoint:
         """Create an iroh endpoint with the secret key ``secret``, and bind its UDP socket. It contacts nobody unless
         relays or a lookup service are given.
@@ -235,11 +237,10 @@ class Endpoint:
                 frame header. Python does not see the connection before that.
             frame_timeout: Seconds for which a partly received frame may stall. After that time it must also have
                 averaged 1 kB/s. Time during which this side did not read is not counted.
-            idle_timeout: Seconds of silence after which a peer counts as dead. Keep-alives are sent every third of
-                it, and at least every 5 s. With relays, a silent path is abandoned after a third of it.
-                A peer killed with ``kill -9`` is noticed after this time while sending, and after up to 1.3 times
-                as long while idle. A restart on the same port is noticed no sooner, because iroh generates a new
-                key for stateless resets in each process.
+            idle_timeout: Seconds of silence after which a connection other than a hub link (see :meth:`dial`) counts
+                as dead. Keep-alives are sent every third of it, and at least every 5 s. With relays, a silent path
+                is abandoned after a third of it. A peer killed with ``kill -9`` is noticed after this time while
+                sending, and after up to 1.3 times as long while idle.
             gossip_message_bytes: The size limit of a gossip message, 512 to 65,536 and the same in the whole
                 cluster; 0 disables gossip. Only the peers of :meth:`admit_peers` may use ``/iroh-gossip/1``.
             lookup: The URL of a pkarr service where unknown addresses are looked up and, with ``accept``, this
@@ -249,6 +250,10 @@ class Endpoint:
             relay_quic_port: The UDP port at which relays are asked for this endpoint's public address. 0 uses the
                 port of each URL, or 7842 if it has none.
             receive_limit: The largest frame that a new connection accepts; None uses ``max_frame_bytes``.
+            outage_timeout: Seconds of silence after which a hub link counts as dead; None uses ``idle_timeout``. The
+                lower of the two ends' values applies. The link ends after about 6 s if the peer has restarted, or if
+                its port on a private network is closed.
+            metered: Whether to send as little as possible while idle, at the cost of noticing failures later.
 
         Raises:
             broker.errors.BindError: The address cannot be bound.
@@ -358,6 +363,7 @@ class Endpoint:
         timeout: float = 10.0,
         *,
         new_socket: bool = False,
+        hub_link: bool = False,
     ) -> None:
         """Start connecting to a peer. The result is returned by :meth:`drain` as OPENED or DIAL_FAILED, with ``token``.
 
@@ -369,6 +375,8 @@ class Endpoint:
         iroh also tries every address that it has had for the peer, until the peer has been unused for a minute. With
         ``new_socket`` it forgets them: the endpoint first moves to a new socket as in :meth:`rebuild`, with or without
         relays.
+
+        ``hub_link`` marks the connection between a spoke and its hub, to which both ends apply ``outage_timeout``.
 
         Raises:
             ValueError: The NodeId or an address is malformed.
@@ -438,6 +446,13 @@ class Endpoint:
 
         A working path receives a datagram at least every third of ``idle_timeout``. The list is empty if the connection
         has ended.
+        """
+
+    def silences(self) -> list[tuple[int, float]]:
+        """Return the id of every hub link on which a keep-alive is overdue, and the whole seconds of its silence.
+
+        A link is listed after 3 s, or after 8 s if it is metered. The time is measured once a second, and does not
+        advance while this process is paused.
         """
 
     def queued(self) -> list[tuple[int, int]]:

@@ -37,6 +37,7 @@ from broker.config.values import (
 from broker.protocol.access.policy import MAX_ENTRIES
 from broker.protocol.registration import MAX_OPERATIONS
 from broker.protocol.ticket import MAX_RELAYS, REALM_BYTES
+from broker.protocol.timeouts import OUTAGE_TIMEOUT
 from broker.protocol.topics.retention import RetentionPolicy
 
 __all__ = [
@@ -238,8 +239,13 @@ class LimitsConfig(Table):
     frame_timeout: Seconds = 30.0
     """Seconds for which a partly received frame may make no progress. After that time it must also average 1 kB/s."""
     idle_timeout: Seconds = 6.0
-    """Seconds without a packet after which a connection is closed. After a third of this time, a silent network path
-    is given up if a relay offers another."""
+    """Seconds without a packet after which a connection is closed. If this key is not set, the connection to a spoke
+    survives 30 s, so that calls outlast an outage. Spokes follow the hub's value unless they set a lower one."""
+
+    @property
+    def outage_timeout(self) -> float:
+        """The seconds of silence that the connection to a spoke survives: ``idle_timeout`` if it is set, else 30."""
+        return self.idle_timeout if "idle_timeout" in self.model_fields_set else OUTAGE_TIMEOUT
 
 
 class CallsConfig(Table):
@@ -357,6 +363,8 @@ class HubConfig(Table):
     relay_quic_port: Annotated[int, Field(ge=0, le=65_535)] = 0
     """UDP port at which the relays tell the hub its public address. 0 means the port of their URL, which is right for
     ``broker relay``; iroh's own relays use 7842."""
+    metered: bool = False
+    """Send as little as possible while idle, for a hub whose traffic is paid for. A failed relay is noticed later."""
     lookup: PkarrUrl | None = None
     """URL of a pkarr service, where the hub publishes its address and looks up the NodeIds that it dials."""
     ticket_file: Path | None = None

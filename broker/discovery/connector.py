@@ -108,6 +108,7 @@ class Connector:
     Args:
         endpoint: The iroh endpoint behind ``transport``, or None if there is none.
         on_failed: Called with the token, kind, close code and message when a dial has failed at all addresses.
+        hub_link: Whether the connections are between a spoke and its hub, and so survive an outage.
     """
 
     def __init__(
@@ -116,7 +117,10 @@ class Connector:
         endpoint: ext.Endpoint | None,
         clock: Clock,
         on_failed: Callable[[int, str, int | None, str], None],
+        *,
+        hub_link: bool = False,
     ) -> None:
+        self._hub_link = hub_link
         self._transport, self._endpoint, self._clock, self._on_failed = transport, endpoint, clock, on_failed
         self._dials: dict[int, _Dial] = {}
         self._attempts: dict[int, _Dial] = {}
@@ -295,8 +299,10 @@ class Connector:
         token = dial.token if first else next(_spare_tokens)
         timeout = dial.timeout if first else max(round(dial.deadline - self._clock.monotonic(), 1), MIN_TIMEOUT)
         addrs, relays = [one for one in candidates if one != RELAYS], list(ticket.relays)
-        if new_socket and self._endpoint is not None:
-            self._endpoint.dial(token, ticket.node_id, addrs, relays, timeout, new_socket=True)
+        if self._endpoint is not None and (new_socket or self._hub_link):
+            self._endpoint.dial(
+                token, ticket.node_id, addrs, relays, timeout, new_socket=new_socket, hub_link=self._hub_link
+            )
         else:
             self._transport.dial(token, ticket.node_id, addrs, relays, timeout=timeout)
         self._attempts[token] = dial

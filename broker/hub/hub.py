@@ -483,6 +483,8 @@ class Hub:
             open_timeout=limits.open_timeout,
             frame_timeout=limits.frame_timeout,
             idle_timeout=limits.idle_timeout,
+            outage_timeout=limits.outage_timeout,
+            metered=self.config.metered,
             gossip_message_bytes=self.config.gossip.message_bytes if self.config.gossip.enabled else 0,
         )
 

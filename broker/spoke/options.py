@@ -7,14 +7,19 @@ from pathlib import Path
 
 from broker.protocol.codec import MAX_FRAME_BYTES
 from broker.protocol.ticket import MESSAGE_BYTES, REALM_BYTES, Ticket
+from broker.protocol.timeouts import MAX_OUTAGE_TIMEOUT
 from broker.protocol.wire import MAX_HUB_FRAME_BYTES
 
-__all__ = ["SpokeOptions", "own_frame_limit", "transport_frame_limit"]
+__all__ = ["SpokeOptions", "outage_timeout", "own_frame_limit", "transport_frame_limit"]
 
 
 class _Default(int):
     """Marks an integer option that the program did not set. It is an int because programs compute with
     their options."""
+
+
+class _DefaultSeconds(float):
+    """Marks a time that the program did not set."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -36,8 +41,11 @@ class SpokeOptions:
             hub's ``limits.max_frame_bytes`` each time it connects, and uses 1 MiB before that. If the program sets it,
             the lower of the two applies, and subscriptions skip a larger event from the hub and report it as lost.
         dial_timeout: Seconds after which one attempt to connect fails.
-        idle_timeout: Seconds of silence after which a connection counts as dead, and so the time it takes to notice a
-            killed hub. With relays, a network path that is silent for a third of this time is replaced by another one.
+        idle_timeout: Seconds of silence after which the spoke fails over to another hub, and after which a connection
+            to another spoke counts as dead. Unless the program sets it, the connection to an only hub survives for as
+            long as that hub allows: 30 s by default. If the program sets it, the lower of the two applies.
+        metered: Whether to send as little as possible while idle, for a link whose traffic is paid for. The spoke then
+            notices failures later.
         backoff_first: The initial reconnect backoff. The n-th attempt waits a random time (full jitter) of up to
             ``min(backoff_first * 2**n, backoff_most)`` seconds, and up to 3 s while the spoke is in a swarm.
         backoff_most: The longest wait between two attempts to reconnect.
@@ -71,7 +79,8 @@ class SpokeOptions:
     lookup: str | None = None
     max_frame_bytes: int = _Default(MAX_FRAME_BYTES)
     dial_timeout: float = 10.0
-    idle_timeout: float = 6.0
+    idle_timeout: float = _DefaultSeconds(6.0)
+    metered: bool = False
     backoff_first: float = 0.2
     backoff_most: float = 30.0
     gossip: bool = True
@@ -97,6 +106,11 @@ class SpokeOptions:
     def introduced(self) -> bool:
         """Whether other spokes may open direct connections to this one, when the hub permits them to."""
         return self.accept or self.gossip if self.direct is None else self.direct
+
+
+def outage_timeout(options: SpokeOptions) -> float:
+    """Return the seconds of silence that a spoke allows its hub. QUIC applies the lower of this and the hub's value."""
+    return MAX_OUTAGE_TIMEOUT if isinstance(options.idle_timeout, _DefaultSeconds) else options.idle_timeout
 
 
 def own_frame_limit(options: SpokeOptions) -> int | None:

@@ -155,7 +155,7 @@ class Link:
     def _use(self, bound: BoundTransport, ticket: Ticket | None) -> None:
         self._bound, self._bound_for = bound, ticket
         self.transport, self.endpoint = bound.transport, bound.endpoint
-        self.connector = Connector(bound.transport, bound.endpoint, self.clock, self._on_dial_failed)
+        self.connector = Connector(bound.transport, bound.endpoint, self.clock, self._on_dial_failed, hub_link=True)
         if bound.endpoint is None:
             self.options = replace(self.options, gossip=False, direct=False)
         self.message_bytes = self.options.message_bytes(ticket) if self.options.gossip else 0

@@ -10,7 +10,7 @@ from broker.discovery.relays import plan_endpoint, read_authorities
 from broker.protocol.ticket import Ticket
 from broker.runtime.clock import SystemClock
 from broker.runtime.ffi import Handler, SwarmHandler, attach
-from broker.spoke.options import SpokeOptions, transport_frame_limit
+from broker.spoke.options import SpokeOptions, outage_timeout, transport_frame_limit
 from broker.transport import Transport
 from broker.transport.base import ConnectionLimits
 
@@ -73,6 +73,8 @@ def bind_iroh(
         receive_limit=options.max_frame_bytes,
         inbox_bytes=INBOX_BYTES,
         idle_timeout=options.idle_timeout,
+        outage_timeout=outage_timeout(options),
+        metered=options.metered,
         gossip_message_bytes=options.message_bytes(ticket) if options.gossip else 0,
     )
     return BoundTransport(

@@ -11,9 +11,9 @@ use n0_future::task::AbortOnDropHandle;
 
 use crate::endpoint::state::EndpointState;
 use crate::net::addresses;
-use crate::net::open::open;
+use crate::net::open::{Opened, open};
+use crate::net::quic::Profile;
 use crate::runtime::inbox::Item;
-use crate::wire::alpn::FRAMED_ALPN;
 use crate::wire::close;
 use crate::wire::frame::Decoder;
 
@@ -35,7 +35,13 @@ fn diagnose_relays_after(
 }
 
 /// Dials a peer and puts `OPENED` or `DIAL_FAILED` into the inbox.
-pub async fn dial(state: Arc<EndpointState>, token: i64, addr: EndpointAddr, limit: Duration) {
+pub async fn dial(
+    state: Arc<EndpointState>,
+    token: i64,
+    addr: EndpointAddr,
+    limit: Duration,
+    profile: Profile,
+) {
     let core = &state.core;
     let target = describe(&addr);
     let diagnosis = diagnose_relays_after(&state, &addr, limit / 2);
@@ -44,7 +50,11 @@ pub async fn dial(state: Arc<EndpointState>, token: i64, addr: EndpointAddr, lim
         return; // The endpoint closed after the dial was requested, so nobody waits for the result.
     };
     let connected = tokio::time::timeout(limit, async {
-        let quic = socket.iroh.connect(addr, FRAMED_ALPN).await?;
+        let quic = core
+            .options
+            .timeouts
+            .connect(&socket.iroh, addr, profile)
+            .await?;
         let (send, recv) = quic.open_bi().await.map_err(ConnectError::from)?;
         Ok::<_, ConnectError>((quic, send, recv))
     });
@@ -52,7 +62,14 @@ pub async fn dial(state: Arc<EndpointState>, token: i64, addr: EndpointAddr, lim
         Ok(Ok((quic, send, recv))) => {
             let decoder = Decoder::new(core.options.bounds.frame);
             let number = socket.number;
-            if open(core, number, quic.clone(), send, recv, decoder, Some(token)) {
+            let opened = Opened {
+                quic: quic.clone(),
+                profile,
+                send,
+                recv,
+                decoder,
+            };
+            if open(core, number, opened, Some(token)) {
                 return;
             }
             let close = close::going_away();

@@ -4,15 +4,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use iroh::protocol::{IncomingFilterOutcome, Router};
-
 use crate::endpoint::factory::{Settings, SocketFactory};
+use crate::endpoint::liveness;
 use crate::endpoint::state::EndpointState;
 use crate::gossip::overlay::{Gossip, Handler};
 use crate::gossip::watchdog;
 use crate::net::admission::{AccessLists, Admission};
 use crate::net::core::Core;
-use crate::net::open::FramedHandler;
+use crate::net::router::{Handlers, Router};
 use crate::net::sockets::{FIRST_SOCKET, Socket, Sockets};
 use crate::relay::client::Relays;
 use crate::relay::dns;
@@ -21,7 +20,7 @@ use crate::relay::probe::ProbeHandler;
 use crate::runtime::counters::Counters;
 use crate::runtime::error::Result;
 use crate::runtime::inbox::Inbox;
-use crate::wire::alpn::{FRAMED_ALPN, GOSSIP_ALPN, PROBE_ALPN};
+use crate::wire::alpn::{GOSSIP_ALPN, PROBE_ALPN};
 use crate::wire::close;
 
 /// How long closing waits for the port to become free, allowing for a busy machine.
@@ -29,22 +28,14 @@ const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Starts the router that dispatches a socket's incoming connections by ALPN.
 pub fn spawn_router(state: &EndpointState, socket: &Socket) -> Router {
-    let mut router = Router::builder(socket.iroh.clone());
+    let mut others = Handlers::new();
     if let Some(gossip) = state.gossip() {
-        router = router.accept(GOSSIP_ALPN, Handler(Arc::downgrade(&gossip)));
+        others.insert(GOSSIP_ALPN, Handler(Arc::downgrade(&gossip)).into());
     }
     if state.relays.is_some() {
-        router = router.accept(PROBE_ALPN, ProbeHandler);
+        others.insert(PROBE_ALPN, ProbeHandler.into());
     }
-    let framed = FramedHandler {
-        core: state.core.clone(),
-        socket: socket.number,
-    };
-    match state.factory.settings.accept {
-        true => router.accept(FRAMED_ALPN, framed),
-        false => router.incoming_filter(Arc::new(|_| IncomingFilterOutcome::Reject)),
-    }
-    .spawn()
+    Router::spawn(&state.core, socket, state.factory.settings.accept, others)
 }
 
 /// Binds an endpoint, and starts accepting connections if the settings ask for that.
@@ -85,6 +76,7 @@ pub async fn bind(settings: Settings) -> Result<Arc<EndpointState>> {
     let core = Arc::new(Core::new(id, options, sockets, inbox, counters, admission));
     let state = Arc::new(EndpointState::new(core.clone(), factory, relays, gossip));
     core.sockets.serve(spawn_router(&state, &first));
+    tokio::spawn(liveness::run(Arc::downgrade(&state)));
     if gossips {
         let state = Arc::downgrade(&state);
         tokio::spawn(watchdog::run(move || state.upgrade()?.gossip()));
@@ -131,8 +123,7 @@ pub async fn close(state: Arc<EndpointState>) {
     let ends = core.sockets.served().into_iter();
     let ends = ends.map(async |(number, bound, router)| {
         if let Some(router) = router {
-            // This fails only if the router's task panicked, and then there is nothing left to shut down.
-            let _ = router.shutdown().await;
+            router.shutdown().await;
         }
         core.sockets.remove(number);
         for address in bound {

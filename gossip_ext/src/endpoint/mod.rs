@@ -3,5 +3,6 @@
 pub mod dial;
 pub mod factory;
 pub mod lifecycle;
+pub mod liveness;
 pub mod rebuild;
 pub mod state;

@@ -13,11 +13,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use iroh::Watcher;
-use iroh::protocol::Router;
 
 use crate::endpoint::lifecycle;
 use crate::endpoint::state::EndpointState;
 use crate::net::core::Core;
+use crate::net::router::Router;
 use crate::net::sockets::{FIRST_SOCKET, Socket};
 use crate::relay::client::Relays;
 use crate::relay::loss;
@@ -105,7 +105,6 @@ async fn close_replaced(core: Arc<Core>, number: u64, router: Router) {
     let links = links.filter(|link| link.socket == number);
     let ends = links.map(|link| link.finish(close::going_away()));
     n0_future::join_all(ends).await;
-    // This fails only if the router's task panicked, and then there is nothing left to shut down.
-    let _ = router.shutdown().await;
+    router.shutdown().await;
     core.sockets.remove(number);
 }

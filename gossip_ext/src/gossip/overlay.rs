@@ -26,6 +26,7 @@ use crate::gossip::node::{Host, Node};
 use crate::gossip::swarm::SwarmState;
 use crate::net::admission::Admission;
 use crate::net::gossip_peers::PeerConnection;
+use crate::net::heartbeat;
 use crate::net::paths;
 use crate::net::sockets::Sockets;
 use crate::net::stream;
@@ -201,11 +202,8 @@ impl Gossip {
     async fn dial_once(self: &Arc<Self>, peer: PublicKey) -> bool {
         let connecting = async {
             let socket = self.sockets.current()?;
-            socket
-                .iroh
-                .connect(self.address(peer), GOSSIP_ALPN)
-                .await
-                .ok()
+            let connection = socket.iroh.connect(self.address(peer), GOSSIP_ALPN).await;
+            connection.ok().inspect(heartbeat::start)
         };
         if let Ok(Some(connection)) = timeout(DIAL_TIMEOUT, connecting).await
             && self.adopt(connection).await

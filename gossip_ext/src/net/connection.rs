@@ -1,6 +1,7 @@
 //! The state of one framed connection, shared by its tasks, its endpoint and the fan-out sets that contain it.
 
 use std::future::Future;
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -12,10 +13,12 @@ use iroh::PublicKey;
 use iroh::endpoint::{Connection, SendDatagramError};
 use tokio::sync::Notify;
 
+use crate::net::paths;
+use crate::net::quic::Profile;
 use crate::runtime::counters::{Counter, Counters};
 use crate::runtime::executor::{self, Writer};
 use crate::runtime::inbox::InboxShare;
-use crate::wire::close::Close;
+use crate::wire::close::{self, Close, CloseInfo};
 use crate::wire::outbox::{Outbox, Push, SharedFrames};
 
 /// How long a close waits for the peer's QUIC to acknowledge the contents of the `CALLS` lane. A LAN needs 1 ms and a
@@ -61,6 +64,8 @@ pub struct Link {
     pub incoming: bool,
     /// The underlying QUIC connection.
     pub quic: Connection,
+    /// The profile that the dialler chose.
+    pub profile: Profile,
     /// The connection's share of the inbox.
     pub inbox: Arc<InboxShare>,
     /// Whether received frames are only counted and then dropped, for benchmarks.
@@ -79,8 +84,17 @@ pub struct Link {
     written: Notify,
     dirty: AtomicBool,
     gone: AtomicBool,
-    local_close: OnceLock<Close>,
+    local_close: OnceLock<CloseInfo>,
     flushed: Notify,
+    activity: Mutex<Activity>,
+}
+
+/// What a connection has last received.
+#[derive(Debug, Default)]
+struct Activity {
+    packets: u64,
+    silence: Duration,
+    direct_address: Option<SocketAddr>,
 }
 
 /// The size limits of one connection, in bytes.
@@ -102,6 +116,7 @@ impl Link {
         id: u64,
         socket: u64,
         quic: Connection,
+        profile: Profile,
         incoming: bool,
         bounds: BufferLimits,
     ) -> Arc<Self> {
@@ -111,6 +126,7 @@ impl Link {
             peer: quic.remote_id(),
             incoming,
             quic,
+            profile,
             inbox: Arc::new(InboxShare::new(bounds.inbox)),
             count_only: AtomicBool::new(false),
             skip_write_throttle: AtomicBool::new(false),
@@ -124,6 +140,7 @@ impl Link {
             gone: AtomicBool::new(false),
             local_close: OnceLock::new(),
             flushed: Notify::new(),
+            activity: Mutex::default(),
         })
     }
 
@@ -221,15 +238,62 @@ impl Link {
         self.gone.store(true, Ordering::Release);
     }
 
-    /// Returns the close that this side sent, if any.
-    pub fn local_close(&self) -> Option<&Close> {
+    fn activity(&self) -> MutexGuard<'_, Activity> {
+        self.activity.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the number of packets that have arrived, on any path.
+    pub fn packets_received(&self) -> u64 {
+        self.quic.stats().udp_rx.datagrams
+    }
+
+    /// Adds `elapsed` to a hub link's silence, unless a packet has arrived since the last call. Returns whether the
+    /// link now counts as silent.
+    pub fn measure_silence(&self, elapsed: Duration) -> bool {
+        let Some(limit) = self.profile.silent_after() else {
+            return false;
+        };
+        let packets = self.packets_received();
+        let mut activity = self.activity();
+        activity.silence = match std::mem::replace(&mut activity.packets, packets) == packets {
+            true => activity.silence + elapsed,
+            false => Duration::ZERO,
+        };
+        activity.silence >= limit
+    }
+
+    /// Returns for how long a hub link has been silent, if a keep-alive is overdue.
+    pub fn silence(&self) -> Option<Duration> {
+        let activity = self.activity();
+        let silent = activity.silence >= self.profile.silent_after()?;
+        (silent && activity.packets == self.packets_received()).then_some(activity.silence)
+    }
+
+    /// Returns and records the peer's address on the direct path in use. On a relay, it returns the last one recorded.
+    pub fn last_direct_address(&self) -> Option<SocketAddr> {
+        let now = paths::direct_address(&self.quic.paths());
+        let mut activity = self.activity();
+        activity.direct_address = now.or(activity.direct_address);
+        activity.direct_address
+    }
+
+    /// Returns how this side has ended the connection, if it has.
+    pub fn local_close(&self) -> Option<&CloseInfo> {
         self.local_close.get()
     }
 
     /// Closes the connection immediately. Only the first close takes effect.
     pub fn abort(&self, close: Close) {
-        let close = self.local_close.get_or_init(|| close);
-        self.quic.close(close.code.into(), close.reason.as_bytes());
+        if self.local_close.set(CloseInfo::local(&close)).is_ok() {
+            self.quic.close(close.code.into(), close.reason.as_bytes());
+        }
+    }
+
+    /// Ends a connection that its peer has lost. Python sees no close code, as after an idle timeout.
+    pub fn give_up(&self, reason: &str) {
+        if self.local_close.set(CloseInfo::given_up(reason)).is_ok() {
+            self.quic.close(close::GOING_AWAY.into(), reason.as_bytes());
+        }
     }
 
     /// Refuses further sends, and closes once the peer has acknowledged the `CALLS` lane or [`FLUSH_TIMEOUT`] has

@@ -9,6 +9,7 @@ use iroh::PublicKey;
 
 use crate::net::admission::Admission;
 use crate::net::connection::{BufferLimits, Link};
+use crate::net::quic::{Profile, Timeouts};
 use crate::net::sockets::Sockets;
 use crate::net::stats::{ConnectionSnapshot, QuicTotals};
 use crate::runtime::counters::Counters;
@@ -26,8 +27,10 @@ pub struct Options {
     pub open_timeout: Duration,
     /// How long a partly received frame may stall.
     pub frame_timeout: Duration,
-    /// Whether the endpoint uses relays.
-    pub has_relays: bool,
+    /// The timeouts of QUIC connections.
+    pub timeouts: Timeouts,
+    /// The profile of the hub links that this endpoint dials.
+    pub hub_link: Profile,
 }
 
 /// The connection layer of one endpoint.

@@ -4,11 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use iroh::endpoint::{Connection, RecvStream, SendStream};
-use iroh::protocol::{AcceptError, ProtocolHandler};
 
 use crate::net::connection::Link;
 use crate::net::core::Core;
+use crate::net::heartbeat;
 use crate::net::paths;
+use crate::net::quic::Profile;
 use crate::net::stream;
 use crate::runtime::inbox::Item;
 use crate::wire::close::{self, Close};
@@ -19,19 +20,40 @@ use crate::wire::frame::{Decoder, HEADER_BYTES};
 /// spokes has few such connections at a time.
 const MAX_PENDING_CONNECTIONS: usize = 1024;
 
+/// A QUIC connection whose stream is open.
+#[derive(Debug)]
+pub struct Opened {
+    /// The connection.
+    pub quic: Connection,
+    /// The profile that its dialler chose.
+    pub profile: Profile,
+    /// The sending half of its stream.
+    pub send: SendStream,
+    /// The receiving half of its stream.
+    pub recv: RecvStream,
+    /// The bytes that have been read so far.
+    pub decoder: Decoder,
+}
+
 /// Registers a new connection, reports it to Python and starts its tasks. `token` is that of the dial, or `None`
 /// for an incoming connection. Returns false if the endpoint has closed in the meantime.
-pub fn open(
-    core: &Arc<Core>,
-    socket: u64,
-    quic: Connection,
-    send: SendStream,
-    recv: RecvStream,
-    decoder: Decoder,
-    token: Option<i64>,
-) -> bool {
+pub fn open(core: &Arc<Core>, socket: u64, opened: Opened, token: Option<i64>) -> bool {
+    let Opened {
+        quic,
+        profile,
+        send,
+        recv,
+        decoder,
+    } = opened;
     let id = core.next_id();
-    let link = Link::new(id, socket, quic, token.is_none(), core.options.bounds);
+    let link = Link::new(
+        id,
+        socket,
+        quic,
+        profile,
+        token.is_none(),
+        core.options.bounds,
+    );
     if !core.register(&link) {
         return false;
     }
@@ -45,15 +67,23 @@ pub fn open(
         incoming: link.incoming,
         token: token.unwrap_or(0),
     });
-    if core.options.has_relays {
-        tokio::spawn(paths::count(core.counters.clone(), link.clone()));
+    if core.options.timeouts.relays {
+        tokio::spawn(paths::follow(core.counters.clone(), link.clone()));
+        if !link.incoming && profile != Profile::MeteredHubLink {
+            heartbeat::start(&link.quic);
+        }
     }
     tokio::spawn(stream::run(core.clone(), link, send, recv, decoder));
     true
 }
 
 /// Waits for the peer's stream and first frame header. Python learns of the connection only after that.
-async fn accept(core: &Arc<Core>, socket: u64, quic: &Connection) -> Result<(), Close> {
+async fn accept(
+    core: &Arc<Core>,
+    socket: u64,
+    quic: &Connection,
+    profile: Profile,
+) -> Result<(), Close> {
     if core.inbox.is_overloaded() {
         return Err(Close::new(
             close::NO_STREAM,
@@ -91,14 +121,21 @@ async fn accept(core: &Arc<Core>, socket: u64, quic: &Connection) -> Result<(), 
         core.admission.remember(quic.remote_id(), &refusal);
         return Err(refusal);
     }
-    if open(core, socket, quic.clone(), send, recv, decoder, None) {
+    let opened = Opened {
+        quic: quic.clone(),
+        profile,
+        send,
+        recv,
+        decoder,
+    };
+    if open(core, socket, opened, None) {
         Ok(())
     } else {
         Err(close::going_away())
     }
 }
 
-/// The handler of `alkhub/1` for an iroh router.
+/// The handler of incoming `alkhub/1` connections.
 #[derive(Debug)]
 pub struct FramedHandler {
     /// The endpoint that the connections belong to.
@@ -107,8 +144,9 @@ pub struct FramedHandler {
     pub socket: u64,
 }
 
-impl ProtocolHandler for FramedHandler {
-    async fn accept(&self, quic: Connection) -> Result<(), AcceptError> {
+impl FramedHandler {
+    /// Opens a connection whose handshake is complete, or closes it with the reason.
+    pub async fn accept(&self, quic: Connection, profile: Profile) {
         let core = &self.core;
         let waiting = PendingGuard::enter(&core.pending_connections);
         let outcome = if waiting.count > MAX_PENDING_CONNECTIONS {
@@ -120,12 +158,11 @@ impl ProtocolHandler for FramedHandler {
                 ),
             ))
         } else {
-            accept(core, self.socket, &quic).await
+            accept(core, self.socket, &quic, profile).await
         };
         if let Err(close) = outcome {
             quic.close(close.code.into(), close.reason.as_bytes());
         }
-        Ok(())
     }
 }
 

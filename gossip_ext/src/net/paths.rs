@@ -1,7 +1,9 @@
 //! Classifies a connection's path as direct or relayed, and counts changes between the two.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
+use iroh::TransportAddr;
 use iroh::endpoint::PathList;
 use n0_future::StreamExt;
 
@@ -28,20 +30,29 @@ pub fn kind(paths: &PathList<'_>) -> &'static str {
     }
 }
 
-/// Counts the path changes of one connection until it ends. Without relays there are none, and this task is not
-/// started.
-pub async fn count(counters: Arc<Counters>, link: Arc<Link>) {
+/// Returns the peer's address on the direct path in use, if the connection uses one.
+pub fn direct_address(paths: &PathList<'_>) -> Option<SocketAddr> {
+    match paths.iter().find(|path| path.is_selected())?.remote_addr() {
+        TransportAddr::Ip(address) => Some(*address),
+        _ => None,
+    }
+}
+
+/// Counts the path changes of one connection until it ends, and records its last direct address. Without relays there
+/// are no changes, and this task is not started.
+pub async fn follow(counters: Arc<Counters>, link: Arc<Link>) {
     // Subscribe before the first check, so that no change is missed.
     let mut events = link.quic.path_events();
-    let handle = link.quic.weak_handle();
+    let handle = Arc::downgrade(&link);
     drop(link);
     let mut last = "none";
     loop {
-        let Some(connection) = handle.upgrade() else {
+        let Some(link) = handle.upgrade() else {
             return;
         };
-        let now = kind(&connection.paths());
-        drop(connection);
+        let now = kind(&link.quic.paths());
+        link.last_direct_address();
+        drop(link);
         if now != last && matches!(now, "direct" | "relay") {
             match (last, now) {
                 ("none", _) => {} // the first path is not a change

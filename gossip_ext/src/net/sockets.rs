@@ -8,7 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use iroh::metrics::SocketMetrics;
-use iroh::protocol::Router;
+
+use crate::net::router::Router;
 
 /// The number of the first socket.
 pub const FIRST_SOCKET: u64 = 0;

@@ -188,7 +188,7 @@ async fn on_read_error(link: &Link, error: &ReadError) -> CloseInfo {
 
 fn describe_end(link: &Link, error: &iroh::endpoint::ConnectionError) -> CloseInfo {
     match (error, link.local_close()) {
-        (iroh::endpoint::ConnectionError::LocallyClosed, Some(close)) => CloseInfo::local(close),
+        (iroh::endpoint::ConnectionError::LocallyClosed, Some(ended)) => ended.clone(),
         _ => CloseInfo::lost(error),
     }
 }

@@ -22,6 +22,7 @@ use crate::net::admission::AccessLists;
 use crate::net::connection::{BufferLimits, DatagramOutcome, Link, SendOutcome};
 use crate::net::core::{Core, Options};
 use crate::net::keys;
+use crate::net::quic::{Profile, Timeouts};
 use crate::python::args::{check_payload, parse_all, payloads, public_set, seconds};
 use crate::python::fanout::{Frames, Group};
 use crate::python::inbox;
@@ -111,6 +112,7 @@ impl Endpoint {
         max_frame_bytes=1_048_576, calls_queue_bytes=8_388_608, topics_queue_bytes=1_048_576,
         inbox_bytes=4_194_304, open_timeout=10.0, frame_timeout=30.0, idle_timeout=15.0,
         gossip_message_bytes=0, lookup="", advertise=Vec::new(), relay_quic_port=0, receive_limit=None,
+        outage_timeout=None, metered=false,
     ))]
     #[expect(clippy::too_many_arguments, reason = "keyword-only in Python")]
     fn bind(
@@ -133,6 +135,8 @@ impl Endpoint {
         advertise: Vec<String>,
         relay_quic_port: u16,
         receive_limit: Option<usize>,
+        outage_timeout: Option<f64>,
+        metered: bool,
     ) -> Result<Self> {
         if u32::try_from(max_frame_bytes).is_err() || max_frame_bytes == 0 {
             return Err(Error::Value(format!(
@@ -159,7 +163,7 @@ impl Endpoint {
             lookup: Some(lookup.to_owned()).filter(|url| !url.is_empty()),
             accept,
             open,
-            idle_timeout: seconds("idle_timeout", idle_timeout)?,
+            metered,
             options: Options {
                 max_frame_bytes,
                 bounds: BufferLimits {
@@ -170,7 +174,15 @@ impl Endpoint {
                 },
                 open_timeout: seconds("open_timeout", open_timeout)?,
                 frame_timeout: seconds("frame_timeout", frame_timeout)?,
-                has_relays: !relay_urls.is_empty(),
+                timeouts: Timeouts {
+                    idle: seconds("idle_timeout", idle_timeout)?,
+                    outage: seconds("outage_timeout", outage_timeout.unwrap_or(idle_timeout))?,
+                    relays: !relay_urls.is_empty(),
+                },
+                hub_link: match metered {
+                    true => Profile::MeteredHubLink,
+                    false => Profile::HubLink,
+                },
             },
         };
         let state = py.detach(|| executor::block_on(lifecycle::bind(settings)))??;
@@ -290,7 +302,8 @@ impl Endpoint {
         inbox::drain(&self.core.inbox, py)
     }
 
-    #[pyo3(signature = (token, node_id, addrs, relay_urls=Vec::new(), timeout=10.0, *, new_socket=false))]
+    #[pyo3(signature = (token, node_id, addrs, relay_urls=Vec::new(), timeout=10.0, *, new_socket=false, hub_link=false))]
+    #[expect(clippy::too_many_arguments, reason = "keyword-only in Python")]
     fn dial(
         &self,
         token: i64,
@@ -299,17 +312,22 @@ impl Endpoint {
         relay_urls: Vec<String>,
         timeout: f64,
         new_socket: bool,
+        hub_link: bool,
     ) -> Result<()> {
         let addr = parse_peer_address(node_id, &addrs, &relay_urls)?;
         let limit = seconds("timeout", timeout)?;
         self.check_open()?;
         let state = self.state.clone();
+        let profile = match hub_link {
+            true => self.core.options.hub_link,
+            false => Profile::Peer,
+        };
         executor::runtime()?.spawn(async move {
             if new_socket {
                 // After a failure the old socket dials, and the dial reports its own result.
                 let _ = rebuild::forget_addresses(&state).await;
             }
-            dial::dial(state, token, addr, limit).await;
+            dial::dial(state, token, addr, limit, profile).await;
         });
         Ok(())
     }
@@ -420,6 +438,12 @@ impl Endpoint {
             )
         });
         rows.collect()
+    }
+
+    fn silences(&self) -> Vec<(u64, f64)> {
+        let links = self.core.links().into_iter();
+        let silent = links.filter_map(|link| Some((link.id, link.silence()?.as_secs_f64())));
+        silent.collect()
     }
 
     fn queued(&self) -> Vec<(u64, usize)> {

@@ -198,6 +198,15 @@ impl CloseInfo {
         }
     }
 
+    /// Describes a connection that this side has found to be dead.
+    pub fn given_up(reason: &str) -> Self {
+        Self {
+            code: None,
+            reason: reason.to_owned(),
+            remote: false,
+        }
+    }
+
     /// Describes a peer that finished its stream and sent no close code.
     pub fn finished() -> Self {
         Self {
