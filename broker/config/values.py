@@ -14,6 +14,7 @@ from pydantic import AfterValidator, BeforeValidator, Field, ValidatorFunctionWr
 from broker import _gossip_ext as ext
 from broker.errors import TopicError, UsageError
 from broker.protocol.access.policy import ADMIN, MAX_ENTRIES, check_operation_pattern
+from broker.protocol.address import bind_addresses, dial_address, join_address, split_address, udp_address
 from broker.protocol.relay_ticket import UrlWithSecret, decode_relay_ticket, is_relay_ticket
 from broker.protocol.topics.patterns import check_pattern
 from broker.protocol.url import HubUrl
@@ -24,6 +25,7 @@ __all__ = [
     "MIB",
     "AdvertisedAddress",
     "Amount",
+    "BindAddresses",
     "CarrierChoice",
     "Count",
     "HttpAddress",
@@ -51,58 +53,6 @@ KIB: Final = 1024
 MIB: Final = 1024 * KIB
 NODE_ID: Final = re.compile(r"[0-9a-fA-F]{64}")
 OFF: Final = ("", "off")
-
-
-def split_address(text: str) -> tuple[str, int]:
-    """Split a network address into its host and port.
-
-    Args:
-        text: ``host:port``, or ``[address]:port`` for IPv6.
-
-    Returns:
-        The host, without brackets, and the port.
-
-    Raises:
-        ValueError: The text has neither form.
-    """
-    host, colon, port = text.rpartition(":")
-    if not colon or not host or not port.isascii() or not port.isdigit() or int(port) > 65_535:
-        raise ValueError(f"{text!r} is not HOST:PORT, such as 127.0.0.1:0 (port 0 chooses a free port)")
-    if host.startswith("[") and host.endswith("]"):
-        host = host[1:-1]
-    elif ":" in host:
-        raise ValueError(f"an IPv6 address must be in brackets, such as [{host}]:{port}")
-    return host, int(port)
-
-
-def join_address(host: str, port: int) -> str:
-    """Format a host and port as ``host:port``, with brackets around an IPv6 address."""
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-
-
-def _udp_address(text: str) -> str:
-    host, port = split_address(text)
-    try:
-        address = ipaddress.ip_address("127.0.0.1" if host == "localhost" else host)
-    except ValueError:
-        raise ValueError(f"{host!r} is not an IP address; use 0.0.0.0 or [::] for every interface") from None
-    return join_address(str(address), port)
-
-
-def _advertised_address(text: str) -> str:
-    """Validate an address that the hub advertises for others to dial. A host name is accepted and not resolved here."""
-    host, port = split_address(text)
-    if port == 0:
-        raise ValueError(f"{text!r} has no port that others could dial: give the one that leads to this hub")
-    try:
-        address = ipaddress.ip_address(host)
-    except ValueError:
-        if not re.fullmatch(r"(?=.{1,253}$)[A-Za-z0-9_-]{1,63}(\.[A-Za-z0-9_-]{1,63})*\.?", host):
-            raise ValueError(f"{host!r} is neither an IP address nor a host name") from None
-        return text
-    if address.is_unspecified or address.is_multicast:
-        raise ValueError(f"nobody can dial {host}: give the address that leads to this hub")
-    return join_address(str(address), port)
 
 
 def _http_address(text: str) -> str:
@@ -270,6 +220,11 @@ PkarrUrl = Annotated[str, AfterValidator(_pkarr_url)]
 RelayUrl = Annotated[str, WrapValidator(_relay)]
 Seconds = Annotated[float, Field(gt=0, le=86_400, allow_inf_nan=False)]
 Count = Annotated[int, Field(ge=1, le=100_000_000)]
-UdpAddress = Annotated[str, AfterValidator(_udp_address)]
-AdvertisedAddress = Annotated[str, AfterValidator(_advertised_address)]
+UdpAddress = Annotated[str, AfterValidator(udp_address)]
+BindAddresses = Annotated[
+    str,
+    BeforeValidator(lambda value: ",".join(bind_addresses(value)) if isinstance(value, str | list | tuple) else value),
+]
+"""One or more UDP addresses, given as a list or separated by commas. The value is always the latter, a string."""
+AdvertisedAddress = Annotated[str, AfterValidator(dial_address)]
 HttpAddress = Annotated[str, AfterValidator(_http_address)]
