@@ -38,6 +38,7 @@ __all__ = [
     "KeyFile",
     "LogFormatOption",
     "LogLevelOption",
+    "Metered",
     "NoGossip",
     "RelayCaOption",
     "RelaysOption",
@@ -47,12 +48,15 @@ __all__ = [
     "client_command",
     "read_json",
     "relay_urls",
+    "split_commas",
 ]
 
 TicketArgument = Annotated[
     str,
     typer.Argument(
-        metavar="TICKET", help="The hub's ticket or wss:// URL, or @FILE to read it from a file.", show_default=False
+        metavar="TICKET",
+        help="The hub's ticket, NODE_ID@HOST:PORT or wss:// URL, or @FILE to read it from a file.",
+        show_default=False,
     ),
 ]
 Json = Annotated[bool, typer.Option("--json", help="Print only JSON to stdout, one value per line.")]
@@ -115,6 +119,12 @@ NoGossip = Annotated[
     bool,
     typer.Option("--no-gossip", help="Join no gossip swarm: send and receive events only through the hub."),
 ]
+Metered = Annotated[
+    bool,
+    typer.Option(
+        "--metered", envvar="BROKER_METERED", help="Send as little as possible while idle; failures are noticed later."
+    ),
+]
 DrainTimeout = Annotated[
     float,
     typer.Option(
@@ -141,6 +151,7 @@ class ClientOptions:
     relays: tuple[str, ...] = ()
     relay_ca: Path | None = None
     gossip: bool = True
+    metered: bool = False
 
     @staticmethod
     def start(
@@ -151,6 +162,7 @@ class ClientOptions:
         relay: RelaysOption = None,
         relay_ca: RelayCaOption = None,
         no_gossip: NoGossip = False,
+        metered: Metered = False,
         log_level: LogLevelOption = None,
         log_format: LogFormatOption = None,
     ) -> ClientOptions:
@@ -164,6 +176,7 @@ class ClientOptions:
             relays=relay_urls(relay),
             relay_ca=relay_ca,
             gossip=not no_gossip,
+            metered=metered,
         )
 
     @property
@@ -181,7 +194,7 @@ class ClientOptions:
             name=name,
             secret=self.secret,
             timeout=self.connect_timeout,
-            options=SpokeOptions(relays=self.relays, relay_ca=self.relay_ca, gossip=self.gossip),
+            options=SpokeOptions(relays=self.relays, relay_ca=self.relay_ca, gossip=self.gossip, metered=self.metered),
         )
 
     def plain(self, writer: LineWriter) -> bool:
@@ -248,13 +261,17 @@ def client_command(command: Callable[..., int]) -> Callable[..., int]:
     return with_flags
 
 
+def split_commas(values: list[str] | None) -> list[str]:
+    """Return the items of a repeatable option, each of whose values may be a comma-separated list."""
+    return [item.strip() for text in values or () for item in text.split(",") if item.strip()]
+
+
 def relay_urls(options: list[str] | None) -> tuple[str, ...]:
     """Return the normalised URLs of ``--relay``; each value may be a comma-separated list. Raises UsageError."""
     from broker.config import relay_url
 
-    urls = [url.strip() for text in options or () for url in text.split(",") if url.strip()]
     try:
-        return tuple(map(relay_url, urls))
+        return tuple(map(relay_url, split_commas(options)))
     except ValueError as error:
         raise UsageError(f"--relay: {error}") from None
 

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 import orjson
 
+from broker.config import relay_url
 from broker.errors import AccessDenied, TicketError, Unreachable, ValidationFailed
 from broker.hub.access.admission import DEFAULT_TTL, MAX_SCOPES, Admission
 from broker.hub.calls.listings import Listings, concatenate_rows, rows_from_dict
@@ -41,8 +42,10 @@ _NODE_INPUT: Final = {
 _DIAL_INPUT: Final = {
     "type": "object",
     "properties": {
-        "ticket": {"type": "string", "description": "the ticket of a listening spoke"},
-        "node_id": {"type": "string", "pattern": "^[0-9a-fA-F]{64}$", "description": "a spoke that was dialled before"},
+        "ticket": {"type": "string", "description": "the ticket of a listening spoke, or NODE_ID@HOST:PORT"},
+        "node_id": {"type": "string", "pattern": "^[0-9a-fA-F]{64}$", "description": "the spoke, in place of a ticket"},
+        "addrs": {"type": "array", "items": {"type": "string"}, "description": "where to dial it, each as HOST:PORT"},
+        "relays": {"type": "array", "items": {"type": "string"}, "description": "the URLs of its relays"},
     },
 }
 _INVITE_INPUT: Final = {
@@ -102,7 +105,7 @@ def add_admin_operations(
 
     def resolve_target(input: Any) -> Ticket:
         try:
-            return dialling.resolve(_parse_dial_target(input))
+            return dialling.resolve(*_parse_dial_target(input))
         except (TicketError, Unreachable) as error:
             raise ValidationFailed(str(error)) from None
 
@@ -170,13 +173,22 @@ def _parse_node_id(input: Any) -> str:
     return node_id.lower()
 
 
-def _parse_dial_target(input: Any) -> str:
-    """Return the ticket or the NodeId from the input of ``hub.dial``."""
+def _parse_dial_target(input: Any) -> tuple[str, list[str], list[str]]:
+    """Return the ticket or NodeId, the addresses and the relay URLs from the input of ``hub.dial``."""
     given = input if isinstance(input, dict) else {}
     target = given.get("ticket") or given.get("node_id")
     if not isinstance(target, str):
-        raise ValidationFailed("give the ticket of a listening spoke, or the node_id of one that was dialled before")
-    return target
+        raise ValidationFailed(
+            "give the ticket of a listening spoke, or its node_id; add addrs or relays unless it was dialled before"
+        )
+    addrs, relays = given.get("addrs") or [], given.get("relays") or []
+    for name, value, example in (("addrs", addrs, "203.0.113.7:4433"), ("relays", relays, "https://relay.example.org")):
+        if not isinstance(value, list) or not all(isinstance(one, str) for one in value):
+            raise ValidationFailed(f'{name} must be a list of strings, such as ["{example}"]')
+    try:
+        return target, addrs, [relay_url(url) for url in relays]
+    except ValueError as error:
+        raise ValidationFailed(f"relays: {error!s:.400}") from None
 
 
 def _parse_invite(input: Any) -> dict[str, Any]:

@@ -8,6 +8,7 @@ BLAKE2b checksum of both. Decoding ignores case and whitespace, and names any ot
 2. The base32 must be canonical, so that no changed character goes unnoticed.
 3. A ticket that contains a secret must itself be kept secret. ``repr`` omits the secret.
 4. ``addrs`` holds only IP addresses, because earlier releases dial nothing else. They ignore ``hosts``.
+5. ``NODE_ID@HOST:PORT`` is read as a ticket with that one address. It is never written.
 
 Ticket files (``@FILE``) are read in broker/discovery/ticket_file.py.
 """
@@ -17,6 +18,7 @@ from __future__ import annotations
 import ipaddress
 import re
 from base64 import b32decode, b32encode
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from hashlib import blake2b
 from typing import Any, Final
@@ -24,6 +26,7 @@ from typing import Any, Final
 import orjson
 
 from broker.errors import TicketError
+from broker.protocol.address import dial_address
 from broker.protocol.url import HubUrl, is_url
 
 __all__ = ["ANYBODY", "MAX_ADDRS", "MAX_RELAYS", "MAX_TICKET", "MESSAGE_BYTES", "REALM_BYTES", "Ticket"]
@@ -106,7 +109,8 @@ class Ticket:
         """Parse a hub's address in either form that a spoke accepts: a ticket or a URL.
 
         Args:
-            text: An encoded ticket, a WebSocket URL such as ``wss://hub.example.org/ws``, or an invite link.
+            text: An encoded ticket, ``NODE_ID@HOST:PORT``, a WebSocket URL such as ``wss://hub.example.org/ws``, or an
+                invite link.
         Returns:
             The ticket. For a URL, its NodeId is `ANYBODY` and its only address is the WebSocket URL.
         Raises:
@@ -180,15 +184,18 @@ class Ticket:
 
     @staticmethod
     def decode(text: str) -> Ticket:
-        """Parse an encoded ticket. Use :meth:`read` to accept URLs as well.
+        """Parse an encoded ticket, or its short form. Use :meth:`read` to accept URLs as well.
 
         Args:
-            text: A string that starts with ``hub1``. Case and whitespace are ignored.
+            text: A string that starts with ``hub1``, in which case and whitespace are ignored, or
+                ``NODE_ID@HOST:PORT``.
         Returns:
             The ticket.
         Raises:
             TicketError: The text is not a valid ticket. The message names the problem and what to do about it.
         """
+        if is_short_form(text):
+            return _read_short_form(text)
         payload = _decode_payload(_normalize(text))
         if payload[0] != VERSION:
             raise TicketError(
@@ -210,6 +217,53 @@ class Ticket:
             )
         known = tuple(map(Ticket.at, others))
         return Ticket(body["id"], tuple(addrs), tuple(relays), body.get("secret"), known, body.get("max"), tuple(hosts))
+
+
+def make_ticket(node_id: str, addresses: Iterable[str] = (), relays: Iterable[str] = ()) -> Ticket:
+    """Build a ticket from a NodeId, ``HOST:PORT`` addresses and relay URLs that a user gave.
+
+    The ticket states the default size of gossip messages. A hub with another size serves such a spoke by stream.
+
+    Raises:
+        TicketError: The NodeId or an address is malformed, or there are too many.
+    """
+    if not _NODE_ID.fullmatch(node_id.lower()):
+        raise TicketError(
+            f"{node_id[:80]!r} is not a NodeId, which is 64 hex digits (this has {len(node_id)} characters); "
+            "`broker key show FILE` and `broker ticket show TICKET` print one"
+        )
+    try:
+        addrs, hosts = separate_hosts(map(dial_address, addresses))
+    except ValueError as error:
+        raise TicketError(f"{error!s:.400}") from None
+    return Ticket(node_id.lower(), addrs, tuple(dict.fromkeys(relays)), message_bytes=REALM_BYTES, hosts=hosts)
+
+
+def separate_hosts(addresses: Iterable[str]) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Divide addresses into those with an IP address and those with a host name, without duplicates."""
+    unique = dict.fromkeys(addresses)
+    return tuple(one for one in unique if not is_host(one)), tuple(filter(is_host, unique))
+
+
+def is_short_form(text: object) -> bool:
+    """Return whether a text is meant as ``NODE_ID@HOST:PORT``, as opposed to an encoded ticket, a URL or ``@FILE``."""
+    if not isinstance(text, str) or is_url(text):
+        return False
+    before, at, _ = "".join(text.split()).lower().partition("@")
+    return bool(before and at) and not before.startswith(PREFIX)
+
+
+def _read_short_form(text: str) -> Ticket:
+    """Parse ``NODE_ID@HOST:PORT``. Whitespace inside the address is an error, because no checksum would notice if
+    something else were joined to it."""
+    before, _, after = text.lower().partition("@")
+    node_id, address = "".join(before.split()), after.strip()
+    try:
+        if "@" in address:
+            raise TicketError("it must have one NodeId and one address; `broker ticket new` makes a ticket with more")
+        return make_ticket(node_id, [address])
+    except TicketError as error:
+        raise TicketError(f"not a ticket of the form NODE_ID@HOST:PORT: {error}") from None
 
 
 def is_host(value: object) -> bool:
@@ -247,7 +301,7 @@ def _describe_wrong_prefix(text: str) -> str:
     if is_url(text):
         return f"this is a URL, but only iroh tickets work here: a ticket starts with {PREFIX!r}. {_ADVICE}"
     if _NODE_ID.fullmatch(text):
-        return f"this is a bare NodeId, not a ticket: a ticket starts with {PREFIX!r}. {_ADVICE}"
+        return f"this is a bare NodeId, not a ticket: add its address, as in NODE_ID@HOST:PORT. {_ADVICE}"
     return f"a ticket starts with {PREFIX!r}, but this starts with {text[:8]!r}. {_ADVICE}"
 
 

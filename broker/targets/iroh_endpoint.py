@@ -14,6 +14,7 @@ from typing import Self
 from broker import _gossip_ext as ext
 from broker.protocol.codec import MAX_FRAME_BYTES
 from broker.protocol.ticket import Ticket
+from broker.runtime.binding import bind_exactly
 from broker.runtime.ffi import attach
 from broker.targets.connections import Connection as IrohConnection
 from broker.targets.connections import Connections
@@ -22,7 +23,7 @@ __all__ = ["IrohConnection", "IrohEndpoint"]
 
 
 class IrohEndpoint(Connections):
-    """An iroh endpoint, with one UDP socket and one NodeId, that opens and accepts connections for event targets.
+    """An iroh endpoint, with one NodeId, that opens and accepts connections for event targets.
 
     Create it with :meth:`bind`: ``async with await IrohEndpoint.bind(...) as endpoint: ...``
     """
@@ -48,7 +49,8 @@ class IrohEndpoint(Connections):
 
         Args:
             secret: The 32-byte secret key. None generates a new identity.
-            bind: The UDP address, as ``ip:port``. Port 0 picks a free one.
+            bind: The UDP address, as ``ip:port``. Port 0 picks a free one. For IPv4 and IPv6, give one address of
+                each, separated by a comma.
             relay_urls: The URLs of the relays to use.
             accept: Accept incoming connections.
             open: Admit incoming connections from every NodeId.
@@ -61,9 +63,9 @@ class IrohEndpoint(Connections):
             BindError: The address cannot be bound.
             ValueError: An argument is invalid.
         """
-        endpoint = ext.Endpoint.bind(
+        create = partial(
+            ext.Endpoint.bind,
             ext.generate_secret() if secret is None else secret,
-            bind=bind,
             relay_urls=relay_urls,
             accept=accept,
             open=open,
@@ -71,7 +73,7 @@ class IrohEndpoint(Connections):
             open_timeout=open_timeout,
             frame_timeout=frame_timeout,
         )
-        return cls(endpoint, max_frame_bytes=max_frame_bytes)
+        return cls(bind_exactly(create, bind), max_frame_bytes=max_frame_bytes)
 
     @property
     def node_id(self) -> str:

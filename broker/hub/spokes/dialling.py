@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from random import Random
 from typing import Any, Final
@@ -24,7 +24,7 @@ from broker.hub.component import Component
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
 from broker.protocol.backoff import MAX_EXPONENT, backoff_delay
-from broker.protocol.ticket import Ticket
+from broker.protocol.ticket import Ticket, make_ticket
 from broker.protocol.wire import CLUSTER_SCOPE, CloseCode
 from broker.runtime.clock import Clock, Timer
 from broker.runtime.ffi import explain
@@ -88,24 +88,26 @@ class Dialler(Component):
 
     # Targets.
 
-    def resolve(self, target: str | Ticket) -> Ticket:
-        """Return the ticket for ``target``, which is a ticket or a NodeId.
+    def resolve(self, target: str | Ticket, addrs: Sequence[str] = (), relays: Sequence[str] = ()) -> Ticket:
+        """Return the ticket for ``target``, which is a ticket or a NodeId, with ``addrs`` and ``relays`` added.
 
-        A NodeId is looked up in the address book; with a relay or a lookup service it needs no address. Raise
-        TicketError if ``target`` is malformed, and Unreachable if there is no way to find the NodeId.
+        A NodeId without those is looked up in the address book; with a relay or a lookup service it needs no address.
+        Raise TicketError if an argument is malformed, and Unreachable if there is no way to find the NodeId.
         """
+        if isinstance(target, str) and not _NODE_ID.fullmatch(target.strip()):
+            target = Ticket.decode(target)
         if isinstance(target, Ticket):
-            return target
-        if not _NODE_ID.fullmatch(target.strip()):
-            return Ticket.decode(target)
+            return combine(target, make_ticket(target.node_id, addrs, relays))
         node_id = target.strip().lower()
+        if addrs or relays:
+            return make_ticket(node_id, addrs, relays)
         if (known := self.book.find(node_id)) is not None:
             return known
         if self._relays or self._lookup:
             return Ticket(node_id)
         raise Unreachable(
             f"no address is known for {node_id[:10]}…: it is not in the address book, and this hub has neither a "
-            "relay nor a lookup service\ngive its ticket, which `broker serve --listen` prints"
+            "relay nor a lookup service\ngive its ticket, which `broker serve --listen` prints, or NODE_ID@HOST:PORT"
         )
 
     def add_target(self, ticket: Ticket) -> None:
