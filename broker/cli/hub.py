@@ -17,7 +17,6 @@ from broker.cli.output import LineWriter, join_lines, labelled, note, start_logg
 from broker.cli.running import INTERRUPTED, run, stop_signal, wait_for_either
 from broker.config import ENVIRONMENT_PREFIX, HubConfig
 from broker.config.loading import load_with_defaults
-from broker.discovery.ticket_file import read_ticket
 from broker.errors import ExecutionFailed
 from broker.runtime.container import no_health_endpoint
 
@@ -56,7 +55,10 @@ def hub(
     ] = None,
     key: Annotated[Path | None, _flag("--key", "F", "The hub's identity file, from `broker key new`.")] = None,
     bind: Annotated[
-        str | None, _flag("--bind", "HOST:PORT", "UDP address to listen on; 127.0.0.1:0 if not given.")
+        list[str] | None,
+        _flag(
+            "--bind", "HOST:PORT", "UDP address to listen on; 127.0.0.1:0 if not given. Once each for IPv4 and IPv6."
+        ),
     ] = None,
     advertise: Annotated[
         list[str] | None,
@@ -78,6 +80,12 @@ def hub(
     relay_ca: Annotated[
         Path | None, _flag("--relay-ca", "F", "PEM file of the CAs to trust for relays; the public web's if not given.")
     ] = None,
+    metered: Annotated[
+        bool,
+        typer.Option(
+            "--metered", help="Send as little as possible while idle; failures are noticed later. \\[BROKER_METERED]"
+        ),
+    ] = False,
     lookup: Annotated[
         str | None,
         _flag("--lookup", "URL", "pkarr service for publishing the hub's address and looking up NodeIds to dial."),
@@ -89,7 +97,10 @@ def hub(
     dial: Annotated[
         list[str] | None,
         _flag(
-            "--dial", "TICKET", "Connect to a listening spoke, given its ticket or a NodeId dialled before. Repeatable."
+            "--dial",
+            "TICKET",
+            "Connect to a listening spoke, given its ticket, @FILE, NODE_ID@HOST:PORT or a NodeId dialled before. "
+            "Repeatable.",
         ),
     ] = None,
     open_: Annotated[
@@ -120,11 +131,12 @@ def hub(
         overrides={
             "data": data,
             "key": key,
-            "bind": bind,
+            "bind": ",".join(bind) if bind else None,
             "advertise": advertise,
             "http": http,
             "relays": relay,
             "relay_ca": relay_ca,
+            "metered": metered or None,
             "lookup": lookup,
             "ticket_file": ticket_file,
             "join": join,
@@ -139,13 +151,7 @@ def hub(
     start_logging(settings.log_level, settings.log_format)
     for warning in image.warnings:
         log.warning("%s", warning)
-    return run(_serve(_with_tickets(settings), json))
-
-
-def _with_tickets(config: HubConfig) -> HubConfig:
-    """Return the config with each ``@FILE`` in ``dial`` replaced by the ticket in that file. The hub itself follows
-    the file of ``join``."""
-    return config.model_copy(update={"dial": tuple(map(read_ticket, config.dial)), "join": config.join or None})
+    return run(_serve(settings.model_copy(update={"join": settings.join or None}), json))
 
 
 async def _serve(config: HubConfig, json: bool) -> int:

@@ -13,6 +13,7 @@ from broker.config import HubConfig
 from broker.discovery.resolver import ResolveError, resolve
 from broker.protocol.registration import MAX_ADDRS
 from broker.protocol.ticket import is_host
+from broker.runtime.binding import warn_of_unbound_family
 
 __all__ = ["AdvertisedAddresses", "watch_addresses"]
 
@@ -49,6 +50,11 @@ class AdvertisedAddresses:
         """Return the hub's addresses: first the advertised ones, and then those that the endpoint has found."""
         found = [address for address in endpoint.addrs() if address not in self._bound]
         return list(dict.fromkeys((*self._current()[: MAX_ADDRS - bool(found)], *found)))[:MAX_ADDRS]
+
+    def warn_of_unbound_families(self, endpoint: ext.Endpoint) -> None:
+        """Log a warning for each advertised entry that leads only to an IP family that the endpoint has not bound."""
+        for entry, addresses in self._entries.items():
+            warn_of_unbound_family(endpoint, entry, addresses)
 
     async def refresh(self) -> None:
         """Resolve the host names. One that fails keeps its last addresses, and is logged once."""

@@ -20,11 +20,10 @@ from types import TracebackType
 from typing import Any, Self
 
 from broker import _gossip_ext as ext
-from broker.config import HubConfig, split_address
-from broker.config.values import join_address
+from broker.config import HubConfig
 from broker.discovery.address_book import AddressBook
 from broker.discovery.relays import read_authorities
-from broker.errors import BindError, ConfigError, TicketError, Unreachable
+from broker.errors import BindError, ConfigError
 from broker.hub.addresses import AdvertisedAddresses, watch_addresses
 from broker.hub.cluster.joining import follow_join_file, join_cluster, read_join_ticket
 from broker.hub.cluster_state import Cluster
@@ -42,6 +41,7 @@ from broker.hub.metrics.metrics import HubGauges, HubMetrics
 from broker.hub.relay_watch import RelayWatch
 from broker.hub.replication.coordination import replicating
 from broker.hub.reports.roster import ROSTER_FILE, RosterFile
+from broker.hub.spokes.dial_list import DialList
 from broker.hub.spokes.dialling import Dialler
 from broker.hub.store.confirmed_commit import FILE as CONFIRMED_COMMIT_FILE
 from broker.hub.store.opening import open_store, wait_until_stored
@@ -51,8 +51,10 @@ from broker.hub.wiring import HubRouter
 from broker.monitoring.extension import RTT_BUCKETS
 from broker.monitoring.process import watch_loop_lag
 from broker.protocol.access.policy import ADMIN
+from broker.protocol.address import bind_addresses, split_address
 from broker.protocol.ticket import MESSAGE_BYTES, Ticket
 from broker.protocol.url import HubUrl
+from broker.runtime.binding import bind_exactly, port_to_remember
 from broker.runtime.clock import SystemClock
 from broker.runtime.ffi import attach
 from broker.runtime.files import describe_error, write_atomically
@@ -102,7 +104,7 @@ class Hub:
         config: The hub's settings. None uses the defaults.
     Raises:
         ConfigError: On entering, a setting cannot be used, such as a data directory that another hub holds.
-        BindError: On entering, the address cannot be bound.
+        BindError: On entering, an address cannot be bound.
         StoreError: On entering, the store cannot be opened.
     """
 
@@ -191,7 +193,7 @@ class Hub:
         A hub with a data directory also reconnects after a restart.
 
         Args:
-            whom: The ticket that the spoke printed, or the NodeId of a spoke in the hub's address book.
+            whom: The ticket that the spoke printed, ``NODE_ID@HOST:PORT``, or a NodeId that the hub has dialled before.
         Returns:
             The spoke's NodeId.
         Raises:
@@ -258,14 +260,15 @@ class Hub:
 
     async def _start(self) -> None:
         config = self.config
-        secret, bind = self._load_identity()
-        join = read_join_ticket(config.join)
+        secret = self._load_identity()
+        join, dial_list = read_join_ticket(config.join), DialList(config.dial)
         self._advertised = AdvertisedAddresses(config)
         await self._advertised.refresh()
-        endpoint = self._bind(secret, bind, self._advertised.for_endpoint())
+        endpoint = self._bind(secret, self._advertised.for_endpoint())
         addrs = partial(self._advertised.addrs, endpoint)
         self._stack.callback(endpoint.close, CLOSE_TIMEOUT)
         endpoint.admit(open=False, allow=[], deny=[], draining=True)  # peers retry until there is a router
+        self._advertised.warn_of_unbound_families(endpoint)
         self.node_id = endpoint.node_id
         if not self._stack.enter_context(claim_node_id(self.node_id)):
             log.warning(
@@ -344,7 +347,9 @@ class Hub:
         )
         self.http_address, self.metrics_url = web.address, web.metrics_url
         self.url = None if web.address is None else web.url(web.address)
-        self._dial_configured_spokes()  # a bad entry must fail before the ticket is published
+        dial_list.start(router.dialling)  # a bad entry must fail before the ticket is published
+        following = asyncio.create_task(dial_list.follow(router.dialling), name="broker-dial-files")
+        self._stack.push_async_callback(_cancel_and_wait, following)
         self._write_state(endpoint)
         router.links.start(join)
         if not cluster.restored:
@@ -385,15 +390,6 @@ class Hub:
             for node_id, code in (*self.router.endpoint.take_refused(), *self.web.transport.take_refused()):
                 self.router.gate.refusals.add(node_id, code)
 
-    def _dial_configured_spokes(self) -> None:
-        """Dial the spokes listed in the config, and those pinned in the address book by :meth:`dial`."""
-        dialling = self.router.dialling
-        try:
-            for target in (*map(dialling.resolve, self.config.dial), *dialling.book.pinned_peers()):
-                dialling.add_target(target)
-        except (TicketError, Unreachable) as error:
-            raise ConfigError(str(error), key="dial") from None
-
     async def _load_or_join_cluster(
         self, endpoint: ext.Endpoint, ticket: Ticket | None, *, has_local_groups: bool
     ) -> Cluster:
@@ -424,14 +420,13 @@ class Hub:
         detail = await join_cluster(endpoint, ticket, own)
         return Cluster.from_message(config.data, self.node_id, detail)
 
-    def _load_identity(self) -> tuple[bytes, str]:
-        """Return the hub's secret key and the address to bind. With a data directory, both persist across restarts."""
+    def _load_identity(self) -> bytes:
+        """Return the hub's secret key. With a data directory, also claim that and read the previous run's state."""
         config = self.config
         if config.data is None:
-            return (load(config.key) if config.key else secrets.token_bytes(32)), config.bind
+            return load(config.key) if config.key else secrets.token_bytes(32)
         self._stack.enter_context(claim_data_dir(config.data))
         secret = load_or_create(config.key or key_path(config.data))
-        host, port = split_address(config.bind)
         saved_state = read_state(config.data)
         node_id = ext.node_id(secret)
         if saved_state.node_id not in (None, node_id):
@@ -442,7 +437,7 @@ class Hub:
                 key="data",
             )
         self._saved_state = saved_state
-        return secret, join_address(host, port or saved_state.port or 0)
+        return secret
 
     def _load_admins(self) -> list[str]:
         """Return the NodeId of ``admin.key`` in the data directory, creating the key at the first start. Anyone who can
@@ -450,14 +445,15 @@ class Hub:
         data = self.config.data
         return [] if data is None else [ext.node_id(load_or_create(admin_key_path(data)))]
 
-    def _bind(self, secret: bytes, bind: str, advertise: list[str]) -> ext.Endpoint:
+    def _bind(self, secret: bytes, advertise: list[str]) -> ext.Endpoint:
         """Create the hub's QUIC endpoint and bind its port. If the port saved by an earlier run is in use, explain that
         in the BindError."""
+        bind, port = self.config.bind, self._saved_state.port
         try:
-            return self._create_endpoint(secret, bind, advertise)
+            return bind_exactly(partial(self._create_endpoint, secret, advertise), bind, port)
         except BindError as error:
             first_line, is_in_use = str(error).partition("\n")[0], os.strerror(errno.EADDRINUSE) in str(error)
-            if not is_in_use or split_address(self.config.bind)[1] or self._saved_state.port is None:
+            if not is_in_use or port is None or all(split_address(one)[1] for one in bind_addresses(bind)):
                 raise
             raise BindError(
                 f"{first_line}\nthis port is in the tickets of the hub that {self.config.data} belongs to. If that hub "
@@ -465,7 +461,7 @@ class Hub:
                 "to use another port, which needs new tickets, pass --bind HOST:PORT"
             ) from None
 
-    def _create_endpoint(self, secret: bytes, bind: str, advertise: list[str]) -> ext.Endpoint:
+    def _create_endpoint(self, secret: bytes, advertise: list[str], bind: list[str]) -> ext.Endpoint:
         limits = self.config.limits
         return ext.Endpoint.bind(
             secret,
@@ -520,7 +516,7 @@ class Hub:
     def _write_state(self, endpoint: ext.Endpoint) -> None:
         config = self.config
         if config.data is not None:
-            port = split_address(endpoint.overview(()).sockets[0])[1]  # addrs() may begin with a mapped port
+            port = port_to_remember(endpoint, config.bind)
             topics = self.router.topics
             self._saved_state = HubState(
                 port=port, node_id=self.node_id, life=topics.watermarks.incarnation if topics.store.persistent else None
