@@ -11,6 +11,7 @@ pub mod event;
 pub mod frame;
 pub mod outbox;
 pub mod pace;
+pub mod pins;
 pub mod run;
 pub mod token;
 pub mod tree;
