@@ -28,7 +28,9 @@ class SpokeOptions:
 
     Args:
         bind: The local UDP address, as ``host:port``. None binds to loopback if the ticket has only loopback addresses,
-            and otherwise to all interfaces.
+            and otherwise to all interfaces. For IPv4 and IPv6, give one address of each: ``"0.0.0.0:4433,[::]:4433"``.
+        advertise: The public addresses of a spoke behind a port mapping, each as ``host:port``. They come first in the
+            ticket that `Spoke.listen` returns. A host name stays in that ticket, and the hub resolves it at each dial.
         accept: Whether a hub may dial this spoke. It needs the ticket that `Spoke.listen` returns, or must be listed in
             ``hubs``.
         hubs: The NodeIds of hubs that may dial this spoke without its ticket's secret, such as hubs of another
@@ -73,6 +75,7 @@ class SpokeOptions:
     """
 
     bind: str | None = None
+    advertise: tuple[str, ...] = ()
     accept: bool = False
     hubs: tuple[str, ...] = ()
     address_book: Path | None = None
