@@ -34,6 +34,7 @@ from broker.cli import (
     serve,
     store,
     sub,
+    ticket,
 )
 from broker.cli.image import Command
 from broker.cli.output import error_lines, print_stderr
@@ -110,6 +111,7 @@ for command, panel in (
 # The old name of `broker group`.
 app.command("name", hidden=True, context_settings={"auto_envvar_prefix": "BROKER_NAME", **HELP})(group.group)
 app.add_typer(key.app, rich_help_panel="Tools")
+app.add_typer(ticket.app, rich_help_panel="Tools")
 for registered in lab.app.registered_commands:
     registered.cls = Command
 app.add_typer(lab.app, rich_help_panel="Tools")
