@@ -16,6 +16,7 @@ from broker.config.values import (
     MIB,
     AdvertisedAddress,
     Amount,
+    BindAddresses,
     CarrierChoice,
     Count,
     HttpAddress,
@@ -32,7 +33,6 @@ from broker.config.values import (
     TableOrBoolean,
     TopicPattern,
     TopicPatterns,
-    UdpAddress,
 )
 from broker.protocol.access.policy import MAX_ENTRIES
 from broker.protocol.registration import MAX_OPERATIONS
@@ -348,8 +348,9 @@ class HubConfig(Table):
     has a new identity at each start."""
     data: Path | None = None
     """Directory for persistent state: the identity, the port, admissions, durable topics and consumer groups."""
-    bind: UdpAddress = "127.0.0.1:0"
-    """UDP address to listen on, as ``HOST:PORT``. Port 0 chooses a free port."""
+    bind: BindAddresses = "127.0.0.1:0"
+    """UDP address to listen on, as ``HOST:PORT``. Port 0 chooses a free port. To serve IPv4 and IPv6, give one address
+    of each, as a list or separated by a comma: ``"0.0.0.0:4433,[::]:4433"``."""
     advertise: Annotated[tuple[AdvertisedAddress, ...], Field(max_length=MAX_ADVERTISED)] = ()
     """Public addresses of a hub behind a port mapping (Docker, a router, a cloud), each as ``HOST:PORT``. They come
     first in the ticket. A host name stays in the ticket and is resolved at each dial, so the hub's address may
