@@ -1,4 +1,4 @@
-"""The relay server behind ``broker relay``: its configuration, allow list, TLS certificate, metrics and HTTP port.
+"""The relay server behind ``broker relay``: its configuration, keys, allow list, certificate, metrics and HTTP port.
 
 The extension does the relaying (``Relay`` in _gossip_ext.pyi). This module polls the allow file and the certificate, so
 that changes take effect without a restart. Example::
@@ -28,12 +28,13 @@ from pydantic import Field, ValidationInfo, field_validator
 
 from broker import _gossip_ext as ext
 from broker.config import Table, split_address
-from broker.config.values import HttpAddress, NodeId, UdpAddress
+from broker.config.values import HttpAddress, NodeId, UdpAddress, join_address
 from broker.errors import ConfigError
 from broker.monitoring.certificates import CertificateExpiry
 from broker.monitoring.http import serve_http
 from broker.monitoring.process import process_families
 from broker.protocol.values import as_utf8
+from broker.relay_keys import RelayKeys
 from broker.runtime.files import FileWatcher
 from broker.runtime.loop import run_network
 from broker.version import VERSION
@@ -71,10 +72,13 @@ class RelayConfig(Table):
 
     bind: UdpAddress = "127.0.0.1:3340"
     """Address to listen on, as ``ip:port``: TCP for HTTPS, and UDP for QUIC address discovery (UDP 7842 if the port is
-    443)."""
+    443). ``0.0.0.0`` is every IPv4 address, and ``[::]`` every address of both IP families."""
+    data: Path | None = None
+    """Directory in which the relay makes and keeps its own keys. The relay then has a relay ticket, which admits hubs.
+    Without ``tls_cert`` it serves TLS with its own key, and its URL pins that key."""
     tls_cert: Path | None = None
-    """PEM file with the relay's certificate chain, reloaded when it changes. Without it the relay serves plain HTTP,
-    which is only suitable for tests."""
+    """PEM file with the relay's certificate chain, reloaded when it changes. Without it and without ``data``, the
+    relay serves plain HTTP, which is only suitable for tests."""
     tls_key: Annotated[Path | None, Field(validate_default=True)] = None
     """PEM file with the private key of ``tls_cert``, reloaded when it changes. Required with ``tls_cert``."""
     http: HttpAddress = "127.0.0.1:9465"
@@ -83,7 +87,8 @@ class RelayConfig(Table):
     """Host name or address in the URL that the relay reports. The default is the address of ``bind``, or this machine's
     host name if ``bind`` is a wildcard address."""
     open: bool = False
-    """Whether every NodeId may use the relay. Otherwise only those in ``allow`` and ``allow_file`` may."""
+    """Whether every NodeId may use the relay. Otherwise only those in ``allow`` and ``allow_file`` may, hubs that have
+    the relay ticket, and those for which any of these vouch."""
     allow: tuple[NodeId, ...] = ()
     """NodeIds that may use the relay, in addition to those in ``allow_file``."""
     allow_file: Path | None = None
@@ -110,7 +115,10 @@ class RelayServer:
     def __init__(self, config: RelayConfig | None = None) -> None:
         self.config = config or RelayConfig()
         self.http_address: str | None = None
+        self.ticket_file: Path | None = None
+        """The file in the data directory that contains `ticket`, or None if there is none."""
         self.draining = False
+        self._keys: RelayKeys | None = None
         self._stack = AsyncExitStack()
         self._relay: ext.Relay | None = None
 
@@ -129,15 +137,20 @@ class RelayServer:
 
     @property
     def url(self) -> str:
-        """The URL at which hubs and spokes reach this relay."""
-        host, port = split_address(self.relay.address())
-        if self.config.name is not None:
-            host = self.config.name
-        elif host in ("0.0.0.0", "::"):
-            host = socket.gethostname()
-        shown = f"[{host}]" if ":" in host and not host.startswith("[") else host
-        secure = self.config.tls_cert is not None
-        return f"{'https' if secure else 'http'}://{shown}" + ("" if secure and port == HTTPS_PORT else f":{port}")
+        """The URL at which hubs and spokes reach this relay. It pins the relay's key if the relay serves its own
+        certificate. It is public, and admits nobody."""
+        _, port = split_address(self.relay.address())
+        address = join_address(_host_of(self.config), port)
+        if self.config.tls_cert is None and self._keys is None:
+            return f"http://{address}"
+        pin = f"{self._keys.pin}@" if self._keys is not None and self.config.tls_cert is None else ""
+        return f"https://{pin}{address.removesuffix(f':{HTTPS_PORT}')}"
+
+    @property
+    def ticket(self) -> str | None:
+        """The relay ticket, or None without a data directory. A hub that has it in its ``relays`` finds this relay and
+        is admitted, so keep it secret."""
+        return None if self._keys is None else self._keys.ticket(self.url)
 
     @property
     def relay(self) -> ext.Relay:
@@ -149,15 +162,14 @@ class RelayServer:
     async def _start(self) -> None:
         config = self.config
         run_network(asyncio.get_running_loop())
+        keys = self._keys = None if config.data is None else RelayKeys(config.data)
         certificate = _CertificateFiles(config)
         allow_list = _AllowList(config)
-        self._relay = _start_relay(config, certificate, allow_list)
+        self._relay = _start_relay(config, keys, certificate, allow_list)
         self._stack.callback(self._relay.close, config.drain_timeout)
-        if config.tls_cert is None:
-            log.warning(
-                "NO TLS: use this relay only for tests. Eavesdroppers can see which NodeIds communicate, and endpoints "
-                "behind NAT cannot learn their public address, so they stay relayed. Set --tls-cert and --tls-key"
-            )
+        if keys is not None:
+            self.ticket_file = keys.save_ticket(self.url)
+        _warn_of_mistakes(config)
         registry = CollectorRegistry()
         registry.register(RelayCollector(self._relay))
         if certificate.expiry is not None:
@@ -196,13 +208,39 @@ class RelayServer:
         return f"broker relay {VERSION}\n{self.url}\nclients {counters['clients']}\n\n/metrics /healthz /readyz\n"
 
 
-def _start_relay(config: RelayConfig, certificate: _CertificateFiles, allow_list: _AllowList) -> ext.Relay:
+def _host_of(config: RelayConfig) -> str:
+    """Return the host name or address in the relay's URL, without brackets."""
+    if config.name is not None:
+        return config.name.strip("[]")
+    host, _ = split_address(config.bind)
+    return socket.gethostname() if host in ("0.0.0.0", "::") else host
+
+
+def _warn_of_mistakes(config: RelayConfig) -> None:
+    """Log the settings with which the relay runs but is of little use."""
+    if config.tls_cert is None and config.data is None:
+        log.warning(
+            "NO TLS: use this relay only for tests. Eavesdroppers can see which NodeIds communicate, and endpoints "
+            "behind NAT cannot learn their public address, so they stay relayed. Set --data DIR, or --tls-cert and "
+            "--tls-key"
+        )
+    elif ":" in (host := _host_of(config)):
+        log.warning(
+            "iroh cannot use TLS with the IPv6 address %s in a relay's URL; give --name a host name or an IPv4 "
+            "address, without a port",
+            host,
+        )
+    if not (config.open or config.allow or config.allow_file or config.data):
+        log.warning("nobody is admitted yet: pass --data DIR, --allow NODE_ID, --allow-file FILE or --open")
+
+
+def _start_relay(
+    config: RelayConfig, keys: RelayKeys | None, certificate: _CertificateFiles, allow_list: _AllowList
+) -> ext.Relay:
     """Start the Rust extension's relay server. Raises ConfigError, naming the file, if the certificate or key is
     invalid."""
     allow = allow_list.read()
-    if not config.open and not allow and config.allow_file is None:
-        log.warning("nobody is admitted yet: pass --allow NODE_ID, --allow-file FILE or --open")
-    cert, key = certificate.read()
+    cert, key = keys.certify(_host_of(config)) if keys is not None and config.tls_cert is None else certificate.read()
     try:
         relay = ext.Relay.start(bind=config.bind, tls_cert=cert, tls_key=key, open=config.open, allow=allow)
     except ValueError as error:

@@ -44,19 +44,30 @@ def relay(
             help="TOML config file; `broker check --relay` validates it.",
         ),
     ] = None,
+    data: Annotated[
+        Path | None,
+        _flag("--data", "DIR", "Directory for the relay's own keys. Gives it TLS, and a ticket that admits hubs."),
+    ] = None,
     bind: Annotated[
-        str | None, _flag("--bind", "HOST:PORT", "TCP and UDP address to listen on; 127.0.0.1:3340 if not given.")
+        str | None,
+        _flag(
+            "--bind",
+            "HOST:PORT",
+            "TCP and UDP address to listen on; 127.0.0.1:3340 if not given. \\[::]:PORT serves IPv4 and IPv6.",
+        ),
     ] = None,
     tls_cert: Annotated[
         Path | None,
-        _flag("--tls-cert", "F", "PEM certificate chain. Without it the relay uses plain HTTP, for tests only."),
+        _flag("--tls-cert", "F", "PEM certificate chain. Without it or --data: plain HTTP, for tests only."),
     ] = None,
     tls_key: Annotated[Path | None, _flag("--tls-key", "F", "PEM private key of the certificate.")] = None,
     http: Annotated[
         str | None,
         _flag("--http", "HOST:PORT", "Address for metrics and health checks, or `off`; 127.0.0.1:9465 if not given."),
     ] = None,
-    name: Annotated[str | None, _flag("--name", "HOST", "Host name in the relay's URL.")] = None,
+    name: Annotated[
+        str | None, _flag("--name", "HOST", "Public host name or IPv4 address, for the relay's URL.")
+    ] = None,
     open_: Annotated[
         bool | None,
         typer.Option("--open/--closed", help="Admit every NodeId. \\[BROKER_RELAY_OPEN]", show_default=False),
@@ -83,6 +94,7 @@ def relay(
         config,
         defaults=image.for_relay,
         overrides={
+            "data": data,
             "bind": bind,
             "tls_cert": tls_cert,
             "tls_key": tls_key,
@@ -123,6 +135,11 @@ async def _announce(server: RelayServer, writer: LineWriter, json: bool) -> None
         "quic": server.relay.quic_address(),
         "http": server.http_address,
     }
+    # Only a terminal gets the relay ticket: it is secret, and a server's other output ends up in logs.
+    if server.ticket_file is not None:
+        row["ticket_file"] = str(server.ticket_file)
+        if json or not writer.terminal:
+            log.info("the relay ticket for `broker hub --relay` is in %s; keep it secret", server.ticket_file)
     if json:
         await writer.json(row)
     elif not writer.terminal:
@@ -137,10 +154,19 @@ async def _announce(server: RelayServer, writer: LineWriter, json: bool) -> None
             labelled("ports", f"{row['address']} TCP{udp}"),
             labelled("metrics", metrics),
             "",
-            "Next, on the hub's machine:",
-            f"  broker hub --relay {server.url} --bind 0.0.0.0:0",
+            *_next_step(server),
         ]
         await writer.text(join_lines(lines), wrap=False)
+
+
+def _next_step(server: RelayServer) -> list[str]:
+    """Return the start-up output lines that say how to start a hub with this relay."""
+    if server.ticket is None:
+        return ["Next, on the hub's machine:", f"  broker hub --relay {server.url} --bind 0.0.0.0:0"]
+    return [
+        "Next, on the hub's machine. The relay ticket admits any hub that has it, so keep it secret:",
+        f"  broker hub --data hub-data --bind 0.0.0.0:0 --ticket-file hub.ticket --relay {server.ticket}",
+    ]
 
 
 def _announce_stop(server: RelayServer) -> None:
