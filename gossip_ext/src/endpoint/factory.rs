@@ -155,11 +155,13 @@ impl SocketFactory {
                 )),
         };
         if settings.gossip_message_bytes.is_some() {
-            builder = builder.address_lookup(self.peer_addresses.clone());
+            let peers = self.peer_addresses.clone();
+            builder = builder.address_lookup(settings.relay_ca.hearing(peers));
         }
         if let Some(url) = self.lookup()? {
             let resolver = PkarrResolver::builder(url.into()).dns_resolver(dns::resolver());
-            builder = builder.address_lookup(resolver.build(self.lookup_tls()?));
+            let resolver = resolver.build(self.lookup_tls()?);
+            builder = builder.address_lookup(settings.relay_ca.hearing(resolver));
         }
         if let Some(publisher) = self.publisher().clone() {
             let retired = retired.clone();

@@ -32,6 +32,7 @@ pub fn net_report_config() -> NetReportConfig {
 #[derive(Debug)]
 pub struct Relays {
     prober: Arc<Prober>,
+    trust_roots: TrustRoots,
     /// The UDP port of the relays' QUIC address discovery. `None` uses the URL's port, so that our own relay needs only
     /// one port, or iroh's default if the URL has none.
     quic_port: Option<u16>,
@@ -76,14 +77,15 @@ impl Relays {
         urls: &[RelayUrl],
         quic_port: Option<u16>,
     ) -> Self {
-        let urls = urls.iter().map(without_fragment);
+        let urls = urls.iter().map(|url| trust_roots.trust(url));
         Self {
             quic_port,
-            prober: Arc::new(Prober::new(secret, trust_roots)),
+            prober: Arc::new(Prober::new(secret, trust_roots.clone())),
             known: Mutex::new(
                 urls.map(|url| (url.clone(), RelayEntry::new(url)))
                     .collect(),
             ),
+            trust_roots,
             updates: tokio::sync::Mutex::default(),
             lost: Mutex::default(),
             rebuild_result: Mutex::default(),
@@ -129,7 +131,7 @@ impl Relays {
     }
 
     fn current(&self, url: &RelayUrl) -> RelayUrl {
-        let url = without_fragment(url);
+        let url = self.trust_roots.hear(url);
         let known = lock(&self.known);
         known
             .get(&url)
@@ -146,8 +148,8 @@ impl Relays {
     }
 
     fn update_entry<T>(&self, url: &RelayUrl, change: impl FnOnce(&mut RelayEntry) -> T) -> T {
+        let url = self.trust_roots.trust(url);
         let mut known = lock(&self.known);
-        let url = without_fragment(url);
         change(
             known
                 .entry(url.clone())
@@ -178,7 +180,7 @@ impl Relays {
     pub async fn renew(&self, endpoint: &iroh::Endpoint, url: &RelayUrl) {
         let (before, now) = self.update_entry(url, |known| {
             known.renewals += 1;
-            let mut now = (*without_fragment(url)).clone();
+            let mut now = (*known.current_url).clone();
             now.set_fragment(Some(&known.renewals.to_string()));
             let before = std::mem::replace(&mut known.current_url, now.into());
             (before, known.current_url.clone())
