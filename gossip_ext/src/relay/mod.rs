@@ -2,9 +2,13 @@
 
 pub mod access;
 pub mod client;
+pub mod diagnosis;
 pub mod dns;
+pub mod fault;
 pub mod loss;
 pub mod probe;
+pub mod proxy;
 pub mod retired;
 pub mod server;
 pub mod tls;
+pub mod tunnel;

@@ -12,6 +12,7 @@ pub mod frame;
 pub mod outbox;
 pub mod pace;
 pub mod pins;
+pub mod proxy;
 pub mod run;
 pub mod token;
 pub mod tree;
