@@ -29,9 +29,12 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// closed, so this keeps a hub link from ending sooner than any other connection would.
 const PORT_TEST_DELAY: Duration = Duration::from_secs(2);
 
-/// How long a connection may stay silent after its peer has answered a handshake, besides a few round trips. QUIC
-/// probes a silent path at least every 2 s.
-const RECOVERY_TIME: Duration = Duration::from_millis(2_500);
+/// How long a peer that has answered a handshake may take to answer a packet of the connection, besides two round
+/// trips. It allows for a lost packet to be followed by another.
+const RECOVERY_TIME: Duration = Duration::from_millis(1_500);
+
+/// How long one handshake is tried. QUIC repeats its first packet after 1, 3 and 6 s, and then ever more rarely.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The time for which handshakes follow each other without a pause. Later pauses grow with the silence.
 const EAGER_TIME: Duration = Duration::from_secs(30);
@@ -69,14 +72,25 @@ async fn investigate(state: Weak<EndpointState>, link: Arc<Link>) {
     let reason = tokio::select! {
         () = wait_for_closed_port(&link) => "idle timeout: the peer's port is closed",
         () = wait_for_answer(&state, &link), if !link.incoming => {
-            let rtt = ConnectionSnapshot::take(&link.quic, &link.congestion).rtt;
-            sleep(RECOVERY_TIME + 2 * rtt).await;
+            allow_recovery(&link).await;
             "idle timeout: the peer answers new connections only, so it has restarted or moved"
         }
     };
     if link.packets_received() == received {
         link.give_up(reason);
     }
+}
+
+/// Gives a connection the chance to recover, in case the network has just returned. QUIC's probes of a silent path
+/// become rarer, so this waits until it has sent one.
+async fn allow_recovery(link: &Link) {
+    let sent = || link.quic.stats().udp_tx.datagrams;
+    let before = sent();
+    while sent() == before {
+        sleep(CHECK_INTERVAL / 4).await;
+    }
+    let rtt = ConnectionSnapshot::take(&link.quic, &link.congestion).rtt;
+    sleep(RECOVERY_TIME + 2 * rtt).await;
 }
 
 /// Returns when the peer's machine reports that no program has the peer's UDP port. That is only asked on a private
@@ -137,7 +151,7 @@ async fn wait_for_answer(state: &Weak<EndpointState>, link: &Link) {
 /// Returns whether a peer answers a handshake for a protocol that nobody serves. Its refusal is one packet, needs no
 /// signature, and is neither counted nor logged.
 pub async fn is_answered(socket: &iroh::Endpoint, peer: EndpointAddr) -> bool {
-    let dial = timeout(EAGER_TIME, socket.connect(peer, UNSERVED_ALPN)).await;
+    let dial = timeout(HANDSHAKE_TIMEOUT, socket.connect(peer, UNSERVED_ALPN)).await;
     matches!(
         dial,
         Ok(Err(ConnectError::Connecting {
