@@ -11,7 +11,7 @@ from broker.errors import ConfigError
 from broker.protocol.ticket import Ticket
 from broker.runtime.files import read_whole
 
-__all__ = ["all_on_loopback", "needs_new_endpoint", "plan_endpoint", "read_authorities"]
+__all__ = ["all_on_loopback", "leaves_loopback", "needs_new_endpoint", "plan_endpoint", "read_authorities"]
 
 
 def read_authorities(path: Path | str | None, *, key: str = "relay_ca") -> bytes | None:
@@ -37,22 +37,29 @@ def read_authorities(path: Path | str | None, *, key: str = "relay_ca") -> bytes
 def plan_endpoint(ticket: Ticket | None, own_relays: Iterable[str]) -> tuple[list[str], list[str]]:
     """Return the local addresses to bind and the relays to use in order to reach the hubs of a ticket.
 
-    ``own_relays`` are the spoke's own relays. An IPv6 socket is bound only if a hub has an IPv6 address, or a host
-    name, which may get one.
+    ``own_relays`` are the spoke's own relays. Off loopback there is a socket of each IP family, because a hub may get
+    an IPv6 address, and the spoke may move to a network that has nothing else.
     """
     hubs = (ticket, *ticket.others) if ticket is not None else ()
     addrs = [address for hub in hubs for address in (*hub.addrs, *hub.hosts)]
     relays = list(dict.fromkeys([*own_relays, *(url for hub in hubs for url in hub.relays)]))
-    v4, v6 = ("127.0.0.1:0", "[::1]:0") if all_on_loopback(addrs, relays) else ("0.0.0.0:0", "[::]:0")
+    if not all_on_loopback(addrs, relays):
+        return ["0.0.0.0:0", "[::]:0"], relays
     needs_v6 = any(address.startswith("[") for address in addrs) or any(hub.hosts for hub in hubs)
-    return [v4, v6] if needs_v6 else [v4], relays
+    return ["127.0.0.1:0", "[::1]:0"] if needs_v6 else ["127.0.0.1:0"], relays
+
+
+def leaves_loopback(bound_for: Ticket, ticket: Ticket, own_relays: Iterable[str]) -> bool:
+    """Return whether the sockets for the ticket ``bound_for`` are on loopback, and those for ``ticket`` are not."""
+    sockets, wanted = (plan_endpoint(one, own_relays)[0] for one in (bound_for, ticket))
+    return all_on_loopback(sockets, ()) and not all_on_loopback(wanted, ())
 
 
 def needs_new_endpoint(bound_for: Ticket, ticket: Ticket, own_relays: Iterable[str], *, fixed_bind: bool) -> bool:
     """Return whether an endpoint that was planned for the ticket ``bound_for`` lacks a socket or the relay support that
     ``ticket`` needs. With ``fixed_bind`` the program has chosen the sockets."""
     (sockets, relays), (wanted, wanted_relays) = (plan_endpoint(one, own_relays) for one in (bound_for, ticket))
-    on_loopback = all_on_loopback(sockets, ()) and not all_on_loopback(wanted, ())
+    on_loopback = leaves_loopback(bound_for, ticket, own_relays)
     return bool(wanted_relays and not relays) or (not fixed_bind and (on_loopback or len(wanted) > len(sockets)))
 
 

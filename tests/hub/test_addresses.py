@@ -52,12 +52,13 @@ async def test_a_hub_at_an_ipv6_address_is_reached() -> None:
         assert spoke.hub_node_id == hub.node_id
 
 
-def test_a_ticket_with_an_ipv6_address_gets_an_ipv6_socket() -> None:
+def test_a_spoke_has_an_ipv6_socket_unless_its_ticket_is_on_ipv4_loopback() -> None:
     v4, v6, here = "192.0.2.1:1", "[2001:db8::1]:1", "[::1]:1"
     one, other = "a" * 64, "b" * 64
-    assert plan_endpoint(Ticket(one, (v4,)), ())[0] == ["0.0.0.0:0"]
+    assert plan_endpoint(Ticket(one, (v4,)), ())[0] == ["0.0.0.0:0", "[::]:0"]
     assert plan_endpoint(Ticket(one, (v6,)), ())[0] == ["0.0.0.0:0", "[::]:0"]
     assert plan_endpoint(Ticket(one, (v4,), others=(Ticket(other, (v6,)),)), ())[0] == ["0.0.0.0:0", "[::]:0"]
+    assert plan_endpoint(Ticket(one, ("127.0.0.1:1",)), ())[0] == ["127.0.0.1:0"]
     assert plan_endpoint(Ticket(one, (here,)), ())[0] == ["127.0.0.1:0", "[::1]:0"]
 
 

@@ -1,4 +1,8 @@
-"""The loop that keeps a spoke connected: which hub it dials, when, and for how long."""
+"""The loop that keeps a spoke connected: which hub it dials, when, and for how long.
+
+Dials overlap. The loop moves on from a hub that does not answer soon, but that dial goes on, so a slow link delays no
+failover and a quick failover cuts off no slow handshake. The first connection that opens ends all other dials.
+"""
 
 from __future__ import annotations
 
@@ -6,34 +10,41 @@ import asyncio
 import contextlib
 import logging
 import math
+from collections import Counter
 from collections.abc import Callable
 from random import Random
-from typing import Protocol
+from typing import Final, NamedTuple, Protocol
 
-from broker import _gossip_ext as ext
 from broker.discovery.connector import Connector
+from broker.discovery.routes import NetworkState, NetworkWatch
 from broker.errors import Closed, ConnectError, ConnectionLost, Unreachable
 from broker.protocol.backoff import backoff_delay
 from broker.protocol.ticket import Ticket
 from broker.runtime.clock import Clock
+from broker.spoke.link.connections import HANDSHAKE_LINGER
 from broker.spoke.link.failures import dial_error
 from broker.spoke.link.hubs import KnownHubs
+from broker.spoke.link.upkeep import EndpointUpkeep
 from broker.spoke.options import SpokeOptions
 
-__all__ = ["REGISTER_TIMEOUT", "HubDialler"]
+__all__ = ["HubDialler"]
 
 log = logging.getLogger("broker.spoke")
 
-REGISTER_TIMEOUT = 10.0
-"""Seconds within which a hub that accepted the connection must send its ``hub.register``, or the attempt fails."""
 STABLE_AFTER = 5.0
 """Seconds that a connection to the hub must last before the reconnect backoff is reset, so that one that fails
 immediately is not redialled at the shortest delay forever."""
-FAILOVER_DIAL_TIMEOUT = 3.0
-"""Dial timeout in seconds for one hub, if the spoke knows others to fail over to."""
-MAX_SWARM_BACKOFF = 3.0
+FAILOVER_DELAY: Final = 3.0
+"""Seconds that one hub has to answer before the next is dialled too."""
+LONG_DIAL_TIMEOUT: Final = 30.0
+"""The least seconds that a long dial lasts. It gets through a link that is too slow for ``dial_timeout``."""
+LONG_DIAL_INTERVAL: Final = 8
+"""A hub's second dial in an outage is a long one, and then one in this many, since each costs traffic."""
+MAX_SWARM_BACKOFF: Final = 3.0
 """Maximum reconnect backoff, in seconds, for a member of a gossip swarm. Split swarms merge through the hub and should
 do so within 10 s after a partition, and a dial that is in progress can take that long to fail."""
+NETWORK_JITTER: Final = 0.25
+"""The longest random wait, in seconds, between a change of the network and the dial, since a whole site shares it."""
 
 
 class _Link(Protocol):
@@ -44,7 +55,7 @@ class _Link(Protocol):
     options: SpokeOptions
     hubs: KnownHubs
     connector: Connector
-    endpoint: ext.Endpoint | None
+    upkeep: EndpointUpkeep | None
     hub_node_id: str
     connects: int
 
@@ -56,9 +67,13 @@ class _Link(Protocol):
     def up(self) -> bool: ...
     def failure(self) -> ConnectError | Closed | None: ...
     def set_failure(self, failure: ConnectError) -> None: ...
-    def disconnect(self, reason: str) -> None: ...
-    def follow_ticket_file(self) -> None: ...
-    async def changed(self) -> None: ...
+    def network_reader(self) -> Callable[[], NetworkState] | None: ...
+
+
+class _Dial(NamedTuple):
+    node_id: str
+    started: float
+    is_long: bool
 
 
 class HubDialler:
@@ -66,8 +81,17 @@ class HubDialler:
 
     def __init__(self, link: _Link, is_urgent: Callable[[], bool]) -> None:
         self._link, self._is_urgent = link, is_urgent
-        self.token = 0
-        """The token of the dial in progress, or -1 once that has ended."""
+        self._dials: dict[int, _Dial] = {}
+        """The dials in progress, by token."""
+        self._dial_counts = Counter[str]()
+        """How often each hub has been dialled in this outage."""
+        self._abandoned_at = -math.inf
+        self._logged = set[type]()
+        """The types of failure that were already logged in this outage."""
+        self._restart_delay: float | None = None
+        """Set when the loop is to start afresh: the seconds to wait before that."""
+        self._watch: NetworkWatch | None = None
+        self._changed = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -78,67 +102,164 @@ class HubDialler:
             self._task.cancel()
             with contextlib.suppress(asyncio.CancelledError):
                 await self._task
+        self._stop_dialling()
 
-    def end_attempt(self) -> None:
-        self.token = -1
+    def is_dialling(self, token: int) -> bool:
+        return token in self._dials
 
-    def on_dial_failed(self, kind: str, code: int | None, message: str) -> None:
-        link = self._link
-        if kind != "refused" and link.endpoint is not None:
-            link.endpoint.renew_relays()  # a relay connection may be dead, or be in a long reconnect backoff
-        self.end_attempt()
-        link.set_failure(dial_error(kind, code, message, link.node_id))
+    @property
+    def has_unanswered_dials(self) -> bool:
+        """Whether QUIC may still keep the handshake of a dial that was given up. Closing would wait for it."""
+        return self._link.clock.monotonic() < self._abandoned_at + HANDSHAKE_LINGER
+
+    def lookup_problems(self) -> list[str]:
+        """Describe the host names that the dials in progress have not resolved."""
+        return list(dict.fromkeys(one for token in self._dials for one in self._link.connector.lookup_problems(token)))
+
+    # Events.
+
+    def on_link_changed(self) -> None:
+        """Handle a hub connection that has opened, been registered or ended."""
+        if self._link.conn is not None:
+            self._stop_dialling()
+        self._changed.set()
+
+    def on_dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
+        del self._dials[token]
+        self._link.set_failure(dial_error(kind, code, message, self._link.node_id))
+        self._log_failure()
+
+    def _on_network_change(self, slept: bool) -> None:
+        if (upkeep := self._link.upkeep) is not None and upkeep.renewal is not None:
+            upkeep.renewal.on_network_change(slept)
+        self._restart(self._link.rng.uniform(0.0, NETWORK_JITTER))
+
+    def _restart(self, delay: float = 0.0) -> None:
+        """Make the loop give up its dials and its backoff, and dial the first hub after ``delay`` seconds."""
+        self._restart_delay = delay
+        self._changed.set()
+
+    # The loop.
 
     async def _stay_connected(self) -> None:
         """Keep the spoke connected to a hub, reconnecting until cancelled. After a failure, try the next hub
         immediately, and back off once all have been tried."""
         link = self._link
         attempt = turn = 0
-        logged = set[type]()  # the types of failure that were already logged during this outage
         while True:
+            if link.conn is None and self._restart_delay is not None:
+                await asyncio.sleep(self._restart_delay)
+                self._cancel_dials()
+                self._dial_counts.clear()
+                self._restart_delay, attempt, turn = None, 0, 0
             if link.conn is None:
-                link.follow_ticket_file()
-            if await self._dial(link.hubs.nth(turn)):
-                since = link.clock.monotonic()
-                if link.connects > 1:  # at the same level as the message about the disconnect
-                    log.warning("connected to hub %s", link.hub_node_id[:10])
-                while link.conn is not None:
-                    await link.changed()
-                log.warning("%s; connecting again", link.failure())
-                logged = {ConnectionLost, Unreachable}
-                if link.clock.monotonic() - since >= STABLE_AFTER:
+                await self._prepare()
+            if link.conn is None:
+                await self._dial(link.hubs.nth(turn))
+            if link.conn is not None:
+                turn = link.hubs.turn_of(link.hub_node_id, turn)
+                if await self._wait_for_disconnect():
                     attempt = 0
-            elif type(failure := link.failure()) not in logged:
-                log.warning("not connected yet, still trying: %s", failure)
-                logged.add(type(failure))
             turn += 1
             if len(link.hubs) > 1 and turn % len(link.hubs):
                 continue
             maximum = link.options.backoff_most
             if self._is_urgent():
                 maximum = min(maximum, MAX_SWARM_BACKOFF)
-            await asyncio.sleep(backoff_delay(link.rng.uniform, attempt, link.options.backoff_first, maximum))
+            await self._wait(backoff_delay(link.rng.uniform, attempt, link.options.backoff_first, maximum))
             attempt += 1
 
-    async def _dial(self, ticket: Ticket) -> bool:
-        """Make one attempt to connect to a hub, and return whether the hub answered with its registration message."""
+    async def _prepare(self) -> None:
+        """Watch the network, and bring the endpoint up to date with what is known of the hubs."""
         link = self._link
-        self.token = token = link.rng.getrandbits(62)
-        try:
-            timeout = min(link.options.dial_timeout, FAILOVER_DIAL_TIMEOUT if len(link.hubs) > 1 else math.inf)
-            link.connector.dial(token, ticket, timeout)
-        except ValueError as error:
-            link.set_failure(Unreachable(f"the ticket cannot be dialled: {error}"))
+        if self._watch is None and (read := link.network_reader()) is not None:
+            self._watch = NetworkWatch(read, link.clock, self._on_network_change)
+        if (upkeep := link.upkeep) is None:
+            link.hubs.reload_ticket_file()
+            return
+        upkeep.follow_ticket_file()
+        await upkeep.replace_if_needed(self._restart)
+        if link.upkeep is not upkeep:
+            self._dials.clear()  # they ended with the former endpoint
+            return
+        upkeep.update_relays()
+        if upkeep.renewal is not None and upkeep.renewal.is_due():
+            self._cancel_dials()
+            await upkeep.renewal.renew()
+
+    async def _dial(self, ticket: Ticket) -> None:
+        """Dial a hub unless a recent dial of it is in progress, and wait until it is time to move on."""
+        link, timeout = self._link, self._link.options.dial_timeout
+        now = link.clock.monotonic()
+        own = {token: dial for token, dial in self._dials.items() if dial.node_id == ticket.node_id}
+        token = next((one for one, dial in own.items() if not dial.is_long or now < dial.started + timeout), None)
+        if token is None:
+            token = link.rng.getrandbits(62)
+            is_long = not own and self._dial_counts[ticket.node_id] % LONG_DIAL_INTERVAL == 1
+            self._dial_counts[ticket.node_id] += 1
+            try:
+                link.connector.dial(token, ticket, max(LONG_DIAL_TIMEOUT, 3 * timeout) if is_long else timeout)
+            except ValueError as error:
+                link.set_failure(Unreachable(f"the ticket cannot be dialled: {error}"))
+                self._log_failure()
+                return
+            self._dials[token] = _Dial(ticket.node_id, now, is_long)
+        if len(link.hubs) > 1:
+            await self._wait(min(timeout, FAILOVER_DELAY), token)
+        else:  # an ordinary dial reports its own timeout
+            await self._wait(timeout if self._dials[token].is_long else None, token)
+        if link.conn is None and token not in self._dials:
+            self._log_failure()  # the connection has opened and closed within one batch
+
+    async def _wait(self, seconds: float | None, token: int | None = None) -> None:
+        """Wait for at most ``seconds``, until a connection opens, the loop restarts or the dial ``token`` ends."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self._wait_until(
+                    lambda: (
+                        self._link.conn is not None
+                        or self._restart_delay is not None
+                        or (token is not None and token not in self._dials)
+                    )
+                )
+
+    async def _wait_for_disconnect(self) -> bool:
+        """Wait until the connection has ended, and return whether it was stable."""
+        link = self._link
+        await self._wait_until(lambda: link.up or link.conn is None)
+        if not link.up:
+            self._log_failure()
             return False
-        try:
-            async with asyncio.timeout(link.options.dial_timeout + REGISTER_TIMEOUT):
-                while self.token == token and link.conn is None:
-                    await link.changed()
-                while link.conn is not None and not link.up:
-                    await link.changed()
-        except TimeoutError:
-            link.disconnect("no hub.register in time")
-            link.set_failure(Unreachable("the hub accepted the connection but sent no hub.register"))
-            self.end_attempt()
-        link.connector.cancel(token)
-        return link.up
+        since = link.clock.monotonic()
+        if link.connects > 1:  # at the same level as the message about the disconnect
+            log.warning("connected to hub %s", link.hub_node_id[:10])
+        await self._wait_until(lambda: link.conn is None)
+        log.warning("%s; connecting again", link.failure())
+        self._logged = {ConnectionLost, Unreachable}
+        return link.clock.monotonic() - since >= STABLE_AFTER
+
+    async def _wait_until(self, condition: Callable[[], bool]) -> None:
+        while not condition():
+            self._changed.clear()
+            await self._changed.wait()
+
+    def _log_failure(self) -> None:
+        if type(failure := self._link.failure()) not in self._logged:
+            log.warning("not connected yet, still trying: %s", failure)
+            self._logged.add(type(failure))
+
+    def _cancel_dials(self) -> None:
+        for token in self._dials:
+            if self._link.connector.cancel(token):
+                self._abandoned_at = self._link.clock.monotonic()
+        self._dials.clear()
+
+    def _stop_dialling(self) -> None:
+        self._cancel_dials()
+        self._dial_counts.clear()
+        self._restart_delay = None
+        if self._watch is not None:
+            self._watch.stop()
+            self._watch = None
+        if self._link.upkeep is not None:
+            self._link.upkeep.stop_trial()

@@ -14,7 +14,7 @@ from broker.discovery.address_book import AddressBook, combine
 from broker.discovery.ticket_file import TicketFile
 from broker.errors import TicketError
 from broker.protocol.registration import Registration
-from broker.protocol.ticket import ANYBODY, Ticket
+from broker.protocol.ticket import ANYBODY, MAX_OTHERS, Ticket
 
 __all__ = ["KnownHubs"]
 
@@ -22,6 +22,8 @@ log = logging.getLogger("broker.spoke")
 
 MAX_HUBS: Final = 16
 """Maximum number of hubs of a cluster that a spoke remembers."""
+LIKELY_ADDRESSES: Final = 4
+"""Number of each hub's addresses whose routes are watched during an outage."""
 
 
 class KnownHubs:
@@ -84,7 +86,28 @@ class KnownHubs:
     def nth(self, turn: int) -> Ticket:
         """Return the ticket of the hub to dial on connection attempt number ``turn``, cycling through the hubs, with
         all known addresses, relays and host names."""
-        given = list(self._hubs.values())[turn % len(self._hubs)]
+        return self._with_address_book(list(self._hubs.values())[turn % len(self._hubs)])
+
+    def turn_of(self, node_id: str, default: int) -> int:
+        """Return the first turn on which `nth` gives this hub, or ``default`` if the hub is not known."""
+        return list(self._hubs).index(node_id) if node_id in self._hubs else default
+
+    def as_ticket(self) -> Ticket | None:
+        """Return the spoke's ticket with all that is known of its hubs, or None before a ticket is set."""
+        if self._ticket is None or self._ticket.url:
+            return self._ticket
+        return self.with_known_addresses(replace(self._ticket, others=tuple(self._hubs.values())[1 : MAX_OTHERS + 1]))
+
+    def with_known_addresses(self, ticket: Ticket) -> Ticket:
+        """Return ``ticket`` with the addresses, relays and host names that the address book has for its hubs."""
+        others = tuple(self._with_address_book(one) for one in ticket.others)
+        return replace(self._with_address_book(ticket), others=others, message_bytes=ticket.message_bytes)
+
+    def likely_addresses(self) -> list[str]:
+        """Return the first few ``ip:port`` addresses of each hub."""
+        return [address for turn in range(len(self)) for address in self.nth(turn).addrs[:LIKELY_ADDRESSES]]
+
+    def _with_address_book(self, given: Ticket) -> Ticket:
         # A hub announces only its home relay. If that fails, it moves to another relay of its ticket.
         return combine(Ticket(given.node_id), self._book.find(given.node_id), given)
 

@@ -1,4 +1,4 @@
-"""A spoke's connection to its hub: dials, waits for the hub's registration, and reconnects with jittered backoff.
+"""A spoke's connection to its hub. `HubDialler` opens it, and `EndpointUpkeep` looks after the endpoint below it.
 
 The link is the transport's event handler (runtime/ffi.py). It decodes frames and dispatches each message by type, and
 knows nothing about calls or topics. A listening spoke (``accept``) waits for the hub to dial instead. Events of all
@@ -18,12 +18,11 @@ from typing import Any, Protocol
 
 from broker import _gossip_ext as ext
 from broker.discovery.connector import Connector
-from broker.discovery.relays import needs_new_endpoint
+from broker.discovery.relays import leaves_loopback
+from broker.discovery.routes import NetworkState
 from broker.discovery.ticket_file import TicketFile
 from broker.errors import (
-    BindError,
     Closed,
-    ConfigError,
     ConnectError,
     ConnectionLost,
     EventTooLarge,
@@ -40,14 +39,15 @@ from broker.protocol.registration import check_registration, parse
 from broker.protocol.ticket import Ticket
 from broker.protocol.wire import HUB_TOPIC_PREFIXES, MAX_HUB_FRAME_BYTES, RESERVED_PREFIXES, CloseCode
 from broker.runtime.clock import Clock
-from broker.runtime.ffi import SwarmHandler
+from broker.runtime.ffi import Handler, SwarmHandler
 from broker.spoke.component import Acceptor, ConnectedHub, Control
 from broker.spoke.link.connections import PeerConnections
-from broker.spoke.link.dialler import REGISTER_TIMEOUT, HubDialler
+from broker.spoke.link.dialler import HubDialler
 from broker.spoke.link.failures import is_refusal, refusal_error
 from broker.spoke.link.hubs import KnownHubs
 from broker.spoke.link.incoming import HubAdmission, PendingConnections
-from broker.spoke.link.network import BoundTransport, Network
+from broker.spoke.link.network import QUICK_CLOSE_TIMEOUT, BoundTransport, Network
+from broker.spoke.link.upkeep import EndpointUpkeep
 from broker.spoke.options import SpokeOptions, own_frame_limit, transport_frame_limit
 from broker.transport import CALLS, TOPICS, Stats, Transport
 
@@ -66,9 +66,13 @@ assumes that the hub is not reading, and reconnects."""
 COALESCE_DELAY = 0.005
 """Seconds during which changes to the spoke's operations are merged into one ``hub.register``, since each repeats all
 operations and can fill a frame."""
-QUICK_CLOSE_TIMEOUT = 0.1
-"""Seconds allowed for closing a spoke's transport when the hub is unreachable, which is enough to notify directly
-connected spokes and gossip neighbours."""
+REGISTER_TIMEOUT = 10.0
+"""Seconds within which a hub that accepted the connection must send its ``hub.register``, unless the connection carries
+`MIN_REGISTER_BYTES` in that time."""
+MIN_REGISTER_BYTES = 8_192
+"""Bytes within `REGISTER_TIMEOUT` that show a registration to be advancing. Keep-alives alone are fewer."""
+MAX_REGISTER_TIME = 600.0
+"""Seconds after which a registration fails even if it advances. A full frame takes 175 s at 48 kbit/s."""
 
 
 class LinkListener(Protocol):
@@ -111,7 +115,7 @@ class Link:
         self.peer_connections = PeerConnections(lambda: self.transport, PendingConnections(self._admit), clock, rng)
         self.references = EventReferences(ext.event_hash)
         self._bound: BoundTransport | None = None
-        self._bound_for: Ticket | None = None
+        self.upkeep: EndpointUpkeep | None = None
         self.connector: Connector
         self.transport: Transport | None = None
         self.endpoint: ext.Endpoint | None = None
@@ -150,35 +154,42 @@ class Link:
     def bind(self, ticket: Ticket | None = None) -> None:
         """Open a transport that can reach the ticket's hubs. Raises BindError, ConfigError or DeclarationError."""
         check_registration(self._listener.registration(), self.options.max_frame_bytes)
-        self._use(self._network(self._secret, self.options, ticket, self, self._listener.swarms), ticket)
+        if ticket is not None and not ticket.url:
+            known = self.hubs.with_known_addresses(ticket)
+            if self.options.bind or not leaves_loopback(ticket, known, self.options.relays):
+                ticket = known
+        self.use_transport(self.open_transport(self.options, ticket, self), ticket)
 
-    def _use(self, bound: BoundTransport, ticket: Ticket | None) -> None:
-        self._bound, self._bound_for = bound, ticket
+    def open_transport(self, options: SpokeOptions, ticket: Ticket | None, handler: Handler) -> BoundTransport:
+        """Open a further transport with this spoke's key."""
+        return self._network(self._secret, options, ticket, handler, self._listener.swarms)
+
+    def use_transport(self, bound: BoundTransport, ticket: Ticket | None) -> None:
+        """Make ``bound``, which was opened for ``ticket``, the spoke's transport."""
+        self._bound = bound
         self.transport, self.endpoint = bound.transport, bound.endpoint
         self.connector = Connector(bound.transport, bound.endpoint, self.clock, self._on_dial_failed, hub_link=True)
         if bound.endpoint is None:
             self.options = replace(self.options, gossip=False, direct=False)
         self.message_bytes = self.options.message_bytes(ticket) if self.options.gossip else 0
+        if bound.endpoint is not None:
+            self.upkeep = EndpointUpkeep(self, bound.endpoint, ticket, self._listener.needs_fast_reconnect)
 
-    def follow_ticket_file(self) -> None:
-        """Switch to the ticket file's ticket if it has been rewritten. Replace the endpoint if it cannot reach that
-        ticket's hubs, as when a hub has left loopback or has its first relay."""
-        ticket, old, options = self.hubs.reload_ticket_file(), self._bound, self.options
-        if ticket is None or ticket.url or old is None or old.endpoint is None or self._bound_for is None:
-            return
-        if not needs_new_endpoint(self._bound_for, ticket, options.relays, fixed_bind=bool(options.bind)):
-            return
-        try:
-            new = self._network(self._secret, options, ticket, self, self._listener.swarms)
-        except (BindError, ConfigError, ValueError) as error:
-            log.warning("restart this spoke to use all addresses and relays of its new ticket: %s", error)
-            return
+    def drop_transport(self) -> None:
+        """Close the transport, and everything on it, so that another can take its place. There must be no hub."""
+        assert self._bound is not None
         self.connector.close()
         self._listener.on_endpoint_closing()
         self.peer_connections.on_endpoint_closing("this spoke has opened a new socket to reach its hub")
-        old.detach()
-        old.close(QUICK_CLOSE_TIMEOUT)
-        self._use(new, ticket)
+        self._bound.detach()
+        self._bound.close(QUICK_CLOSE_TIMEOUT)
+
+    def network_reader(self) -> Callable[[], NetworkState] | None:
+        """Return a function that reads the machine's routes to the hubs, or None if the transport does not use them."""
+        if self._bound is None or (read := self._bound.read_network) is None:
+            return None
+        addrs = self.hubs.likely_addresses()
+        return lambda: read(addrs)
 
     def start(self, ticket: Ticket, file: TicketFile | None = None) -> None:
         """Start the task that connects to the ticket's hubs and reconnects whenever the connection is lost."""
@@ -215,7 +226,7 @@ class Link:
                     self._raise_if_final()
                     await self._change.wait()
         except TimeoutError:
-            lookups = self.connector.lookup_problems(self._dialler.token) if self.transport is not None else []
+            lookups = self._dialler.lookup_problems()
             raise self._failure or Unreachable(
                 f"the hub did not answer within {round(timeout or 0, 2):g} s; {''.join(f'{one}; ' for one in lookups)}"
                 "is it running, and does the ticket have its current address?"
@@ -248,12 +259,11 @@ class Link:
                             await self._change.wait()
             if (bound := self._bound) is None:
                 return  # a concurrent close, such as that of run(), has finished meanwhile
-            self._bound = self.transport = self.endpoint = None
+            self._bound = self.transport = self.endpoint = self.upkeep = None
             bound.detach()
             # QUIC would use the whole timeout waiting for a peer that never answered.
-            bound.close(
-                2.0 if self.connects and not self.peer_connections.has_unanswered_dials else QUICK_CLOSE_TIMEOUT
-            )
+            unanswered = self.peer_connections.has_unanswered_dials or self._dialler.has_unanswered_dials
+            bound.close(2.0 if self.connects and not unanswered else QUICK_CLOSE_TIMEOUT)
             self._reset_connection()
 
     def abort(self) -> None:
@@ -381,8 +391,8 @@ class Link:
             self.peer_connections.on_incoming(conn, node_id)
         elif (dial := self.connector.on_opened(conn, token)) is None:
             pass
-        elif dial == self._dialler.token and self._conn is None:
-            self._adopt(conn, node_id, False)
+        elif self._dialler.is_dialling(dial) and self._conn is None:
+            self._adopt(conn, node_id)
         elif not self.peer_connections.on_dialled(conn, node_id, dial):
             self._reject_second_hub(conn)
 
@@ -392,7 +402,7 @@ class Link:
     def _accept_hub(self, conn: int, node_id: str) -> None:
         """Adopt an admitted incoming connection as the hub connection, or close it if there already is one."""
         if self._conn is None:
-            self._adopt(conn, node_id, True)
+            self._adopt(conn, node_id)
         else:
             self._reject_second_hub(conn)
 
@@ -400,7 +410,7 @@ class Link:
         assert self.transport is not None
         self.transport.close_connection(conn, CloseCode.NORMAL, "this spoke has a hub already")
 
-    def _adopt(self, conn: int, node_id: str, incoming: bool) -> None:
+    def _adopt(self, conn: int, node_id: str) -> None:
         """Make ``conn`` the hub connection, and send this spoke's ``hub.register`` on it."""
         self._conn, self.hub_node_id = conn, node_id
         self.set_receive_limit(conn, transport_frame_limit(self.options))
@@ -408,13 +418,21 @@ class Link:
         if (invite := self.hubs.invite_for(node_id)) is not None:
             registration["invite"] = invite  # on every connect, because the reply to the first may have been lost
         self.control("hub.register", registration)
-        if incoming:  # a peer that connects and stays silent must not lock the real hub out
-            self.clock.call_later(REGISTER_TIMEOUT, self._check_registered, conn)
+        self.clock.call_later(REGISTER_TIMEOUT, self._check_registered, conn, 0, REGISTER_TIMEOUT)
         self._signal()
 
-    def _check_registered(self, conn: int) -> None:
-        if conn == self._conn and not self._registered and self.transport is not None:
-            self.transport.close_connection(conn, CloseCode.NORMAL, "no hub.register in time")
+    def _check_registered(self, conn: int, bytes_before: int, waited: float) -> None:
+        """Close a connection on which the registrations are neither complete nor advancing, so that a silent peer does
+        not lock the real hub out."""
+        if conn != self._conn or self._registered:
+            return
+        stats = self.stats()
+        carried = 0 if stats is None else stats.bytes_sent + stats.bytes_received
+        if carried - bytes_before >= MIN_REGISTER_BYTES and waited < MAX_REGISTER_TIME:
+            self.clock.call_later(REGISTER_TIMEOUT, self._check_registered, conn, carried, waited + REGISTER_TIMEOUT)
+            return
+        self.disconnect("no hub.register in time")
+        self.set_failure(Unreachable("the hub accepted the connection but sent no hub.register"))
 
     def frames(self, conn: int, frames: list[bytes]) -> None:
         if conn != self._conn:
@@ -460,8 +478,8 @@ class Link:
         self.connector.on_dial_failed(token, kind, code, message)
 
     def _on_dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
-        if token == self._dialler.token:
-            self._dialler.on_dial_failed(kind, code, message)
+        if self._dialler.is_dialling(token):
+            self._dialler.on_dial_failed(token, kind, code, message)
         else:
             self.peer_connections.on_dial_failed(token, kind, code, message)
 
@@ -479,6 +497,8 @@ class Link:
         seen = stats.remote_addr if stats is not None and stats.path == "direct" else None
         hub = parse(hub_registration, from_hub=True)
         self.hubs.on_registered(self.hub_node_id, hub, seen)
+        if self.upkeep is not None:
+            self.upkeep.update_relays()
         if not self._registered:
             self._registered, self._failure = True, None
             self.connects += 1
@@ -500,7 +520,6 @@ class Link:
 
     def _reset_connection(self) -> None:
         was_up, self._registered, self._conn = self._registered, False, None
-        self._dialler.end_attempt()  # ends the attempt, even if it opened and closed within one batch
         self._backlog.clear()
         self._backlog_bytes, self._coalesced = 0, None
         if was_up:
@@ -512,10 +531,7 @@ class Link:
         self._failure = failure
         self._signal()
 
-    async def changed(self) -> None:
-        """Wait until the connection opens, is registered or ends, or an attempt fails."""
-        await self._change.wait()
-
     def _signal(self) -> None:
+        self._dialler.on_link_changed()
         self._change.set()
         self._change = asyncio.Event()

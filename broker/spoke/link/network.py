@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 from broker import _gossip_ext as ext
 from broker.discovery.relays import plan_endpoint, read_authorities
+from broker.discovery.routes import NetworkState, read_network_state
 from broker.protocol.ticket import Ticket
 from broker.runtime.clock import SystemClock
 from broker.runtime.ffi import Handler, SwarmHandler, attach
@@ -14,12 +15,15 @@ from broker.spoke.options import SpokeOptions, outage_timeout, transport_frame_l
 from broker.transport import Transport
 from broker.transport.base import ConnectionLimits
 
-__all__ = ["BoundTransport", "Network", "bind_for_ticket", "bind_iroh"]
+__all__ = ["QUICK_CLOSE_TIMEOUT", "BoundTransport", "Network", "bind_for_ticket", "bind_iroh"]
 
 INBOX_BYTES: Final = 131_072
 """Bytes of received frames that the Rust extension buffers ahead of the program: a few hundred events. More would leave
 the CPU cache before they are read (measured: 2.9 us of subscriber CPU per event instead of 2.2). QUIC's windows buffer
 the rest."""
+QUICK_CLOSE_TIMEOUT: Final = 0.1
+"""Seconds allowed for closing a spoke's transport when the hub is unreachable, which is enough to notify directly
+connected spokes and gossip neighbours."""
 
 
 class BoundTransport(NamedTuple):
@@ -36,6 +40,8 @@ class BoundTransport(NamedTuple):
     set_receive_limit: Callable[[int, int], None] = lambda _conn, _limit: None
     """A function that sets the largest frame that one connection accepts. Only transports that also connect to other
     spokes need it; their connections start with ``options.max_frame_bytes``."""
+    read_network: Callable[[Sequence[str]], NetworkState] | None = None
+    """A function that reads the machine's routes to some addresses, or None if the transport does not use them."""
 
 
 Network = Callable[[bytes, SpokeOptions, Ticket | None, Handler, SwarmHandler], BoundTransport]
@@ -53,7 +59,7 @@ def bind_for_ticket(
     from broker.transport.websocket.client import WebSocketClient
 
     client = WebSocketClient(secret, SystemClock(), ConnectionLimits(transport_frame_limit(options)), ca=options.hub_ca)
-    return BoundTransport(client, client.attach(handler), client.close)
+    return BoundTransport(client, client.attach(handler), client.close, read_network=read_network_state)
 
 
 def bind_iroh(
@@ -77,6 +83,5 @@ def bind_iroh(
         metered=options.metered,
         gossip_message_bytes=options.message_bytes(ticket) if options.gossip else 0,
     )
-    return BoundTransport(
-        endpoint, attach(endpoint, handler, swarms), endpoint.close, endpoint, endpoint.set_receive_limit
-    )
+    detach = attach(endpoint, handler, swarms)
+    return BoundTransport(endpoint, detach, endpoint.close, endpoint, endpoint.set_receive_limit, read_network_state)
