@@ -48,6 +48,16 @@ class KnownHubs:
         """The NodeId of the hub that the spoke's ticket names, or None before a ticket is set."""
         return next(iter(self._hubs), None)
 
+    @property
+    def ticket(self) -> Ticket | None:
+        """The spoke's ticket as it was given or last read, or None before one is set."""
+        return self._ticket
+
+    @property
+    def ticket_file(self) -> TicketFile | None:
+        """The file that the spoke's ticket was read from, if any."""
+        return self._file
+
     def set_ticket(self, ticket: Ticket, file: TicketFile | None = None) -> None:
         """Replace the hubs that the spoke can connect to with those that ``ticket`` names. ``file`` is the ticket file
         that it was read from, if any."""

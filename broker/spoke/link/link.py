@@ -400,7 +400,10 @@ class Link:
         return self.hub_admission(node_id, hub) or self._listener.admit(node_id, hub)
 
     def _accept_hub(self, conn: int, node_id: str) -> None:
-        """Adopt an admitted incoming connection as the hub connection, or close it if there already is one."""
+        """Adopt an admitted incoming connection as the hub connection, or close it if there already is one that is
+        not silent."""
+        if self.endpoint is not None and any(silent == self._conn for silent, _ in self.endpoint.silences()):
+            self.disconnect("idle timeout: the hub is silent, and a hub has dialled")
         if self._conn is None:
             self._adopt(conn, node_id)
         else:
