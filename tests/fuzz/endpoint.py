@@ -95,6 +95,9 @@ class FakeEndpoint:
         counts = dict.fromkeys(("queued_frames", "queued_bytes", "bytes_sent", "lost_packets"), 0)
         return SimpleNamespace(path="direct", remote_addr=self.remote_addr, rtt=self.rtt, **counts)
 
+    def silences(self) -> list[tuple[int, float]]:
+        return []
+
     def queued(self) -> list[tuple[int, int]]:
         return []
 
@@ -104,7 +107,17 @@ class FakeEndpoint:
     def addrs(self) -> list[str]:
         return []
 
-    def dial(self, token: int, node_id: str, addrs: Sequence[str], relay_urls: Sequence[str], timeout: float) -> None:
+    def dial(
+        self,
+        token: int,
+        node_id: str,
+        addrs: Sequence[str],
+        relay_urls: Sequence[str],
+        timeout: float,
+        *,
+        new_socket: bool = False,
+        hub_link: bool = False,
+    ) -> None:
         if not all(":" in addr for addr in addrs):
             raise ValueError("no address")
 

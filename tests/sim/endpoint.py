@@ -72,7 +72,17 @@ class SimEndpoint:
     def pack(self, frames: Sequence[bytes]) -> tuple[bytes, ...]:
         return tuple(frames)
 
-    def dial(self, token: int, node_id: str, addrs: Sequence[str], relay_urls: Sequence[str], timeout: float) -> None:
+    def dial(
+        self,
+        token: int,
+        node_id: str,
+        addrs: Sequence[str],
+        relay_urls: Sequence[str],
+        timeout: float,
+        *,
+        new_socket: bool = False,
+        hub_link: bool = False,
+    ) -> None:
         """Dial a peer. Addresses are ignored, because the simulator finds every peer by its NodeId."""
         self.dials(token, node_id)
 
@@ -82,6 +92,9 @@ class SimEndpoint:
 
     def stats(self, conn: int) -> Stats | None:
         return Stats(self.connections[conn].out(self.process)) if conn in self.connections else None
+
+    def silences(self) -> list[tuple[int, float]]:
+        return []
 
     def queued(self) -> list[tuple[int, int]]:
         return []
