@@ -11,9 +11,10 @@ socket interrupts other connections (`ext.Endpoint.rebuild`), so what a search h
 from __future__ import annotations
 
 import asyncio
+import ipaddress
 import itertools
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, Protocol
 
@@ -32,7 +33,8 @@ log = logging.getLogger("broker.addresses")
 SEARCH_STEP: Final = 0.25
 """Seconds that one address has to answer in a search before the next is added, as in Happy Eyeballs (RFC 8305)."""
 SEARCH_GRACE: Final = 2.0
-"""Seconds that a search waits after adding its last address, before it reports the wrong answer that started it."""
+"""Seconds that a search waits after adding its last address, before it reports the wrong answer that started it,
+unless the peer may be elsewhere (`_Dial.may_be_elsewhere`)."""
 FIRST_EXCLUSION, MAX_EXCLUSION = 30.0, 3_600.0
 """Seconds for which the addresses that a search has ruled out are left out. The time doubles at each expiry."""
 MAX_CONFLICTS: Final = 64
@@ -41,6 +43,23 @@ MIN_TIMEOUT: Final = 1.0
 """Seconds that an address has to answer if it is added near the end of a dial."""
 RELAYS: Final = ""
 """The last candidate of a ticket with relays. It stands for a dial without any address."""
+PRIVATE_NETWORKS: Final = tuple(
+    map(
+        ipaddress.ip_network,
+        (
+            "10.0.0.0/8",
+            "172.16.0.0/12",
+            "192.168.0.0/16",
+            "100.64.0.0/10",
+            "169.254.0.0/16",
+            "127.0.0.0/8",
+            "::1/128",
+            "fc00::/7",
+            "fe80::/10",
+        ),
+    )
+)
+"""The networks whose addresses mean another machine at each site."""
 
 _spare_tokens = itertools.count(-2, -1)
 """The tokens of a dial's further attempts. They are unique in the process, because an endpoint may change owners."""
@@ -80,6 +99,7 @@ class _Dial:
     timeout: float
     deadline: float
     may_search: bool
+    hub_link: bool
     resolved: dict[str, tuple[str, ...]]
     lookups: dict[str, asyncio.Task[None]] = field(default_factory=dict)
     problems: list[str] = field(default_factory=list)
@@ -101,6 +121,13 @@ class _Dial:
         """Everything to try, with the most likely first."""
         return list(dict.fromkeys((*self.named, *self.ticket.addrs, *([RELAYS] if self.ticket.relays else ()))))
 
+    def may_be_elsewhere(self, wrong: Collection[str]) -> bool:
+        """Return whether wrong answers at these addresses leave a way to the peer that may work later: a relay, a host
+        name, or a public address beside private ones, which every site has."""
+        if self.ticket.relays or self.problems or any(one not in wrong for one in self.named):
+            return True
+        return bool(wrong) and all(map(_is_private, wrong)) and not all(map(_is_private, self.ticket.addrs))
+
 
 class Connector:
     """Dials tickets on one transport. Its owner passes it the transport's ``opened`` and ``dial_failed`` events.
@@ -108,7 +135,6 @@ class Connector:
     Args:
         endpoint: The iroh endpoint behind ``transport``, or None if there is none.
         on_failed: Called with the token, kind, close code and message when a dial has failed at all addresses.
-        hub_link: Whether the connections are between a spoke and its hub, and so survive an outage.
     """
 
     def __init__(
@@ -117,19 +143,18 @@ class Connector:
         endpoint: ext.Endpoint | None,
         clock: Clock,
         on_failed: Callable[[int, str, int | None, str], None],
-        *,
-        hub_link: bool = False,
     ) -> None:
-        self._hub_link = hub_link
         self._transport, self._endpoint, self._clock, self._on_failed = transport, endpoint, clock, on_failed
         self._dials: dict[int, _Dial] = {}
         self._attempts: dict[int, _Dial] = {}
         """The dial of each attempt that the transport has not reported yet, even if that dial is over."""
         self._conflicts: dict[str, _Conflict] = {}
 
-    def dial(self, token: int, ticket: Ticket, timeout: float = 10.0, *, search: bool = True) -> None:
+    def dial(
+        self, token: int, ticket: Ticket, timeout: float = 10.0, *, search: bool = True, hub_link: bool = False
+    ) -> None:
         """Start connecting to a ticket's node. ``token`` must not be negative. Without ``search``, the socket is never
-        replaced.
+        replaced. ``hub_link`` marks a connection between a spoke and its hub, which survives an outage.
 
         Raises:
             ValueError: An address is malformed.
@@ -137,7 +162,7 @@ class Connector:
         """
         now = self._clock.monotonic()
         resolved = {host: last_answer(host) for host in ticket.hosts}
-        dial = _Dial(token, ticket, timeout, now + timeout, search and self._endpoint is not None, resolved)
+        dial = _Dial(token, ticket, timeout, now + timeout, search and self._endpoint is not None, hub_link, resolved)
         if (conflict := self._conflicts.get(ticket.node_id)) is not None and now >= conflict.expires:
             conflict.exclusion = min(2 * conflict.exclusion, MAX_EXCLUSION)
             conflict.expires = now + conflict.exclusion
@@ -277,7 +302,8 @@ class Connector:
             self._set_timer(dial, SEARCH_GRACE, self._on_grace_ended)
 
     def _on_grace_ended(self, dial: _Dial) -> None:
-        if not dial.lookups:
+        # Setting up a relay connection takes many round trips, so it gets the whole timeout.
+        if not dial.lookups and not dial.may_be_elsewhere(self._ruled_out(dial)):
             self._fail(dial, self._explain(dial))
 
     def _on_wrong_answer(self, dial: _Dial) -> None:
@@ -287,8 +313,10 @@ class Connector:
                 del self._conflicts[next(iter(self._conflicts))]
             conflict = self._conflicts[node_id] = _Conflict(self._clock.monotonic() + FIRST_EXCLUSION)
         if dial.searching:
-            conflict.wrong.add(dial.tried[-1])
-            log.info("%s is not the address of %s: another node answers there", dial.tried[-1], node_id[:10])
+            # A relay delivers by NodeId, so the answer came from an address, even if that was slow.
+            address = next((one for one in reversed(dial.tried) if one != RELAYS), RELAYS)
+            conflict.wrong.add(address)
+            log.info("%s is not the address of %s: another node answers there", address, node_id[:10])
         elif not conflict.tainted:
             conflict.wrong.clear()  # an address has changed hands since the last search
         conflict.tainted = True
@@ -299,9 +327,9 @@ class Connector:
         token = dial.token if first else next(_spare_tokens)
         timeout = dial.timeout if first else max(round(dial.deadline - self._clock.monotonic(), 1), MIN_TIMEOUT)
         addrs, relays = [one for one in candidates if one != RELAYS], list(ticket.relays)
-        if self._endpoint is not None and (new_socket or self._hub_link):
+        if self._endpoint is not None and (new_socket or dial.hub_link):
             self._endpoint.dial(
-                token, ticket.node_id, addrs, relays, timeout, new_socket=new_socket, hub_link=self._hub_link
+                token, ticket.node_id, addrs, relays, timeout, new_socket=new_socket, hub_link=dial.hub_link
             )
         else:
             self._transport.dial(token, ticket.node_id, addrs, relays, timeout=timeout)
@@ -322,13 +350,14 @@ class Connector:
             dial.timer.cancel()
             dial.timer = None
 
+    def _ruled_out(self, dial: _Dial) -> list[str]:
+        conflict = self._conflicts.get(dial.ticket.node_id)
+        return [one for one in dial.candidates if one and conflict is not None and one in conflict.wrong]
+
     def _explain(self, dial: _Dial) -> _Failure:
         """Return the reason why a dial has reached its peer nowhere."""
-        conflict = self._conflicts.get(dial.ticket.node_id)
-        wrong = [one for one in dial.candidates if one and conflict is not None and one in conflict.wrong]
-        # If a host name may yet lead to the peer, a wrong answer at a former address is no reason to give up.
-        hopeful = dial.problems or any(one not in wrong for one in dial.named)
-        if dial.wrong_answer is not None and not hopeful:
+        wrong = self._ruled_out(dial)
+        if dial.wrong_answer is not None and not dial.may_be_elsewhere(wrong):
             return dial.wrong_answer
         reasons = [*dial.problems, *([dial.failure.message] if dial.failure is not None else ())]
         others = [one for one in dial.tried if one and one not in wrong]
@@ -343,3 +372,11 @@ class Connector:
     def _fail(self, dial: _Dial, failure: _Failure) -> None:
         self.cancel(dial.token)
         self._on_failed(dial.token, *failure)
+
+
+def _is_private(address: str) -> bool:
+    try:
+        ip = ipaddress.ip_address(address.rpartition(":")[0].strip("[]"))
+    except ValueError:
+        return False
+    return any(ip in network for network in PRIVATE_NETWORKS)

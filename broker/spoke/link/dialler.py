@@ -198,7 +198,8 @@ class HubDialler:
             is_long = not own and self._dial_counts[ticket.node_id] % LONG_DIAL_INTERVAL == 1
             self._dial_counts[ticket.node_id] += 1
             try:
-                link.connector.dial(token, ticket, max(LONG_DIAL_TIMEOUT, 3 * timeout) if is_long else timeout)
+                limit = max(LONG_DIAL_TIMEOUT, 3 * timeout) if is_long else timeout
+                link.connector.dial(token, ticket, limit, hub_link=True)
             except ValueError as error:
                 link.set_failure(Unreachable(f"the ticket cannot be dialled: {error}"))
                 self._log_failure()

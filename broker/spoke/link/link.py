@@ -47,6 +47,7 @@ from broker.spoke.link.failures import is_refusal, refusal_error
 from broker.spoke.link.hubs import KnownHubs
 from broker.spoke.link.incoming import HubAdmission, PendingConnections
 from broker.spoke.link.network import QUICK_CLOSE_TIMEOUT, BoundTransport, Network
+from broker.spoke.link.steps import extended_by_steps
 from broker.spoke.link.upkeep import EndpointUpkeep
 from broker.spoke.options import SpokeOptions, own_frame_limit, transport_frame_limit
 from broker.transport import CALLS, TOPICS, Stats, Transport
@@ -168,7 +169,7 @@ class Link:
         """Make ``bound``, which was opened for ``ticket``, the spoke's transport."""
         self._bound = bound
         self.transport, self.endpoint = bound.transport, bound.endpoint
-        self.connector = Connector(bound.transport, bound.endpoint, self.clock, self._on_dial_failed, hub_link=True)
+        self.connector = Connector(bound.transport, bound.endpoint, self.clock, self._on_dial_failed)
         if bound.endpoint is None:
             self.options = replace(self.options, gossip=False, direct=False)
         self.message_bytes = self.options.message_bytes(ticket) if self.options.gossip else 0
@@ -218,19 +219,26 @@ class Link:
         """Wait until the spoke is connected to a hub and has received that hub's registration message.
 
         Raise Refused or Closed as soon as that is known. After ``timeout`` seconds, raise the latest ConnectError, or
-        Unreachable.
+        Unreachable. A `StepTimeout` starts again at each step.
         """
         try:
-            async with asyncio.timeout(timeout):
-                while not self._registered:
-                    self._raise_if_final()
-                    await self._change.wait()
+            async with asyncio.timeout(timeout) as limit:
+                with extended_by_steps(limit, timeout, self._steps_done):
+                    while not self._registered:
+                        self._raise_if_final()
+                        await self._change.wait()
         except TimeoutError:
             lookups = self._dialler.lookup_problems()
             raise self._failure or Unreachable(
                 f"the hub did not answer within {round(timeout or 0, 2):g} s; {''.join(f'{one}; ' for one in lookups)}"
                 "is it running, and does the ticket have its current address?"
             ) from None
+
+    def _steps_done(self) -> int:
+        """Return how far connecting has come: 2 if the hub has answered, 1 if a relay has, and otherwise 0."""
+        if self._conn is not None:
+            return 2
+        return int(self.endpoint is not None and self.endpoint.counters()["relay_connects"] > 0)
 
     def _raise_if_final(self) -> None:
         if isinstance(failure := self.failure(), Closed | Refused):
