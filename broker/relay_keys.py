@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import base64
 import contextlib
-import ipaddress
 import logging
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
@@ -14,6 +13,7 @@ from broker.errors import ConfigError
 from broker.protocol.relay_ticket import encode_relay_ticket
 from broker.runtime.files import describe_error, write_atomically
 from broker.runtime.identity import load_or_create
+from broker.runtime.x509 import Party, certificate_pem, private_key_pem
 
 __all__ = ["RelayKeys"]
 
@@ -24,10 +24,9 @@ HUBS_KEY_FILE: Final = "hubs.key"
 CERTIFICATE_FILE: Final = "pinned.pem"
 TICKET_FILE: Final = "relay.ticket"
 
-INTEGER, BIT_STRING, OCTET_STRING, OID, UTF8_STRING = 0x02, 0x03, 0x04, 0x06, 0x0C
-UTC_TIME, GENERALIZED_TIME, SEQUENCE, SET = 0x17, 0x18, 0x30, 0x31
-VERSION_FIELD, EXTENSIONS_FIELD, DNS_NAME, IP_ADDRESS = 0xA0, 0xA3, 0x82, 0x87
-ED25519, COMMON_NAME, ALTERNATIVE_NAME = b"\x2b\x65\x70", b"\x55\x04\x03", b"\x55\x1d\x11"
+VALID_SINCE: Final = datetime(1970, 1, 1, tzinfo=UTC)
+VALID_UNTIL: Final = datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
+"""The date that RFC 5280 gives a certificate that never expires."""
 
 
 class RelayKeys:
@@ -60,9 +59,10 @@ class RelayKeys:
 
         The certificate is also saved, for programs that need it as ``relay_ca`` because they do not know pins.
         """
-        certificate = _pem("CERTIFICATE", _self_signed(self._pin_secret, host))
+        relay = Party(f"broker relay {self.pin[:10]}", self._pin_secret)
+        certificate = certificate_pem(relay, relay, hosts=[host], serial=1, since=VALID_SINCE, until=VALID_UNTIL)
         self._save(CERTIFICATE_FILE, certificate, 0o644)
-        return certificate, _pem("PRIVATE KEY", _pkcs8(self._pin_secret))
+        return certificate, private_key_pem(self._pin_secret)
 
     def ticket(self, url: str) -> str:
         """Return the relay ticket for the relay's URL."""
@@ -84,50 +84,3 @@ class RelayKeys:
             log.warning("%s cannot be written: %s", path, describe_error(error, path))
             return None
         return path
-
-
-def _self_signed(secret: bytes, host: str) -> bytes:
-    """Return an X.509 certificate (RFC 5280, RFC 8410) for an Ed25519 key and a host, valid from 1970 without an end.
-
-    The same arguments give the same certificate. One fixed layout does not justify a dependency.
-    """
-    public = bytes.fromhex(ext.node_id(secret))
-    algorithm = _der(SEQUENCE, _der(OID, ED25519))
-    label = _der(UTF8_STRING, f"broker relay {public[:8].hex()}".encode())
-    name = _der(SEQUENCE, _der(SET, _der(SEQUENCE, _der(OID, COMMON_NAME), label)))
-    try:
-        alternative = _der(IP_ADDRESS, ipaddress.ip_address(host).packed)
-    except ValueError:
-        alternative = _der(DNS_NAME, host.encode())
-    extension = _der(SEQUENCE, _der(OID, ALTERNATIVE_NAME), _der(OCTET_STRING, _der(SEQUENCE, alternative)))
-    signed = _der(
-        SEQUENCE,
-        _der(VERSION_FIELD, _der(INTEGER, b"\x02")),
-        _der(INTEGER, b"\x01"),  # the serial number
-        algorithm,
-        name,  # the issuer
-        _der(SEQUENCE, _der(UTC_TIME, b"700101000000Z"), _der(GENERALIZED_TIME, b"99991231235959Z")),
-        name,  # the subject
-        _der(SEQUENCE, algorithm, _der(BIT_STRING, b"\0", public)),
-        _der(EXTENSIONS_FIELD, _der(SEQUENCE, extension)),
-    )
-    return _der(SEQUENCE, signed, algorithm, _der(BIT_STRING, b"\0", ext.sign(secret, signed)))
-
-
-def _pkcs8(secret: bytes) -> bytes:
-    key = _der(OCTET_STRING, _der(OCTET_STRING, secret))
-    return _der(SEQUENCE, _der(INTEGER, b"\0"), _der(SEQUENCE, _der(OID, ED25519)), key)
-
-
-def _der(tag: int, *parts: bytes) -> bytes:
-    content = b"".join(parts)
-    if len(content) < 0x80:
-        return bytes([tag, len(content)]) + content
-    length = len(content).to_bytes((len(content).bit_length() + 7) // 8)
-    return bytes([tag, 0x80 | len(length)]) + length + content
-
-
-def _pem(label: str, der: bytes) -> bytes:
-    text = base64.b64encode(der).decode()
-    lines = [text[start : start + 64] for start in range(0, len(text), 64)]
-    return "\n".join([f"-----BEGIN {label}-----", *lines, f"-----END {label}-----", ""]).encode()

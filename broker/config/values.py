@@ -87,7 +87,7 @@ def relay_url(text: str) -> str:
 def _normalize_relay_url(text: str) -> str:
     match = re.fullmatch(r"(https?)://(?:([^/\s?#@]*)@)?([^/\s?#@]+?)/?", text, re.IGNORECASE)
     if match is None:
-        shown = text if "://" in text or len(text) <= 40 else f"{text[:8]}..."  # it may be most of a relay ticket
+        shown = re.sub(r"(?i)([a-z0-9]{8})[a-z0-9]{24,}", r"\1...", text)  # it may contain most of a relay ticket
         raise ValueError(
             f"{shown!r} is not a relay's URL, such as https://relay.example.org, or a relay ticket, which starts with "
             "'relay1'"
