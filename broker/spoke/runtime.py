@@ -34,6 +34,7 @@ from broker.spoke.groups.memberships import Memberships
 from broker.spoke.groups.presence import PresenceAnnouncer
 from broker.spoke.link.link import Link
 from broker.spoke.link.network import Network
+from broker.spoke.link.silence import SilenceWatch
 from broker.spoke.link.stall import StallWatch
 from broker.spoke.options import SpokeOptions
 from broker.spoke.reports.reporter import Reporter
@@ -102,6 +103,7 @@ class SpokeRuntime:
         self.presence = PresenceAnnouncer(link, self.calls, presence)
         self.components: tuple[Component, ...] = (
             StallWatch(link, self.calls),
+            SilenceWatch(link),
             self.groups,
             listeners,
             self.presence,

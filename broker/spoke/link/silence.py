@@ -1,0 +1,89 @@
+"""Gives up a silent connection to the hub early if the spoke has somewhere else to go.
+
+The connection to an only hub survives a long silence, so that calls outlast an outage. Waiting is pointless if the
+spoke knows other hubs, or if its ticket file or a host name says that the hub has moved. The extension itself ends the
+connection if the hub has restarted at the same address (gossip_ext/src/endpoint/liveness.rs).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import Final
+
+from broker.discovery.resolver import ResolveError, last_answer, resolve
+from broker.errors import TicketError
+from broker.protocol.ticket import Ticket
+from broker.spoke.component import Component, ConnectedHub
+from broker.spoke.link.link import Link
+
+__all__ = ["SilenceWatch"]
+
+POLL_INTERVAL: Final = 0.5
+"""Seconds between two checks of whether the hub is silent."""
+MEASURING_DELAY: Final = 1.0
+"""Seconds by which the silence that the extension reports is shorter than the real one, at most."""
+LOOKUP_INTERVAL: Final = 2.0
+"""Seconds between two lookups of where a silent hub is."""
+
+
+class SilenceWatch(Component):
+    """The spoke component that disconnects from a hub that has been silent for ``idle_timeout``, if there is another
+    hub or this one has moved."""
+
+    def __init__(self, link: Link) -> None:
+        self._link = link
+        self._task: asyncio.Task[None] | None = None
+
+    def on_hub_connected(self, hub: ConnectedHub) -> None:
+        link = self._link
+        if link.endpoint is not None and link.hubs.ticket is not None:
+            ticket, hosts = link.hubs.ticket, link.hubs.nth(0).hosts
+            answers = {host: last_answer(host) for host in hosts}
+            self._task = asyncio.create_task(self._watch(ticket, answers), name="broker-silence")
+
+    def on_hub_disconnected(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+            self._task = None
+
+    def close(self) -> None:
+        self.on_hub_disconnected()
+
+    async def _watch(self, ticket: Ticket, answers: dict[str, tuple[str, ...]]) -> None:
+        """Check the connection until it is given up. ``ticket`` and the host names' ``answers`` are those with which it
+        was made."""
+        link = self._link
+        while True:
+            await asyncio.sleep(POLL_INTERVAL)
+            if not self._is_silent():
+                continue
+            if len(link.hubs) > 1:
+                link.disconnect("idle timeout: the hub is silent, and there are others")
+                return
+            if await self._has_moved(ticket, answers) and self._is_silent():
+                link.disconnect("idle timeout: the hub is silent, and has another address now")
+                return
+            await asyncio.sleep(LOOKUP_INTERVAL - POLL_INTERVAL)
+
+    def _is_silent(self) -> bool:
+        link = self._link
+        silences = link.endpoint.silences() if link.endpoint is not None else ()
+        limit = link.options.idle_timeout - MEASURING_DELAY
+        return any(conn == link.conn and seconds >= limit for conn, seconds in silences)
+
+    async def _has_moved(self, ticket: Ticket, answers: dict[str, tuple[str, ...]]) -> bool:
+        """Return whether the ticket file names another hub, or the file or a host name has dropped the address that the
+        connection uses. A file that cannot be read and a name that cannot be resolved say nothing."""
+        stats = self._link.stats()
+        address = stats.remote_addr if stats is not None else ""
+        if (file := self._link.hubs.ticket_file) is not None:
+            with contextlib.suppress(TicketError):
+                now = file.read()
+                if now.node_id != ticket.node_id or (address in ticket.addrs and address not in now.addrs):
+                    return True
+        for host, before in answers.items():
+            with contextlib.suppress(ResolveError):
+                if address in before and address not in await resolve(host):
+                    return True
+        return False
