@@ -19,6 +19,7 @@ use crate::net::quic::Profile;
 use crate::net::sockets::Socket;
 use crate::relay::client::{self, Relays};
 use crate::relay::dns;
+use crate::relay::proxy;
 use crate::relay::retired::{self, RetiringPublisher};
 use crate::relay::tls::TrustRoots;
 use crate::runtime::error::{Error, Result};
@@ -146,7 +147,7 @@ impl SocketFactory {
             None => builder
                 .relay_mode(RelayMode::Disabled)
                 .net_report_config(NetReportConfig::minimal()),
-            Some(relays) => builder
+            Some(relays) => proxy::configure(builder)
                 .relay_mode(RelayMode::Custom(relays.map()))
                 .net_report_config(client::net_report_config())
                 .ca_tls_config(retired::reject_when_retired(

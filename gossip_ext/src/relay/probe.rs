@@ -14,21 +14,17 @@ use iroh::{
     EndpointAddr, NetReportConfig, PublicKey, RelayConfig, RelayMap, RelayMode, RelayUrl,
     SecretKey, TransportAddr,
 };
-use iroh_relay::client::{ClientBuilder, ConnectError};
-use iroh_relay::protos::handshake;
-use rustls::crypto::ring;
 use tokio::time::{Instant, timeout};
 
-use crate::relay::dns;
+use crate::relay::fault::{Cause, Fault};
 use crate::relay::tls::TrustRoots;
+use crate::relay::{diagnosis, dns, proxy};
 use crate::runtime::error::{Error, Result};
 use crate::wire::alpn::PROBE_ALPN;
 use crate::wire::token;
 
 /// The time allowed for diagnosing a relay after a failed probe.
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(2);
-
-const UNTRUSTED_CERTIFICATE: &str = "its certificate is not signed by a trusted authority; give the authority's PEM file as relay_ca (--relay-ca)";
 
 /// How long the probed endpoint waits for the prober to close the connection.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -124,7 +120,7 @@ impl Prober {
         if let Some(endpoint) = &*endpoint {
             return Ok(endpoint.clone());
         }
-        let made = iroh::Endpoint::builder(presets::Minimal)
+        let made = proxy::configure(iroh::Endpoint::builder(presets::Minimal))
             .secret_key(self.secret.clone())
             .clear_ip_transports()
             .relay_mode(RelayMode::Custom(RelayMap::empty()))
@@ -146,71 +142,32 @@ impl Prober {
         }
     }
 
+    /// Returns whether a relay admits the owner, without disturbing the owner's connection. The caller sets the deadline.
+    pub async fn verdict(&self, url: &RelayUrl) -> std::result::Result<(), Fault> {
+        let token = Some(self.token.clone());
+        let client = diagnosis::connect(url, &self.secret, token, &self.trust_roots).await;
+        client.map(drop)
+    }
+
+    async fn quick_verdict(&self, url: &RelayUrl) -> std::result::Result<(), Fault> {
+        let verdict = timeout(DIAGNOSIS_TIMEOUT, self.verdict(url)).await;
+        verdict.unwrap_or_else(|_| Err(Fault::timeout(DIAGNOSIS_TIMEOUT)))
+    }
+
     /// Describes why a relay cannot be used. Returns `None` if the relay works. The text also serves as a close reason.
     pub async fn diagnose_failure(&self, url: &RelayUrl) -> Option<String> {
-        let (kind, message) = self.diagnose(url, String::new()).await;
-        match kind {
-            "unreachable" => Some(format!("the relay {url} cannot be used: {message}")),
-            "refused" => Some(format!("the relay {url} refuses this NodeId: {message}")),
-            _ => None,
-        }
+        let fault = self.quick_verdict(url).await.err()?;
+        Some(diagnosis::describe(url, &fault))
     }
 
     /// Connects to a relay directly, without an endpoint, and returns the kind of failure and a message.
     async fn diagnose(&self, url: &RelayUrl, dial_error: String) -> (&'static str, String) {
-        let provider = Arc::new(ring::default_provider());
-        let tls = match self.trust_roots.config().client_config(provider) {
-            Ok(tls) => tls,
-            Err(error) => return ("unreachable", error.to_string()),
-        };
-        let client = ClientBuilder::new(url.clone(), self.secret.clone(), dns::resolver())
-            .tls_client_config(tls)
-            .auth_token(self.token.clone());
-        match timeout(DIAGNOSIS_TIMEOUT, client.connect()).await {
-            Ok(Ok(_)) => ("silent", dial_error),
-            Ok(Err(ConnectError::Handshake {
-                source: handshake::Error::ServerDeniedAuth { reason, .. },
-                ..
-            })) => ("refused", reason),
-            Ok(Err(error)) => ("unreachable", describe_error(&format!("{error:#}"))),
-            Err(_) => (
-                "unreachable",
-                format!(
-                    "it accepts the connection but does not respond for {} s",
-                    DIAGNOSIS_TIMEOUT.as_secs()
-                ),
-            ),
+        match self.quick_verdict(url).await {
+            Ok(()) => ("silent", dial_error),
+            Err(fault) if fault.cause == Cause::Refused => ("refused", fault.text),
+            Err(fault) => ("unreachable", fault.text),
         }
     }
-}
-
-/// Turns a relay error into a readable message: removes Rust type names, and explains TLS certificate errors.
-fn describe_error(error: &str) -> String {
-    let known = [
-        ("UnknownIssuer", UNTRUSTED_CERTIFICATE),
-        ("BadSignature", UNTRUSTED_CERTIFICATE), // signed by a different authority with the same name
-        (
-            "NotValidForName",
-            "its certificate does not match the host name in its URL",
-        ),
-        ("Expired", "its certificate has expired"),
-        (
-            "NotValidYet",
-            "its certificate is not valid yet, or this machine's clock is wrong",
-        ),
-    ];
-    let certificate = error.contains("invalid peer certificate");
-    let found = known
-        .iter()
-        .find(|(marker, _)| certificate && error.contains(marker));
-    if let Some((_, text)) = found {
-        return (*text).to_owned();
-    }
-    let parts = error
-        .split(": ")
-        .filter(|part| !part.contains("::") || part.contains(' '));
-    let plain = parts.collect::<Vec<_>>().join(": ");
-    plain.replace("invalid peer certificate", "its certificate")
 }
 
 /// The handler that accepts probe connections.
