@@ -11,15 +11,20 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use iroh::{EndpointAddr, PublicKey, RelayUrl};
+use iroh_relay::defaults::DEFAULT_RELAY_QUIC_PORT;
+use n0_future::StreamExt;
+use rustls::ClientConfig;
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::net::addresses::without_fragment;
 use crate::relay::client::{Relays, home_status};
-use crate::relay::diagnosis;
+use crate::relay::diagnosis::{self, Pong};
 use crate::relay::fault::{Cause, Fault};
 use crate::relay::proxy;
+use crate::relay::tunnel::{self, Target};
+use crate::wire::proxy::Variable;
 
 /// The time that a dial has to itself. Most succeed within it.
 const FIRST_CHECK: Duration = Duration::from_millis(200);
@@ -70,13 +75,13 @@ impl AddressFinding {
             Self::PortClosed => "port closed",
             Self::Rejected => "rejected by a firewall",
             Self::NoRoute => "no route",
-            Self::NoSocket => "no local socket for it",
+            Self::NoSocket => "no local socket",
         }
     }
 }
 
 /// Tests an address from a socket of its own, with one byte that QUIC ignores. `bound` are the endpoint's sockets.
-pub async fn test_address(address: SocketAddr, bound: &[SocketAddr]) -> AddressFinding {
+async fn test_address(address: SocketAddr, bound: &[SocketAddr]) -> AddressFinding {
     let address = SocketAddr::new(address.ip().to_canonical(), address.port());
     let test = async {
         let any: IpAddr = match address {
@@ -104,6 +109,52 @@ pub async fn test_address(address: SocketAddr, bound: &[SocketAddr]) -> AddressF
         Ok::<_, io::Error>(AddressFinding::Silent)
     };
     test.await.unwrap_or(AddressFinding::NoRoute)
+}
+
+/// The result of every test of one relay, whatever they cost. `broker doctor` asks for it.
+#[derive(Debug, Default)]
+pub struct RelayTest {
+    /// The proxy variable that applies to the relay.
+    pub variable: Option<Variable>,
+    /// Whether the TCP connection went through the proxy; `None` if there was no connection.
+    pub proxied: Option<bool>,
+    /// The answer to the ping.
+    pub pong: Option<Pong>,
+    /// Why the relay cannot be used, if so.
+    pub fault: Option<Fault>,
+    /// What the network reports for the UDP port of its address discovery; `None` if it has none.
+    pub udp_port: Option<AddressFinding>,
+}
+
+impl RelayTest {
+    /// Tests a relay with the TLS settings and the local addresses of an endpoint.
+    pub async fn run(
+        url: &RelayUrl,
+        relays: &Relays,
+        tls: ClientConfig,
+        bound: &[SocketAddr],
+        limit: Duration,
+    ) -> Self {
+        let mut test = Self::default();
+        let tcp = timeout(limit, async {
+            let target = diagnosis::target(url)?;
+            test.variable = proxy::variable_for(&target);
+            let routed = proxy::connect(&target).await?;
+            test.proxied = Some(routed.proxy.is_some());
+            test.pong = Some(diagnosis::ping(routed, &target, tls).await?);
+            relays.prober().verdict(url).await
+        });
+        let udp = async {
+            let target = Target::of(url).filter(|target| target.tls)?;
+            let ip = tunnel::resolve(&target.host).next().await?;
+            let port = url.port().unwrap_or(DEFAULT_RELAY_QUIC_PORT);
+            Some(test_address(SocketAddr::new(ip, port), bound).await)
+        };
+        let (result, udp_port) = tokio::join!(tcp, udp);
+        test.fault = result.unwrap_or_else(|_| Err(Fault::timeout(limit))).err();
+        test.udp_port = udp_port;
+        test
+    }
 }
 
 /// What is known about a relay through which the peer has not answered.

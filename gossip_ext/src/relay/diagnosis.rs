@@ -10,6 +10,7 @@ use iroh_relay::http::RELAY_PROBE_PATH;
 use iroh_relay::protos::handshake;
 use rustls::ClientConfig;
 use rustls::crypto::ring;
+use rustls::pki_types::UnixTime;
 use tokio::io::AsyncWriteExt;
 use tokio::time::Instant;
 
@@ -26,6 +27,8 @@ pub struct Pong {
     pub seconds: f64,
     /// The `Date` header.
     pub date: Option<String>,
+    /// The Unix time at which the answer arrived, by this machine's clock.
+    pub answered_at: u64,
     /// The `Server` header, which a reverse proxy usually sets.
     pub server: Option<String>,
     /// The relay's certificate in DER; `None` without TLS.
@@ -64,6 +67,7 @@ pub async fn ping(routed: Routed, target: &Target, mut tls: ClientConfig) -> Res
             return Ok(Pong {
                 seconds: began.elapsed().as_secs_f64(),
                 date: header("date"),
+                answered_at: UnixTime::now().as_secs(),
                 server: header("server"),
                 certificate,
             });

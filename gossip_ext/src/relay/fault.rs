@@ -8,7 +8,7 @@ use rustls::pki_types::UnixTime;
 
 const UNTRUSTED: &str = "its certificate is not signed by a trusted authority; give the authority's PEM file as relay_ca (--relay-ca)";
 
-/// The class of a fault. `broker/protocol/diagnosis.py` has the same names.
+/// The class of a fault. `broker/protocol/diagnosis.py` gives advice for each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cause {
     /// The host name cannot be resolved.

@@ -68,7 +68,7 @@ impl Target {
 }
 
 /// Returns the addresses of a host, as they are resolved.
-fn resolve(host: &Host) -> impl n0_future::Stream<Item = IpAddr> + Send + use<> {
+pub fn resolve(host: &Host) -> impl n0_future::Stream<Item = IpAddr> + Send + use<> {
     let url = Url::parse(&format!("http://{host}/"));
     let (found, mut addresses) = tokio::sync::mpsc::channel(MAX_ADDRESSES as usize);
     tokio::spawn(async move {

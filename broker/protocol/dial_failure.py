@@ -1,0 +1,53 @@
+"""Reads the message of a dial that nobody answered, to decide what is still an open question.
+
+The extension writes it (gossip_ext/src/endpoint/findings.rs) as clauses joined by ``; ``::
+
+    nobody answered at 10.0.0.1:4433 (no reply), [fd00::1]:4433 (no route); the relay URL cannot be used: REASON
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+__all__ = ["address_results", "may_pass", "names_a_cause", "with_advice"]
+
+_ADDRESS: Final = re.compile(r"(\S+:\d+) \((no reply|port closed|rejected by a firewall|no route|no local socket)\)")
+_FAILED_RELAY: Final = re.compile(r"the relay \S+ (?:cannot be used|refuses this NodeId): ")
+_SLOW_RELAY: Final = re.compile(r"the relay \S+ has not (?:answered|finished)")
+_WORKING_RELAY: Final = re.compile(r"the relay \S+ works")
+_PASSING_REFUSAL: Final = re.compile(r"refuses this NodeId: (?:key in use|hub not connected|hub not admitted|busy):")
+_HUB_IS_AWAY: Final = "refuses this NodeId: hub not connected:"
+
+
+def address_results(message: str) -> dict[str, str]:
+    """Return the result that a message gives for each address."""
+    return dict(_ADDRESS.findall(message))
+
+
+def _has_no_route(message: str) -> bool:
+    results = set(address_results(message).values())
+    return "no route" in results and results <= {"no route", "no local socket"} and not _WORKING_RELAY.search(message)
+
+
+def names_a_cause(message: str) -> bool:
+    """Return whether a message names a fault on this side of the peer: of a relay, a host name or the network."""
+    return bool(_FAILED_RELAY.search(message)) or "cannot be resolved" in message or _has_no_route(message)
+
+
+def may_pass(message: str) -> bool:
+    """Return whether a relay's refusal in the message can end without anybody changing a setting."""
+    return bool(_PASSING_REFUSAL.search(message))
+
+
+def with_advice(message: str, question: str) -> str:
+    """Append to a message what the user should check. ``question`` asks whether the peer is running, and is appended
+    only if no finding explains the failure."""
+    results = set(address_results(message).values())
+    if _has_no_route(message):
+        return f"{message}; is this machine's network up?"
+    if "port closed" in results or _WORKING_RELAY.search(message) or _HUB_IS_AWAY in message:
+        return f"{message}; {question}"
+    if names_a_cause(message) or _SLOW_RELAY.search(message) or (results and "no reply" not in results):
+        return message
+    return f"{message}; {question}"
