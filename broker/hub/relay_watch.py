@@ -30,6 +30,7 @@ from broker.protocol.reachability import (
     RemoveRelay,
     RestoreRelay,
 )
+from broker.protocol.relay_ticket import without_pin
 
 __all__ = ["RelayWatch"]
 
@@ -84,8 +85,8 @@ class RelayWatch(Collector):
         )
         for url, (known, _) in self._machine.relays().items():
             if known is not None:
-                reachable.add_metric((url,), int(known))
-            home.add_metric((url,), int(url == self._machine.home))
+                reachable.add_metric((without_pin(url),), int(known))
+            home.add_metric((without_pin(url),), int(url == self._machine.home))
         yield from (reachable, home, *self._collect_counters())
 
     def _collect_counters(self) -> Iterator[Metric]:
@@ -133,12 +134,12 @@ class RelayWatch(Collector):
             case ProbeRelay(url, limit):
                 self._endpoint.probe(url, limit)
             case RemoveRelay(url):
-                log.warning("switching from the relay %s to another one", url)
+                log.warning("switching from the relay %s to another one", without_pin(url))
                 self._endpoint.remove_relay(url)
             case RestoreRelay(url):
                 self._endpoint.insert_relay(url)
             case ReconnectRelay(url):
-                log.warning("reconnecting to the relay %s", url)
+                log.warning("reconnecting to the relay %s", without_pin(url))
                 self._endpoint.renew_relay(url)
             case RebuildEndpoint():
                 log.warning("replacing the socket for relay traffic: %s", self._describe_failures())
@@ -151,10 +152,10 @@ class RelayWatch(Collector):
                 continue
             self._logged_reachability[url] = reachable
             if reachable is False:
-                log.warning("this hub is not reachable through the relay %s: %s", url, message)
+                log.warning("this hub is not reachable through the relay %s: %s", without_pin(url), message)
             elif reachable:
-                log.info("this hub is reachable through the relay %s", url)
+                log.info("this hub is reachable through the relay %s", without_pin(url))
 
     def _describe_failures(self) -> str:
         relays = self._machine.relays().items()
-        return "; ".join(f"{url}: {message}" for url, (reachable, message) in relays if reachable is False)
+        return "; ".join(f"{without_pin(url)}: {message}" for url, (reachable, message) in relays if reachable is False)
