@@ -41,11 +41,14 @@ COLUMNS: dict[Kind, Columns] = {
         "queued": lambda row: row.get("queued"),
         "dropped": lambda row: row.get("dropped"),
         "behind": lambda row: row.get("lagging"),
+        "silent s": lambda row: row.get("silent_for") or None,
     },
     "operations": {
         "operation": lambda row: row["operation"],
         "kind": lambda row: row.get("kind"),
-        "spokes": lambda row: ", ".join(_name(spoke) for spoke in row.get("spokes", [])),
+        "spokes": lambda row: ", ".join(
+            _name(spoke) + (" (silent)" if spoke.get("silent") else "") for spoke in row.get("spokes", [])
+        ),
         "description": lambda row: (row.get("description") or "").partition("\n")[0],
     },
     "topics": {

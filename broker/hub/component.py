@@ -11,6 +11,7 @@ from types import MappingProxyType
 from typing import Any, Final
 
 from broker.hub.session import Session
+from broker.protocol.liveness import Liveness
 from broker.runtime.clock import Alarm, Clock
 
 __all__ = ["Component", "ControlHandler", "Scheduler", "earliest"]
@@ -40,6 +41,10 @@ class Component:
 
     def on_drained(self, conn: int) -> None:
         """Handle a connection whose full send queue accepts frames again."""
+
+    def on_liveness_changed(self, session: Session, before: Liveness) -> None:
+        """Handle a connected spoke that has fallen silent, become absent, or been heard again. ``session.liveness`` is
+        its new state. The last case is reported before any message of the spoke is handled."""
 
     def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
         """Handle the end of a connection. ``code`` is its close code, or None if it broke."""

@@ -14,6 +14,7 @@ from broker.hub.access.gate import Gate
 from broker.hub.component import Component, Scheduler
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.sessions import Sessions
+from broker.hub.spokes.silence import SilenceWatch
 from broker.hub.topics.messages import TopicMessages
 from broker.protocol.codec import decode
 
@@ -33,11 +34,12 @@ class Router:
         components: Sequence[Component],
         events: TopicMessages,
         gate: Gate,
+        silence: SilenceWatch,
         sessions: Sessions,
         scheduler: Scheduler,
         metrics: HubMetrics,
     ) -> None:
-        self.components, self._events, self.gate = components, events, gate
+        self.components, self._events, self.gate, self._silence = components, events, gate, silence
         self.sessions, self.scheduler, self.metrics = sessions, scheduler, metrics
         self._routes = {
             type: (component, control) for component in components for type, control in component.controls.items()
@@ -48,6 +50,7 @@ class Router:
                 Component.on_connected,
                 Component.on_registered,
                 Component.on_drained,
+                Component.on_liveness_changed,
                 Component.on_disconnected,
                 Component.on_access_changed,
             )
@@ -62,6 +65,8 @@ class Router:
         session = self.sessions.get(conn) or self.gate.redeem(conn, frames[0])
         if session is None or session.closing:
             return
+        if session.silent_since is not None:
+            self._silence.on_heard(session)
         routes, dirty, events = self._routes, self.scheduler.dirty, self._events
         try:
             for frame in frames:

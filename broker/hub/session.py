@@ -7,6 +7,7 @@ from typing import Any
 
 from broker.protocol.access.policy import Permissions
 from broker.protocol.chunks import ChunkAssembler
+from broker.protocol.liveness import Liveness
 from broker.protocol.registration import Registration
 
 __all__ = ["Session"]
@@ -50,6 +51,12 @@ class Session:
     """NodeIds to which the spoke reports direct connections that another hub, or an earlier run of this one, set up."""
     closing: bool = False
     """Whether the hub has closed the connection. Further frames from it are ignored."""
+    connected_at: float = 0.0
+    liveness: Liveness = Liveness.RESPONSIVE
+    silent_since: float | None = None
+    """The monotonic time of the last packet from a spoke that is silent or absent; None while it is responsive."""
+    absent_since: float = 0.0
+    """The monotonic time at which the spoke last became absent."""
     shares_key: bool = False
     """Whether the hub has already logged a warning that another program uses the same key (NodeId) as this
     connection."""
@@ -66,6 +73,10 @@ class Session:
         """Rebuild the caller identity that is attached to this connection's RPC calls, from its current permission
         scopes. Calls in flight keep the previous object."""
         self.identity = {"id": self.node_id, "scopes": list(self.permissions.scopes), "resources": {}}
+
+    def silent_for(self, now: float) -> float:
+        """Return the seconds since the last packet from a silent or absent spoke, or 0 if it is responsive."""
+        return 0.0 if self.silent_since is None else now - self.silent_since
 
     @property
     def name(self) -> str:

@@ -86,6 +86,10 @@ class Sessions(dict[int, Session]):
             del self.by_node[session.node_id]
         return session
 
+    def open_peers(self, node_id: str) -> list[int]:
+        """Return the ids of a NodeId's connections, except those that the hub is closing."""
+        return [peer for peer, session in self.by_node.get(node_id, {}).items() if not session.closing]
+
     def hubs(self) -> list[Session]:
         """Return the sessions of the cluster's other hubs that are connected and registered."""
         return [session for session in self.values() if session.is_hub and session.registered]
@@ -109,6 +113,11 @@ class Sessions(dict[int, Session]):
     def close_slow_consumer(self, peer: int, reason: str) -> None:
         """Close the connection of a subscriber that does not read fast enough."""
         self.close(peer, CloseCode.SLOW_CONSUMER, f"slow consumer: {reason}")
+
+    def close_absent(self, session: Session, reason: str) -> None:
+        """Close the connection of a spoke that has long been silent, without waiting for it to time out. The spoke
+        reconnects if it is alive."""
+        self.close(session.peer, CloseCode.NORMAL, f"silent for {session.silent_for(self._now()):.0f} s, and {reason}")
 
     # Statistics about slow subscribers.
 

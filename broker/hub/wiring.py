@@ -48,6 +48,7 @@ from broker.hub.spokes.dialling import Dialler
 from broker.hub.spokes.introductions import Introductions
 from broker.hub.spokes.registrations import Registrations
 from broker.hub.spokes.shortcuts import ShortcutGrants
+from broker.hub.spokes.silence import SilenceWatch
 from broker.hub.store.metrics import StoreMetrics
 from broker.hub.store.opening import open_memory_store
 from broker.hub.store.topic_store import OpenedStore, TopicStore
@@ -218,9 +219,15 @@ class HubRouter(Router):
             join_refusal=lambda: NEEDS_SHARED_STORE if len(groups) and not cluster.shares_store else "",
         )  # fmt: skip
         metrics.registry.register(self.links.status)
+        silence = SilenceWatch(
+            transport, sessions, clock,
+            absent_after=config.limits.idle_timeout, is_draining=lambda: not_ready() == "draining",
+            on_changed=partial(self.notify, Component.on_liveness_changed),
+        )  # fmt: skip
+        metrics.registry.register(silence)
 
         # The hub's own operations.
-        listings = self.listings = Listings(transport, sessions, calls, topics, operations)
+        listings = self.listings = Listings(transport, sessions, calls, topics, operations, clock)
         add_admin_operations(
             operations, listings, sessions, admission, dialling, cluster, disconnect=self.kick, ticket=ticket
         )
@@ -228,7 +235,7 @@ class HubRouter(Router):
             transport, sessions, calls, admission, operations, metrics, scheduler, clock, rng, sign
         )
         group_messages = GroupHandler(
-            self.coordinator, transport, sessions, admission, operations, listings,
+            self.coordinator, transport, sessions, admission, operations, listings, clock, grace=config.groups.grace,
             has_independent_hubs=lambda: cluster.has_other_hubs and not cluster.shares_store,
         )  # fmt: skip
         self.shortcuts = ShortcutGrants(config, sessions, calls, self.introductions, metrics)
@@ -247,6 +254,7 @@ class HubRouter(Router):
             admission,
             gate,
             limits,
+            silence,
             self.registrations,
             self.throttle,  # must see a disconnect before others discard that connection's state
             receipts,  # likewise
@@ -271,7 +279,7 @@ class HubRouter(Router):
             dialling,
             self.watch,
         )
-        super().__init__(components, topic_messages, gate, sessions, scheduler, metrics)
+        super().__init__(components, topic_messages, gate, silence, sessions, scheduler, metrics)
 
     def opened(self, conn: int, node_id: str, incoming: bool, token: int) -> None:
         if (dial := token if incoming else self.dialling.connector.on_opened(conn, token)) is not None:

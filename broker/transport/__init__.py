@@ -102,6 +102,10 @@ class Transport(Protocol):
     def queued(self) -> list[tuple[int, int]]:
         """Return (connection number, queued bytes) for every connection that has unsent data."""
 
+    def silences(self) -> list[tuple[int, float]]:
+        """Return (connection number, seconds since its last packet) for every connection that has missed its
+        keep-alives, and is kept open in case its network returns."""
+
     def admit(self, *, open: bool, allow: Sequence[str], deny: Sequence[str], draining: bool = False) -> list[int]:
         """Set which NodeIds may connect. Close the connections of peers that are no longer admitted, and return their
         numbers."""

@@ -317,6 +317,9 @@ class BaseTransport(ABC):
     def queued(self) -> list[tuple[int, int]]:
         return [(conn, size) for conn, one in self.connections.items() if (size := one.queued_bytes())]
 
+    def silences(self) -> list[tuple[int, float]]:
+        return []  # WebSocket pings are too rare to tell silence from idleness
+
     def admit(self, *, open: bool, allow: Sequence[str], deny: Sequence[str], draining: bool = False) -> list[int]:
         self._open, self._allow, self._deny, self._draining = open, frozenset(allow), frozenset(deny), draining
         closed = []

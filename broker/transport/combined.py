@@ -98,6 +98,9 @@ class CombinedTransport:
     def queued(self) -> list[tuple[int, int]]:
         return self._iroh.queued() + self._web.queued()
 
+    def silences(self) -> list[tuple[int, float]]:
+        return self._iroh.silences() + self._web.silences()
+
     def admit(self, *, open: bool, allow: Sequence[str], deny: Sequence[str], draining: bool = False) -> list[int]:
         both = self._iroh, self._web
         return [

@@ -21,6 +21,8 @@ from broker.hub.session import Session
 from broker.hub.sessions import Sessions
 from broker.hub.topics.topics import Topics
 from broker.protocol.calls.table import CallTable
+from broker.protocol.liveness import Liveness
+from broker.runtime.clock import Clock
 from broker.transport import Transport
 
 __all__ = ["DEFAULT_PAGE_ROWS", "MAX_PAGE_ROWS", "Listings", "concatenate_rows", "rows_from_dict"]
@@ -70,8 +72,15 @@ class Listings:
     ``hub.spokes`` and ``hub.topics`` to ``operations``."""
 
     def __init__(
-        self, transport: Transport, sessions: Sessions, calls: CallTable, topics: Topics, operations: HubOperations
+        self,
+        transport: Transport,
+        sessions: Sessions,
+        calls: CallTable,
+        topics: Topics,
+        operations: HubOperations,
+        clock: Clock,
     ) -> None:
+        self._clock = clock
         self._transport, self._sessions, self._calls, self._topics = transport, sessions, calls, topics
         self._topic_names = SortedNames()
         self._max_bytes = sessions.max_frame_bytes - ENVELOPE_BYTES
@@ -141,6 +150,10 @@ class Listings:
     def _operation_rows(self, after: str) -> Iterator[tuple[str, Row]]:
         per_row = self._max_spokes
         for operation, spokes in self._calls.operations_from(after.partition(" ")[0]):
+            providers = [
+                {"node_id": id, "name": name, **({} if liveness is Liveness.RESPONSIVE else {"silent": True})}
+                for (id, name), liveness in zip(spokes, self._calls.liveness_of_providers(operation.id), strict=True)
+            ]
             for start in range(0, len(spokes), per_row):
                 # A space sorts before every character that an operation id can contain.
                 if (key := f"{operation.id} {start:08}") <= after:
@@ -153,7 +166,7 @@ class Listings:
                         "description": operation.description,
                         "input_schema": _raw_json(operation.input_schema),
                         "output_schema": _raw_json(operation.output_schema),
-                        "spokes": [{"node_id": id, "name": name} for id, name in spokes[start : start + per_row]],
+                        "spokes": providers[start : start + per_row],
                     },
                 )
 
@@ -174,6 +187,7 @@ class Listings:
             "transport": "websocket" if stats and stats.path == "websocket" else "iroh",
             "path": stats.path if stats else "none",
             "rtt_ms": round(stats.rtt * 1000, 3) if stats else None,
+            "silent_for": round(session.silent_for(self._clock.monotonic()), 1),
             "queued": stats.queued_frames if stats else 0,
             "queued_bytes": stats.queued_bytes if stats else 0,
             "carrier": "gossip" if gossip_topics else "stream",

@@ -19,6 +19,7 @@ from broker.hub.sessions import Sessions
 from broker.protocol.calls.answering import CallRefused
 from broker.protocol.calls.table import HUB, MAX_QUOTED_LENGTH, CallEnded, CallTable, Effect, SendHubError, SendToPeer
 from broker.protocol.codec import decode, encode, encode_again
+from broker.protocol.liveness import Liveness
 from broker.protocol.registration import Registration
 from broker.protocol.reports.message import RECEIPTS
 from broker.protocol.wire import PROBE_REQUEST
@@ -92,6 +93,9 @@ class CallRouter(Component):
 
     def flush(self, now: float) -> float | None:
         return self.table.next_deadline()
+
+    def on_liveness_changed(self, session: Session, before: Liveness) -> None:
+        self.perform(self.table.on_liveness_changed(session.peer, session.liveness, self._clock.monotonic()))
 
     def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
         self.perform(self.table.on_disconnected(session.peer, self._clock.monotonic()))

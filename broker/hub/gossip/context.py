@@ -43,8 +43,11 @@ class SwarmContext:
     make_sequences: Callable[..., Sequences[Any]]
 
     def choose(self, among: Sequence[str], count: int) -> list[str]:
-        """Return up to ``count`` of the given NodeIds, drawn at random without repetition."""
-        return self.rng.sample(among, min(count, len(among)))
+        """Draw up to ``count`` of the given NodeIds at random, without repetition and without absent spokes."""
+        drawn = self.rng.sample(among, min(count, len(among)))
+        if any(map(self.directory.is_absent, drawn)):
+            return self.choose([node_id for node_id in among if not self.directory.is_absent(node_id)], count)
+        return drawn
 
     def send_ack(self, peer: int, topic: str, epoch: str, seq: int) -> None:
         """Acknowledge a publisher's events up to ``seq``, so that it neither waits for nor resends them."""

@@ -14,6 +14,7 @@ from broker.hub.cluster_state import Cluster
 from broker.hub.gossip.peers import DISCONNECT_GRACE, GossipPeers
 from broker.hub.sessions import Sessions
 from broker.hub.topics.state import TopicState
+from broker.protocol.liveness import Liveness
 from broker.protocol.wire import MANAGED_GOSSIP
 
 __all__ = ["GossipDirectory"]
@@ -79,10 +80,21 @@ class GossipDirectory:
 
     # -- presence
 
+    def is_reachable(self, peer: int) -> bool:
+        """Return whether a connection is open, and its spoke is not absent."""
+        session = self._sessions.get(peer)
+        return session is not None and session.liveness is not Liveness.ABSENT
+
+    def is_absent(self, node_id: str) -> bool:
+        """Return whether a NodeId is connected, but absent on all its connections."""
+        return node_id in self._sessions.by_node and self.newest_connection(node_id) is None
+
     def newest_connection(self, node_id: str) -> int | None:
-        """Return a NodeId's most recent connection, or None if it is not connected."""
-        sessions = self._sessions.by_node.get(node_id)
-        return next(reversed(sessions)) if sessions else None
+        """Return a NodeId's most recent connection, or None if it is absent or not connected."""
+        for session in reversed(self._sessions.by_node.get(node_id, {}).values()):
+            if session.liveness is not Liveness.ABSENT:
+                return session.peer
+        return None
 
     def node_ids(self, peers: Iterable[int]) -> list[str]:
         """Return the distinct NodeIds of those connections that can gossip."""
@@ -90,12 +102,14 @@ class GossipDirectory:
         return list(dict.fromkeys(known[peer].node_id for peer in peers if peer in known))
 
     def has_left(self, publisher: str, now: float) -> bool:
-        """Return whether a publisher has been disconnected for `RECONNECT_GRACE`.
+        """Return whether a publisher has been disconnected or absent for `RECONNECT_GRACE`.
 
         After a restart of the hub every publisher is disconnected, so the time counts from the restart at the earliest.
         """
         if self.newest_connection(publisher) is not None or now < self._alone_at + RECONNECT_GRACE:
             return False
+        if sessions := self._sessions.by_node.get(publisher):
+            return all(now - session.absent_since >= RECONNECT_GRACE for session in sessions.values())
         seconds = self.peers.disconnected_for(publisher, now)
         return seconds is None or seconds >= RECONNECT_GRACE
 
@@ -105,7 +119,7 @@ class GossipDirectory:
         Until then it may still hold events that no member has, so they are not reported as lost.
         """
         return (
-            self.newest_connection(publisher) is None
+            publisher not in self._sessions.by_node
             and publisher not in self.peers
             and now >= self._alone_at + DISCONNECT_GRACE
         )

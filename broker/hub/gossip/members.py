@@ -15,6 +15,7 @@ from broker.hub.gossip.context import SwarmContext
 from broker.hub.gossip.swarm import TopicSwarm
 from broker.hub.session import Session
 from broker.protocol.gossip import overlay
+from broker.protocol.liveness import Liveness
 from broker.protocol.topics.patterns import matches
 
 __all__ = ["SwarmMembers"]
@@ -28,7 +29,7 @@ class SwarmMembers(Component):
     Args:
         swarms: The current swarms, by topic.
         message_bytes: The gossip message size that a spoke must have, or None if gossip is disabled.
-        idle_timeout: Seconds after which the hub drops a silent connection.
+        idle_timeout: Seconds of silence after which a connection is closed, if its NodeId has connected again.
         schedule_flush: Arranges a flush at the end of the current batch.
         touch_swarm: Arranges a flush of one swarm.
         wake_at: Arranges for all swarms' timers to run at the given time.
@@ -129,6 +130,17 @@ class SwarmMembers(Component):
             )
         for other in sharing:
             other.shares_key = True
+
+    def on_liveness_changed(self, session: Session, before: Liveness) -> None:
+        """Stop all gossip swarms from waiting for an absent member, or let them wait again for one that is back."""
+        if Liveness.ABSENT not in (before, session.liveness):
+            return
+        now = self._clock.monotonic()
+        for swarm in list(self._swarms.values()):
+            if session.liveness is Liveness.ABSENT:
+                swarm.on_absent(session.peer, now)
+            else:
+                swarm.membership.on_back(session.peer, now)
 
     def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
         """Remove a closed connection from all gossip swarms."""

@@ -241,11 +241,23 @@ class SwarmMembership:
         """Remove a closed connection from the gossip swarm."""
         self._state.gossip_subscribers.discard(peer)
         self._selector.unpin(peer)
+        self.on_absent(peer, now)
+        self.step(overlay.MemberDisconnected(peer), now)
+
+    def on_absent(self, peer: int, now: float) -> None:
+        """Stop holding back publishers and the hub's own sending for a member that may be dead."""
         self.pacing.remove_member(peer)
         self.progress.unfollow(peer, now)
         if peer in self.overlay:
             self.on_neighbours_changed()  # the broadcast tree may have led through it
-        self.step(overlay.MemberDisconnected(peer), now)
+
+    def on_back(self, peer: int, now: float) -> None:
+        """Track the progress of a member that was absent again, and tell it what it has missed."""
+        if peer in self._state.gossip_subscribers:
+            self._context.topics.lagging.send_heads(self._state, peer)
+            self.on_neighbours_changed()
+            if self.overlay.kind(peer) == "spoke":
+                self.progress.follow(peer, self._directory.peers.sessions[peer].node_id, now)
 
     def demote(self, peer: int, now: float, *, slow: bool) -> None:
         """Move a gossip swarm member that lags back to direct delivery from the hub. It is either ``slow`` or receives
@@ -266,10 +278,10 @@ class SwarmMembership:
         peer = self._state.publishers.get(key)
         session = None if peer is None else sessions.get(peer)
         hubs = [hub.peer for hub in sessions.hubs()]
-        if session is not None and session.node_id == key[0]:
+        if session is not None and session.node_id == key[0] and self._directory.is_reachable(session.peer):
             return peer, [], hubs
         newest = self._directory.newest_connection(key[0])
-        others = [peer for peer in self.overlay.joined() if peer != newest]
+        others = [peer for peer in self.overlay.joined() if peer != newest and self._directory.is_reachable(peer)]
         self._context.rng.shuffle(others)
         members = [peer for peer in others if peer not in hubs]
         return None, members if newest is None else [newest, *members], hubs

@@ -243,6 +243,11 @@ class TopicSwarm(IngressHandler):
         self.repairs.on_disconnect(peer)
         self.membership.on_disconnect(peer, now)
 
+    def on_absent(self, peer: int, now: float) -> None:
+        """Stop waiting for a connection that has long been silent, and stop asking it for missing events."""
+        self.repairs.on_disconnect(peer)
+        self.membership.on_absent(peer, now)
+
     def on_hub_connected(self, now: float) -> None:
         """Request the topic's missing events again, since another hub that may have them has connected."""
         self.sequences.on_resubscribe(now)

@@ -89,6 +89,7 @@ class _RemoteConnection:
     node_id: str
     label: str
     bytes_in_flight: int = 0
+    is_silent: bool = False
 
     def send(self, frames: list[bytes]) -> bool:
         if self.bytes_in_flight > WINDOW_BYTES or self.link.is_congested:
@@ -197,6 +198,11 @@ class CoordinatorProxy(Component):
             self._unsent.pop(number, None)
             if self._coordinator is not None:
                 self._coordinator.send("left", number)
+
+    def on_silence_changed(self, peer: MemberConnection) -> None:
+        self._groups.on_silence_changed(peer)
+        if self._coordinator is not None and peer in self._numbers:
+            self._coordinator.send("silent", self._numbers[peer], peer.is_silent)
 
     def work_counts(self) -> dict[str, WorkCounts]:
         """Return the work that this hub has dispatched, by group.
@@ -314,6 +320,9 @@ class CoordinatorProxy(Component):
                     self._groups.on_report(peer, translate(MemberReport.read(detail)))
             case ["took", int(number), int(size)] if number in link.peers:
                 link.peers[number].bytes_in_flight -= size
+            case ["silent", int(number), bool(is_silent)] if number in link.peers:
+                link.peers[number].is_silent = is_silent
+                self._groups.on_silence_changed(link.peers[number])
             case ["left", int(number)] if number in link.peers:
                 self._groups.on_member_disconnected(link.peers.pop(number))
             case ["change", int(number), input]:

@@ -84,6 +84,8 @@ class MemberConnection(Protocol):
     def node_id(self) -> str: ...
     @property
     def label(self) -> str: ...
+    @property
+    def is_silent(self) -> bool: ...
     def send(self, frames: list[bytes]) -> bool: ...
 
 
@@ -288,6 +290,11 @@ class GroupManager(Component, StoreListener):
         may rejoin. This is also used when they have to join again."""
         for member in list(self._connections.get(connection, {}).values()):
             self._disconnect(member)
+
+    def on_silence_changed(self, connection: MemberConnection) -> None:
+        """Stop or resume dispatching to the members on a connection whose ``is_silent`` has changed."""
+        for member in self._connections.get(connection, {}).values():
+            self._touch(member.active)
 
     def _check_patterns(self, join: GroupJoin) -> None:
         for pattern in join.topics:
@@ -717,7 +724,7 @@ def _is_active(member: _ConnectedMember) -> bool:
 def _send_unsent(member: _ConnectedMember) -> None:
     while member.unsent and member.connection.send([member.unsent[0]]):
         member.unsent.popleft()
-    member.state.is_congested = bool(member.unsent)
+    member.state.is_congested, member.state.is_silent = bool(member.unsent), member.connection.is_silent
 
 
 def _readable_runs(runs: list[StoredRun]) -> list[EventRun]:

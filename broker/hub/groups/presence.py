@@ -2,7 +2,8 @@
 
 A spoke opts in by sending ``hub.presence``. Its NodeId is offline when the last connection that opted in has said
 goodbye, or has been closed for the grace period that the spoke chose (``after``). Only in the second case is its will
-published. After its own start or pause, the hub waits at least until every live spoke has had time to reconnect.
+published. An absent spoke counts as disconnected, and as connected again when it is heard. After its own start or
+pause, the hub waits at least until every live spoke has had time to reconnect.
 
 No will is published for a spoke that has moved to another hub of the cluster, so those hubs are asked first. Nor is one
 published for a program that was restarted under a new NodeId (restarts.py). ``since="last"`` leaves out the presence of
@@ -13,7 +14,7 @@ from __future__ import annotations
 
 import logging
 import math
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Annotated, Any, Final
 
@@ -27,6 +28,7 @@ from broker.hub.sessions import Sessions
 from broker.hub.topics.topics import Topics
 from broker.protocol.codec import decode, encode
 from broker.protocol.groups.messages import MAX_WILL_BYTES, Presence
+from broker.protocol.liveness import Liveness
 from broker.protocol.messages import LENIENT, Schema
 from broker.protocol.pauses import PauseDetector
 from broker.protocol.reconnect import RECONNECT_TIME
@@ -53,7 +55,7 @@ CHECK_INTERVAL: Final = 0.1
 NodeId."""
 NO_CAPACITY: Final = "presence and will are refused: the hub tracks too many spokes, or its store is full"
 TIMED_OUT: Final = "idle timeout"
-"""The close reason that all transports give for a connection that timed out."""
+"""The start of the close reason that all transports give for a connection that timed out."""
 
 
 @dataclass(frozen=True)
@@ -98,6 +100,8 @@ class PresenceTracker(Component):
         self._store, self._publisher, self._sessions, self._admission = topics.store, publisher, sessions, admission
         self._topics, self._transport, self._clock = topics, transport, clock
         self._present: dict[str, _PresenceState] = {}
+        self._announced: dict[int, Presence] = {}
+        """The accepted ``hub.presence`` message of each connection, to apply again when an absent spoke is heard."""
         self._disconnected: dict[str, float] = {}
         """The time at which each disconnected spoke will be declared offline."""
         self._pauses, self._no_expiry_until = PauseDetector(), -math.inf
@@ -123,9 +127,11 @@ class PresenceTracker(Component):
             self._on_hub_message(session, detail)
         elif (presence := Presence.read(detail)).online:
             self._set_online(session, presence)
-        elif self._remove_connection(session):
-            self._on_alive(session.node_id)
-            self._set_offline(session.node_id, will=False)
+        else:
+            self._announced.pop(session.peer, None)
+            if self._remove_connection(session):
+                self._on_alive(session.node_id)
+                self._set_offline(session.node_id, will=False)
 
     def _set_online(self, session: Session, presence: Presence) -> None:
         node_id, before = session.node_id, self._present.get(session.node_id)
@@ -133,6 +139,7 @@ class PresenceTracker(Component):
             self._sessions.send_error(session.peer, "LIMIT", NO_CAPACITY, None)
             return
         will = presence.will if presence.will is not None and self._check_will(session, presence.will) else None
+        self._announced[session.peer] = replace(presence, will=will)
         connections = {session.peer, *(before.connections if before else ())}
         identity = _identity(node_id, session.name, will)
         if before is not None:
@@ -152,8 +159,8 @@ class PresenceTracker(Component):
     def _replace_past_run(self, identity: str, node_id: str, *, first_seen: bool) -> None:
         """Retire the previous NodeId of a program that may have restarted as ``node_id``.
 
-        The previous NodeId is declared offline, and its last will is not published. If it is still connected, its
-        connection must time out first.
+        The previous NodeId is declared offline, and its last will is not published. If it is still connected, it
+        must become absent first.
         """
         if (offline := self._last_runs.pop(identity, None)) is not None:
             self._store.put(LAST_RUN, identity, None)
@@ -203,12 +210,23 @@ class PresenceTracker(Component):
         elif message.here is not None and message.here in self._disconnected:
             self._set_offline(message.here, will=False)
 
+    def on_liveness_changed(self, session: Session, before: Liveness) -> None:
+        if session.liveness is Liveness.ABSENT:
+            self._on_lost(session, timed_out=True)
+        elif before is Liveness.ABSENT and (presence := self._announced.get(session.peer)) is not None:
+            self._set_online(session, presence)
+
     def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
+        self._announced.pop(session.peer, None)
+        self._on_lost(session, timed_out=code is None and reason.startswith(TIMED_OUT))
+
+    def _on_lost(self, session: Session, *, timed_out: bool) -> None:
+        """Start the grace period of a spoke whose last connection has ended or become absent."""
         if not self._remove_connection(session):
             return
         node_id = session.node_id
         self._watched.pop(node_id, None)
-        if code is not None or reason != TIMED_OUT:
+        if not timed_out:
             self._on_alive(node_id)  # a connection that did not time out was alive at its end
         if self._has_successor(node_id):
             self._set_offline(node_id, will=False)

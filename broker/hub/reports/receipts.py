@@ -25,6 +25,7 @@ from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.reports.roster import Roster, RosterFile, Subscriber
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
+from broker.protocol.liveness import Liveness
 from broker.protocol.messages import Name, Seq
 from broker.protocol.reports.departures import MAX_DEPARTURES, MAX_PATTERNS, Departures
 from broker.protocol.reports.message import RECEIPTS, REPORTS, SequenceReport
@@ -206,9 +207,14 @@ class ReceiptService(Component):
             if query.max_offline is None or now - departure.at < query.max_offline:
                 rows[node_id] = _row(node_id, departure.name, "offline", round(now - departure.at, 3))
         for peer in self._subscriptions.match(query.topic):
-            if (session := self._sessions.get(peer)) is not None and not session.is_hub:
+            if (session := self._sessions.get(peer)) is None or session.is_hub:
+                continue
+            if session.liveness is not Liveness.ABSENT:
                 status = "behind" if REPORTS in session.registration.capabilities else "unreported"
                 rows[session.node_id] = _row(session.node_id, session.name, status, None)
+            elif query.max_offline is None or now - session.absent_since < query.max_offline:
+                offline = _row(session.node_id, session.name, "offline", round(now - session.absent_since, 3))
+                rows.setdefault(session.node_id, offline)
         key = query.topic, publisher, query.epoch
         for node_id, row in rows.items():
             if (position := self._positions.get(node_id, key)) is not None:

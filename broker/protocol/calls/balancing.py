@@ -1,6 +1,7 @@
 """Load balancing for calls: which peers provide each operation, and which of them gets the next call.
 
 An operation is available while at least one peer provides it. The provider with the fewest calls in flight is picked.
+A silent provider is picked only if none is responsive.
 """
 
 from __future__ import annotations
@@ -8,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Any, Generic, NamedTuple, TypeVar
 
+from broker.protocol.liveness import Liveness
 from broker.protocol.registration import Operation
 
 __all__ = ["LoadBalancer", "OperationRow", "Provider"]
@@ -36,12 +38,13 @@ class Provider:
     ``legs`` holds the requests that it is working on, by id.
     """
 
-    __slots__ = ("legs", "name", "node_id", "operations")
+    __slots__ = ("legs", "liveness", "name", "node_id", "operations")
 
     def __init__(self, node_id: str, name: str | None):
         self.node_id, self.name = node_id, name
         self.operations: dict[str, Operation] = {}
         self.legs: dict[str, Any] = {}
+        self.liveness = Liveness.RESPONSIVE
 
 
 P = TypeVar("P", bound=Provider)
@@ -63,11 +66,20 @@ class LoadBalancer(Generic[P]):
         for id in peer.operations.keys() - offered.keys():
             providers = self._by_operation[id]
             providers.peers.remove(peer)
+            providers.candidates = []
             if not providers.peers:
                 del self._by_operation[id]
         for id in offered.keys() - peer.operations.keys():
-            self._by_operation.setdefault(id, _Providers()).peers.append(peer)
+            providers = self._by_operation.setdefault(id, _Providers())
+            providers.peers.append(peer)
+            providers.candidates = []
         peer.operations = offered
+
+    def set_liveness(self, peer: P, liveness: Liveness) -> None:
+        """Record that ``peer`` has fallen silent, become absent, or been heard again."""
+        peer.liveness = liveness
+        for id in peer.operations:
+            self._by_operation[id].candidates = []
 
     def pick(self, operation: str) -> P | None:
         """Return the provider with the fewest calls in flight, breaking ties round-robin, or None if there is no
@@ -75,7 +87,7 @@ class LoadBalancer(Generic[P]):
         providers = self._by_operation.get(operation)
         if providers is None:
             return None
-        peers = providers.peers
+        peers = providers.candidates or providers.find_candidates()
         count = len(peers)
         if count == 1:
             return peers[0]
@@ -104,8 +116,16 @@ class LoadBalancer(Generic[P]):
 class _Providers(Generic[P]):
     """The non-empty list of the providers of one operation, with the round-robin position."""
 
-    __slots__ = ("next_index", "peers")
+    __slots__ = ("candidates", "next_index", "peers")
 
     def __init__(self) -> None:
         self.peers: list[P] = []
+        self.candidates: list[P] = []
+        """The cached result of `find_candidates`; empty if that is out of date."""
         self.next_index = 0
+
+    def find_candidates(self) -> list[P]:
+        """Return the providers that may get a new call: the responsive ones, else the silent ones, else all."""
+        best = min(peer.liveness for peer in self.peers)
+        self.candidates = [peer for peer in self.peers if peer.liveness is best]
+        return self.candidates

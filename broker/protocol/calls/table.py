@@ -20,6 +20,7 @@ Invariants:
    both of its ends.
 7. A stream's window is the caller's ``credit``. If the caller sends none, the hub gives the provider credit itself, and
    the caller's bounded send queue is the limit (see ``on_undeliverable``).
+8. A call waits for a silent provider, which may have run it. A scatter-gather call lists an absent one as missing.
 
 This project extends ``call.requested`` with ``timeoutMs``, ``all``, ``credit``, ``again`` and ``stream`` (true: items
 until ``call.completed``, even from a query; false: only the first response, even from a subscription; absent: the
@@ -45,6 +46,7 @@ from broker.protocol.calls.balancing import LoadBalancer, OperationRow, Provider
 from broker.protocol.calls.caller import MAX_WINDOW
 from broker.protocol.codec import request_id_of
 from broker.protocol.deadlines import Deadlines
+from broker.protocol.liveness import Liveness
 from broker.protocol.registration import MAX_OPERATION_ID, Kind, Operation, Registration
 from broker.protocol.wire import CloseCode
 
@@ -205,7 +207,7 @@ class RoutedCall:
         self.legs: dict[str, Leg] = {}
         self.parent: Leg | None = None
         self.missing: list[CallPeer] | None = [] if is_roll_call else None
-        """For a scatter-gather call, the providers that disconnected without responding. None for other calls."""
+        """For a scatter-gather call, the disconnected or absent providers that did not respond; otherwise None."""
         self.streaming = not is_roll_call and (kind == "subscription" if stream is None else stream)
         """Whether the call returns a stream of responses, which ends with ``call.completed``, instead of a
         single one."""
@@ -319,6 +321,10 @@ class CallTable:
         """Return the only provider of ``operation``, or None if it has none or several."""
         spokes = self._balancer.providers_of(operation)
         return spokes[0].peer if len(spokes) == 1 else None
+
+    def liveness_of_providers(self, operation: str) -> list[Liveness]:
+        """Return the liveness of each provider of ``operation``, in the order of its `OperationRow`."""
+        return [spoke.liveness for spoke in self._balancer.providers_of(operation)]
 
     def operations(self) -> list[OperationRow]:
         """Return all available operations with their providers, sorted by id."""
@@ -480,6 +486,20 @@ class CallTable:
                 self._fail_leg(leg, "EXECUTION_ERROR", message, {"retryable": True}, now, effects)
         return effects
 
+    def on_liveness_changed(self, peer: Peer, liveness: Liveness, now: float) -> list[Effect]:
+        """Record that a peer has fallen silent, become absent, or been heard again. Scatter-gather calls stop waiting
+        for an absent one."""
+        effects: list[Effect] = []
+        if (spoke := self._peers.get(peer)) is None:
+            return effects
+        self._balancer.set_liveness(spoke, liveness)
+        for leg in list(spoke.legs.values()) if liveness is Liveness.ABSENT else ():
+            if (missing := leg.call.missing) is not None and leg.id in spoke.legs:
+                missing.append(spoke)
+                self._remove_roll_call_leg(leg, now, effects)
+                self._abort({leg.id: leg}, "the hub heard nothing from this spoke", now, effects)
+        return effects
+
     def tick(self, now: float) -> list[Effect]:
         """End the calls whose deadline has passed: with TIMEOUT, or for a scatter-gather call with the missing
         providers."""
@@ -559,12 +579,17 @@ class CallTable:
             request["deadline"] = int(now_ms + timeout * 1000)
         effects: list[Effect] = []
         for spoke in spokes:
+            if call.missing is not None and spoke.liveness is Liveness.ABSENT:
+                call.missing.append(spoke)
+                continue
             self._legs_made += 1
             self.legs += 1
             caller.outgoing_legs += 1
             id = request["requestId"] = f"{self._prefix}{self._legs_made}"
             call.legs[id] = spoke.legs[id] = Leg(id, call, spoke, window)
             effects.append(SendToPeer(spoke.peer, "call.requested", request.copy() if is_roll_call else request))
+        if not call.legs:
+            self._end_roll_call(call, "OK", now, effects)
         return effects
 
     def _select_providers(self, operation: str, again: dict[str, Any] | None) -> list[CallPeer]:

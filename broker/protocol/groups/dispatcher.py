@@ -13,6 +13,7 @@ Rules:
 5. A restarted hub dispatches nothing until its previous members have reported what they hold, or their grace is over.
    While one may still be reconnecting, the keys that it may hold stay reserved: see `Dispatcher.expect`.
 6. After a pause of the hub, no member is lost until all have had time to reconnect: see `Dispatcher.defer_expiry`.
+7. A silent member keeps what it holds, and gets nothing more.
 
 ``now`` is monotonic time, for deadlines; ``wall`` is seconds since 1970.
 """
@@ -107,6 +108,8 @@ class MemberState:
     is_congested: bool = False
     """Whether the consumer group member's connection is too full to take more events; set by the code that uses the
     `Dispatcher`."""
+    is_silent: bool = False
+    """Whether the member's spoke has missed its keep-alives; set by the code that uses the `Dispatcher`."""
     last_served: int = 0
     in_flight: dict[EventId, _OpenEvent] = field(default_factory=dict)
     queue_count: int = 0
@@ -411,7 +414,8 @@ class Dispatcher:
         deliveries: dict[MemberState, list[Delivery]] = {}
         if self._paused_until is not None and self._paused_until <= now:
             self._paused_until = None
-        members = [] if self._paused_until is not None else [member for member in self.members.values() if member.ready]
+        known = self.members.values() if self._paused_until is None else ()
+        members = [member for member in known if member.ready and not member.is_silent]
         ranking = sorted(
             _rank(member) for member in (members[:1] if self.in_order else members) if not member.is_congested
         )

@@ -49,7 +49,14 @@ PROCESS = {
     *("process_resident_memory_bytes", "process_cpu_seconds", "process_start_time_seconds"),
 }
 HUB = {
-    *("broker_spokes_connected", "broker_connects", "broker_disconnects", "broker_refused", "broker_limited"),
+    *(
+        "broker_spokes_connected",
+        "broker_spokes_silent",
+        "broker_connects",
+        "broker_disconnects",
+        "broker_refused",
+        "broker_limited",
+    ),
     *("broker_calls", "broker_call_seconds", "broker_calls_in_flight", "broker_stray_answers"),
     *("broker_events_published", "broker_events_delivered", "broker_events_dropped", "broker_events_repaired"),
     *("broker_events_lost", "broker_events_duplicates"),

@@ -1,0 +1,151 @@
+"""Tracks the spokes that are connected but send nothing, and tells the other components.
+
+A spoke's connection outlasts a network outage, so the hub cannot tell an outage from a dead machine until the
+connection times out. Meanwhile the session goes through the stages of protocol/liveness.py, and each component decides
+what a stage means for its feature. An absent spoke is disconnected early if it has restarted, or if the hub drains.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from prometheus_client.core import GaugeMetricFamily, Metric
+from prometheus_client.registry import Collector
+
+from broker.hub.component import Component
+from broker.hub.session import Session
+from broker.hub.sessions import Sessions
+from broker.protocol.liveness import Liveness
+from broker.runtime.clock import Clock
+from broker.transport import Transport
+
+__all__ = ["SilenceWatch"]
+
+log = logging.getLogger("broker.hub")
+
+POLL_INTERVAL: Final = 0.25
+"""Seconds between two requests to the transport for its silent connections."""
+RESOLUTION: Final = 1.0
+"""Seconds by which the transport may understate a silence."""
+
+
+class SilenceWatch(Component, Collector):
+    """The hub component that sets each session's ``liveness``, and exposes ``broker_spokes_silent``.
+
+    Args:
+        absent_after: Seconds of silence after which a spoke is absent.
+        is_draining: Returns whether the hub is waiting for its work to end, in order to stop.
+        on_changed: Called with a session whose liveness has changed, and its previous liveness.
+    """
+
+    def __init__(
+        self,
+        transport: Transport,
+        sessions: Sessions,
+        clock: Clock,
+        *,
+        absent_after: float,
+        is_draining: Callable[[], bool],
+        on_changed: Callable[[Session, Liveness], None],
+    ) -> None:
+        self._transport, self._sessions, self._clock = transport, sessions, clock
+        self._absent_after, self._is_draining, self._on_changed = absent_after, is_draining, on_changed
+        self._silent: dict[int, Session] = {}
+        self._next_poll = 0.0
+        self._may_have_restarts = False
+        """Whether a spoke has registered or become absent since the last search for restarted spokes."""
+
+    def on_connected(self, session: Session) -> None:
+        session.connected_at = self._clock.monotonic()
+
+    def on_registered(self, session: Session) -> None:
+        self._may_have_restarts = True
+        for other in self._sessions.by_node[session.node_id].values():
+            if other.liveness is Liveness.ABSENT and _follows(session, other):
+                self._sessions.close_absent(other, "its NodeId has connected again")
+
+    def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
+        self._silent.pop(session.peer, None)
+
+    def on_heard(self, session: Session) -> None:
+        """Record that a silent spoke has sent something."""
+        del self._silent[session.peer]
+        if session.liveness is Liveness.ABSENT:
+            log.info("spoke %s is back after %.0f s", session.label, session.silent_for(self._clock.monotonic()))
+        session.silent_since = None
+        self._set(session, Liveness.RESPONSIVE)
+
+    def tick(self, now: float) -> None:
+        self._next_poll = now + POLL_INTERVAL
+        silences = dict(self._transport.silences())
+        for session in [one for one in self._silent.values() if one.peer not in silences and not one.closing]:
+            if self._transport.stats(session.peer) is not None:  # otherwise its end is about to be reported
+                self.on_heard(session)
+        for conn, seconds in silences.items():
+            if (silent := self._sessions.get(conn)) is not None and not silent.closing:
+                self._on_silent(silent, seconds, now)
+        if self._is_draining():
+            for session in self._absent():
+                self._sessions.close_absent(session, "the hub is stopping")
+        elif self._may_have_restarts:
+            self._may_have_restarts = False
+            self._close_restarted()
+
+    def flush(self, now: float) -> float | None:
+        return max(self._next_poll, now) if self._sessions else None
+
+    def _on_silent(self, session: Session, seconds: float, now: float) -> None:
+        if session.silent_since is None:
+            self._silent[session.peer], session.silent_since = session, now - seconds
+        if seconds >= self._absent_after and session.liveness is not Liveness.ABSENT:
+            log.info("spoke %s has sent nothing for %.0f s; its connection stays open for now", session.label, seconds)
+            session.absent_since, self._may_have_restarts = now, True
+        self._set(session, Liveness.ABSENT if seconds >= self._absent_after else Liveness.SILENT)
+
+    def _set(self, session: Session, liveness: Liveness) -> None:
+        before, session.liveness = session.liveness, liveness
+        if liveness is not before:
+            self._on_changed(session, before)
+
+    def _absent(self) -> list[Session]:
+        return [one for one in self._silent.values() if one.liveness is Liveness.ABSENT and not one.closing]
+
+    def _close_restarted(self) -> None:
+        """Disconnect the absent spokes that have restarted, so that the callers who wait for them get an error.
+
+        A restarted spoke has connected since it fell silent: with the same NodeId, or with the same name and
+        operations. A name proves nothing if several spokes had it at the same time.
+        """
+        if not (absent := self._absent()):
+            return
+        namesakes: dict[str | None, list[Session]] = {}
+        for session in self._sessions.values():
+            if session.registration.name and session.registration.operations and not session.closing:
+                namesakes.setdefault(session.registration.name, []).append(session)
+        for old in absent:
+            if any(_follows(new, old) for new in self._sessions.by_node[old.node_id].values()):
+                self._sessions.close_absent(old, "its NodeId has connected again")
+            elif len(pair := namesakes.get(old.registration.name, ())) == 2 and any(
+                _follows(new, old) and _operations(new) == _operations(old) for new in pair
+            ):
+                self._sessions.close_absent(old, "a spoke with its name and operations has connected")
+
+    def collect(self) -> Iterator[Metric]:
+        yield GaugeMetricFamily(
+            "broker_spokes_silent",
+            "Connected spokes from which no packet has arrived for 3 s or more, because of a network outage or because "
+            "they are dead. They count in broker_spokes_connected until their connection times out.",
+            value=len(self._silent),
+        )
+
+
+def _follows(new: Session, old: Session) -> bool:
+    """Return whether a responsive spoke has connected since another one fell silent."""
+    is_alive = new.registered and new.liveness is Liveness.RESPONSIVE and not new.closing
+    return is_alive and old.silent_since is not None and new.connected_at > old.silent_since - RESOLUTION
+
+
+def _operations(session: Session) -> set[str]:
+    return {operation.id for operation in session.registration.operations}
