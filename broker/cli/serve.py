@@ -24,17 +24,20 @@ from broker.cli.options import (
     KeyFile,
     LogFormatOption,
     LogLevelOption,
+    Metered,
     NoGossip,
     RelayCaOption,
     RelaysOption,
     SpokeName,
     check_invite_has_key,
     relay_urls,
+    split_commas,
 )
 from broker.cli.output import LineWriter, note, start_logging
 from broker.cli.running import INTERRUPTED, run, stop_signal, wait_for_either
 from broker.cli.spoke_http import HttpOption, http_address, spoke_http
 from broker.errors import ConfigError, ConnectError, UsageError
+from broker.protocol.address import bind_addresses
 from broker.protocol.url import is_url
 
 if TYPE_CHECKING:
@@ -65,7 +68,9 @@ def serve(
     first: Annotated[
         str | None,
         typer.Argument(
-            metavar="[TICKET]", help="The hub's ticket, or @FILE to read it from a file.", show_default=False
+            metavar="[TICKET]",
+            help="The hub's ticket or NODE_ID@HOST:PORT, or @FILE to read it from a file.",
+            show_default=False,
         ),
     ] = None,
     second: Annotated[
@@ -90,7 +95,27 @@ def serve(
     listen: Annotated[
         bool, typer.Option("--listen", help="Wait for a hub to connect to this spoke (`broker hub --dial`).")
     ] = False,
-    bind: Annotated[str | None, typer.Option("--bind", metavar="HOST:PORT", help="This spoke's UDP address.")] = None,
+    bind: Annotated[
+        list[str] | None,
+        typer.Option("--bind", metavar="HOST:PORT", help="This spoke's UDP address. Once each for IPv4 and IPv6."),
+    ] = None,
+    advertise: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--advertise",
+            metavar="HOST:PORT",
+            help="With --listen: public address or host name for the ticket. A name is resolved at each dial. "
+            "Repeatable.",
+        ),
+    ] = None,
+    allow_hub: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--allow-hub",
+            metavar="NODE_ID",
+            help="With --listen: admit this hub without the ticket's secret, as for NODE_ID@HOST:PORT. Repeatable.",
+        ),
+    ] = None,
     ticket_file: Annotated[
         Path | None,
         typer.Option("--ticket-file", metavar="F", help="With --listen: write this spoke's ticket to this file."),
@@ -98,6 +123,7 @@ def serve(
     relay: RelaysOption = None,
     relay_ca: RelayCaOption = None,
     no_gossip: NoGossip = False,
+    metered: Metered = False,
     lookup: Annotated[
         str | None,
         typer.Option(
@@ -141,15 +167,16 @@ def serve(
         raise UsageError(
             "--listen takes no ticket: give the ticket that this spoke prints to `broker hub --dial` instead"
         )
-    if not listen and (ticket is None or (":" in ticket and not ticket.startswith("@") and not is_url(ticket))):
+    if not listen and (ticket is None or (":" in ticket and "@" not in ticket and not is_url(ticket))):
         raise UsageError("no hub is given: put its TICKET before MODULE:APP, or use --listen to be dialled")
     if module is None and not execs and not exec_streams:
         raise UsageError("nothing to offer: give MODULE:APP or --exec NAME=COMMAND")
     http = http_address(http)
     secret = keys.load(key) if key is not None else None
     spoke = _spoke(module)
-    given: dict[str, Any] = {"bind": bind, "relays": relay_urls(relay) or None, "relay_ca": relay_ca, "lookup": lookup}
+    given: dict[str, Any] = {"relays": relay_urls(relay) or None, "relay_ca": relay_ca, "lookup": lookup}
     given |= {"accept": listen, "address_book": address_book, "direct": direct, "gossip": False if no_gossip else None}
+    given |= _addresses(bind, advertise) | {"hubs": _node_ids(allow_hub) or None, "metered": metered or None}
     options = replace(spoke.options, **{key: value for key, value in given.items() if value is not None})
     spoke.configure(name=name, secret=secret, options=options)
     offer_commands(spoke, execs or [], exec_streams or [])
@@ -159,6 +186,31 @@ def serve(
     if not module:  # an app may have an identity of its own
         check_invite_has_key(ticket, key)
     return run(server.serve(ticket, http))
+
+
+def _addresses(bind: list[str] | None, advertise: list[str] | None) -> dict[str, Any]:
+    """Return the spoke's options for ``--bind`` and ``--advertise``, with None for a flag that is not given."""
+    from broker.spoke.listening import advertised
+    from broker.spoke.options import SpokeOptions
+
+    local, public = ",".join(split_commas(bind)), tuple(split_commas(advertise))
+    try:
+        advertised(SpokeOptions(advertise=public))
+    except ValueError as error:
+        raise UsageError(f"--{error}") from None
+    try:
+        return {"bind": ",".join(bind_addresses(local)) if local else None, "advertise": public or None}
+    except ValueError as error:
+        raise UsageError(f"--bind: {error}") from None
+
+
+def _node_ids(values: list[str] | None) -> tuple[str, ...]:
+    from broker import _gossip_ext as ext
+
+    node_ids = tuple(text.lower() for text in split_commas(values))
+    if wrong := [text for text in node_ids if len(text) != 64 or not ext.is_node_id(text)]:
+        raise UsageError(f"--allow-hub: {wrong[0][:80]!r} is not a NodeId; `broker ticket show TICKET` prints a hub's")
+    return node_ids
 
 
 def _spoke(module: str | None) -> Spoke:

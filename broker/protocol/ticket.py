@@ -58,6 +58,8 @@ ANYBODY: Final = "0" * 64
 
 _ALPHABET: Final = frozenset("abcdefghijklmnopqrstuvwxyz234567")
 _NODE_ID: Final = re.compile(r"[0-9a-f]{64}")
+_ENCODED: Final = re.compile(r"hub1[a-z2-7]{60}", re.IGNORECASE)
+"""The start of an encoded ticket. It is longer than a label of a host name can be."""
 _HOST: Final = re.compile(r"(?=.{1,253}:)([A-Za-z0-9_-]{1,63}(?:\.[A-Za-z0-9_-]{1,63})*\.?):0*([1-9][0-9]{0,4})")
 _ADVICE: Final = "Copy the whole ticket again from where the hub printed it, or give @FILE of its --ticket-file."
 
@@ -116,7 +118,7 @@ class Ticket:
         Raises:
             TicketError: The text is neither a valid ticket nor a valid URL.
         """
-        if not is_url(text):
+        if is_short_form(text) or not is_url(text):
             return Ticket.decode(text)
         try:
             url = HubUrl.parse(text)
@@ -247,10 +249,11 @@ def separate_hosts(addresses: Iterable[str]) -> tuple[tuple[str, ...], tuple[str
 
 def is_short_form(text: object) -> bool:
     """Return whether a text is meant as ``NODE_ID@HOST:PORT``, as opposed to an encoded ticket, a URL or ``@FILE``."""
-    if not isinstance(text, str) or is_url(text):
+    if not isinstance(text, str):
         return False
     before, at, _ = "".join(text.split()).lower().partition("@")
-    return bool(before and at) and not before.startswith(PREFIX)
+    # Errors about the short form quote it, so nothing counts that may contain an encoded ticket, with its secret.
+    return bool(before and at) and not is_url(before) and not _ENCODED.search(text)
 
 
 def _read_short_form(text: str) -> Ticket:
@@ -259,8 +262,8 @@ def _read_short_form(text: str) -> Ticket:
     before, _, after = text.lower().partition("@")
     node_id, address = "".join(before.split()), after.strip()
     try:
-        if "@" in address:
-            raise TicketError("it must have one NodeId and one address; `broker ticket new` makes a ticket with more")
+        if any(mark in address for mark in ("@", ",", "://")):
+            raise TicketError("it must have one NodeId and one address; `broker ticket new` takes more, and relays")
         return make_ticket(node_id, [address])
     except TicketError as error:
         raise TicketError(f"not a ticket of the form NODE_ID@HOST:PORT: {error}") from None

@@ -37,6 +37,7 @@ from broker.spoke.gossip.swarms import JOIN_TIMEOUT
 from broker.spoke.groups.presence import Will, is_crash
 from broker.spoke.groups.subscription import GroupSubscription
 from broker.spoke.link.network import Network, bind_for_ticket
+from broker.spoke.listening import listening_ticket
 from broker.spoke.misuse import WrongTypeError
 from broker.spoke.options import SpokeOptions
 from broker.spoke.reports.receipts import Receipts, fetch_receipts
@@ -265,8 +266,9 @@ class Spoke(Offering):
         closed. Use :meth:`wait_connected` to wait for the connection.
 
         Args:
-            ticket: The hub's ticket, its ``wss://`` URL, or ``"@FILE"`` for a file that holds the ticket. If that hub
-                is gone and another one has written its ticket to the file, the spoke connects to the new one.
+            ticket: The hub's ticket, ``"NODE_ID@HOST:PORT"``, its ``wss://`` URL, or ``"@FILE"`` for a file that holds
+                one of these. If that hub is gone and another one has written its ticket to the file, the spoke connects
+                to the new one.
         Raises:
             TicketError: The ticket or its file cannot be read.
             BindError: The local address cannot be bound.
@@ -295,15 +297,16 @@ class Spoke(Offering):
         """Start the spoke and wait in the background for a hub to dial it. This requires `SpokeOptions.accept`.
 
         Returns:
-            The ticket for ``broker hub --dial``. Whoever has it can become this spoke's hub.
+            The ticket for ``broker hub --dial``. Whoever has it can become this spoke's hub. It names the addresses of
+            `SpokeOptions.advertise` and `SpokeOptions.bind`, and the spoke's relays.
         Raises:
             BindError: The local address cannot be bound.
+            ValueError: An address in the options is malformed.
             RuntimeError: The spoke is being closed.
         """
         self._rebuild_if_closed()
         self._bind(None)
-        addrs = () if self.endpoint is None else tuple(self.endpoint.addrs())
-        return Ticket(self.node_id, addrs, self.options.relays, self._link.hub_admission.secret)
+        return listening_ticket(self.node_id, self.endpoint, self.options, self._link.hub_admission.secret)
 
     def _bind(self, ticket: Ticket | None) -> None:
         if self._link.transport is None:
