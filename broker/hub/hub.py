@@ -25,7 +25,7 @@ from broker.discovery.address_book import AddressBook
 from broker.discovery.relays import read_authorities
 from broker.errors import BindError, ConfigError
 from broker.hub.addresses import AdvertisedAddresses, watch_addresses
-from broker.hub.cluster.joining import follow_join_file, join_cluster, read_join_ticket
+from broker.hub.cluster.joining import FILE_POLL_INTERVAL, follow_join_file, join_cluster, read_join_ticket
 from broker.hub.cluster_state import Cluster
 from broker.hub.data_dir import (
     HubState,
@@ -348,7 +348,7 @@ class Hub:
         self.http_address, self.metrics_url = web.address, web.metrics_url
         self.url = None if web.address is None else web.url(web.address)
         dial_list.start(router.dialling)  # a bad entry must fail before the ticket is published
-        following = asyncio.create_task(dial_list.follow(router.dialling), name="broker-dial-files")
+        following = asyncio.create_task(self._follow_dial_files(dial_list), name="broker-dial-files")
         self._stack.push_async_callback(_cancel_and_wait, following)
         self._write_state(endpoint)
         router.links.start(join)
@@ -383,6 +383,11 @@ class Hub:
             async with asyncio.timeout(HISTORY_TIMEOUT):
                 while inherited.unknown_history_reason([">"]) == "joining" and not missing.has_hub("no_gossip"):  # noqa: ASYNC110
                     await asyncio.sleep(DRAIN_POLL_INTERVAL)
+
+    async def _follow_dial_files(self, dial_list: DialList) -> None:
+        while dial_list.files:
+            await asyncio.sleep(FILE_POLL_INTERVAL)
+            dial_list.reload(self.router.dialling)
 
     async def _log_refusals(self) -> None:
         while True:

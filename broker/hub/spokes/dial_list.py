@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Iterable
-from typing import Final
 
 from broker.discovery.ticket_file import TicketFile, read_ticket
 from broker.errors import ConfigError, TicketError, Unreachable
@@ -14,9 +12,6 @@ from broker.hub.spokes.dialling import Dialler
 __all__ = ["DialList"]
 
 log = logging.getLogger("broker.hub")
-
-POLL_INTERVAL: Final = 1.0
-"""Seconds between checks of the ticket files."""
 
 
 class DialList:
@@ -29,6 +24,7 @@ class DialList:
             """The text of each entry, which for a file is its content when it was last read."""
         except TicketError as error:
             raise ConfigError(str(error), key="dial") from None
+        self.files = [entry for entry in self._texts if TicketFile.from_argument(entry)]
         self._node_ids: dict[str, str] = {}
         """The NodeId that is dialled for each entry."""
 
@@ -43,13 +39,10 @@ class DialList:
         except (TicketError, Unreachable) as error:
             raise ConfigError(str(error), key="dial") from None
 
-    async def follow(self, dialler: Dialler) -> None:
-        """Dial the new ticket whenever a file has been rewritten, until cancelled."""
-        files = [entry for entry in self._texts if TicketFile.from_argument(entry)]
-        while files:
-            await asyncio.sleep(POLL_INTERVAL)
-            for entry in files:
-                self._reload(dialler, entry)
+    def reload(self, dialler: Dialler) -> None:
+        """Dial the new ticket of each file that has been rewritten."""
+        for entry in self.files:
+            self._reload(dialler, entry)
 
     def _reload(self, dialler: Dialler, entry: str) -> None:
         try:
