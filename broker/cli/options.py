@@ -20,6 +20,7 @@ from broker import keys
 from broker.cli.output import LineWriter, LogFormat, LogLevel, note, start_logging
 from broker.discovery.ticket_file import is_ticket_pending, read_ticket
 from broker.errors import UsageError
+from broker.protocol.connect_timeout import CONNECT_TIMEOUT
 from broker.protocol.ticket import Ticket
 from broker.protocol.values import loads
 from broker.runtime.files import read_whole
@@ -85,6 +86,15 @@ SpokeName = Annotated[
     str | None,
     typer.Option("--name", metavar="NAME", help="Display name of this spoke in `broker ls`.", show_default=False),
 ]
+
+
+def _keep_default_timeout(context: typer.Context, param: typer.CallbackParam, value: float) -> float:
+    """Return `CONNECT_TIMEOUT` itself if that default applies, since parsing has made it an ordinary number."""
+    source = context.get_parameter_source(param.name or "")
+    is_default = source is not None and source.name == "DEFAULT" and param.default is CONNECT_TIMEOUT
+    return CONNECT_TIMEOUT if is_default else value
+
+
 ConnectTimeout = Annotated[
     float,
     typer.Option(
@@ -92,6 +102,7 @@ ConnectTimeout = Annotated[
         envvar="BROKER_CONNECT_TIMEOUT",
         metavar="S",
         min=0.1,
+        callback=_keep_default_timeout,
         help="Seconds to wait for a connection to the hub.",
     ),
 ]
@@ -147,7 +158,7 @@ class ClientOptions:
 
     json: bool
     key: Path | None = None
-    connect_timeout: float = 10.0
+    connect_timeout: float = CONNECT_TIMEOUT
     relays: tuple[str, ...] = ()
     relay_ca: Path | None = None
     gossip: bool = True
@@ -158,7 +169,7 @@ class ClientOptions:
         *,
         json: Json = False,
         key: KeyFile = None,
-        connect_timeout: ConnectTimeout = 10.0,
+        connect_timeout: ConnectTimeout = CONNECT_TIMEOUT,
         relay: RelaysOption = None,
         relay_ca: RelayCaOption = None,
         no_gossip: NoGossip = False,

@@ -21,6 +21,7 @@ from broker import _gossip_ext as ext
 from broker.discovery.ticket_file import TicketFile, read_ticket
 from broker.errors import Closed, Unreachable
 from broker.protocol.codec import encode
+from broker.protocol.connect_timeout import CONNECT_TIMEOUT, StepTimeout
 from broker.protocol.groups.messages import Presence
 from broker.protocol.registration import MAX_OPERATIONS, check_size
 from broker.protocol.ticket import Ticket
@@ -907,7 +908,7 @@ async def connect(
     *,
     name: str | None = None,
     secret: bytes | None = None,
-    timeout: float | None = 10.0,
+    timeout: float | None = CONNECT_TIMEOUT,
     options: SpokeOptions | None = None,
     leave_timeout: float = LEAVE_TIMEOUT,
     direct: bool | None = None,
@@ -927,7 +928,8 @@ async def connect(
         ticket: The hub's ticket, its ``wss://`` URL, or ``"@FILE"`` for a file that holds the ticket or soon will.
         name: A label for listings, logs and :meth:`Spoke.direct`.
         secret: The 32-byte secret key from which the spoke's NodeId is derived. None generates a new identity.
-        timeout: Seconds to wait for the connection; None waits indefinitely.
+        timeout: Seconds to wait for the connection; None waits indefinitely. The default, 10 s, starts again when a
+            relay answers and when the hub does, so a slow link has up to 30 s.
         options: Connection and buffer settings.
         leave_timeout: Seconds for the hub to acknowledge the published events when the block ends.
         direct: Overrides `SpokeOptions.direct`. False keeps all calls at the hub.
@@ -953,7 +955,8 @@ async def connect(
         if file := TicketFile.from_argument(ticket):
             await file.wait(timeout)
         spoke.start(ticket)
-        await spoke.wait_connected(timeout and max(timeout - (time.monotonic() - begun), 0.1))
+        left = timeout and max(timeout - (time.monotonic() - begun), 0.1)
+        await spoke.wait_connected(StepTimeout(left or 0) if isinstance(timeout, StepTimeout) else left)
         yield spoke
     except BaseException as error:
         spoke._runtime.presence.crashed = is_crash(error)

@@ -249,7 +249,8 @@ class Dialler(Component):
         token = self._rng.getrandbits(62)
         try:
             # A search interrupts the hub's relayed connections. A spoke with a new key is too common a cause for that.
-            self.connector.dial(token, ticket, search=dialled.on_failure is not None or bool(ticket.hosts))
+            is_spoke = dialled.on_failure is None
+            self.connector.dial(token, ticket, search=not is_spoke or bool(ticket.hosts), hub_link=is_spoke)
         except ValueError as error:
             self._targets.pop(dialled.ticket.node_id, None)
             raise TicketError(f"{dialled.ticket.node_id[:10]}… cannot be dialled: {error}") from None
