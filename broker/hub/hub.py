@@ -55,6 +55,7 @@ from broker.protocol.address import bind_addresses, split_address
 from broker.protocol.ticket import MESSAGE_BYTES, Ticket
 from broker.protocol.url import HubUrl
 from broker.runtime.binding import bind_exactly, port_to_remember
+from broker.runtime.cert_file import warn_of_unusable_cert_file
 from broker.runtime.clock import SystemClock
 from broker.runtime.ffi import attach
 from broker.runtime.files import describe_error, write_atomically
@@ -468,6 +469,7 @@ class Hub:
 
     def _create_endpoint(self, secret: bytes, advertise: list[str], bind: list[str]) -> ext.Endpoint:
         limits = self.config.limits
+        warn_of_unusable_cert_file(self.config.relays, self.config.relay_ca)
         return ext.Endpoint.bind(
             secret,
             bind=bind,
