@@ -19,7 +19,7 @@ from typer.core import TyperCommand
 from broker import keys
 from broker.cli.output import LineWriter, LogFormat, LogLevel, note, start_logging
 from broker.discovery.ticket_file import is_ticket_pending, read_ticket
-from broker.errors import UsageError
+from broker.errors import TicketError, UsageError
 from broker.protocol.connect_timeout import CONNECT_TIMEOUT
 from broker.protocol.ticket import Ticket
 from broker.protocol.values import loads
@@ -47,6 +47,7 @@ __all__ = [
     "TicketArgument",
     "check_invite_has_key",
     "client_command",
+    "load_key",
     "read_json",
     "relay_urls",
     "split_commas",
@@ -77,7 +78,8 @@ KeyFile = Annotated[
         "--key",
         envvar="BROKER_KEY",
         metavar="FILE",
-        help="Identity file, from `broker key new FILE`. Without it, each run has a new identity.",
+        help="Identity file, from `broker key new FILE`; with an invite it is created if it is missing. Without it, "
+        "each run has a new identity.",
         show_default=False,
         readable=False,  # the error of `keys.load` names the uid and the owner
     ),
@@ -190,10 +192,6 @@ class ClientOptions:
             metered=metered,
         )
 
-    @property
-    def secret(self) -> bytes | None:
-        return keys.load(self.key) if self.key is not None else None
-
     def connect(self, ticket: str, name: str) -> AbstractAsyncContextManager[Spoke]:
         """Return a context manager that connects a spoke called ``name`` to the ticket's hub."""
         from broker import connect
@@ -203,7 +201,7 @@ class ClientOptions:
         return connect(
             check_invite_has_key(ticket, self.key),
             name=name,
-            secret=self.secret,
+            secret=load_key(self.key, ticket),
             timeout=self.connect_timeout,
             options=SpokeOptions(relays=self.relays, relay_ca=self.relay_ca, gossip=self.gossip, metered=self.metered),
         )
@@ -287,6 +285,27 @@ def relay_urls(options: list[str] | None) -> tuple[str, ...]:
         raise UsageError(f"--relay: {error}") from None
 
 
+def load_key(key: Path | None, ticket: str | None) -> bytes | None:
+    """Return the secret key in the file of ``--key``, or None without that option.
+
+    A missing file is created only for an invite, which admits a new identity. Otherwise its name is likely mistyped.
+    """
+    if key is None:
+        return None
+    if os.path.exists(key) or ticket is None or not _is_invite(ticket):
+        return keys.load(key)
+    secret = keys.load_or_create(key)
+    note(f"created the identity file {key}; keep it, because the invite admits only this identity")
+    return secret
+
+
+def _is_invite(ticket: str) -> bool:
+    try:
+        return Ticket.read(read_ticket(ticket)).secret is not None
+    except TicketError:
+        return False
+
+
 def check_invite_has_key(ticket: str, key: Path | None) -> str:
     """Return ``ticket`` unchanged, after checking that it is not a single-use invite that is about to be spent on a
     temporary identity.
@@ -299,9 +318,7 @@ def check_invite_has_key(ticket: str, key: Path | None) -> str:
             "this ticket is an invite: it admits one identity, once; without --key that is lost when this command ends"
         )
         if sys.stderr.isatty():
-            raise UsageError(
-                f"{what}\n`broker key new me.key` creates a permanent one; then give --key me.key each time"
-            )
+            raise UsageError(f"{what}\ngive --key me.key each time; the first run creates that file")
         note(what)
     return ticket
 

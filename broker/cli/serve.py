@@ -30,6 +30,7 @@ from broker.cli.options import (
     RelaysOption,
     SpokeName,
     check_invite_has_key,
+    load_key,
     relay_urls,
     split_commas,
 )
@@ -172,7 +173,7 @@ def serve(
     if module is None and not execs and not exec_streams:
         raise UsageError("nothing to offer: give MODULE:APP or --exec NAME=COMMAND")
     http = http_address(http)
-    secret = keys.load(key) if key is not None else None
+    secret = load_key(key, ticket)
     spoke = _spoke(module)
     given: dict[str, Any] = {"relays": relay_urls(relay) or None, "relay_ca": relay_ca, "lookup": lookup}
     given |= {"accept": listen, "address_book": address_book, "direct": direct, "gossip": False if no_gossip else None}
