@@ -9,6 +9,7 @@ from broker import _gossip_ext as ext
 from broker.discovery.relays import plan_endpoint, read_authorities
 from broker.discovery.routes import NetworkState, read_network_state
 from broker.protocol.ticket import Ticket
+from broker.runtime.cert_file import warn_of_unusable_cert_file
 from broker.runtime.clock import SystemClock
 from broker.runtime.ffi import Handler, SwarmHandler, attach
 from broker.spoke.options import SpokeOptions, outage_timeout, transport_frame_limit
@@ -67,6 +68,7 @@ def bind_iroh(
 ) -> BoundTransport:
     """Open an iroh endpoint for a spoke and attach the handlers to it. Raises BindError or ConfigError."""
     address, relays = plan_endpoint(ticket, options.relays)
+    warn_of_unusable_cert_file(relays, options.relay_ca)
     endpoint = ext.Endpoint.bind(
         secret,
         bind=options.bind or address,
