@@ -45,6 +45,8 @@ LogFormat = Literal["text", "json"]
 MAX_ERROR_LINES: Final = 3
 MAX_ERROR_LINE_CHARACTERS: Final = 500
 """Maximum length of one line of an error message. A remote error can be longer; the rest is in the remote log."""
+MAX_LOCAL_ERROR_LINE_CHARACTERS: Final = 2_000
+"""The same for an error that no peer has sent. That of a failed dial has a result for each address and relay."""
 PIPE_SAFE_BYTES: Final = select.PIPE_BUF
 """The number of bytes that a pipe accepts without blocking once poll reports it as writable."""
 UNWRAPPED_WIDTH: Final = 10_000
@@ -206,14 +208,15 @@ def join_lines(lines: Iterable[str | Text]) -> Text:
 def error_lines(message: str, code: str | None = None) -> list[str]:
     """Format an error message for stderr as at most three lines of limited length, with control characters escaped."""
     text = f"error: {code}: {message}" if code else f"error: {message}"
-    lines = [_truncate(escape_unprintable(line)) for line in text.splitlines() if line.strip()]
+    limit = MAX_ERROR_LINE_CHARACTERS if code else MAX_LOCAL_ERROR_LINE_CHARACTERS
+    lines = [_truncate(escape_unprintable(line), limit) for line in text.splitlines() if line.strip()]
     if len(lines) > MAX_ERROR_LINES:
         lines = [*lines[: MAX_ERROR_LINES - 1], f"{lines[MAX_ERROR_LINES - 1]} …"]
     return lines
 
 
-def _truncate(line: str) -> str:
-    return line if len(line) <= MAX_ERROR_LINE_CHARACTERS else line[:MAX_ERROR_LINE_CHARACTERS] + "…"
+def _truncate(line: str, limit: int) -> str:
+    return line if len(line) <= limit else line[:limit] + "…"
 
 
 class TextFormatter(logging.Formatter):

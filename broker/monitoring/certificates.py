@@ -14,7 +14,7 @@ from typing import Final
 from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-__all__ = ["CertificateExpiry", "earliest_expiry"]
+__all__ = ["CertificateExpiry", "earliest_expiry", "not_after"]
 
 WARNING_PERIOD: Final = 14 * 86_400
 """Seconds before a certificate expires from which the log warns. ACME clients renew a 90-day one 30 days before."""
@@ -74,12 +74,12 @@ def earliest_expiry(pem: bytes) -> float:
     if not certificates:
         raise ValueError("it has no PEM certificate")
     try:
-        return min(_not_after(base64.b64decode(text)) for text in certificates)
+        return min(not_after(base64.b64decode(text)) for text in certificates)
     except (ValueError, IndexError):
         raise ValueError("it has a certificate that is not valid DER") from None
 
 
-def _not_after(der: bytes) -> float:
+def not_after(der: bytes) -> float:
     """Return a certificate's ``notAfter`` as Unix time. The layout is in RFC 5280, section 4.1."""
     _, certificate = _elements(der)[0]
     _, signed_part = _elements(certificate)[0]

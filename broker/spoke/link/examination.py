@@ -1,0 +1,240 @@
+"""Tests every way to a ticket's hubs, for ``broker doctor``. `broker.protocol.diagnosis` interprets the results.
+
+It contacts only the ticket's addresses and relays, the relays of the options, and their proxy. It never presents an
+invite to a hub, and it offers and subscribes to nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from email.utils import parsedate_to_datetime
+from typing import Any, Final, cast
+
+from broker import _gossip_ext as ext
+from broker.discovery.connector import Connector
+from broker.discovery.relays import plan_endpoint
+from broker.discovery.resolver import ResolveError, resolve
+from broker.errors import FrameError
+from broker.monitoring.certificates import not_after
+from broker.protocol.codec import decode, encode
+from broker.protocol.diagnosis import ANSWERS, WRONG_NODE, HubTest, NetworkTest, Observations, RelayTest
+from broker.protocol.dial_failure import address_results
+from broker.protocol.registration import Registration, parse, to_detail
+from broker.protocol.ticket import Ticket
+from broker.protocol.wire import CloseCode
+from broker.runtime.clock import SystemClock
+from broker.runtime.ffi import SwarmHandler, is_wrong_node
+from broker.spoke.link.failures import refusal_error
+from broker.spoke.link.network import BoundTransport, bind_for_ticket
+from broker.spoke.options import SpokeOptions
+from broker.transport import CALLS
+
+__all__ = ["examine"]
+
+POLL_INTERVAL: Final = 0.05
+ADDRESS_TIMEOUT: Final = 4.0
+"""Seconds that one address has to answer, which covers QUIC's third attempt."""
+DIRECT_PATH_TIMEOUT: Final = 4.0
+"""Seconds that a relayed connection has to find a direct path. A hub waits 10 s for a connection's first message."""
+REPORT_TIMEOUT: Final = 6.0
+"""Seconds to wait for iroh's network report, which it ends after 5 s."""
+CLOSE_TIMEOUT: Final = 0.3
+
+
+async def examine(ticket: Ticket, secret: bytes | None, options: SpokeOptions) -> Observations:
+    """Test the network, the relays and the hubs. Each dial and relay gets ``options.dial_timeout`` seconds.
+
+    Raises:
+        BindError: No local socket can be opened.
+        ConfigError: The file of certificate authorities cannot be used.
+    """
+    key, options = secret or ext.generate_secret(), replace(options, gossip=False, direct=False)
+    hubs = (ticket, *ticket.others)
+    urls = [] if ticket.url else plan_endpoint(ticket, options.relays)[1]
+    with _open(key, options, ticket) as visitor:
+        endpoint = visitor.bound.endpoint
+        async with asyncio.TaskGroup() as group:
+            tests = [group.create_task(_test_hub(visitor, hub, key, options)) for hub in hubs]
+            relays = [group.create_task(_test_relay(endpoint, url, options)) for url in urls if endpoint is not None]
+            if endpoint is not None and urls:
+                await _until(ext.Diagnostics(endpoint).net_report, REPORT_TIMEOUT)
+        return Observations(
+            now=time.time(),
+            node_id=ext.node_id(key),
+            has_key=secret is not None,
+            is_invite=ticket.secret is not None,
+            network=None if endpoint is None else _read_network(endpoint),
+            relays=tuple(one.result() for one in relays),
+            hubs=tuple(one.result() for one in tests),
+        )
+
+
+async def _until(condition: Callable[[], object], timeout: float) -> None:
+    deadline = time.monotonic() + timeout
+    while not condition() and time.monotonic() < deadline:  # noqa: ASYNC110 - the extension has no event for these
+        await asyncio.sleep(POLL_INTERVAL)
+
+
+class _Visit:
+    """One dial, and the connection that it makes."""
+
+    def __init__(self) -> None:
+        self.conn: int | None = None
+        self.registration: Registration | None = None
+        self.end: tuple[bool, int | None, str] | None = None
+        """Whether the peer refused, the close code, and the reason why the dial failed or the connection ended."""
+
+
+class _Visitor:
+    """A transport that only dials, and the handler of its events (`broker.runtime.ffi.Handler`)."""
+
+    def __init__(self, secret: bytes, options: SpokeOptions, ticket: Ticket) -> None:
+        self._visits: list[_Visit] = []
+        # Without gossip there are no swarm events.
+        self.bound: BoundTransport = bind_for_ticket(secret, options, ticket, self, cast("SwarmHandler", None))
+        self.connector = Connector(self.bound.transport, self.bound.endpoint, SystemClock(), self._on_failed)
+
+    async def dial(self, ticket: Ticket, timeout: float, *, search: bool) -> _Visit:
+        """Dial a node, and return when it has answered or the dial has failed."""
+        self._visits.append(visit := _Visit())
+        try:
+            self.connector.dial(len(self._visits) - 1, ticket, timeout, search=search)
+        except ValueError as error:
+            visit.end = False, None, str(error)
+        await _until(lambda: visit.conn is not None or visit.end, 2 * timeout + ADDRESS_TIMEOUT)
+        if visit.conn is None and visit.end is None:
+            visit.end = False, None, "no reply"
+        return visit
+
+    def _on_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
+        self._visits[token].end = kind == "refused", code, message
+
+    def opened(self, conn: int, node_id: str, incoming: bool, token: int) -> None:
+        if not incoming and (dial := self.connector.on_opened(conn, token)) is not None:
+            self._visits[dial].conn = conn
+
+    def frames(self, conn: int, frames: list[bytes]) -> None:
+        for visit in self._visits:
+            if visit.conn == conn and visit.registration is None:
+                with contextlib.suppress(FrameError):
+                    kind, detail, _meta = decode(frames[0])
+                    visit.registration = parse(detail, from_hub=True) if kind == "hub.register" else None
+
+    def closed(self, conn: int, code: int | None, reason: str, remote: bool) -> None:
+        for visit in self._visits:
+            if visit.conn == conn:
+                visit.end = remote and code not in (None, CloseCode.NORMAL, CloseCode.GOING_AWAY), code, reason
+
+    def dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
+        self.connector.on_dial_failed(token, kind, code, message)
+
+    def drained(self, conn: int) -> None: ...
+
+    def datagram(self, conn: int, payload: bytes) -> None: ...
+
+    def batch_done(self, size: int) -> None: ...
+
+
+@contextlib.contextmanager
+def _open(secret: bytes, options: SpokeOptions, ticket: Ticket) -> Iterator[_Visitor]:
+    visitor = _Visitor(secret, options, ticket)
+    try:
+        yield visitor
+    finally:
+        visitor.connector.close()
+        visitor.bound.detach()
+        visitor.bound.close(CLOSE_TIMEOUT)
+
+
+async def _test_hub(visitor: _Visitor, hub: Ticket, secret: bytes, options: SpokeOptions) -> HubTest:
+    # The addresses come second, so that their handshakes do not fill a slow link while the hub is dialled.
+    test = await _visit_hub(visitor, hub, options)
+    if hub.url:
+        return test
+    addresses = dict.fromkeys(hub.addrs, "")
+    for host in hub.hosts:
+        try:
+            addresses |= dict.fromkeys(await resolve(host, ADDRESS_TIMEOUT), "")
+        except ResolveError as error:
+            addresses[host] = str(error)
+    untested = [address for address, result in addresses.items() if not result]
+    timeout = min(options.dial_timeout, max(ADDRESS_TIMEOUT, 4 * test.rtt))
+    with contextlib.ExitStack() as stack:
+        # Each address needs an endpoint of its own, because iroh sends a handshake to all addresses that it knows.
+        tickets = [Ticket(hub.node_id, (address,)) for address in untested]
+        visitors = [stack.enter_context(_open(secret, replace(options, relays=()), one)) for one in tickets]
+        dials = [one.dial(ticket, timeout, search=False) for one, ticket in zip(visitors, tickets, strict=True)]
+        addresses |= zip(untested, map(_address_result, await asyncio.gather(*dials)), strict=True)
+    return replace(test, addresses=addresses, announced=test.announced or tuple(addresses))
+
+
+def _address_result(visit: _Visit) -> str:
+    if visit.conn is not None or visit.end is None or visit.end[1] is not None:
+        return ANSWERS
+    message = visit.end[2]
+    return WRONG_NODE if is_wrong_node(message) else next(iter(address_results(message).values()), message)
+
+
+async def _visit_hub(visitor: _Visitor, hub: Ticket, options: SpokeOptions) -> HubTest:
+    """Connect as a spoke would, wait for a direct path, and register without the ticket's invite."""
+    transport = visitor.bound.transport
+    visit = await visitor.dial(hub, options.dial_timeout, search=True)
+    test = HubTest(name=hub.url or hub.node_id[:10], outcome="unreachable")
+    if (conn := visit.conn) is not None:
+        if not hub.url:
+            await _until(lambda: (now := transport.stats(conn)) is None or now.path == "direct", DIRECT_PATH_TIMEOUT)
+        if (stats := transport.stats(conn)) is not None:
+            path = "websocket" if hub.url else "direct" if stats.path == "direct" else "relay"
+            test = replace(test, path=path, remote=stats.remote_addr, rtt=stats.rtt)
+        transport.send(conn, [encode("hub.register", to_detail(Registration(name="broker doctor")))], CALLS)
+        await _until(lambda: visit.registration or visit.end, options.dial_timeout)
+        transport.close_connection(conn, CloseCode.NORMAL, "the test is over")
+    if visit.registration is not None:
+        return replace(test, outcome="admitted", announced=visit.registration.addrs)
+    refused, code, reason = visit.end or (False, None, "the hub accepts the connection but sends no hub.register")
+    if not refused or is_wrong_node(reason):
+        return replace(test, reason=reason)
+    reason = str(refusal_error(code, reason, transport.node_id)).partition(": ")[2].partition(" (code ")[0]
+    return replace(test, outcome="guest" if "brings no unspent invite" in reason else "refused", reason=reason)
+
+
+async def _test_relay(endpoint: ext.Endpoint, url: str, options: SpokeOptions) -> RelayTest:
+    diagnostics = ext.Diagnostics(endpoint)
+    try:
+        diagnostics.test_relay(url, options.dial_timeout)
+    except ValueError as error:
+        return RelayTest(url=url, cause="protocol", fault=f"its URL is invalid: {error}")
+    found: dict[str, Any] | None
+    while (found := diagnostics.relay_result(url)) is None:  # noqa: ASYNC110 - the test has a deadline and no event
+        await asyncio.sleep(POLL_INTERVAL)
+    date, answered_at, certificate = (found.pop(key, None) for key in ("date", "answered_at", "certificate"))
+    with contextlib.suppress(ValueError, OverflowError):
+        found["clock_error"] = answered_at - parsedate_to_datetime(date).timestamp() if date else None
+    with contextlib.suppress(ValueError, IndexError):
+        found["expires"] = not_after(certificate) if certificate else None
+    return RelayTest(url=url, **found)
+
+
+def _read_network(endpoint: ext.Endpoint) -> NetworkTest:
+    v4, v6, varies, discovering = ext.Diagnostics(endpoint).net_report() or (None, None, None, [])
+    ports = [int(one.rpartition(":")[2]) for one in endpoint.overview([]).sockets if not one.startswith("[")]
+    return NetworkTest(
+        public_v4=v4,
+        public_v6=v6,
+        varies=varies,
+        discovering=frozenset(url.removesuffix("/") for url in discovering),
+        local_port=ports[-1] if ports else 0,
+        is_own_address=v4 is not None and _is_own(v4.rpartition(":")[0]),
+    )
+
+
+def _is_own(ip: str) -> bool:
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe, contextlib.suppress(OSError):
+        probe.bind((ip, 0))
+        return True
+    return False
