@@ -6,12 +6,13 @@ import asyncio
 import contextlib
 import logging
 import os
+import re
 from dataclasses import dataclass
 from typing import Final
 
 from broker import _gossip_ext as ext
 from broker.errors import TicketError
-from broker.protocol.ticket import Ticket
+from broker.protocol.ticket import Ticket, is_short_form
 from broker.protocol.values import as_utf8
 
 __all__ = ["POLL_INTERVAL", "TicketFile", "TicketNotWritten", "is_ticket_pending", "read_ticket"]
@@ -33,22 +34,30 @@ def read_ticket(argument: str) -> str:
     """Return the text of a ticket argument, reading it from the file if the argument is ``@FILE``."""
     if not argument.startswith("@"):
         _check_not_a_path(argument)
-        return argument
+        return _check_short_form(argument)
     path = argument[1:]
     try:
         with open(path, "rb") as file:
             content = file.read(MAX_FILE_BYTES + 1)
     except OSError as error:
         kind = TicketNotWritten if isinstance(error, FileNotFoundError) else TicketError
+        hint = " (an address needs a NodeId before the @: NODE_ID@HOST:PORT)" if re.search(r":\d+$", path) else ""
         raise kind(
-            f"the ticket file {path} cannot be read: {error.strerror}\n"
+            f"the ticket file {path} cannot be read: {error.strerror}{hint}\n"
             "a hub writes it with `broker hub --ticket-file FILE` once it accepts connections"
         ) from None
     if not content.strip():
         raise TicketNotWritten(f"{path} is not a ticket file: it is empty")
     if len(content) > MAX_FILE_BYTES:
         raise TicketError(f"{path} is not a ticket file: too long")
-    return as_utf8(content).decode("utf-8", "replace").strip()
+    return _check_short_form(as_utf8(content).decode("utf-8", "replace").strip())
+
+
+def _check_short_form(text: str) -> str:
+    """Return ``text``. Raise TicketError if it is ``NODE_ID@HOST:PORT`` with a mistake, which no checksum reveals."""
+    if is_short_form(text) and not ext.is_node_id(node_id := Ticket.decode(text).node_id):
+        raise TicketError(f"{node_id} is not a NodeId: its 64 hex digits are not a valid public key; copy it again")
+    return text
 
 
 def _check_not_a_path(argument: str) -> None:

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final, NamedTuple
 
 from broker import _gossip_ext as ext
 from broker.discovery.relays import plan_endpoint, read_authorities
 from broker.discovery.routes import NetworkState, read_network_state
 from broker.protocol.ticket import Ticket
+from broker.runtime.binding import bind_exactly
 from broker.runtime.cert_file import warn_of_unusable_cert_file
 from broker.runtime.clock import SystemClock
 from broker.runtime.ffi import Handler, SwarmHandler, attach
+from broker.spoke.listening import advertised
 from broker.spoke.options import SpokeOptions, outage_timeout, transport_frame_limit
 from broker.transport import Transport
 from broker.transport.base import ConnectionLimits
@@ -69,9 +72,10 @@ def bind_iroh(
     """Open an iroh endpoint for a spoke and attach the handlers to it. Raises BindError or ConfigError."""
     address, relays = plan_endpoint(ticket, options.relays)
     warn_of_unusable_cert_file(relays, options.relay_ca)
-    endpoint = ext.Endpoint.bind(
+    create = partial(
+        ext.Endpoint.bind,
         secret,
-        bind=options.bind or address,
+        advertise=list(advertised(options)[0]),
         relay_urls=relays,
         relay_ca=read_authorities(options.relay_ca),
         accept=options.accept or options.gossip or options.introduced,
@@ -85,5 +89,6 @@ def bind_iroh(
         metered=options.metered,
         gossip_message_bytes=options.message_bytes(ticket) if options.gossip else 0,
     )
+    endpoint = bind_exactly(create, options.bind) if options.bind else create(bind=address)
     detach = attach(endpoint, handler, swarms)
     return BoundTransport(endpoint, detach, endpoint.close, endpoint, endpoint.set_receive_limit, read_network_state)
