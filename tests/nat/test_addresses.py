@@ -57,9 +57,10 @@ def test_a_hub_dials_a_device_behind_a_forwarded_port(internet, tmp_path, by_nam
     internet.add_lan("router", "symmetric", "device")
     public = internet.address("router")
     for rule in (
-        f"add chain {TABLE} arriving {{ type nat hook prerouting priority -100; }}",
-        f"add rule {TABLE} arriving iifname eth0 udp dport 5000 dnat ip to {internet.address('device')}:4433",
-        f"insert rule {TABLE} strange ct status dnat accept",
+        "add table ip ports",
+        "add chain ip ports arriving { type nat hook prerouting priority -100; }",
+        f"add rule ip ports arriving iifname eth0 udp dport 5000 dnat to {internet.address('device')}:4433",
+        f"insert rule {TABLE} strange udp dport 4433 accept",
     ):
         run_command(*internet.command("router", "nft", rule))
     (tmp_path / "hosts").write_text(f"{public} device.lab\n")
