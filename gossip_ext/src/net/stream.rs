@@ -235,7 +235,9 @@ async fn write(core: Arc<Core>, link: Arc<Link>, mut send: SendStream) {
         }
         let (batch, closing) = {
             let mut outbox = link.outbox();
-            (outbox.take(), outbox.closing)
+            let calls = outbox.take_calls();
+            let batch = calls.or_else(|| outbox.take_events(usize::MAX));
+            (batch, outbox.closing)
         };
         match batch {
             Some(mut batch) => {

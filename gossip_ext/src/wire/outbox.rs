@@ -10,13 +10,14 @@ use crate::wire::frame;
 pub const CALLS: usize = 0;
 /// The low-priority lane, for topic events. It is written only while `CALLS` is empty.
 pub const TOPICS: usize = 1;
+/// The queue of events that have left `TOPICS` and wait for the send window (see [`Outbox::hold`]).
+const HELD: usize = 2;
 
-/// The bytes of `TOPICS` that are handed to QUIC in one write. A call that is queued meanwhile waits for about this
-/// much, or for one frame if that is larger.
+/// The bytes of events that are handed to QUIC in one write, if the send window allows as many. A write ends at the next
+/// frame boundary.
 pub const TOPICS_WRITE_BYTES: usize = 64 * 1024;
 
-/// A lane's tail buffer becomes a chunk at this size, so that a write can end at a frame boundary near
-/// `TOPICS_WRITE_BYTES`.
+/// A lane's tail buffer becomes a chunk at this size, so that its memory is freed soon after it is sent.
 const MAX_TAIL_BYTES: usize = 32 * 1024;
 
 /// Shared chunks below this size are copied into the tail and not queued by reference. Copying 1 KiB costs less than a
@@ -134,29 +135,75 @@ impl Lane {
         }
     }
 
+    fn append(&mut self, chunk: &Bytes, frames: usize) {
+        if chunk.len() < MIN_SHARED_CHUNK_BYTES {
+            self.tail.extend_from_slice(chunk);
+            self.tail_frames += frames;
+        } else {
+            self.seal();
+            self.chunks.push_back((chunk.clone(), frames));
+        }
+        self.count(chunk.len(), frames);
+    }
+
+    /// Removes the oldest chunk, or its start up to the first frame boundary at or after `at_least`.
+    fn pop(&mut self, at_least: usize) -> Option<(Bytes, usize)> {
+        if self.chunks.is_empty() {
+            let frames = std::mem::take(&mut self.tail_frames);
+            let tail = std::mem::take(&mut self.tail);
+            if tail.len() <= at_least {
+                return (!tail.is_empty()).then(|| (tail.freeze(), frames));
+            }
+            self.chunks.push_back((tail.freeze(), frames));
+        }
+        let (chunk, count) = self.chunks.front_mut()?;
+        if chunk.len() > at_least {
+            let (mut end, mut frames) = (0, 0);
+            while end < at_least
+                && let Some(header) = chunk[end..].first_chunk()
+            {
+                end += frame::HEADER_BYTES + u32::from_be_bytes(*header) as usize;
+                frames += 1;
+            }
+            if end < chunk.len() {
+                *count -= frames;
+                return Some((chunk.split_to(end), frames));
+            }
+        }
+        let whole = self.chunks.pop_front();
+        if self.chunks.is_empty() {
+            // An idle connection must not keep the queue's allocation from its last burst.
+            self.chunks = VecDeque::new();
+        }
+        whole
+    }
+
     fn take(&mut self, at_least: usize) -> (Vec<Bytes>, usize, usize) {
-        self.seal();
         let (mut chunks, mut bytes, mut frames) = (Vec::new(), 0, 0);
         while bytes < at_least
-            && let Some((chunk, count)) = self.chunks.pop_front()
+            && let Some((chunk, count)) = self.pop(at_least - bytes)
         {
             bytes += chunk.len();
             frames += count;
             chunks.push(chunk);
         }
-        if self.chunks.is_empty() {
-            // An idle connection must not keep the queue's allocation from its last burst.
-            self.chunks = VecDeque::new();
-        }
         (chunks, bytes, frames)
+    }
+
+    /// Returns true, once, when a lane that has refused a push is at most half full.
+    fn has_drained(&mut self) -> bool {
+        let drained = self.refused && self.bytes <= self.limit / 2;
+        self.refused &= !drained;
+        drained
     }
 }
 
 /// Both lanes of one connection.
 #[derive(Debug)]
 pub struct Outbox {
-    lanes: [Lane; 2],
-    /// Whether the connection is closing. `CALLS` is still written, `TOPICS` is not, and new frames are refused.
+    lanes: [Lane; 3],
+    /// Whether the connection is closing. `CALLS` and held events are still written, `TOPICS` is not, and new frames are
+    /// refused.
     pub closing: bool,
 }
 
@@ -164,7 +211,11 @@ impl Outbox {
     /// Creates empty lanes with these limits in bytes.
     pub fn new(calls_limit: usize, topics_limit: usize) -> Self {
         Self {
-            lanes: [Lane::new(calls_limit), Lane::new(topics_limit)],
+            lanes: [
+                Lane::new(calls_limit),
+                Lane::new(topics_limit),
+                Lane::new(0),
+            ],
             closing: false,
         }
     }
@@ -200,36 +251,56 @@ impl Outbox {
             return Push::Full;
         }
         for (chunk, frames) in &shared.chunks {
-            if chunk.len() < MIN_SHARED_CHUNK_BYTES {
-                lane.tail.extend_from_slice(chunk);
-                lane.tail_frames += frames;
-            } else {
-                lane.seal();
-                lane.chunks.push_back((chunk.clone(), *frames));
-            }
-            lane.count(chunk.len(), *frames);
+            lane.append(chunk, *frames);
         }
         Push::Queued
     }
 
-    /// Takes the next frames to write: all of `CALLS`, or else a part of `TOPICS`. They count against the lane's limit
-    /// until [`Self::mark_written`].
-    pub fn take(&mut self) -> Option<Batch> {
-        for (lane, turn) in [(CALLS, usize::MAX), (TOPICS, TOPICS_WRITE_BYTES)] {
-            if lane == TOPICS && self.closing {
-                break;
+    /// Takes all of `CALLS` for writing. The frames count against the lane's limit until [`Self::mark_written`].
+    pub fn take_calls(&mut self) -> Option<Batch> {
+        self.take(CALLS, usize::MAX)
+    }
+
+    /// Takes the oldest events for writing, up to the first frame boundary at or after `bytes` or
+    /// [`TOPICS_WRITE_BYTES`]. They count against their limit until [`Self::mark_written`].
+    pub fn take_events(&mut self, bytes: usize) -> Option<Batch> {
+        let bytes = bytes.min(TOPICS_WRITE_BYTES);
+        if !self.closing {
+            if self.lanes[HELD].bytes == 0 {
+                return self.take(TOPICS, bytes);
             }
-            let (chunks, bytes, frames) = self.lanes[lane].take(turn);
-            if !chunks.is_empty() {
-                return Some(Batch {
-                    chunks,
-                    lane,
-                    bytes,
-                    frames,
-                });
-            }
+            self.fill_held(bytes);
         }
-        None
+        self.take(HELD, bytes)
+    }
+
+    fn take(&mut self, lane: usize, at_least: usize) -> Option<Batch> {
+        let (chunks, bytes, frames) = self.lanes[lane].take(at_least);
+        (!chunks.is_empty()).then_some(Batch {
+            chunks,
+            lane,
+            bytes,
+            frames,
+        })
+    }
+
+    /// Moves events that the send window does not admit yet out of `TOPICS`, until `limit` bytes are held. They take
+    /// the place of QUIC's send buffer, so a connection accepts as much on a slow link as on a fast one. Returns true
+    /// if `TOPICS` had refused a push and is now at most half full.
+    pub fn hold(&mut self, limit: usize) -> bool {
+        self.fill_held(limit);
+        self.lanes[TOPICS].has_drained()
+    }
+
+    fn fill_held(&mut self, limit: usize) {
+        let [_, topics, held] = &mut self.lanes;
+        while held.bytes < limit
+            && let Some((chunk, frames)) = topics.pop(limit - held.bytes)
+        {
+            topics.bytes -= chunk.len();
+            topics.frames -= frames;
+            held.append(&chunk, frames);
+        }
     }
 
     /// Releases a batch that QUIC has accepted. Returns true if its lane had refused a push and is now at most half
@@ -238,16 +309,24 @@ impl Outbox {
         let lane = &mut self.lanes[batch.lane];
         lane.bytes -= batch.bytes;
         lane.frames -= batch.frames;
-        let room = lane.refused && lane.bytes <= lane.limit / 2;
-        if room {
-            lane.refused = false;
-        }
-        room
+        let source = if batch.lane == CALLS { CALLS } else { TOPICS };
+        self.lanes[source].has_drained()
     }
 
-    /// Returns the queued bytes and frames of both lanes together.
+    /// Returns the bytes of events that are still to be written.
+    pub fn event_bytes(&self) -> usize {
+        let [_, topics, held] = &self.lanes;
+        held.bytes + if self.closing { 0 } else { topics.bytes }
+    }
+
+    /// Returns the bytes that QUIC has not accepted yet, including held events.
+    pub fn unwritten(&self) -> usize {
+        self.lanes.iter().map(|lane| lane.bytes).sum()
+    }
+
+    /// Returns the queued bytes and frames of both lanes together, without held events.
     pub fn queued(&self) -> (usize, usize) {
-        let [calls, topics] = &self.lanes;
+        let [calls, topics, _] = &self.lanes;
         (calls.bytes + topics.bytes, calls.frames + topics.frames)
     }
 }
@@ -260,6 +339,12 @@ mod tests {
         outbox.push(lane, payloads.iter().copied())
     }
 
+    fn take(outbox: &mut Outbox) -> Option<Batch> {
+        outbox
+            .take_calls()
+            .or_else(|| outbox.take_events(usize::MAX))
+    }
+
     fn flat(batch: &Batch) -> Vec<u8> {
         batch.chunks.concat()
     }
@@ -269,9 +354,9 @@ mod tests {
         let mut outbox = Outbox::new(100, 100);
         push(&mut outbox, TOPICS, &[b"t"]);
         push(&mut outbox, CALLS, &[b"c"]);
-        assert_eq!(flat(&outbox.take().unwrap()), b"\0\0\0\x01c");
-        assert_eq!(flat(&outbox.take().unwrap()), b"\0\0\0\x01t");
-        assert!(outbox.take().is_none());
+        assert_eq!(flat(&take(&mut outbox).unwrap()), b"\0\0\0\x01c");
+        assert_eq!(flat(&take(&mut outbox).unwrap()), b"\0\0\0\x01t");
+        assert!(take(&mut outbox).is_none());
     }
 
     #[test]
@@ -279,12 +364,12 @@ mod tests {
         let mut outbox = Outbox::new(10, 10);
         assert_eq!(push(&mut outbox, CALLS, &[b"123456"]), Push::Queued);
         assert_eq!(push(&mut outbox, CALLS, &[b"1"]), Push::Full);
-        let batch = outbox.take().unwrap();
+        let batch = take(&mut outbox).unwrap();
         assert_eq!(push(&mut outbox, CALLS, &[b"1"]), Push::Full);
         assert!(outbox.mark_written(&batch));
         assert_eq!(outbox.queued(), (0, 0));
         assert_eq!(push(&mut outbox, CALLS, &[b"1"]), Push::Queued);
-        let batch = outbox.take().unwrap();
+        let batch = take(&mut outbox).unwrap();
         assert!(!outbox.mark_written(&batch));
     }
 
@@ -302,8 +387,8 @@ mod tests {
             push(&mut outbox, TOPICS, &[&[1; 5000]]);
         }
         let mut total = 0;
-        while let Some(batch) = outbox.take() {
-            assert!(batch.bytes < TOPICS_WRITE_BYTES + MAX_TAIL_BYTES + 5004);
+        while let Some(batch) = take(&mut outbox) {
+            assert!(batch.bytes < TOPICS_WRITE_BYTES + 5004);
             assert_eq!(batch.bytes % 5004, 0);
             total += batch.frames;
             outbox.mark_written(&batch);
@@ -320,7 +405,7 @@ mod tests {
         outbox.push_shared(TOPICS, &small);
         outbox.push_shared(TOPICS, &large);
         outbox.push_shared(TOPICS, &small);
-        let batch = outbox.take().unwrap();
+        let batch = take(&mut outbox).unwrap();
         let mut decoder = frame::Decoder::new(5000);
         decoder.feed(&flat(&batch));
         let mut sizes = Vec::new();
@@ -332,12 +417,54 @@ mod tests {
     }
 
     #[test]
+    fn a_small_window_cuts_a_chunk_at_the_next_frame_boundary() {
+        let mut outbox = Outbox::new(0, 1 << 20);
+        let shared = SharedFrames::encode([&[1u8; 996][..]; 20].into_iter());
+        outbox.push_shared(TOPICS, &shared);
+        for (window, frames) in [(1, 1), (2000, 2), (2001, 3), (usize::MAX, 14)] {
+            let batch = outbox.take_events(window).unwrap();
+            assert_eq!((batch.frames, flat(&batch).len()), (frames, frames * 1000));
+            outbox.mark_written(&batch);
+        }
+        assert_eq!(outbox.queued(), (0, 0));
+    }
+
+    #[test]
+    fn held_events_free_their_lane_keep_their_order_and_survive_a_close() {
+        let mut outbox = Outbox::new(100, 20);
+        push(&mut outbox, TOPICS, &[b"1", b"2", b"3", b"4"]);
+        assert_eq!(push(&mut outbox, TOPICS, &[b"5"]), Push::Full);
+        assert!(!outbox.hold(5));
+        assert!(outbox.hold(15));
+        assert_eq!((outbox.queued(), outbox.unwritten()), ((5, 1), 20));
+        push(&mut outbox, CALLS, &[b"c"]);
+        outbox.closing = true;
+        assert_eq!(outbox.event_bytes(), 15);
+        assert_eq!(flat(&take(&mut outbox).unwrap()), b"\0\0\0\x01c");
+        let held = flat(&take(&mut outbox).unwrap());
+        assert_eq!(held, b"\0\0\0\x011\0\0\0\x012\0\0\0\x013");
+        assert!(take(&mut outbox).is_none());
+    }
+
+    #[test]
+    fn one_write_takes_held_and_newer_events_and_reports_capacity() {
+        let mut outbox = Outbox::new(0, 5);
+        push(&mut outbox, TOPICS, &[b"1"]);
+        outbox.hold(100);
+        push(&mut outbox, TOPICS, &[b"2"]);
+        assert_eq!(push(&mut outbox, TOPICS, &[b"3"]), Push::Full);
+        let batch = outbox.take_events(100).unwrap();
+        assert_eq!(flat(&batch), b"\0\0\0\x011\0\0\0\x012");
+        assert!(outbox.mark_written(&batch));
+    }
+
+    #[test]
     fn closing_leaves_topics_behind() {
         let mut outbox = Outbox::new(100, 100);
         push(&mut outbox, TOPICS, &[b"t"]);
         push(&mut outbox, CALLS, &[b"c"]);
         outbox.closing = true;
-        assert_eq!(outbox.take().unwrap().lane, CALLS);
-        assert!(outbox.take().is_none());
+        assert_eq!(take(&mut outbox).unwrap().lane, CALLS);
+        assert!(take(&mut outbox).is_none());
     }
 }
