@@ -31,7 +31,7 @@ class KnownHubs:
     in memory."""
 
     def __init__(self, book: Path | None) -> None:
-        self._book = AddressBook(book)
+        self._book = AddressBook(None if book is None else Path(book))
         self._hubs: dict[str, Ticket] = {}
         """The ticket of each known hub by NodeId, starting with the primary hub."""
         self._file: TicketFile | None = None

@@ -15,6 +15,7 @@ from typing import Final, Protocol
 from broker import _gossip_ext as ext
 from broker.discovery.relays import leaves_loopback, needs_new_endpoint, plan_endpoint
 from broker.errors import BindError, ConfigError
+from broker.protocol.address import bind_addresses
 from broker.protocol.ticket import Ticket
 from broker.runtime.clock import Clock
 from broker.runtime.ffi import Handler
@@ -41,8 +42,6 @@ class _Link(Handler, Protocol):
     options: SpokeOptions
     hubs: KnownHubs
 
-    @property
-    def conn(self) -> int | None: ...
     def open_transport(self, options: SpokeOptions, ticket: Ticket | None, handler: Handler) -> BoundTransport: ...
     def drop_transport(self) -> None: ...
     def use_transport(self, bound: BoundTransport, ticket: Ticket | None) -> None: ...
@@ -84,21 +83,43 @@ class EndpointUpkeep:
     async def replace_if_needed(self, redial: Callable[[], None]) -> None:
         """Replace the endpoint if the known hubs need more than it has, and nothing is lost by that. Otherwise start a
         trial, which calls ``redial`` if it reaches a hub."""
-        known = self._link.hubs.as_ticket()
-        if known is None or self._bound_for is None or known == self._failed_for or not self._lacks(known):
+        if (known := self._unserved_ticket()) is None or self._bound_for is None:
             return
         exposes = not self._link.options.bind and leaves_loopback(self._bound_for, known, self._link.options.relays)
         if self._must_replace or not (exposes or self._has_swarms() or connection_paths(self._endpoint)):
             self.stop_trial()
             await self._replace(known)
         elif self._trial is None or self._trial.done():
-            self._trial = asyncio.create_task(self._try(known, redial), name="broker-trial")
+            self._trial = asyncio.create_task(self._try(redial), name="broker-trial")
+
+    async def finds_hub_elsewhere(self) -> bool:
+        """Return whether the endpoint lacks something, and a hub answers a temporary endpoint that has it."""
+        if (known := self._unserved_ticket()) is None:
+            return False
+        link = self._link
+        bind = tuple(f"{address.rpartition(':')[0]}:0" for address in _bound_addresses(link.options))
+        options = replace(link.options, bind=bind or None, advertise=(), accept=False, gossip=False, direct=False)
+        try:
+            return await is_any_hub_reachable(
+                lambda handler: link.open_transport(options, known, handler),
+                [link.hubs.nth(turn) for turn in range(len(link.hubs))],
+                link.clock,
+                3 * options.dial_timeout,
+            )
+        except (BindError, ConfigError, ValueError) as error:
+            self._give_up(known, error)
+            return False
 
     def stop_trial(self) -> None:
         self._must_replace = False
         if self._trial is not None:
             self._trial.cancel()
             self._trial = None
+
+    def _unserved_ticket(self) -> Ticket | None:
+        """Return a ticket of all that is known if it needs more than the endpoint has, unless binding for it failed."""
+        known = self._link.hubs.as_ticket()
+        return known if known is not None and known != self._failed_for and self._lacks(known) else None
 
     def _lacks(self, ticket: Ticket) -> bool:
         options = self._link.options
@@ -126,22 +147,9 @@ class EndpointUpkeep:
                 warned = True
         link.use_transport(new, known)
 
-    async def _try(self, known: Ticket, redial: Callable[[], None]) -> None:
-        link = self._link
-        bind = tuple(f"{address.rpartition(':')[0]}:0" for address in _bound_addresses(link.options))
-        options = replace(link.options, bind=bind or None, advertise=(), accept=False, gossip=False, direct=False)
+    async def _try(self, redial: Callable[[], None]) -> None:
         await asyncio.sleep(HEAD_START)
-        try:
-            reachable = await is_any_hub_reachable(
-                lambda handler: link.open_transport(options, known, handler),
-                [link.hubs.nth(turn) for turn in range(len(link.hubs))],
-                link.clock,
-                3 * options.dial_timeout,
-            )
-        except (BindError, ConfigError, ValueError) as error:
-            self._give_up(known, error)
-            return
-        if reachable:
+        if await self.finds_hub_elsewhere():
             redial()  # the hub may be back where it was
             await asyncio.sleep(HEAD_START)
             self._must_replace = True
@@ -152,8 +160,8 @@ class EndpointUpkeep:
         log.warning("restart this spoke to use all addresses and relays of its hub: %s", error)
 
 
-def _bound_addresses(options: SpokeOptions) -> tuple[str, ...]:
-    return (options.bind,) if options.bind and isinstance(options.bind, str) else tuple(options.bind or ())
+def _bound_addresses(options: SpokeOptions) -> list[str]:
+    return bind_addresses(options.bind) if options.bind else []
 
 
 def _holds_fixed_port(endpoint: ext.Endpoint, options: SpokeOptions) -> bool:
