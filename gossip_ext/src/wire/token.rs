@@ -4,7 +4,8 @@ use std::str::FromStr;
 
 use iroh::{PublicKey, SecretKey, Signature};
 
-/// Domain separation strings for deriving a prober's key and for signing a token.
+/// Domain separation strings for deriving the keys of a prober and a voucher, and for signing a token.
+const VOUCHER_CONTEXT: &str = "iroh-broker 2026 relay voucher";
 const PROBER_CONTEXT: &str = "iroh-broker 2026 relay prober";
 const VOUCH_CONTEXT: &[u8] = b"iroh-broker relay vouch 1\0";
 
@@ -16,6 +17,11 @@ pub fn prober(owner: &SecretKey) -> SecretKey {
     SecretKey::from_bytes(&blake3::derive_key(PROBER_CONTEXT, &owner.to_bytes()))
 }
 
+/// Derives the key with which a hub connects to a relay to vouch for its members.
+pub fn voucher(owner: &SecretKey) -> SecretKey {
+    SecretKey::from_bytes(&blake3::derive_key(VOUCHER_CONTEXT, &owner.to_bytes()))
+}
+
 fn message(guest: &PublicKey) -> Vec<u8> {
     [VOUCH_CONTEXT, guest.as_bytes()].concat()
 }
@@ -23,12 +29,7 @@ fn message(guest: &PublicKey) -> Vec<u8> {
 /// Creates the token with which `sponsor` vouches for `guest`. It is useless to anyone else, because a relay accepts it
 /// only from the authenticated guest.
 pub fn vouch(sponsor: &SecretKey, guest: &PublicKey) -> String {
-    let signature = sponsor.sign(&message(guest));
-    let hex: String = signature
-        .to_bytes()
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect();
+    let hex = encode_hex(&sponsor.sign(&message(guest)).to_bytes());
     format!("{PREFIX}{}.{hex}", sponsor.public())
 }
 
@@ -50,4 +51,9 @@ pub fn decode_hex(hex: &str) -> Option<Vec<u8>> {
         .step_by(2)
         .map(|at| u8::from_str_radix(&hex[at..at + 2], 16).ok())
         .collect()
+}
+
+/// Encodes bytes as lower-case hex digits.
+pub fn encode_hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

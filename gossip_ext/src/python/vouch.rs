@@ -1,0 +1,88 @@
+//! The Python side of admission at relays: an endpoint's grounds for being admitted, and a hub's voucher.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use pyo3::prelude::*;
+use tokio::sync::watch;
+use tokio::task::AbortHandle;
+
+use crate::python::endpoint::Endpoint;
+use crate::python::grounds::{self, GroundsArgument, bytes_32};
+use crate::relay::voucher;
+use crate::runtime::error::Result;
+use crate::runtime::executor;
+use crate::wire::vouch::Membership;
+
+fn node_set(ids: &[String]) -> Result<HashSet<[u8; 32]>> {
+    ids.iter().map(|id| bytes_32(id)).collect()
+}
+
+/// A hub's connections to its relays, over which it vouches for its members and invites.
+#[pyclass(frozen, module = "broker._gossip_ext")]
+pub struct Voucher {
+    membership: watch::Sender<Membership>,
+    task: AbortHandle,
+}
+
+type Invites = Vec<(String, Option<f64>)>;
+
+fn membership(members: &[String], banned: &[String], invites: &Invites) -> Result<Membership> {
+    let invites = invites
+        .iter()
+        .map(|(hash, expires)| Ok((bytes_32(hash)?, *expires)));
+    Ok(Membership {
+        members: node_set(members)?,
+        banned: node_set(banned)?,
+        invites: invites.collect::<Result<_>>()?,
+    })
+}
+
+#[pymethods]
+impl Voucher {
+    #[new]
+    fn new(
+        endpoint: &Endpoint,
+        members: Vec<String>,
+        banned: Vec<String>,
+        invites: Invites,
+    ) -> Result<Self> {
+        let (state, relays) = (endpoint.state(), endpoint.relays()?);
+        let settings = &state.factory.settings;
+        let (membership, receiver) = watch::channel(membership(&members, &banned, &invites)?);
+        let voucher = voucher::Voucher::new(
+            &settings.secret,
+            relays.prober().credentials().clone(),
+            settings.relay_ca.clone(),
+        );
+        let running = voucher.run(Arc::downgrade(&state.core), relays.urls(), receiver);
+        let task = executor::runtime()?.spawn(running).abort_handle();
+        Ok(Self { membership, task })
+    }
+
+    fn update(&self, members: Vec<String>, banned: Vec<String>, invites: Invites) -> Result<()> {
+        self.membership
+            .send_replace(membership(&members, &banned, &invites)?);
+        Ok(())
+    }
+
+    fn close(&self) {
+        self.task.abort();
+    }
+}
+
+impl Drop for Voucher {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+/// Replaces an endpoint's grounds for being admitted at relays.
+#[pyfunction]
+pub fn set_relay_grounds(endpoint: &Endpoint, grounds: GroundsArgument) -> Result<()> {
+    let grounds = grounds::parse(Some(grounds))?;
+    if let Some(relays) = &endpoint.state().relays {
+        relays.prober().credentials().replace(&grounds);
+    }
+    Ok(())
+}

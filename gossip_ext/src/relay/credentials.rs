@@ -1,0 +1,75 @@
+//! The tokens that one endpoint presents to relays.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::SystemTime;
+
+use iroh::{PublicKey, RelayUrl, SecretKey};
+
+use crate::wire::claim::{self, Claim, Instance, InviteHash};
+
+/// The grounds on which an endpoint asks to be admitted at relays that do not list its NodeId.
+#[derive(Debug, Default)]
+pub struct Grounds {
+    /// The hubs of a spoke's ticket, its own first.
+    pub hubs: Vec<PublicKey>,
+    /// The invite of a spoke's ticket.
+    pub invite: Option<InviteHash>,
+    /// The secrets of a hub's relay tickets.
+    pub relay_secrets: Vec<SecretKey>,
+}
+
+/// The claim of one endpoint.
+#[derive(Debug)]
+pub struct Credentials {
+    owner: PublicKey,
+    instance: Instance,
+    token: Mutex<String>,
+}
+
+impl Credentials {
+    /// Creates the credentials of a new endpoint, which has no grounds yet.
+    pub fn new(owner: PublicKey) -> Self {
+        let started = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        let instance = started.as_micros() << 64 | u128::from(rand::random::<u64>());
+        let credentials = Self {
+            owner,
+            instance: Instance(instance.to_be_bytes()),
+            token: Mutex::default(),
+        };
+        credentials.replace(&Grounds::default());
+        credentials
+    }
+
+    fn lock(&self) -> MutexGuard<'_, String> {
+        self.token.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Replaces the grounds. iroh presents the new token once a relay has been renewed.
+    pub fn replace(&self, grounds: &Grounds) {
+        let secrets = grounds.relay_secrets.iter().take(claim::MAX_PASSES);
+        let invite = grounds.invite.as_ref();
+        let claim = Claim {
+            instance: self.instance,
+            hubs: grounds.hubs.iter().take(claim::MAX_HUBS).copied().collect(),
+            proof: invite.map(|invite| claim::proof(invite, self.owner.as_bytes())),
+            passes: secrets
+                .map(|secret| claim::pass(secret, &self.owner))
+                .collect(),
+        };
+        *self.lock() = claim.encode();
+    }
+
+    /// Returns the token of the endpoint's own relay connections.
+    pub fn token(&self) -> String {
+        self.lock().clone()
+    }
+
+    /// Returns the URL at which the endpoint's prober or voucher connects to a relay. The relay then admits or refuses
+    /// it for the same reason as the endpoint.
+    pub fn guest_url(&self, relay: &RelayUrl) -> RelayUrl {
+        let mut url = (**relay).clone();
+        url.query_pairs_mut()
+            .append_pair(claim::QUERY_PARAMETER, &self.token());
+        url.into()
+    }
+}
