@@ -448,6 +448,13 @@ class Endpoint:
         has ended.
         """
 
+    def set_peer_addresses(self, conn: int, addrs: Sequence[str]) -> None:
+        """Record the ``ip:port`` addresses that a connection's peer lists as its own. Malformed ones are ignored.
+
+        A silent hub link ends early if its peer's port is closed, but only at one of these addresses: a NAT router in
+        between would report a closed port for a peer that is alive.
+        """
+
     def silences(self) -> list[tuple[int, float]]:
         """Return the id of every hub link on which a keep-alive is overdue, and the whole seconds of its silence.
 

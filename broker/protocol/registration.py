@@ -137,7 +137,7 @@ class Registration:
     hubs: tuple[str, ...] = ()
     """In a hub's registration, the NodeIds of all hubs of its cluster, including its own."""
     addrs: tuple[str, ...] = ()
-    """In a hub's registration, the addresses at which it can currently be dialled."""
+    """The addresses at which the sender can currently be dialled. A spoke leaves them out if ``gossip`` has them."""
     relays: tuple[str, ...] = ()
     max_block: float | None = None
     """The hub's default for the seconds that a slow subscriber may delay publishers, used if the subscriber sends no

@@ -176,10 +176,10 @@ class SpokeRuntime:
         link, options = self.link, self.link.options
         offers = list(self._offers.values()) if offering and not self._draining else []
         chosen = {GOSSIP: options.gossip, MANAGED_GOSSIP: options.gossip, DIRECT: options.introduced}
-        gossip = None
-        if options.gossip and (endpoint := link.endpoint) is not None:
-            addrs, relays = tuple(endpoint.addrs())[:MAX_ADDRS], tuple(endpoint.relay_urls())[:MAX_RELAYS]
-            gossip = GossipAddress(addrs=addrs, relays=relays, max=link.message_bytes)
+        gossip, endpoint = None, link.endpoint
+        addrs = () if endpoint is None else tuple(endpoint.addrs())[:MAX_ADDRS]
+        if options.gossip and endpoint is not None:
+            gossip = GossipAddress(addrs, tuple(endpoint.relay_urls())[:MAX_RELAYS], link.message_bytes)
         detail = to_detail(
             Registration(
                 operations=tuple(offer.operation for offer in offers[:MAX_OPERATIONS]),
@@ -188,6 +188,7 @@ class SpokeRuntime:
                 protocol=PROTOCOL_VERSION,
                 capabilities=(*CAPABILITIES, *(capability for capability, enabled in chosen.items() if enabled)),
                 gossip=gossip,
+                addrs=() if gossip else addrs,
             )
         )
         for component in self.components:

@@ -95,6 +95,9 @@ class FakeEndpoint:
         counts = dict.fromkeys(("queued_frames", "queued_bytes", "bytes_sent", "lost_packets"), 0)
         return SimpleNamespace(path="direct", remote_addr=self.remote_addr, rtt=self.rtt, **counts)
 
+    def set_peer_addresses(self, conn: int, addrs: Sequence[str]) -> None:
+        pass
+
     def silences(self) -> list[tuple[int, float]]:
         return []
 

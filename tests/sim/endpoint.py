@@ -93,6 +93,9 @@ class SimEndpoint:
     def stats(self, conn: int) -> Stats | None:
         return Stats(self.connections[conn].out(self.process)) if conn in self.connections else None
 
+    def set_peer_addresses(self, conn: int, addrs: Sequence[str]) -> None:
+        pass
+
     def silences(self) -> list[tuple[int, float]]:
         return []
 

@@ -122,6 +122,8 @@ class Registrations(Component):
         if session.registration.capabilities:
             # Third-party spokes on PyPI's iroh announce no capabilities, and need small writes gathered.
             self._transport.write_at_once(session.peer)
+        own = session.registration.gossip or session.registration
+        self._endpoint.set_peer_addresses(session.peer, own.addrs)
         self.send_registration_once(session)
         self.update_operations(session)
         self._on_registered(session)

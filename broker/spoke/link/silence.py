@@ -37,7 +37,10 @@ class SilenceWatch(Component):
 
     def on_hub_connected(self, hub: ConnectedHub) -> None:
         link = self._link
-        if link.endpoint is not None and link.hubs.ticket is not None:
+        if link.endpoint is None or link.conn is None:
+            return
+        link.endpoint.set_peer_addresses(link.conn, hub.registration.addrs)
+        if link.hubs.ticket is not None:
             ticket, hosts = link.hubs.ticket, link.hubs.nth(0).hosts
             answers = {host: last_answer(host) for host in hosts}
             self._task = asyncio.create_task(self._watch(ticket, answers), name="broker-silence")

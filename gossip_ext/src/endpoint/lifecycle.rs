@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::endpoint::accept::{self, Handlers};
 use crate::endpoint::factory::{Settings, SocketFactory};
 use crate::endpoint::liveness;
 use crate::endpoint::state::EndpointState;
@@ -11,7 +12,7 @@ use crate::gossip::overlay::{Gossip, Handler};
 use crate::gossip::watchdog;
 use crate::net::admission::{AccessLists, Admission};
 use crate::net::core::Core;
-use crate::net::router::{Handlers, Router};
+use crate::net::router::Router;
 use crate::net::sockets::{FIRST_SOCKET, Socket, Sockets};
 use crate::relay::client::Relays;
 use crate::relay::dns;
@@ -35,7 +36,7 @@ pub fn spawn_router(state: &EndpointState, socket: &Socket) -> Router {
     if state.relays.is_some() {
         others.insert(PROBE_ALPN, ProbeHandler.into());
     }
-    Router::spawn(&state.core, socket, state.factory.settings.accept, others)
+    accept::start(&state.core, socket, state.factory.settings.accept, others)
 }
 
 /// Binds an endpoint, and starts accepting connections if the settings ask for that.

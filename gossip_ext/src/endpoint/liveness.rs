@@ -25,8 +25,8 @@ use crate::wire::alpn::UNSERVED_ALPN;
 /// How often the hub links are checked. Silence is counted in checks, so a pause of this process does not add to it.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The wait between noticing a silence and testing the peer's port. A router in between may claim that the port is
-/// closed, so this keeps a hub link from ending sooner than any other connection would.
+/// The wait between noticing a silence and testing the peer's port. A firewall may claim that the port is closed, so
+/// this keeps a hub link from ending sooner than any other connection would.
 const PORT_TEST_DELAY: Duration = Duration::from_secs(2);
 
 /// How long a peer that has answered a handshake may take to answer a packet of the connection, besides two round
@@ -93,10 +93,10 @@ async fn allow_recovery(link: &Link) {
     sleep(RECOVERY_TIME + 2 * rtt).await;
 }
 
-/// Returns when the peer's machine reports that no program has the peer's UDP port. That is only asked on a private
-/// network. Elsewhere the answer may come from a NAT router, which knows the port only for the connection itself.
+/// Returns when the peer's machine reports that no program has the peer's UDP port. That is only asked at the peer's
+/// own private address. Elsewhere the answer may come from a NAT router, which knows the port only for the connection.
 async fn wait_for_closed_port(link: &Link) {
-    let Some(address) = link.last_direct_address().filter(|at| is_private(at.ip())) else {
+    let Some(address) = link.untranslated_address().filter(|at| is_private(at.ip())) else {
         return pending().await;
     };
     sleep(PORT_TEST_DELAY).await;

@@ -1,5 +1,6 @@
 //! Assembles `net`, `relay` and `gossip` into one endpoint: binding, dialling, socket replacement and closing.
 
+pub mod accept;
 pub mod dial;
 pub mod factory;
 pub mod lifecycle;

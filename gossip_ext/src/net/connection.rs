@@ -95,6 +95,8 @@ struct Activity {
     packets: u64,
     silence: Duration,
     direct_address: Option<SocketAddr>,
+    /// The addresses that the peer has listed as its own.
+    peer_addresses: Vec<SocketAddr>,
 }
 
 /// The size limits of one connection, in bytes.
@@ -269,12 +271,28 @@ impl Link {
         (silent && activity.packets == self.packets_received()).then_some(activity.silence)
     }
 
-    /// Returns and records the peer's address on the direct path in use. On a relay, it returns the last one recorded.
-    pub fn last_direct_address(&self) -> Option<SocketAddr> {
+    /// Records the peer's address on the path in use, if that path is direct.
+    pub fn record_direct_address(&self) {
         let now = paths::direct_address(&self.quic.paths());
         let mut activity = self.activity();
         activity.direct_address = now.or(activity.direct_address);
-        activity.direct_address
+    }
+
+    /// Records the addresses that the peer has listed as its own.
+    pub fn set_peer_addresses(&self, addresses: Vec<SocketAddr>) {
+        self.activity().peer_addresses = addresses;
+    }
+
+    /// Returns the address of the last direct path, if it is the peer's own and not that of a router in between.
+    pub fn untranslated_address(&self) -> Option<SocketAddr> {
+        self.record_direct_address();
+        let activity = self.activity();
+        let seen = activity.direct_address?;
+        // A peer that listens on all interfaces does not list loopback.
+        let is_seen = |own: &SocketAddr| {
+            *own == seen || (seen.ip().is_loopback() && own.port() == seen.port())
+        };
+        activity.peer_addresses.iter().any(is_seen).then_some(seen)
     }
 
     /// Returns how this side has ended the connection, if it has.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use iroh::endpoint::{Connection, RecvStream, SendStream};
+use n0_future::StreamExt;
 
 use crate::net::connection::Link;
 use crate::net::core::Core;
@@ -11,6 +12,7 @@ use crate::net::heartbeat;
 use crate::net::paths;
 use crate::net::quic::Profile;
 use crate::net::stream;
+use crate::runtime::counters::Counters;
 use crate::runtime::inbox::Item;
 use crate::wire::close::{self, Close};
 use crate::wire::frame::{Decoder, HEADER_BYTES};
@@ -68,13 +70,42 @@ pub fn open(core: &Arc<Core>, socket: u64, opened: Opened, token: Option<i64>) -
         token: token.unwrap_or(0),
     });
     if core.options.timeouts.relays {
-        tokio::spawn(paths::follow(core.counters.clone(), link.clone()));
+        tokio::spawn(follow_paths(core.counters.clone(), link.clone()));
         if !link.incoming && profile != Profile::MeteredHubLink {
             heartbeat::start(&link.quic);
         }
     }
     tokio::spawn(stream::run(core.clone(), link, send, recv, decoder));
     true
+}
+
+/// Counts the path changes of one connection until it ends, and records its last direct address. Without relays there
+/// are no changes, and this task is not started.
+async fn follow_paths(counters: Arc<Counters>, link: Arc<Link>) {
+    // Subscribe before the first check, so that no change is missed.
+    let mut events = link.quic.path_events();
+    let handle = Arc::downgrade(&link);
+    drop(link);
+    let mut last = "none";
+    loop {
+        let Some(link) = handle.upgrade() else {
+            return;
+        };
+        let now = paths::kind(&link.quic.paths());
+        link.record_direct_address();
+        drop(link);
+        if now != last && matches!(now, "direct" | "relay") {
+            match (last, now) {
+                ("none", _) => {} // the first path is not a change
+                (_, "direct") => counters.paths_to_direct.inc(),
+                _ => counters.paths_to_relay.inc(),
+            }
+            last = now;
+        }
+        if events.next().await.is_none() {
+            return;
+        }
+    }
 }
 
 /// Waits for the peer's stream and first frame header. Python learns of the connection only after that.

@@ -440,6 +440,12 @@ impl Endpoint {
         rows.collect()
     }
 
+    fn set_peer_addresses(&self, conn: u64, addrs: Vec<String>) {
+        if let Some(link) = self.core.link(conn) {
+            link.set_peer_addresses(addrs.iter().filter_map(|addr| addr.parse().ok()).collect());
+        }
+    }
+
     fn silences(&self) -> Vec<(u64, f64)> {
         let links = self.core.links().into_iter();
         let silent = links.filter_map(|link| Some((link.id, link.silence()?.as_secs_f64())));

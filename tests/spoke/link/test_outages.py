@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import signal
+import sys
 from contextlib import asynccontextmanager
 from dataclasses import replace
 
@@ -44,6 +45,7 @@ async def echo(n: int) -> int:
 
 @pytest.mark.parametrize("metered", [False, True])
 async def test_a_call_outlasts_a_silence_that_is_longer_than_the_idle_timeout(metered):
+    """The proxy reports its port as closed to all but the connection itself, as a NAT router does."""
     async with (
         a_hub(bind=IPV6) as hub,
         serving(hub.ticket, "office", echo=echo),
@@ -84,6 +86,19 @@ async def test_a_killed_hub_is_noticed_by_its_closed_port(tmp_path):
         process.send_signal(signal.SIGKILL)
         await until(lambda: not spoke.connected)
         assert "port is closed" in spoke.trouble()
+
+
+@pytest.mark.parametrize("gossip", [True, False])
+async def test_a_killed_spoke_is_noticed_by_its_closed_port(gossip):
+    program = "import sys, broker; broker.run(broker.Spoke(options=broker.SpokeOptions(gossip=%s)).run(sys.argv[1]))"
+    async with a_hub() as hub:
+        process = await asyncio.create_subprocess_exec(sys.executable, "-c", program % gossip, hub.ticket)
+        try:
+            await until(lambda: any(session.registered for session in hub.router.sessions.values()))
+        finally:
+            process.kill()
+            await process.wait()
+        await until(lambda: not hub.router.sessions)
 
 
 async def test_a_restarted_hub_is_noticed_by_its_answer_to_a_new_handshake(tmp_path, caplog):

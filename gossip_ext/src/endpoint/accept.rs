@@ -1,0 +1,95 @@
+//! Accepts a socket's incoming connections and passes each to the handler of its ALPN. iroh's own router cannot give a
+//! connection the QUIC settings that its dialler asks for.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use iroh::endpoint::{Accepting, Incoming, ServerConfig};
+use iroh::protocol::DynProtocolHandler;
+use tokio::task::JoinSet;
+
+use crate::net::core::Core;
+use crate::net::open::FramedHandler;
+use crate::net::quic::Profile;
+use crate::net::router::Router;
+use crate::net::sockets::Socket;
+use crate::wire::alpn::FRAMED_ALPN;
+
+/// The longest time that an incoming handshake may take, however slowly it advances.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The handlers of the protocols other than `alkhub/1`, by ALPN.
+pub type Handlers = HashMap<&'static [u8], Box<dyn DynProtocolHandler>>;
+
+#[derive(Debug)]
+struct Routes {
+    framed: FramedHandler,
+    others: Handlers,
+    configs: [(Profile, Arc<ServerConfig>); 2],
+}
+
+/// Starts accepting a socket's connections. Without `accept`, it refuses every one.
+pub fn start(core: &Arc<Core>, socket: &Socket, accept: bool, others: Handlers) -> Router {
+    let alpns = others.keys().chain([&FRAMED_ALPN]);
+    socket
+        .iroh
+        .set_alpns(alpns.map(|alpn| alpn.to_vec()).collect());
+    let configs = [Profile::HubLink, Profile::MeteredHubLink].map(|profile| {
+        let config = (socket.iroh)
+            .create_server_config_builder(vec![FRAMED_ALPN.to_vec()])
+            .set_transport_config(core.options.timeouts.transport(profile));
+        (profile, Arc::new(config.build()))
+    });
+    let framed = FramedHandler {
+        core: core.clone(),
+        socket: socket.number,
+    };
+    let routes = accept.then(|| {
+        Arc::new(Routes {
+            framed,
+            others,
+            configs,
+        })
+    });
+    Router::spawn(socket.iroh.clone(), run(socket.iroh.clone(), routes))
+}
+
+async fn run(socket: iroh::Endpoint, routes: Option<Arc<Routes>>) {
+    let mut handlers = JoinSet::new(); // dropping it ends them
+    loop {
+        tokio::select! {
+            biased;
+            Some(_) = handlers.join_next() => {}
+            incoming = socket.accept() => match (incoming, &routes) {
+                (Some(incoming), Some(routes)) => drop(handlers.spawn(routes.clone().serve(incoming))),
+                (Some(incoming), None) => incoming.refuse(),
+                (None, _) => return,
+            },
+        }
+    }
+}
+
+impl Routes {
+    /// Completes the handshake and runs the connection's handler. A failed handshake is reported to the dialler only.
+    async fn serve(self: Arc<Self>, incoming: Incoming) {
+        let profile = Profile::requested_by(&incoming);
+        let Some(accepting) = self.accept(incoming, profile) else {
+            return;
+        };
+        let Ok(Ok(connection)) = tokio::time::timeout(HANDSHAKE_TIMEOUT, accepting).await else {
+            return;
+        };
+        match self.others.get(connection.alpn()) {
+            Some(handler) => drop(handler.accept(connection).await),
+            None => self.framed.accept(connection, profile).await,
+        }
+    }
+
+    fn accept(&self, incoming: Incoming, profile: Profile) -> Option<Accepting> {
+        match self.configs.iter().find(|(known, _)| *known == profile) {
+            Some((_, config)) => incoming.accept_with(config.clone()).ok(),
+            None => incoming.accept().ok(),
+        }
+    }
+}
