@@ -462,8 +462,17 @@ class Endpoint:
         advance while this process is paused.
         """
 
+    def progress(self, conn: int) -> tuple[int, int, bool, int, int, int, int, int, float] | None:
+        """Return the fields of ``broker.protocol.stall.Progress`` for a connection's stream.
+
+        Returns None if the connection has ended, or is not being read because its share of the inbox is full.
+        """
+
     def queued(self) -> list[tuple[int, int]]:
-        """Return the id and the queued bytes of every connection that has data waiting to be sent."""
+        """Return the id and the queued bytes of every connection that has data waiting to be handed to QUIC.
+
+        Events that have left their lane for the send buffer are not counted, so the number can be 0.
+        """
 
     def admit(self, *, open: bool, allow: Sequence[str], deny: Sequence[str], draining: bool = False) -> list[int]:
         """Replace the lists of NodeIds that may and may not connect, and close the connections that they no longer

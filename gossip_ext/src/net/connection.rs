@@ -13,6 +13,7 @@ use iroh::PublicKey;
 use iroh::endpoint::{Connection, SendDatagramError};
 use tokio::sync::Notify;
 
+use crate::net::flight::Flight;
 use crate::net::paths;
 use crate::net::quic::Profile;
 use crate::runtime::counters::{Counter, Counters};
@@ -80,6 +81,8 @@ pub struct Link {
     pub frames_out: Counter,
     /// The highest count of congestion events seen so far (see `stats.rs`).
     pub congestion: AtomicU64,
+    /// The send window and the progress of the stream.
+    pub flight: Arc<Flight>,
     outbox: Mutex<Outbox>,
     written: Notify,
     dirty: AtomicBool,
@@ -136,6 +139,7 @@ impl Link {
             frames_in: Counter::default(),
             frames_out: Counter::default(),
             congestion: AtomicU64::new(0),
+            flight: Arc::default(),
             outbox: Mutex::new(Outbox::new(bounds.calls, bounds.topics)),
             written: Notify::new(),
             dirty: AtomicBool::new(false),

@@ -4,6 +4,7 @@ pub mod addresses;
 pub mod admission;
 pub mod connection;
 pub mod core;
+pub mod flight;
 pub mod gossip_peers;
 pub mod heartbeat;
 pub mod keys;

@@ -21,6 +21,7 @@ use crate::gossip::overlay::MESSAGE_BYTES_RANGE;
 use crate::net::admission::AccessLists;
 use crate::net::connection::{BufferLimits, DatagramOutcome, Link, SendOutcome};
 use crate::net::core::{Core, Options};
+use crate::net::flight::Progress;
 use crate::net::keys;
 use crate::net::quic::{Profile, Timeouts};
 use crate::python::args::{check_payload, parse_all, payloads, public_set, seconds};
@@ -452,10 +453,17 @@ impl Endpoint {
         silent.collect()
     }
 
+    fn progress(&self, conn: u64) -> Option<Progress> {
+        let link = self.core.link(conn)?;
+        (!link.inbox.is_full()).then(|| link.flight.progress(&link.quic))
+    }
+
     fn queued(&self) -> Vec<(u64, usize)> {
         let links = self.core.links();
-        let queued = links.iter().map(|link| (link.id, link.outbox().queued().0));
-        queued.filter(|(_, bytes)| *bytes > 0).collect()
+        let waiting = links.iter().filter(|link| link.outbox().unwritten() > 0);
+        waiting
+            .map(|link| (link.id, link.outbox().queued().0))
+            .collect()
     }
 
     #[pyo3(signature = (*, open, allow, deny, draining=false))]

@@ -17,3 +17,4 @@ pub mod run;
 pub mod token;
 pub mod tree;
 pub mod verify;
+pub mod window;
