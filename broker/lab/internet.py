@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any, Final, Literal, Self, get_args
 
 from broker.errors import UsageError
+from broker.lab.access_link import AccessLink
 from broker.lab.network import GATEWAY, TABLE, Network, run_command
 
 __all__ = ["CHAINS", "NATS", "Internet", "Lan", "Nat", "nat_rules", "sweep"]
@@ -98,9 +99,10 @@ class Internet(Network):
         run_command("ip", "netns", "add", self._bridge_namespace)
         self._add_bridge()
 
-    def add_lan(self, router: str, nat: Nat, *hosts: str) -> Lan:
-        """Add a NAT router to the public segment, with a local network that contains ``hosts``."""
-        self.add(router)
+    def add_lan(self, router: str, nat: Nat, *hosts: str, link: AccessLink | None = None) -> Lan:
+        """Add a NAT router to the public segment, with a local network that contains ``hosts``. ``link`` is the
+        router's connection to the segment; None is a perfect one."""
+        self.add(router, link)
         self.lans[router] = lan = Lan(self, router)
         lan.up()
         lan.set_nat(nat)
@@ -181,8 +183,8 @@ class Lan(Network):
         for chain, hook in CHAINS.items():
             self._nft(self.router, f"add chain {TABLE} {chain} {{ type {hook}; }}")
 
-    def add(self, host: str) -> str:
-        address = super().add(host)
+    def add(self, host: str, link: AccessLink | None = None) -> str:
+        address = super().add(host, link)
         self._add_default_route(host)
         return address
 

@@ -19,7 +19,7 @@ from typing import Final
 from broker.errors import UsageError
 from broker.lab.namespace import Namespace
 
-__all__ = ["DEVICE", "TUN", "RouterState", "is_prebuilt", "start_router"]
+__all__ = ["DEVICE", "IFF_NO_PI", "TUN", "TUNSETIFF", "RouterState", "is_prebuilt", "start_router"]
 
 SOURCE: Final = Path(__file__).with_suffix(".c")
 PREBUILT: Final = SOURCE.with_suffix("")

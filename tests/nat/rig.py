@@ -39,7 +39,7 @@ class NatNetwork(ProcessLauncher):
         self.lans: dict[str, Lan] = {}
         self.relays: dict[str, Program] = {}
         self.hub_program: Program
-        authority = Authority(folder)
+        authority = self.authority = Authority(folder)
         self._ca = {"BROKER_RELAY_CA": str(authority.file)}
         for number in range(1, relays + 1):
             name = f"relay{number}"

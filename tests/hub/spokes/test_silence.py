@@ -1,5 +1,5 @@
 """What a hub does with a spoke that is connected but silent. The tests choose what the transport reports as silent;
-tests/wan/test_outages.py has real outages."""
+tests/nat/test_outages.py has real outages."""
 
 import asyncio
 import json

@@ -1,0 +1,153 @@
+"""Devices with default settings on bad links: an outage fails no call, a dead device delays nobody for long, and a slow
+link connects."""
+
+from __future__ import annotations
+
+import json
+import signal
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from broker.lab.access_link import AccessLink
+from broker.lab.authority import Authority
+from tests.faults.gossip_rig import START_TIMEOUT, Program, until
+from tests.nat.rig import NatNetwork, nat_network
+
+pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
+
+OUTAGE = 8.0
+SPOKE = Path(__file__).with_name("outage_spoke.py")
+RECOVERY = 40.0
+"""Seconds allowed for all calls and events to arrive after an outage: more than a call's timeout."""
+DEVICES = {
+    # name: the counterpart, the device's router, and the path to the hub
+    "plain": ("office", "port-keeping", "direct"),
+    "shortcut": ("office", "port-keeping", "direct"),
+    "websocket": ("office", "port-keeping", "websocket"),
+    "punched": ("near", "port-keeping", "direct"),
+    "relayed": ("near", "udp-blocked", "relay"),
+}
+"""``office`` is at a hub with a public address and no relay, and ``near`` at a hub behind NAT."""
+
+
+@pytest.fixture
+def wan(tmp_path: Path) -> Iterator[NatNetwork]:
+    with nat_network(tmp_path) as network:
+        yield network
+
+
+def start_public_hub(wan: NatNetwork) -> tuple[str, str, Path]:
+    """Start a hub without a relay on the host ``office``. Return its ticket, its WebSocket URL and its authority."""
+    address, authority = wan.internet.add("office"), Authority(wan.folder / "web")
+    issued, ticket = authority.issue("office", [address]), wan.folder / "public.ticket"
+    wan.start(
+        "office", "hub", "--open", "--bind", f"{address}:4433", "--http", f"{address}:8443", "--ticket-file", ticket,
+        BROKER_WEB_CERT=str(issued.cert), BROKER_WEB_KEY=str(issued.key),
+    )  # fmt: skip
+    until(ticket.exists, START_TIMEOUT)
+    return f"@{ticket}", f"wss://{address}:8443/ws", authority.file
+
+
+def last(spoke: Program) -> dict:
+    until(lambda: spoke.lines() or not spoke.running, START_TIMEOUT, lambda: spoke.errors)
+    assert spoke.running, spoke.errors
+    return json.loads(spoke.out.read_text().rsplit("\n", 2)[-2])
+
+
+def test_an_outage_of_8_s_fails_no_call_and_loses_no_event(wan: NatNetwork) -> None:
+    """Each device is caller and provider, publisher, subscriber and group member, and has a will."""
+    public, url, hub_ca = start_public_hub(wan)
+    behind_nat, by_relay = f"@{wan.folder / 'hub.ticket'}", {"relay_ca": str(wan.authority.file), "direct": False}
+    settings = {
+        "office": (public, {"direct": True}),
+        "plain": (public, {"direct": False}),
+        "shortcut": (public, {"direct": True}),
+        "websocket": (url, {"hub_ca": str(hub_ca)}),
+        **dict.fromkeys(("near", "punched", "relayed"), (behind_nat, by_relay)),
+    }
+    links = {name: AccessLink(rtt=0.08) for name in DEVICES}
+    peers: dict[str, list[str]] = {"office": [], "near": []}
+    for name, (counterpart, nat, _) in DEVICES.items():
+        wan.internet.add_lan(f"nat-{name}", nat, name, link=links[name])
+        peers[name] = [counterpart]
+        peers[counterpart].append(name)
+    spokes = {
+        name: wan.start(name, ticket, name, ",".join(peers[name]), json.dumps(options), script=[str(SPOKE)])
+        for name, (ticket, options) in settings.items()
+    }
+
+    def is_ready(name: str) -> bool:
+        row, counterpart = last(spokes[name]), DEVICES[name][0]
+        bypasses_hub = name != "shortcut" or (row["direct"]["asked"] and row["direct"].get("answered"))
+        return row["path"] == DEVICES[name][2] and counterpart in row["jobs"] and bypasses_hub
+
+    for name in DEVICES:
+        until(lambda name=name: is_ready(name), START_TIMEOUT, lambda name=name: (name, last(spokes[name])))
+    for link in links.values():
+        link.is_down = True
+    time.sleep(OUTAGE)
+    for link in links.values():
+        link.is_down = False
+    time.sleep(2)  # calls that are made while the connections recover must not fail either
+    for spoke in spokes.values():
+        spoke.send(signal.SIGUSR1)
+    time.sleep(1)
+    sent = {name: last(spoke)["sent"] for name, spoke in spokes.items()}
+
+    def faults() -> list[str]:
+        found = []
+        for name, spoke in spokes.items():
+            row = last(spoke)
+            found += [f"{name}: {len(row['failures'])} failed, first {one}" for one in row["failures"][:1]]
+            found += [f"{name} reconnected: {spoke.errors}"] * (row["connects"] != 1)
+            for peer in peers[name]:
+                numbers = list(range(1, sent[peer] + 1))
+                checks = {
+                    "every call ended": row["calls"].get(f"to {peer}") == sent[name],
+                    "every call ran once": row["calls"].get(f"from {peer}") == sent[peer],
+                    "calls waited for the outage": row["longest"].get(peer, 0) > OUTAGE - 1,
+                    "every event arrived, and no will": row["events"].get(peer) == numbers,
+                    "every job ran once": row["jobs"].get(peer) == numbers,
+                }
+                found += [f"{name} with {peer}: not true that {what}" for what, holds in checks.items() if not holds]
+        return found
+
+    until(lambda: not faults(), RECOVERY, lambda: "\n".join(faults()))
+
+
+def test_calls_avoid_a_dead_device_and_its_will_is_published_while_it_is_still_connected(wan: NatNetwork) -> None:
+    public, _, _ = start_public_hub(wan)
+    wan.internet.add_lan("nat-device", "port-keeping", "device", link=(link := AccessLink(rtt=0.08)))
+    provider = (
+        "import sys, broker\n"
+        "app = broker.Spoke(sys.argv[2], will=broker.Will('wills', sys.argv[2], after=0))\n"
+        "@app.operation('who')\n"
+        "async def who() -> str: return sys.argv[2]\n"
+        "broker.run(app.run(sys.argv[1]))"
+    )
+    for host in ("device", "office"):
+        wan.start(host, public, host, script=["-c", provider])
+
+    def ask(*args: str) -> list:
+        command = wan.start("office", args[0], public, *args[1:])
+        assert command.status(START_TIMEOUT) == 0, command.errors
+        return command.rows()
+
+    wills = wan.start("office", "sub", public, "wills", "--since", "start", "--count", 1, "--json")
+    until(lambda: {"device", "office"} <= {row["name"] for row in ask("call", "hub.spokes")[0]}, START_TIMEOUT)
+    link.is_down = True
+    assert wills.status(START_TIMEOUT) == 0, wills.errors
+    assert wills.rows()[0]["detail"] == "device"
+    assert [ask("call", "who") for _ in range(2)] == [["office"]] * 2
+    assert [row["name"] for row in ask("call", "hub.spokes")[0] if row["silent_for"] >= 6] == ["device"]
+
+
+def test_devices_on_48_kbit_with_800_ms_connect_by_relay_to_a_hub_behind_nat(wan: NatNetwork) -> None:
+    calls = []
+    for number, nat in enumerate(("port-keeping", "symmetric", "udp-blocked")):
+        wan.internet.add_lan(f"nat-slow{number}", nat, f"slow{number}", link=AccessLink(rtt=0.8, kbit=48, queue=2))
+        calls.append(wan.spoke(f"slow{number}", "call", "hub.topics"))
+    assert [call.status(START_TIMEOUT) for call in calls] == [0] * len(calls), [call.errors for call in calls]
