@@ -1,102 +1,150 @@
-"""A sans-I/O state machine that detects a stalled QUIC connection: one that stays open but delivers no stream data.
+"""A sans-I/O state machine that detects a stalled QUIC connection: packets flow, but the stream does not advance.
 
 QUIC retransmits a lost packet only when a later packet on the same path is acknowledged, or when it abandons the path.
-For a relay path that takes 30 s or more (see decision 0008 in docs/decisions). Data that was sent on it before the
-connection moved to a direct path blocks the whole stream meanwhile, although the direct path is alive.
+Data that was sent on a path that has died therefore blocks the whole stream meanwhile, although another path is alive.
 
-So when a relay path falls silent while another path is active, the spoke sends the hub a probe request over the stream,
-and disconnects if there is no reply. If all paths are silent, QUIC ends the connection itself. Times are seconds on a
-monotonic clock; spoke/link/stall.py carries out the effects.
+Rules:
+1. A connection whose stream advances, because bytes arrive or are acknowledged, is never given up.
+2. There are three signs of stuck data: written bytes stay unacknowledged; stream frames arrive but cannot be read,
+   because earlier ones are missing; or the path changes soon after a write that nothing has answered. Without a sign,
+   nothing is sent.
+3. When a sign has lasted, the spoke sends a probe request. It disconnects only if QUIC acknowledges packets but not the
+   stream, or if further frames arrive that cannot be read. A hub that is busy, or does not read, causes neither.
+4. Time counts only while packets arrive. After an outage, QUIC and the relay's TCP may take as long again to
+   retransmit, so that time does not count either.
+
+Times are seconds on a monotonic clock; spoke/link/stall.py carries out the effects.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
-__all__ = ["POLL_INTERVAL", "Effect", "Path", "StallDetector"]
+__all__ = ["POLL_INTERVAL", "PROBE_PADDING", "Effect", "Progress", "StallDetector"]
 
-POLL_INTERVAL: Final = 0.25
-"""Seconds between two checks of a QUIC connection's network paths for a stall."""
+POLL_INTERVAL: Final = 1.0
+"""Seconds between two checks of a QUIC connection for a stall."""
 MAX_COUNTED_INTERVAL: Final = 2 * POLL_INTERVAL
 """Maximum seconds that the connection stall detector counts between two polls, so that a pause of this process is not
-mistaken for the peer's silence."""
+mistaken for a stall."""
+MIN_OUTAGE: Final = 3.0
+"""Seconds without a packet that count as an outage. A healthy connection receives one about every 2 s."""
+MAX_OUTAGE_GRACE: Final = 30.0
+"""Maximum seconds after an outage in which a connection is not checked for a stall."""
+RECENT_WRITE: Final = 10.0
+"""Seconds after an unanswered write in which a change of the network path suggests that the write is stuck."""
+ROUND_TRIPS: Final = 3
+"""The number of round trips that a stream may stand still before and after a stall probe: enough to resend a lost
+packet twice."""
+PROBE_PADDING: Final = " " * 1_453
+"""Text that makes a stall probe large enough for the extension to see its acknowledgement (``MIN_TRACKED_BYTES`` in
+gossip_ext/src/wire/window.rs)."""
 
-Path = tuple[str, bool, int]
-"""A network path of a connection: its name, whether it uses a relay, and the number of packets received on it."""
 Effect = Literal["ask", "leave"]
 
 
-class StallDetector:
-    """Detects that a QUIC connection is open but delivers no stream data, because data is stuck on a dead relay path.
+class Progress(NamedTuple):
+    """A reading of a connection's counters.
 
-    A live path delivers a packet every third of ``timeout``. A path counts as silent after half of ``timeout``, and the
-    probe gets the other half, so a stall is detected as quickly as a dead connection.
+    Attributes:
+        read: The bytes read from the stream.
+        acknowledged: The stream offset up to which the peer is known to have acknowledged everything.
+        awaits_acknowledgement: Whether QUIC has accepted bytes that are known to be unacknowledged. Small writes are
+            not tracked, and neither are bytes that wait for the peer to read.
+        unanswered: The bytes written to the stream, or 0 if something was read after the last write.
+        stream_frames: The number of QUIC STREAM frames received, in any order.
+        packets: The number of packets received on all paths.
+        packet_acks: The number of QUIC ACK frames received on all paths.
+        path: A number that identifies the path in use.
+        rtt: The round-trip time of that path in seconds.
+    """
+
+    read: int = 0
+    acknowledged: int = 0
+    awaits_acknowledgement: bool = False
+    unanswered: int = 0
+    stream_frames: int = 0
+    packets: int = 0
+    packet_acks: int = 0
+    path: int = 0
+    rtt: float = 0.0
+
+
+class StallDetector:
+    """Detects that a QUIC connection exchanges packets but delivers no stream data, because data is stuck on a dead
+    path.
+
+    The probe is sent after half of ``timeout`` and gets the other half, or `ROUND_TRIPS` each if those take longer.
     """
 
     def __init__(self, timeout: float) -> None:
-        self._timeout, self._half_timeout = timeout, timeout / 2
-        self._last_poll: float | None = None
-        self._clock = 0.0
-        self._activity: dict[str, tuple[int, float]] = {}
-        self._waited: float | None = None
-        """Seconds for which the hub has not answered a request that tests whether the connection has stalled; None if
-        no test is running.
+        self._half_timeout = timeout / 2
+        self._last: tuple[float, Progress] | None = None
+        self._silence = self._grace = 0.0
+        self._write_age = RECENT_WRITE
+        self._unreadable = self._moved = False
+        self._waited = 0.0
+        """Seconds for which there has been a sign of stuck data, or since the probe if one was sent."""
+        self._at_probe: Progress | None = None
 
-        Waiting for capacity to send the request counts too. Time counts only while another network path is active.
-        """
-        self._probe_sent = True
-        self._answered_at: float | None = None
-        """The time at which the hub last answered a test of whether the connection has stalled, since the relay path
-        fell silent; None if it has not."""
-
-    def poll(self, now: float, paths: Iterable[Path]) -> Effect | None:
-        """Check the connection's network paths for a stall, and return ``"ask"`` to send a probe, ``"leave"`` to
-        disconnect, or None.
+    def poll(self, now: float, progress: Progress) -> Effect | None:
+        """Check the connection for a stall, and return ``"ask"`` to send a probe, ``"leave"`` to disconnect, or None.
 
         Call this every POLL_INTERVAL seconds until it returns ``"leave"``.
         """
-        passed = 0.0 if self._last_poll is None else min(now - self._last_poll, MAX_COUNTED_INTERVAL)
-        self._last_poll = now
-        self._clock += passed
-        silent = active = False
-        activity: dict[str, tuple[int, float]] = {}
-        for name, by_relay, count in paths:
-            before = self._activity.get(name)
-            _, since = activity[name] = before if before is not None and before[0] == count else (count, self._clock)
-            quiet = self._clock - since >= self._half_timeout
-            silent |= quiet and by_relay
-            active |= not quiet
-        self._activity = activity
-        if not silent:
-            self._waited = self._answered_at = None
-        elif active:
-            return self._check_stall(passed)
-        return None
-
-    def on_probe_sent(self, sent: bool) -> None:
-        """Record whether the probe (a request that tests whether the connection has stalled) fitted into the send
-        queue.
-
-        An unsent probe cannot be answered, so `poll` requests it again. The connection is then given up only if the
-        queue stays full for the whole timeout.
-        """
-        if sent and not self._probe_sent:
-            self._waited = 0.0
-        self._probe_sent = sent
-
-    def on_probe_answered(self) -> None:
-        """Record that the hub has answered the stall probe, which shows that no stream data is stuck on the silent
-        relay path."""
-        self._waited, self._answered_at = None, self._clock
-
-    def _check_stall(self, passed: float) -> Effect | None:
-        if self._waited is not None:
-            self._waited += passed
-            if self._waited >= (self._half_timeout if self._probe_sent else self._timeout):
-                return "leave"
-            return None if self._probe_sent else "ask"
-        if self._answered_at is None or self._clock - self._answered_at >= self._timeout:
-            self._waited, self._probe_sent = 0.0, True
+        (then, last), self._last = self._last or (now, progress), (now, progress)
+        flowing = progress.packets > last.packets
+        counted = self._count_time(min(now - then, MAX_COUNTED_INTERVAL), flowing)
+        self._note_signs(last, progress, counted)
+        if self._has_advanced(last, progress) or not (
+            progress.awaits_acknowledgement or self._unreadable or self._moved or self._at_probe
+        ):
+            self._waited, self._at_probe = 0.0, None
+            return None
+        self._waited += counted
+        if not flowing or self._grace or self._waited < max(self._half_timeout, ROUND_TRIPS * progress.rtt):
+            return None
+        if self._at_probe is None:
+            self._waited, self._at_probe = 0.0, progress
+            self._unreadable = self._moved = False
             return "ask"
+        if self._unreadable or (progress.awaits_acknowledgement and progress.packet_acks > self._at_probe.packet_acks):
+            return "leave"
+        if not progress.awaits_acknowledgement:
+            self._waited, self._at_probe = 0.0, None  # the hub is slow to answer, but nothing is stuck
         return None
+
+    def _count_time(self, passed: float, flowing: bool) -> float:
+        """Return the part of ``passed`` seconds that lies neither in an outage nor in the grace period after one."""
+        if not flowing:
+            self._silence += passed
+        elif self._silence >= MIN_OUTAGE:
+            self._grace = min(self._grace + self._silence + passed, MAX_OUTAGE_GRACE)
+            self._silence, self._waited, self._at_probe = 0.0, 0.0, None
+            return 0.0
+        else:
+            self._silence = 0.0
+        if self._silence >= MIN_OUTAGE:
+            return 0.0
+        excused = min(passed, self._grace)
+        self._grace -= excused
+        return passed - excused
+
+    def _note_signs(self, last: Progress, progress: Progress, counted: float) -> None:
+        if progress.read > last.read:
+            self._unreadable = self._moved = False
+        elif progress.stream_frames > last.stream_frames:
+            self._unreadable = True
+        self._write_age = 0.0 if progress.unanswered != last.unanswered else self._write_age + counted
+        if progress.unanswered <= progress.acknowledged:
+            self._moved = False
+        elif progress.path != last.path and self._write_age < RECENT_WRITE:
+            self._moved = True
+
+    def _has_advanced(self, last: Progress, progress: Progress) -> bool:
+        if progress.read > last.read:
+            return True
+        # The probe's own acknowledgement says nothing about the direction from the hub.
+        probe = self._at_probe
+        only_probe = probe is not None and not probe.awaits_acknowledgement and last.acknowledged == probe.acknowledged
+        return progress.acknowledged > last.acknowledged and (progress.awaits_acknowledgement or not only_probe)

@@ -298,10 +298,12 @@ class CallClient(Component):
             del self._results[request_id]
             self._routes.pop(request_id, None)
 
-    def probe(self) -> asyncio.Future[Any] | None:
-        """Send the hub a probe request and return a future for its reply, or None if it cannot be sent now."""
+    def probe(self, padding: str) -> asyncio.Future[Any] | None:
+        """Send the hub a probe request and return a future for its reply, or None if it cannot be sent now. The hub
+        ignores ``padding``."""
         request_id = next(self._ids)
-        if not self._send("call.requested", {"requestId": request_id, "stream": False, **PROBE_REQUEST}):
+        request = {"requestId": request_id, "stream": False, "padding": padding, **PROBE_REQUEST}
+        if not self._send("call.requested", request):
             return None
         answer = self._results[request_id] = self._loop.create_future()
         answer.add_done_callback(lambda _: self._results.pop(request_id))

@@ -10,7 +10,7 @@ import asyncio
 import logging
 from typing import Any, Protocol
 
-from broker.protocol.stall import POLL_INTERVAL, StallDetector
+from broker.protocol.stall import POLL_INTERVAL, PROBE_PADDING, Progress, StallDetector
 from broker.runtime.clock import Alarm
 from broker.spoke.component import Component, ConnectedHub
 from broker.spoke.link.link import Link
@@ -23,8 +23,9 @@ log = logging.getLogger("broker.spoke")
 class Prober(Protocol):
     """An object that can send the hub a request whose only purpose is to get a reply."""
 
-    def probe(self) -> asyncio.Future[Any] | None:
-        """Send the hub a liveness probe, and return a future for its reply, or None if the send queue is full."""
+    def probe(self, padding: str) -> asyncio.Future[Any] | None:
+        """Send the hub a probe that carries ``padding``, and return a future for its reply, or None if the send queue
+        is full."""
 
 
 class StallWatch(Component):
@@ -38,10 +39,9 @@ class StallWatch(Component):
         self._alarm = Alarm(link.clock, self._on_alarm)
 
     def on_hub_connected(self, hub: ConnectedHub) -> None:
-        """Start checking the new hub connection for stalls, but only if the endpoint uses relays: QUIC abandons dead
-        direct paths quickly by itself."""
+        """Start checking the new hub connection for stalls, if it uses QUIC."""
         self._detector, self._answer = StallDetector(self._link.options.idle_timeout), None
-        if (endpoint := self._link.endpoint) is not None and endpoint.relay_urls():
+        if self._link.endpoint is not None:
             self._alarm.set(self._link.clock.monotonic() + POLL_INTERVAL)
 
     def on_hub_disconnected(self) -> None:
@@ -54,17 +54,14 @@ class StallWatch(Component):
 
     def _poll(self, now: float) -> None:
         link, conn = self._link, self._link.conn
-        if conn is None or link.endpoint is None:
+        if conn is None or link.endpoint is None or (reading := link.endpoint.progress(conn)) is None:
             return
-        if self._answer is not None and self._answer.done():
-            self._answer = None
-            self._detector.on_probe_answered()
-        match self._detector.poll(now, link.endpoint.paths(conn)):
+        match self._detector.poll(now, Progress(*reading)):
             case "ask":
+                log.debug("the stream to the hub does not advance; sending a probe")
                 if self._answer is not None:
                     self._answer.cancel()
-                self._answer = self._calls.probe()
-                self._detector.on_probe_sent(self._answer is not None)
+                self._answer = self._calls.probe(PROBE_PADDING)
             case "leave":
                 log.warning("the connection to the hub has stalled; connecting again")
                 link.disconnect("the connection stalled, although one of its paths was alive")

@@ -17,6 +17,7 @@ use crate::runtime::inbox::{FRAME_COST, Item};
 use crate::wire::close::{self, Close, CloseInfo};
 use crate::wire::frame::Decoder;
 use crate::wire::pace::WriteThrottle;
+use crate::wire::window::Permit;
 
 /// The most chunks, each one packet's payload, that one read takes: about 150 KiB, a tenth of the stream's window.
 const MAX_CHUNKS_PER_READ: usize = 128;
@@ -130,7 +131,10 @@ async fn read(
             }
         };
         match read {
-            Ok(Some(count)) => core.counters.bytes_in.add(count as u64),
+            Ok(Some(count)) => {
+                link.flight.on_read(count);
+                core.counters.bytes_in.add(count as u64);
+            }
             Ok(None) if decoder.buffered() > 0 => {
                 core.counters.bad_frames.inc();
                 return refuse(
@@ -223,30 +227,49 @@ async fn receive_datagrams(core: &Core, link: &Arc<Link>) {
 }
 
 async fn write(core: Arc<Core>, link: Arc<Link>, mut send: SendStream) {
-    let (began, mut throttle) = (Instant::now(), WriteThrottle::default());
+    let (flight, mut throttle) = (&link.flight, WriteThrottle::default());
     loop {
         if !link.skip_write_throttle.load(Ordering::Relaxed) {
-            let queued = link.outbox().queued().0;
-            if queued > 0
-                && let Some(pause) = throttle.delay(began.elapsed(), queued)
+            let unwritten = link.outbox().unwritten();
+            if unwritten > 0
+                && let Some(pause) = throttle.delay(flight.now(), unwritten)
             {
                 tokio::time::sleep(pause).await;
             }
         }
-        let (batch, closing) = {
+        let (mut batch, events, closing) = {
             let mut outbox = link.outbox();
-            let calls = outbox.take_calls();
-            let batch = calls.or_else(|| outbox.take_events(usize::MAX));
-            (batch, outbox.closing)
+            (outbox.take_calls(), outbox.event_bytes(), outbox.closing)
         };
+        if batch.is_none() && events > 0 {
+            // No call can follow a close, so nothing is gained by holding events back.
+            let permit = if closing {
+                Permit::Write(usize::MAX)
+            } else {
+                flight.permit(&link.quic, flight.now(), events)
+            };
+            let Permit::Write(bytes) = permit else {
+                let limit = flight.hold_limit();
+                if link.outbox().hold(limit) {
+                    core.inbox.push(Item::Drained { conn: link.id });
+                }
+                tokio::select! {
+                    () = link.wait_for_data() => {}
+                    () = flight.wait(permit) => {}
+                }
+                continue;
+            };
+            batch = link.outbox().take_events(bytes);
+        }
         match batch {
             Some(mut batch) => {
-                if send.write_all_chunks(&mut batch.chunks).await.is_err() {
+                let now = flight.now();
+                if flight.write(&mut send, &mut batch, now).await.is_err() {
                     // The reader gets the same error and reports it.
                     link.set_gone();
                     return;
                 }
-                throttle.record_write(began.elapsed(), link.frames_in.get());
+                throttle.record_write(now, link.frames_in.get());
                 link.frames_out.add(batch.frames());
                 core.counters.frames_out.add(batch.frames());
                 core.counters.bytes_out.add(batch.bytes());

@@ -17,3 +17,4 @@ mod rig;
 mod round_trips;
 mod runs;
 mod tokens;
+mod window;
