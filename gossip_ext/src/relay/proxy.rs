@@ -66,7 +66,14 @@ fn state() -> MutexGuard<'static, State> {
 
 /// Reads the proxy variables, and makes an endpoint that is being built follow them. Call it inside the runtime.
 pub fn configure(builder: iroh::endpoint::Builder) -> iroh::endpoint::Builder {
-    state().settings = ProxySettings::read(|name| std::env::var(name).ok());
+    let settings = ProxySettings::read(|name| std::env::var(name).ok());
+    {
+        let mut state = state();
+        if state.settings != settings {
+            state.settings = settings;
+            state.bypassed.clear();
+        }
+    }
     match forwarder() {
         Some(url) => builder.proxy_url(url),
         None => builder,

@@ -94,7 +94,7 @@ pub struct Variable {
 }
 
 /// The proxy variables of a process.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ProxySettings {
     for_tls: Option<Variable>,
     for_plain: Option<Variable>,
