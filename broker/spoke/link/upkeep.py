@@ -97,7 +97,7 @@ class EndpointUpkeep:
         if (known := self._unserved_ticket()) is None:
             return False
         link = self._link
-        bind = tuple(f"{address.rpartition(':')[0]}:0" for address in _bound_addresses(link.options))
+        bind = ",".join(f"{address.rpartition(':')[0]}:0" for address in _bound_addresses(link.options))
         options = replace(link.options, bind=bind or None, advertise=(), accept=False, gossip=False, direct=False)
         try:
             return await is_any_hub_reachable(
