@@ -10,7 +10,9 @@ Rules:
    nothing is sent.
 3. When a sign has lasted, the spoke sends a probe request. It disconnects only if QUIC acknowledges packets but not the
    stream, or if further frames arrive that cannot be read. A hub that is busy, or does not read, causes neither.
-4. Time counts only while packets arrive. After an outage, QUIC and the relay's TCP may take as long again to
+4. A connection can also work in one direction only, as when the hub's address has changed: its packets arrive, but it
+   acknowledges none. That may be an outage, so it is given twice the timeout.
+5. Time counts only while packets arrive. After an outage, QUIC and the relay's TCP may take as long again to
    retransmit, so that time does not count either.
 
 Times are seconds on a monotonic clock; spoke/link/stall.py carries out the effects.
@@ -86,6 +88,12 @@ class StallDetector:
         self._waited = 0.0
         """Seconds for which there has been a sign of stuck data, or since the probe if one was sent."""
         self._at_probe: Progress | None = None
+        self._unheard: float | None = None
+
+    @property
+    def unheard(self) -> float:
+        """The seconds for which packets have arrived since a write, without an acknowledgement or stream data."""
+        return self._unheard or 0.0
 
     def poll(self, now: float, progress: Progress) -> Effect | None:
         """Check the connection for a stall, and return ``"ask"`` to send a probe, ``"leave"`` to disconnect, or None.
@@ -96,13 +104,17 @@ class StallDetector:
         flowing = progress.packets > last.packets
         counted = self._count_time(min(now - then, MAX_COUNTED_INTERVAL), flowing)
         self._note_signs(last, progress, counted)
+        self._note_acks(last, progress, counted)
+        wait = max(self._half_timeout, ROUND_TRIPS * progress.rtt)
+        if flowing and self.unheard >= 4 * wait:
+            return "leave"
         if self._has_advanced(last, progress) or not (
             progress.awaits_acknowledgement or self._unreadable or self._moved or self._at_probe
         ):
             self._waited, self._at_probe = 0.0, None
             return None
         self._waited += counted
-        if not flowing or self._grace or self._waited < max(self._half_timeout, ROUND_TRIPS * progress.rtt):
+        if not flowing or self._grace or self._waited < wait:
             return None
         if self._at_probe is None:
             self._waited, self._at_probe = 0.0, progress
@@ -121,6 +133,7 @@ class StallDetector:
         elif self._silence >= MIN_OUTAGE:
             self._grace = min(self._grace + self._silence + passed, MAX_OUTAGE_GRACE)
             self._silence, self._waited, self._at_probe = 0.0, 0.0, None
+            self._unheard = None if self._unheard is None else 0.0
             return 0.0
         else:
             self._silence = 0.0
@@ -140,6 +153,16 @@ class StallDetector:
             self._moved = False
         elif progress.path != last.path and self._write_age < RECENT_WRITE:
             self._moved = True
+
+    def _note_acks(self, last: Progress, progress: Progress, counted: float) -> None:
+        if progress.packet_acks > last.packet_acks:
+            if self.unheard >= MIN_OUTAGE:
+                self._grace = max(self._grace, min(self.unheard, MAX_OUTAGE_GRACE))
+            self._unheard = None
+        elif self._unheard is not None:
+            self._unheard = 0.0 if progress.read > last.read else self._unheard + counted
+        elif progress.unanswered > last.unanswered:
+            self._unheard = 0.0
 
     def _has_advanced(self, last: Progress, progress: Progress) -> bool:
         if progress.read > last.read:

@@ -85,9 +85,20 @@ def test_a_hub_that_does_not_read_is_kept(acknowledged: int) -> None:
     assert connection.run(600, **ALIVE) == {}
 
 
-def test_silence_in_either_direction_is_not_a_stall() -> None:
-    assert Connection(awaits_acknowledgement=True).run(600) == {}
-    assert Connection(awaits_acknowledgement=True).run(600, packets=1) == {3: "ask"}
+def test_total_silence_is_not_a_stall() -> None:
+    assert Connection(awaits_acknowledgement=True).run(600, unanswered=100) == {}
+
+
+def test_a_hub_whose_packets_arrive_but_acknowledge_nothing_is_left() -> None:
+    assert Connection().run(600, packets=1) == {}
+    assert Connection().run(600, packets=1, unanswered=100) == {13: "leave"}
+    assert Connection().run(600, packets=1, unanswered=100, read=100) == {}
+
+
+def test_an_outage_of_8_s_in_one_direction_is_not_a_stall() -> None:
+    connection = Connection(awaits_acknowledgement=True)
+    assert connection.run(8, packets=1, unanswered=100) == {3: "ask"}
+    assert connection.run(7, **ALIVE) == {}
 
 
 @pytest.mark.parametrize("before", range(6))

@@ -38,6 +38,11 @@ class StallWatch(Component):
         self._answer: asyncio.Future[Any] | None = None
         self._alarm = Alarm(link.clock, self._on_alarm)
 
+    @property
+    def unheard(self) -> float:
+        """The seconds for which the hub's packets have arrived while it has acknowledged none of this spoke's."""
+        return self._detector.unheard
+
     def on_hub_connected(self, hub: ConnectedHub) -> None:
         """Start checking the new hub connection for stalls, if it uses QUIC."""
         self._detector, self._answer = StallDetector(self._link.options.idle_timeout), None
