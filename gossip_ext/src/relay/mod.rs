@@ -2,13 +2,18 @@
 
 pub mod access;
 pub mod client;
+pub mod credentials;
 pub mod diagnosis;
 pub mod dns;
 pub mod fault;
+pub mod local;
 pub mod loss;
 pub mod probe;
 pub mod proxy;
+pub mod refusal;
 pub mod retired;
+pub mod roster;
 pub mod server;
 pub mod tls;
 pub mod tunnel;
+pub mod voucher;
