@@ -11,9 +11,9 @@ from typing import Any, Final, Literal, final
 
 __all__ = [
     "BATCH", "CALLS", "CLOSED", "DATAGRAM", "DIAL_FAILED", "DRAINED", "FRAMES", "HEAD", "LAGGED", "NEIGHBOUR",
-    "OPENED", "SWARM_DRAINED", "TOPICS", "ConnectionStats", "Endpoint", "Frames", "Group", "Overview", "Relay",
-    "Swarm", "arrived", "drive", "event_hash", "forget", "generate_secret", "is_node_id", "node_id", "open_batch",
-    "run_parts", "runtime_stats", "sign", "start_thread", "topic_id", "verify",
+    "OPENED", "SWARM_DRAINED", "TOPICS", "ConnectionStats", "Diagnostics", "Endpoint", "Frames", "Group", "Overview",
+    "Relay", "Swarm", "arrived", "drive", "event_hash", "forget", "generate_secret", "is_node_id", "node_id",
+    "open_batch", "run_parts", "runtime_stats", "sign", "start_thread", "topic_id", "verify",
 ]  # fmt: skip
 
 # Inbox item kinds: the first member of each tuple that Endpoint.drain returns.
@@ -583,6 +583,27 @@ class Endpoint:
 
     def close(self, timeout: float = 2.0) -> None:
         """Close all connections (code 1) and the socket, waiting at most ``timeout`` s. A second call does nothing."""
+
+@final
+class Diagnostics:
+    """Questions about the dials, relays and network of one endpoint."""
+
+    def __new__(cls, endpoint: Endpoint) -> Diagnostics: ...
+    def dial_progress(self, node_id: str) -> tuple[str, bool] | None:
+        """Describe each address and relay of the newest dial of a peer, or return None if no dial is in progress. The
+        flag says that every relay has refused this endpoint or failed verification, and no address shows any sign."""
+
+    def net_report(self) -> tuple[str | None, str | None, bool | None, list[str]] | None:
+        """Return iroh's last network report, or None before the first: the public IPv4 and IPv6 address, whether two
+        relays saw different ones, and the relays whose address discovery answered."""
+
+    def test_relay(self, url: str, timeout: float) -> None:
+        """Start connecting to a relay, pinging it and asking whether it admits this endpoint, whose own connection is
+        left alone. Raises RuntimeError if the endpoint has no relays."""
+
+    def relay_result(self, url: str) -> dict[str, Any] | None:
+        """Return and clear the result of :meth:`test_relay`, or return None while there is none. The keys are fields of
+        `broker.protocol.diagnosis.RelayTest`."""
 
 @final
 class Frames:

@@ -23,6 +23,7 @@ from broker.cli import (
     call,
     check,
     demo,
+    doctor,
     group,
     hub,
     key,
@@ -103,6 +104,7 @@ for command, panel in (
     (admit.kick, "Administer"),
     (bench.bench, "Tools"),
     (check.check, "Tools"),
+    (doctor.doctor, "Tools"),
     (monitoring.monitoring, "Tools"),
     (store.store, "Tools"),
 ):

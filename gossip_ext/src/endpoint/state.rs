@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use iroh::EndpointAddr;
 
 use crate::endpoint::factory::SocketFactory;
+use crate::endpoint::findings::Dials;
 use crate::gossip::overlay::Gossip;
 use crate::net::core::Core;
 use crate::relay::client::Relays;
@@ -18,6 +19,8 @@ pub struct EndpointState {
     pub factory: SocketFactory,
     /// The relay client; `None` if the endpoint was bound without relays.
     pub relays: Option<Arc<Relays>>,
+    /// What is known about the dials in progress.
+    pub dials: Dials,
     /// `None` if gossip is disabled, and after close, because it holds a socket.
     gossip: Mutex<Option<Arc<Gossip>>>,
 }
@@ -34,6 +37,7 @@ impl EndpointState {
             core,
             factory,
             relays,
+            dials: Dials::default(),
             gossip: Mutex::new(gossip),
         }
     }

@@ -100,7 +100,7 @@ impl Bind {
 #[pyclass(frozen, module = "broker._gossip_ext")]
 #[derive(Debug)]
 pub struct Endpoint {
-    state: Arc<EndpointState>,
+    pub(super) state: Arc<EndpointState>,
     /// The same as `state.core`, held here to save a pointer dereference on every send.
     core: Arc<Core>,
 }
