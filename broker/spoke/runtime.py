@@ -101,9 +101,10 @@ class SpokeRuntime:
         self.reporter = Reporter(link, self.subscriptions, lambda: self.publisher.published)
         self.subscriptions.observer = self.reporter
         self.presence = PresenceAnnouncer(link, self.calls, presence)
+        stall = StallWatch(link, self.calls)
         self.components: tuple[Component, ...] = (
-            StallWatch(link, self.calls),
-            SilenceWatch(link),
+            stall,
+            SilenceWatch(link, stall),
             self.groups,
             listeners,
             self.presence,

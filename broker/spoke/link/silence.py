@@ -16,6 +16,7 @@ from broker.errors import TicketError
 from broker.protocol.ticket import Ticket
 from broker.spoke.component import Component, ConnectedHub
 from broker.spoke.link.link import Link
+from broker.spoke.link.stall import StallWatch
 
 __all__ = ["SilenceWatch"]
 
@@ -31,8 +32,8 @@ class SilenceWatch(Component):
     """The spoke component that disconnects from a hub that has been silent for ``idle_timeout``, if there is another
     hub or this one has moved."""
 
-    def __init__(self, link: Link) -> None:
-        self._link = link
+    def __init__(self, link: Link, stall: StallWatch) -> None:
+        self._link, self._stall = link, stall
         self._task: asyncio.Task[None] | None = None
 
     def on_hub_connected(self, hub: ConnectedHub) -> None:
@@ -73,7 +74,9 @@ class SilenceWatch(Component):
         link = self._link
         silences = link.endpoint.silences() if link.endpoint is not None else ()
         limit = link.options.idle_timeout - MEASURING_DELAY
-        return any(conn == link.conn and seconds >= limit for conn, seconds in silences)
+        # A hub that has moved may still be heard, although it receives nothing.
+        unheard = self._stall.unheard >= max(limit, MEASURING_DELAY)
+        return unheard or any(conn == link.conn and seconds >= limit for conn, seconds in silences)
 
     async def _has_moved(self, ticket: Ticket, answers: dict[str, tuple[str, ...]]) -> bool:
         """Return whether the ticket file names another hub, or the file or a host name has dropped the address that the
