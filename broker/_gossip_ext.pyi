@@ -319,20 +319,21 @@ class Endpoint:
         """
 
     def probe(self, url: str, timeout: float) -> None:
-        """Start testing whether this endpoint is reachable through one relay, by dialling it as a peer with no other
-        path would.
+        """Start testing whether this endpoint is reachable through one relay, by sending it a packet through that
+        relay and waiting for its reply.
 
-        Run one probe at a time, and get its result from :meth:`probed`. Diagnosing a failure takes up to 2 s more than
-        ``timeout``. The probe uses a NodeId derived from the secret key, which ``broker relay`` admits with a token
-        signed by this endpoint.
+        Run one probe at a time, and get its result from :meth:`probed`. ``timeout`` applies to each of up to three
+        steps: the reply on the last probe's connection, connecting, and the reply on the new one. The probe uses a
+        NodeId derived from the secret key, which ``broker relay`` admits with a token signed by this endpoint.
         """
 
     def probed(self) -> tuple[str, float, str] | None:
         """Return and clear the outcome, duration in seconds and error message of the last relay reachability test
         (:meth:`probe`); None if there is none.
 
-        The outcome is ``ok``, ``unreachable`` (the relay is down), ``silent`` (the relay is up but does not reach this
-        endpoint) or ``refused`` (the relay does not admit the probe).
+        The outcome is ``ok``, ``unreachable`` (the relay is down and another is up), ``offline`` (no relay can be
+        reached), ``silent`` (the relay is up but does not reach this endpoint) or ``refused`` (the relay does not admit
+        the probe).
         """
 
     def network_change(self) -> None:

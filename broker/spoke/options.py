@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Final, cast
 
 from broker.protocol.codec import MAX_FRAME_BYTES
 from broker.protocol.ticket import MESSAGE_BYTES, REALM_BYTES, Ticket
@@ -20,6 +21,20 @@ class _Default(int):
 
 class _DefaultSeconds(float):
     """Marks a time that the program did not set."""
+
+
+class _DefaultTrue(int):
+    """Marks a flag that the program did not set, and that is on by default. bool itself cannot be subclassed."""
+
+    def __repr__(self) -> str:
+        return "True"
+
+
+METERED_BACKOFF: Final = 600.0
+"""The default of `SpokeOptions.backoff_most` for a metered spoke, in seconds."""
+_BACKOFF_MOST: Final = 30.0
+_GOSSIP: Final = cast(bool, _DefaultTrue(True))
+"""The defaults that ``metered`` changes. They are recognised by identity."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,7 +62,8 @@ class SpokeOptions:
             to another spoke counts as dead. Unless the program sets it, the connection to an only hub survives for as
             long as that hub allows: 30 s by default. If the program sets it, the lower of the two applies.
         metered: Whether to send as little as possible while idle, for a link whose traffic is paid for. The spoke then
-            notices failures later.
+            notices failures later, and the defaults of three options change: ``gossip`` and ``direct`` to False, and
+            ``backoff_most`` to 600. `dataclasses.replace` keeps the earlier value of ``gossip``.
         backoff_first: The initial reconnect backoff. The n-th attempt waits a random time (full jitter) of up to
             ``min(backoff_first * 2**n, backoff_most)`` seconds, and up to 3 s while the spoke is in a swarm.
         backoff_most: The longest wait between two attempts to reconnect.
@@ -85,8 +101,8 @@ class SpokeOptions:
     idle_timeout: float = _DefaultSeconds(6.0)
     metered: bool = False
     backoff_first: float = 0.2
-    backoff_most: float = 30.0
-    gossip: bool = True
+    backoff_most: float = _BACKOFF_MOST
+    gossip: bool = _GOSSIP
     direct: bool | None = None
     gossip_message_bytes: int | None = None
     counts_gossip: bool = False
@@ -95,6 +111,16 @@ class SpokeOptions:
     hub_ca: Path | str | None = None
     subscription_events: int = 4_096
     subscription_bytes: int | None = None
+
+    def __post_init__(self) -> None:
+        if self.gossip is _GOSSIP:
+            object.__setattr__(self, "gossip", not self.metered)
+        if not self.metered:
+            return
+        if self.direct is None:
+            object.__setattr__(self, "direct", False)
+        if self.backoff_most is _BACKOFF_MOST:
+            object.__setattr__(self, "backoff_most", METERED_BACKOFF)
 
     def message_bytes(self, ticket: Ticket | None) -> int:
         """Return the size limit of gossip messages, in bytes.

@@ -17,11 +17,11 @@ use crate::net::sockets::{FIRST_SOCKET, Socket, Sockets};
 use crate::relay::client::Relays;
 use crate::relay::dns;
 use crate::relay::loss;
-use crate::relay::probe::ProbeHandler;
+use crate::relay::reports;
 use crate::runtime::counters::Counters;
 use crate::runtime::error::Result;
 use crate::runtime::inbox::Inbox;
-use crate::wire::alpn::{GOSSIP_ALPN, PROBE_ALPN};
+use crate::wire::alpn::GOSSIP_ALPN;
 use crate::wire::close;
 
 /// How long closing waits for the port to become free, allowing for a busy machine.
@@ -32,9 +32,6 @@ pub fn spawn_router(state: &EndpointState, socket: &Socket) -> Router {
     let mut others = Handlers::new();
     if let Some(gossip) = state.gossip() {
         others.insert(GOSSIP_ALPN, Handler(Arc::downgrade(&gossip)).into());
-    }
-    if state.relays.is_some() {
-        others.insert(PROBE_ALPN, ProbeHandler.into());
     }
     accept::start(&state.core, socket, state.factory.settings.accept, others)
 }
@@ -55,8 +52,7 @@ pub async fn bind(settings: Settings) -> Result<Arc<EndpointState>> {
             settings.relay_quic_port,
         ))
     });
-    let prober = relays.as_ref().map(|relays| relays.prober().id());
-    let admission = Arc::new(Admission::new(sets, counters.clone(), prober));
+    let admission = Arc::new(Admission::new(sets, counters.clone()));
     let factory = SocketFactory::new(settings, admission.clone(), relays.clone())?;
     let first = factory
         .bind_socket(FIRST_SOCKET, &factory.settings.bind)
@@ -84,6 +80,13 @@ pub async fn bind(settings: Settings) -> Result<Arc<EndpointState>> {
     }
     if let Some(relays) = &state.relays {
         tokio::spawn(loss::run(Arc::downgrade(&core), relays.clone()));
+        let needs = state.factory.settings.report_needs();
+        tokio::spawn(reports::run(
+            Arc::downgrade(&core),
+            relays.clone(),
+            needs,
+            state.factory.settings.advertise.clone(),
+        ));
     }
     if state.relays.is_some() || state.factory.settings.lookup.is_some() {
         tokio::spawn(dns::watch_dns_config(Arc::downgrade(&core)));
@@ -101,7 +104,7 @@ pub async fn close(state: Arc<EndpointState>) {
     };
     let gossip = state.gossip();
     if let Some(relays) = &state.relays {
-        relays.prober().reset().await;
+        relays.prober().disconnect();
     }
     let leaving = tokio::spawn(async move {
         if let Some(gossip) = gossip {

@@ -271,11 +271,7 @@ impl Endpoint {
         let url = parse_relay_url(url)?;
         let relays = self.relays()?;
         let core = self.core.clone();
-        executor::runtime()?.spawn(async move {
-            if let Some(endpoint) = core.endpoint() {
-                relays.probe(&endpoint, url, limit).await;
-            }
-        });
+        executor::runtime()?.spawn(async move { relays.probe(&core, url, limit).await });
         Ok(())
     }
 

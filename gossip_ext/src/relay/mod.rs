@@ -5,12 +5,17 @@ pub mod client;
 pub mod credentials;
 pub mod diagnosis;
 pub mod dns;
+pub mod echo;
 pub mod fault;
 pub mod local;
 pub mod loss;
 pub mod probe;
 pub mod proxy;
+<<<<<<< Updated upstream
 pub mod refusal;
+=======
+pub mod reports;
+>>>>>>> Stashed changes
 pub mod retired;
 pub mod roster;
 pub mod server;

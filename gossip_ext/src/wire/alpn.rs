@@ -6,9 +6,6 @@ pub const FRAMED_ALPN: &[u8] = b"alkhub/1";
 /// The ALPN of iroh-gossip.
 pub const GOSSIP_ALPN: &[u8] = b"/iroh-gossip/1";
 
-/// The ALPN of relay probes. Any peer other than the endpoint's own prober is refused as not admitted.
-pub const PROBE_ALPN: &[u8] = b"broker/probe/1";
-
 /// Offered after `FRAMED_ALPN` to ask for the timeouts of a connection between a spoke and its hub. Never selected.
 pub const HUB_LINK_MARKER: &[u8] = b"broker/hub-link/1";
 
