@@ -10,6 +10,7 @@ import pytest
 from broker import Spoke, SpokeOptions, connect, keys
 from broker.errors import ConfigError, ValidationFailed
 from broker.protocol.ticket import Ticket
+from tests.relay_server.rig import RelayRig
 from tests.rig import TIMEOUT, a_hub, until
 
 
@@ -78,6 +79,19 @@ async def test_a_moved_spoke_is_dialled_at_new_addrs_with_the_secret_that_the_hu
         async with listening(secret, bind="127.0.0.2:0") as (spoke, ticket):
             await admin.call("hub.dial", {"node_id": ticket.node_id, "addrs": list(ticket.addrs)})
             await spoke.wait_connected(TIMEOUT)
+
+
+async def test_a_spoke_is_dialled_through_the_relay_that_is_given_with_its_node_id(tmp_path):
+    rig = RelayRig(tmp_path / "pki")
+    async with (
+        rig.relay() as own,
+        rig.relay() as other,
+        rig.hub(own.url, data=tmp_path / "hub") as hub,
+        connect(hub.ticket, secret=keys.load(tmp_path / "hub/admin.key"), options=rig.options) as admin,
+        listening(bind="[::1]:0", relays=(other.url,), relay_ca=rig.ca, hubs=(hub.node_id,)) as (spoke, _),
+    ):
+        await admin.call("hub.dial", {"node_id": spoke.node_id, "relays": [other.url]})
+        await spoke.wait_connected(TIMEOUT)
 
 
 @pytest.mark.parametrize(
