@@ -188,7 +188,7 @@ class ClientOptions:
             connect_timeout=connect_timeout,
             relays=relay_urls(relay),
             relay_ca=relay_ca,
-            gossip=not no_gossip,
+            gossip=not (no_gossip or metered),
             metered=metered,
         )
 

@@ -176,7 +176,12 @@ def serve(
     secret = load_key(key, ticket)
     spoke = _spoke(module)
     given: dict[str, Any] = {"relays": relay_urls(relay) or None, "relay_ca": relay_ca, "lookup": lookup}
-    given |= {"accept": listen, "address_book": address_book, "direct": direct, "gossip": False if no_gossip else None}
+    given |= {
+        "accept": listen,
+        "address_book": address_book,
+        "direct": direct,
+        "gossip": False if no_gossip or metered else None,
+    }
     given |= _addresses(bind, advertise) | {"hubs": _node_ids(allow_hub) or None, "metered": metered or None}
     options = replace(spoke.options, **{key: value for key, value in given.items() if value is not None})
     spoke.configure(name=name, secret=secret, options=options)

@@ -332,7 +332,9 @@ class Hub:
         refusals = asyncio.create_task(self._log_refusals(), name="broker-refusals")
         self._stack.push_async_callback(_cancel_and_wait, refusals)
         if config.relays:
-            watch = self._relay_watch = RelayWatch(endpoint, config.relays, self._on_addresses_changed)
+            watch = self._relay_watch = RelayWatch(
+                endpoint, config.relays, self._on_addresses_changed, metered=config.metered
+            )
             metrics.registry.register(watch)
             watching = asyncio.create_task(watch.run(), name="broker-relay-watch")
             self._stack.push_async_callback(_cancel_and_wait, watching)
