@@ -22,6 +22,7 @@ from broker.discovery.relays import all_on_loopback
 from broker.errors import Closed
 from broker.protocol.reachability import (
     Effect,
+    HomeState,
     Outcome,
     ProbeRelay,
     RebuildEndpoint,
@@ -44,9 +45,11 @@ and a comparison."""
 class RelayWatch(Collector):
     """Monitors one hub's relays and fails over between them. Calls ``on_addresses`` when the hub's addresses change."""
 
-    def __init__(self, endpoint: ext.Endpoint, urls: Sequence[str], on_addresses: Callable[[], None]) -> None:
+    def __init__(
+        self, endpoint: ext.Endpoint, urls: Sequence[str], on_addresses: Callable[[], None], *, metered: bool = False
+    ) -> None:
         self._endpoint, self._on_addresses = endpoint, on_addresses
-        self._machine = RelayMonitor([relay_url(url) for url in urls], time.monotonic())
+        self._machine = RelayMonitor([relay_url(url) for url in urls], time.monotonic(), metered=metered)
         self._addrs = endpoint.addrs()
         self._logged_reachability: dict[str, bool | None] = {}
         self._probe_outcomes: dict[Outcome, int] = {}
@@ -116,11 +119,13 @@ class RelayWatch(Collector):
             log.warning("could not replace the socket for relay traffic, so the old one stays in use: %s", error)
         if (probed := self._endpoint.probed()) is not None:
             outcome, self._last_probe_seconds, message = probed
-            self._probe_outcomes[outcome] = self._probe_outcomes.get(outcome, 0) + 1
+            label = "unreachable" if outcome == "offline" else outcome
+            self._probe_outcomes[label] = self._probe_outcomes.get(label, 0) + 1
             log.debug("probe by relay: %s after %.3f s: %s", outcome, self._last_probe_seconds, message)
             effects += self._machine.on_probe_result(now, outcome, message)
-        url, _, relay_error, denied = home or ("", False, None, False)
-        effects += self._machine.poll(now, relay_url(url) if url else None, relay_error if denied else None)
+        url, connected, relay_error, denied = home or ("", False, None, False)
+        state: HomeState = "connected" if connected else "waiting" if relay_error else "connecting"
+        effects += self._machine.poll(now, relay_url(url) if url else None, relay_error if denied else None, state)
         for effect in effects:
             self._apply_effect(effect)
         self._log_changes()

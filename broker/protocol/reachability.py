@@ -1,11 +1,15 @@
 """A sans-I/O state machine that checks whether a hub is reachable through its relays, and decides how to recover.
 
 A hub is reachable through one relay at a time, its home relay; the others in its ticket are fallbacks. A probe is a
-dial from the hub to itself that can only go through that relay. Times are seconds on a monotonic clock.
+packet from the hub to itself that can only go through that relay. Times are seconds on a monotonic clock.
 
 A relay that is down is excluded for a while, so that the hub moves to another. If a relay is up but does not deliver
 the probe, the hub's connection to it is silently dead: the hub reconnects, and excludes the relay if that does not
 help. A hub with a single relay can only retry it.
+
+If no relay can be reached at all, the hub's own link may be down or full. The hub then changes nothing, gives its
+probes more time, and afterwards lets its connection to the relay recover, because a new one would end all relayed
+connections.
 
 The iroh endpoint itself can also get stuck on data queued for a dead relay, and then no relay delivers anything (see
 decision 0008 in docs/decisions). So if a running relay is silent while another is known to be down, or reconnecting did
@@ -18,10 +22,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, Literal
 
 __all__ = [
     "Effect",
+    "HomeState",
     "Outcome",
     "ProbeRelay",
     "RebuildEndpoint",
@@ -37,12 +42,23 @@ PROBE_INTERVAL: Final = 2.0
 With the timeouts below, the worst case, a relay that accepts packets and delivers none, is detected in 2 + 2 + 2 s, so
 that the hub has moved within 10 s.
 """
+METERED_PROBE_INTERVAL: Final = 600.0
+"""Seconds between a metered hub's successful probes. It also probes when its connection to the relay is lost."""
 PROBE_TIMEOUT: Final = 2.0
-"""Seconds that a hub's test dial to itself through its relay (a probe) may take; it needs two round trips through the
-relay."""
+"""Minimum seconds that a hub's probe of its relay waits for the reply; it needs two round trips to the relay."""
 FIRST_PROBE_TIMEOUT: Final = 4.0
-"""Seconds that a hub's test dial to itself (a probe) may take if it must first connect to the relay; it needs six round
-trips."""
+"""Minimum seconds that a hub's probe may take to connect to the relay, which needs four round trips."""
+MAX_PROBE_TIMEOUT: Final = 12.0
+"""Maximum seconds that a step of a hub's probe may take. The timeout grows towards this on a slow or full link."""
+TIMEOUT_FACTOR: Final = 3
+"""The timeout of a hub's probe, as a multiple of the last successful probe's duration."""
+RECOVERY_TIME: Final = 20.0
+"""Seconds after an outage during which a hub leaves a silent connection to its relay alone. TCP waits up to the length
+of the outage before it resends, and iroh replaces a connection after 15 to 20 s of silence."""
+PROMPT_RECHECKS: Final = 4
+"""The number of consecutive failed probes that a hub repeats after RECHECK_DELAY. After that, the delay doubles."""
+MAX_RECHECK_DELAY: Final = 4.0
+MAX_METERED_RECHECK_DELAY: Final = 120.0
 RECHECK_DELAY: Final = 0.5
 """Seconds after a hub has reconnected to a relay, changed relays or rebuilt its endpoint before it tests its
 reachability again."""
@@ -66,14 +82,15 @@ MAX_REBUILD_INTERVAL: Final = 600.0
 
 The wait doubles each time, and resets once the hub has been reachable for HEALTHY_AFTER seconds.
 """
-PROBE_RESULT_TIMEOUT: Final = 15.0
-"""Seconds after which a relay reachability probe whose result was never reported counts as failed."""
+UNDELIVERED: Final = "the relay does not deliver packets to this hub"
+PROBE_STEPS: Final = 4
+"""The multiple of its timeout after which a probe whose result was never reported counts as failed."""
 
 
 @dataclass(frozen=True, slots=True)
 class ProbeRelay:
-    """An instruction from `RelayMonitor` to test reachability: dial this hub through the relay at ``url``, waiting at
-    most ``timeout`` seconds."""
+    """An instruction from `RelayMonitor` to test reachability: send this hub a packet through the relay at ``url``,
+    waiting at most ``timeout`` seconds for each step."""
 
     url: str
     timeout: float
@@ -110,8 +127,10 @@ class RebuildEndpoint:
 
 Effect = ProbeRelay | RemoveRelay | RestoreRelay | ReconnectRelay | RebuildEndpoint
 Outcome = str
-"""The result of a hub's test dial to itself through a relay: ``ok``, ``unreachable``, ``silent`` or ``refused`` (see
+"""The result of a hub's probe through a relay: ``ok``, ``unreachable``, ``offline``, ``silent`` or ``refused`` (see
 ``Endpoint.probed`` in _gossip_ext.pyi)."""
+HomeState = Literal["connected", "connecting", "waiting"]
+"""The state of the endpoint's connection to its home relay. ``waiting`` is the backoff after a failed attempt."""
 
 
 @dataclass(slots=True)
@@ -141,10 +160,14 @@ class RelayMonitor:
     ``moves``, ``renewals`` and ``rebuilds`` count failovers, reconnects and endpoint rebuilds.
     """
 
-    def __init__(self, urls: Sequence[str], now: float) -> None:
+    def __init__(self, urls: Sequence[str], now: float, *, metered: bool = False) -> None:
         self._relays = {url: _RelayHealth() for url in urls}
         self._next_probe_at = now + RECHECK_DELAY
-        self._probing: tuple[str, float] | None = None
+        self._probing: tuple[ProbeRelay, float] | None = None
+        self._interval = METERED_PROBE_INTERVAL if metered else PROBE_INTERVAL
+        self._max_recheck_delay = MAX_METERED_RECHECK_DELAY if metered else MAX_RECHECK_DELAY
+        self._timeout, self._failures, self._recovering_until = PROBE_TIMEOUT, 0, now
+        self._home_state: HomeState = "connected"
         self.home: str | None = None
         self._home_error: str | None = None
         self._rebuild_from, self._rebuild_pause = now, INITIAL_REBUILD_INTERVAL
@@ -152,27 +175,32 @@ class RelayMonitor:
 
     # Inputs.
 
-    def poll(self, now: float, home: str | None, home_error: str | None = None) -> list[Effect]:
+    def poll(
+        self, now: float, home: str | None, home_error: str | None = None, state: HomeState = "connected"
+    ) -> list[Effect]:
         """Start a relay reachability probe if one is due, and restore relays whose exclusion has ended. Call this
         several times a second.
 
         ``home`` is the relay that the endpoint is connected or connecting to, and ``home_error`` the endpoint's error
-        if that relay refuses it.
+        if that relay refuses it. A new home relay, and the start or end of the connection to it, make a probe due.
         """
         known = home is not None and home in self._relays
+        moved = known and self.home is not None and home != self.home
+        if moved or (state == "connected") != (self._home_state == "connected"):
+            self._next_probe_at = min(self._next_probe_at, now + RECHECK_DELAY)
+        self._home_state = state
         self.home, self._home_error = (home, home_error) if known else (None, None)
         effects: list[Effect] = []
         for url, relay in self._relays.items():
             if relay.excluded_until is not None and now >= relay.excluded_until:
                 relay.excluded_until = None
                 effects.append(RestoreRelay(url))
-        if self._probing is not None and now - self._probing[1] >= PROBE_RESULT_TIMEOUT:
+        if self._probing is not None and now - self._probing[1] >= PROBE_STEPS * self._probing[0].timeout:
             effects += self.on_probe_result(now, "unreachable", "the probe did not end")
         if self._probing is None and now >= self._next_probe_at and (target := self._probe_target()) is not None:
-            self._probing = target, now
-            effects.append(
-                ProbeRelay(target, FIRST_PROBE_TIMEOUT if self._relays[target].needs_connection else PROBE_TIMEOUT)
-            )
+            least = FIRST_PROBE_TIMEOUT if self._relays[target].needs_connection else PROBE_TIMEOUT
+            self._probing = ProbeRelay(target, max(least, self._timeout)), now
+            effects.append(self._probing[0])
         return effects
 
     def on_probe_result(self, now: float, outcome: Outcome, message: str) -> list[Effect]:
@@ -180,15 +208,23 @@ class RelayMonitor:
         it."""
         if self._probing is None:
             return []
-        url, _ = self._probing
-        self._probing = None
-        relay = self._relays[url]
-        relay.needs_connection = outcome != "ok"
+        (probe, began), self._probing = self._probing, None
+        url, relay = probe.url, self._relays[probe.url]
+        relay.needs_connection = outcome != "ok" or self._interval == METERED_PROBE_INTERVAL
         if outcome == "ok":
+            self._timeout, self._failures = min(TIMEOUT_FACTOR * (now - began), MAX_PROBE_TIMEOUT), 0
             return self._on_probe_succeeded(relay, now)
+        self._failures += 1
+        if outcome == "offline":
+            if now - began >= probe.timeout:
+                self._timeout = min(2 * probe.timeout, MAX_PROBE_TIMEOUT)
+            self._recovering_until = now + RECOVERY_TIME
+            return self._wait(relay, message, now)
+        if outcome == "silent" and now < self._recovering_until and self._home_state != "waiting":
+            return self._wait(relay, f"{UNDELIVERED}: {message}", now)
         if outcome == "refused" and not (url == self.home and self._home_error):
             relay.reachable, relay.message = None, f"the relay does not admit probes: {message}"
-            self._next_probe_at = now + REFUSED_PROBE_INTERVAL
+            self._next_probe_at = now + max(REFUSED_PROBE_INTERVAL, self._interval)
             return []
         return self._on_probe_failed(url, relay, outcome, message, now)
 
@@ -230,7 +266,8 @@ class RelayMonitor:
         relay.reachable, relay.message, relay.failed_probes, relay.down_at = True, "", 0, None
         if now - relay.healthy_since >= HEALTHY_AFTER:
             relay.next_exclusion, self._rebuild_pause = INITIAL_EXCLUSION, INITIAL_REBUILD_INTERVAL
-        self._next_probe_at = now + PROBE_INTERVAL
+        self._next_probe_at = now + self._interval
+        self._recovering_until = now
         return []
 
     def _on_probe_failed(
@@ -241,9 +278,7 @@ class RelayMonitor:
             relay.failed_probes = 1  # if the relay comes back and stays silent, reconnect without a second probe
             return self._fail_over(url, message, now)
         relay.failed_probes += 1
-        problem = (
-            self._home_error if outcome == "refused" else f"the relay does not deliver packets to this hub: {message}"
-        )
+        problem = self._home_error if outcome == "refused" else f"{UNDELIVERED}: {message}"
         if (
             outcome == "silent"
             and now >= self._rebuild_from
@@ -257,10 +292,20 @@ class RelayMonitor:
             return self._reconnect(url, str(problem), now)
         return self._fail_over(url, str(problem), now)
 
+    def _wait(self, relay: _RelayHealth, message: str, now: float) -> list[Effect]:
+        """Record a failure that may be due to the hub's own link, and only probe again."""
+        relay.reachable, relay.message, relay.failed_probes = False, message, 1
+        self._schedule_recheck(now)
+        return []
+
+    def _schedule_recheck(self, now: float) -> None:
+        doublings = min(max(0, self._failures - PROMPT_RECHECKS), 10)
+        self._next_probe_at = now + min(RECHECK_DELAY * 2**doublings, self._max_recheck_delay)
+
     def _reconnect(self, url: str, message: str, now: float) -> list[Effect]:
         self._relays[url].reachable, self._relays[url].message = False, message
         self.renewals += 1
-        self._next_probe_at = now + RECHECK_DELAY
+        self._schedule_recheck(now)
         return [ReconnectRelay(url)]
 
     def _may_be_stuck(self, url: str, now: float) -> bool:
@@ -270,7 +315,7 @@ class RelayMonitor:
     def _rebuild(self, url: str, message: str, now: float) -> list[Effect]:
         self._relays[url].reachable, self._relays[url].message = False, message
         self.rebuilds += 1
-        self._next_probe_at = now + RECHECK_DELAY
+        self._schedule_recheck(now)
         self._rebuild_from = now + self._rebuild_pause
         self._rebuild_pause = min(self._rebuild_pause * 2, MAX_REBUILD_INTERVAL)
         return [RebuildEndpoint()]
@@ -279,7 +324,7 @@ class RelayMonitor:
         """Mark a relay as unreachable and stop using it for a while, unless it is the only one."""
         relay = self._relays[url]
         relay.reachable, relay.message = False, message
-        self._next_probe_at = now + RECHECK_DELAY
+        self._schedule_recheck(now)
         others = [one for one in self._relays if one != url]
         if not others:
             return []
