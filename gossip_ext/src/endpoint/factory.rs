@@ -20,6 +20,7 @@ use crate::net::sockets::Socket;
 use crate::relay::client::{self, Relays};
 use crate::relay::dns;
 use crate::relay::proxy;
+use crate::relay::reports::Needs;
 use crate::relay::retired::{self, RetiringPublisher};
 use crate::relay::tls::TrustRoots;
 use crate::runtime::error::{Error, Result};
@@ -51,6 +52,16 @@ pub struct Settings {
     pub options: Options,
     /// The size limit of a gossip message; `None` disables gossip.
     pub gossip_message_bytes: Option<usize>,
+}
+
+impl Settings {
+    /// Returns how much the endpoint needs iroh's network reports.
+    pub fn report_needs(&self) -> Needs {
+        Needs {
+            metered: self.metered,
+            accepts: self.accept,
+        }
+    }
 }
 
 /// Creates an endpoint's first socket and its replacements, all with the same settings.
@@ -143,13 +154,14 @@ impl SocketFactory {
         for addr in &settings.advertise {
             builder = builder.external_addr(*addr);
         }
+        let on_demand = settings.report_needs().is_on_demand();
         builder = match &self.relays {
             None => builder
                 .relay_mode(RelayMode::Disabled)
                 .net_report_config(NetReportConfig::minimal()),
             Some(relays) => proxy::configure(builder)
-                .relay_mode(RelayMode::Custom(relays.map()))
-                .net_report_config(client::net_report_config())
+                .relay_mode(RelayMode::Custom(relays.map(on_demand)))
+                .net_report_config(client::net_report_config(!on_demand))
                 .ca_tls_config(retired::reject_when_retired(
                     retired.clone(),
                     settings.relay_ca.config(),

@@ -12,7 +12,7 @@ use crate::net::gossip_peers::GossipPeers;
 use crate::net::keys;
 use crate::runtime::counters::Counters;
 use crate::runtime::error::Result;
-use crate::wire::alpn::{GOSSIP_ALPN, PROBE_ALPN};
+use crate::wire::alpn::GOSSIP_ALPN;
 use crate::wire::close;
 use crate::wire::token::decode_hex;
 
@@ -38,8 +38,6 @@ pub struct Admission {
     lists: RwLock<AccessLists>,
     /// The peers that may gossip, unless they are denied.
     pub peers: GossipPeers,
-    /// The NodeId of this endpoint's own relay prober; `None` refuses all probes.
-    prober: Option<PublicKey>,
     counters: Arc<Counters>,
     /// The peers refused on `alkhub/1` and their close codes, oldest first, each pair once.
     refused: Mutex<Vec<(PublicKey, u32)>>,
@@ -47,11 +45,10 @@ pub struct Admission {
 
 impl Admission {
     /// Creates the admission state with its initial lists.
-    pub fn new(lists: AccessLists, counters: Arc<Counters>, prober: Option<PublicKey>) -> Self {
+    pub fn new(lists: AccessLists, counters: Arc<Counters>) -> Self {
         Self {
             lists: RwLock::new(lists),
             peers: GossipPeers::default(),
-            prober,
             counters,
             refused: Mutex::default(),
         }
@@ -93,11 +90,6 @@ impl Admission {
             true => close::going_away(),
             false => close::not_admitted(peer),
         })
-    }
-
-    /// Returns the close for any peer on the probe ALPN other than this endpoint's own prober.
-    fn probe_refusal(&self, peer: &PublicKey) -> Option<close::Close> {
-        (Some(*peer) != self.prober).then(|| close::not_admitted(peer))
     }
 
     /// Counts a refusal according to its close code.
@@ -151,7 +143,6 @@ impl EndpointHooks for Hook {
                 .0
                 .peers
                 .register(conn, || self.0.deny_list_refusal(&peer)),
-            PROBE_ALPN => self.0.probe_refusal(&peer),
             _ => self.0.refusal(&peer, incoming),
         };
         let Some(refusal) = refusal else {
@@ -159,7 +150,7 @@ impl EndpointHooks for Hook {
         };
         if incoming {
             self.0.count(&refusal);
-            if conn.alpn() != GOSSIP_ALPN && conn.alpn() != PROBE_ALPN {
+            if conn.alpn() != GOSSIP_ALPN {
                 self.0.remember(peer, &refusal);
             }
         }

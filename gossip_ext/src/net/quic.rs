@@ -5,7 +5,7 @@ use std::time::Duration;
 use iroh::EndpointAddr;
 use iroh::endpoint::{
     ConnectError, ConnectOptions, ConnectingError, Connection, ConnectionError, IdleTimeout,
-    Incoming, QuicTransportConfig,
+    Incoming, QuicTransportConfig, Side,
 };
 
 use crate::wire::alpn::{FRAMED_ALPN, HUB_LINK_MARKER, METERED_MARKER};
@@ -44,6 +44,10 @@ const KEEP_ALIVES: u32 = 3;
 /// that path's keep-alive, and a standby path carries no acknowledgements, so the end with the shorter interval would
 /// receive nothing on it and abandon it.
 const HUB_LINK_KEEP_ALIVE: Duration = Duration::from_secs(2);
+
+/// A metered spoke's keep-alive interval as a share of its hub's. Being shorter, it makes the spoke abandon the standby
+/// relay path after 30 s, which iroh has no call for (docs/decisions/0025).
+const METERED_KEEP_ALIVE_SHARE: f64 = 0.9;
 
 /// The silence after which a hub link leaves a direct path for a relay (QUIC keeps the last path). `heartbeat.rs` keeps
 /// a working path from being silent for so long.
@@ -114,7 +118,7 @@ impl Timeouts {
         loop {
             let marker = profile.marker().into_iter().map(<[u8]>::to_vec);
             let options = ConnectOptions::new()
-                .with_transport_config(self.transport(profile))
+                .with_transport_config(self.transport_for(profile, Side::Client))
                 .with_additional_alpns(marker.collect());
             match socket
                 .connect_with_opts(peer.clone(), FRAMED_ALPN, options)
@@ -132,12 +136,19 @@ impl Timeouts {
 
     /// Returns the QUIC settings of a connection with this profile.
     pub fn transport(&self, profile: Profile) -> QuicTransportConfig {
+        self.transport_for(profile, Side::Server)
+    }
+
+    fn transport_for(&self, profile: Profile, side: Side) -> QuicTransportConfig {
         let (idle, longest_keep_alive) = match profile {
             Profile::Peer => (self.idle, MAX_KEEP_ALIVE),
             Profile::HubLink => (self.outage, HUB_LINK_KEEP_ALIVE),
             Profile::MeteredHubLink => (self.outage, MAX_KEEP_ALIVE),
         };
-        let keep_alive = (idle / KEEP_ALIVES).min(longest_keep_alive);
+        let mut keep_alive = (idle / KEEP_ALIVES).min(longest_keep_alive);
+        if profile == Profile::MeteredHubLink && side == Side::Client {
+            keep_alive = keep_alive.mul_f64(METERED_KEEP_ALIVE_SHARE);
+        }
         let (path_idle, path_keep_alive) = match profile {
             Profile::HubLink if self.relays && idle >= HUB_LINK_PATH_IDLE * KEEP_ALIVES => {
                 (HUB_LINK_PATH_IDLE, keep_alive)

@@ -1,29 +1,35 @@
 //! The relay client of an endpoint: the relays that it may use, their renewal, and probes through them.
 
 use std::collections::{HashMap, HashSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use iroh::{
-    EndpointAddr, NetReportConfig, RelayConfig, RelayMap, RelayUrl, SecretKey, TransportAddr,
-    Watcher,
+    EndpointAddr, NetReportConfig, PublicKey, RelayConfig, RelayMap, RelayUrl, SecretKey,
+    TransportAddr, Watcher,
 };
 use iroh_relay::RelayQuicConfig;
 use iroh_relay::defaults::DEFAULT_RELAY_QUIC_PORT;
 
 use crate::net::addresses::without_fragment;
+use crate::net::core::Core;
 use crate::relay::probe::{ProbeResult, Prober};
 use crate::relay::tls::TrustRoots;
-use crate::wire::alpn::PROBE_ALPN;
+use crate::wire::alpn::UNSERVED_ALPN;
 
 /// How long the dummy dial lasts that makes iroh connect to a relay. It only has to send one packet.
 const DUMMY_DIAL_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// The URL that network reports are given in place of a relay's while they are paused. It has no host, so that every
+/// measurement fails without sending anything.
+const PAUSED_URL: &str = "paused:";
+
 /// Returns the configuration of iroh's network reports. Relay latency is also measured over HTTPS, the only option
-/// where UDP is blocked. There is no check for a captive portal.
-pub fn net_report_config() -> NetReportConfig {
+/// for choosing a home relay where UDP is blocked. There is no check for a captive portal.
+pub fn net_report_config(needs_home: bool) -> NetReportConfig {
     let mut config = NetReportConfig::minimal();
-    config.https_probes = true;
+    config.https_probes = needs_home;
     config
 }
 
@@ -40,6 +46,10 @@ pub struct Relays {
     known: Mutex<HashMap<RelayUrl, RelayEntry>>,
     /// Serialises changes to iroh's relay configuration, so that each is applied completely to one socket.
     updates: tokio::sync::Mutex<()>,
+    /// Whether iroh's network reports are paused (`reports.rs`).
+    reports_paused: AtomicBool,
+    /// Whether the endpoint needs no home relay, so that a change of its relays does not call for a report.
+    reports_on_demand: AtomicBool,
     /// The relays that were lost, until Python takes them.
     lost: Mutex<HashSet<RelayUrl>>,
     /// The result of the last socket replacement (the error, if any), until Python takes it.
@@ -87,6 +97,8 @@ impl Relays {
             ),
             trust_roots,
             updates: tokio::sync::Mutex::default(),
+            reports_paused: AtomicBool::new(false),
+            reports_on_demand: AtomicBool::new(false),
             lost: Mutex::default(),
             rebuild_result: Mutex::default(),
         }
@@ -96,7 +108,21 @@ impl Relays {
     fn config(&self, url: RelayUrl) -> Arc<RelayConfig> {
         let own = || url.port().unwrap_or(DEFAULT_RELAY_QUIC_PORT);
         let port = (url.scheme() == "https").then(|| self.quic_port.unwrap_or_else(own));
-        Arc::new(RelayConfig::new(url, port.map(RelayQuicConfig::new)))
+        let config = RelayConfig::new(url, port.map(RelayQuicConfig::new));
+        Arc::new(config.with_auth_token(self.prober.credentials().token()))
+    }
+
+    /// Returns a relay's entry in iroh's map. iroh connects to the entry's key, with the entry's token, but its network
+    /// reports measure the URL inside the entry.
+    fn entry(&self, url: RelayUrl) -> Arc<RelayConfig> {
+        let mut entry = self.config(url);
+        if self.are_reports_paused()
+            && let Ok(nowhere) = PAUSED_URL.parse()
+        {
+            let entry = Arc::make_mut(&mut entry);
+            (entry.url, entry.quic) = (nowhere, None);
+        }
+        entry
     }
 
     /// Acquires the lock that serialises changes to the relay configuration.
@@ -116,13 +142,19 @@ impl Relays {
         enabled.map(|(url, _)| url.clone()).collect()
     }
 
-    /// Returns the enabled relays in the form that iroh's builder takes.
-    pub fn map(&self) -> RelayMap {
-        let known = lock(&self.known);
-        let enabled = known.values().filter(|known| known.enabled);
-        enabled
-            .map(|known| self.config(known.current_url.clone()))
-            .collect()
+    /// Returns the enabled relays in the form that iroh's builder takes. With `reports_on_demand`, the new socket
+    /// begins with its network reports paused.
+    pub fn map(&self, reports_on_demand: bool) -> RelayMap {
+        self.reports_on_demand
+            .store(reports_on_demand, Ordering::Release);
+        self.reports_paused
+            .store(reports_on_demand, Ordering::Release);
+        let map = RelayMap::empty();
+        for url in self.enabled() {
+            let url = self.current(&url);
+            map.insert(url.clone(), self.entry(url));
+        }
+        map
     }
 
     /// Returns the prober.
@@ -157,18 +189,48 @@ impl Relays {
         )
     }
 
+    /// Returns whether iroh's network reports are paused.
+    pub fn are_reports_paused(&self) -> bool {
+        self.reports_paused.load(Ordering::Acquire)
+    }
+
+    /// Pauses iroh's network reports, or resumes them with a full report. During a pause, iroh keeps its home relay
+    /// and forgets the public address.
+    pub async fn set_reports_paused(&self, endpoint: &iroh::Endpoint, paused: bool) {
+        if self.reports_paused.swap(paused, Ordering::AcqRel) == paused {
+            return;
+        }
+        // A report may run between two changes. It must not find other relays without the home relay.
+        let home = home_status(endpoint).map(|(url, ..)| url);
+        let mut urls = self.enabled();
+        urls.sort_by_key(|url| (Some(url) == home.as_ref()) == paused);
+        for url in urls {
+            let url = self.current(&url);
+            endpoint.insert_relay(url.clone(), self.entry(url)).await;
+        }
+    }
+
+    /// Resumes the network reports before the relays change, so that iroh can choose another home relay.
+    async fn prepare_change(&self, endpoint: &iroh::Endpoint) {
+        if !self.reports_on_demand.load(Ordering::Acquire) {
+            self.set_reports_paused(endpoint, false).await;
+        }
+    }
+
     /// Allows the relay to be chosen as the home relay.
     pub async fn insert(&self, endpoint: &iroh::Endpoint, url: RelayUrl) {
+        self.prepare_change(endpoint).await;
         let current = self.update_entry(&url, |known| {
             known.enabled = true;
             known.current_url.clone()
         });
-        let config = self.config(current.clone());
+        let config = self.entry(current.clone());
         endpoint.insert_relay(current, config).await;
     }
 
     /// Stops the relay from being chosen as the home relay, so that iroh picks another.
     pub async fn remove(&self, endpoint: &iroh::Endpoint, url: &RelayUrl) {
+        self.prepare_change(endpoint).await;
         let current = self.update_entry(url, |known| {
             known.enabled = false;
             known.current_url.clone()
@@ -178,6 +240,7 @@ impl Relays {
 
     /// Replaces the connection to the relay with a new one.
     pub async fn renew(&self, endpoint: &iroh::Endpoint, url: &RelayUrl) {
+        self.prepare_change(endpoint).await;
         let (before, now) = self.update_entry(url, |known| {
             known.renewals += 1;
             let mut now = (*known.current_url).clone();
@@ -185,7 +248,7 @@ impl Relays {
             let before = std::mem::replace(&mut known.current_url, now.into());
             (before, known.current_url.clone())
         });
-        let config = self.config(now.clone());
+        let config = self.entry(now.clone());
         endpoint.insert_relay(now, config).await;
         endpoint.remove_relay(&before).await;
     }
@@ -235,11 +298,19 @@ impl Relays {
 
     /// Probes this endpoint through a relay. If that fails, it connects to the other relays, to be reachable there
     /// soon.
-    pub async fn probe(&self, endpoint: &iroh::Endpoint, url: RelayUrl, limit: Duration) {
+    pub async fn probe(&self, core: &Core, url: RelayUrl, limit: Duration) {
         let url = without_fragment(&url);
-        if !self.prober.clone().probe(url.clone(), limit).await {
-            let others = self.urls().into_iter().filter(|other| *other != url);
-            self.connect_to(endpoint, others.collect());
+        let mut others = self.urls();
+        others.retain(|other| *other != url);
+        let traffic = || traffic(core, &url);
+        let reached = self
+            .prober
+            .probe(&url, others.clone(), limit, traffic)
+            .await;
+        match core.endpoint() {
+            Some(endpoint) if !reached => self.connect_to(&endpoint, others),
+            Some(_) => {}
+            None => self.prober.disconnect(), // the endpoint has closed meanwhile
         }
     }
 
@@ -252,17 +323,44 @@ impl Relays {
             let dummy = EndpointAddr::from_parts(SecretKey::generate().public(), [transport]);
             let endpoint = endpoint.clone();
             tokio::spawn(async move {
-                let _ =
-                    tokio::time::timeout(DUMMY_DIAL_TIMEOUT, endpoint.connect(dummy, PROBE_ALPN))
-                        .await;
+                let _ = tokio::time::timeout(
+                    DUMMY_DIAL_TIMEOUT,
+                    endpoint.connect(dummy, UNSERVED_ALPN),
+                )
+                .await;
             });
         }
+    }
+
+    /// Returns whether a peer is running and reachable through any of the relays. The test does not use the endpoint's
+    /// own paths, and costs a new connection to each relay.
+    pub async fn reaches(&self, peer: PublicKey, urls: &[RelayUrl], limit: Duration) -> bool {
+        let urls: Vec<_> = urls.iter().map(without_fragment).collect();
+        self.prober.reaches(peer, &urls, limit).await
     }
 
     /// Returns and clears the result of the last probe.
     pub fn take_probe_result(&self) -> Option<ProbeResult> {
         self.prober.take()
     }
+}
+
+/// Returns the packets that the framed connections have received through a relay, and the bytes that the endpoint has
+/// passed to its connections to any relay.
+fn traffic(core: &Core, url: &RelayUrl) -> (u64, u64) {
+    let Some(socket) = core.sockets.current() else {
+        return (0, 0);
+    };
+    let mut received = 0;
+    for link in core.links() {
+        for path in link.quic.paths().iter() {
+            if matches!(path.remote_addr(), TransportAddr::Relay(via) if without_fragment(via) == *url)
+            {
+                received += path.stats().udp_rx.datagrams;
+            }
+        }
+    }
+    (received, socket.iroh.metrics().socket.send_relay.get())
 }
 
 /// Returns the home relay's URL, whether it is connected, its last error, and whether it refuses this NodeId.

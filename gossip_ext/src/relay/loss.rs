@@ -53,6 +53,9 @@ pub async fn run(core: Weak<Core>, relays: Arc<Relays>) {
         let links = core.links();
         let asked = urls.iter().map(|url| relays.prober().diagnose_failure(url));
         let answers = n0_future::join_all(asked).await;
+        if answers.iter().all(Option::is_some) {
+            continue; // there is no other relay to protect, and the fault may be an outage of this machine's link
+        }
         for (url, reason) in urls.iter().zip(answers) {
             let Some(reason) = reason else { continue };
             relays.record_lost(url.clone());

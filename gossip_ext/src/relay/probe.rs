@@ -1,6 +1,6 @@
-//! Tests whether this endpoint is reachable through a relay. A second endpoint, the prober, dials it with that relay as
-//! its only path. The prober never shares the relay connection under test, so it sees what a peer would see. Python
-//! decides what to do with the result.
+//! Tests whether this endpoint is reachable through a relay. A second client of the relay, the prober, sends it a packet
+//! and waits for the reply (`echo.rs`). The prober never shares the relay connection under test, so it sees what a peer
+//! would see. Python decides what to do with the result.
 //!
 //! The prober's key is derived from its owner's. A relay with an allow list admits the prober if it presents a token
 //! signed by the owner (`access.rs`).
@@ -8,32 +8,38 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use iroh::endpoint::{Connection, presets};
-use iroh::protocol::{AcceptError, ProtocolHandler};
-use iroh::{
-    EndpointAddr, NetReportConfig, PublicKey, RelayConfig, RelayMap, RelayMode, RelayUrl,
-    SecretKey, TransportAddr,
-};
-use tokio::time::{Instant, timeout};
+use iroh::{PublicKey, RelayUrl, SecretKey};
+use iroh_relay::client::Client;
+use n0_future::task::AbortOnDropHandle;
+use n0_future::{FuturesUnordered, StreamExt};
+use tokio::time::{Instant, sleep, timeout};
 
+use crate::relay::credentials::Credentials;
 use crate::relay::fault::{Cause, Fault};
 use crate::relay::tls::TrustRoots;
-use crate::relay::{diagnosis, dns, proxy};
-use crate::runtime::error::{Error, Result};
-use crate::wire::alpn::PROBE_ALPN;
+use crate::relay::{diagnosis, echo};
 use crate::wire::token;
 
-/// The time allowed for diagnosing a relay after a failed probe.
+/// The time allowed for diagnosing a relay.
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long the probed endpoint waits for the prober to close the connection.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The longest time between two probes that share a connection. A relay pings a client after 15 s without traffic, and
+/// the prober reads its connection only during a probe.
+const MAX_CONNECTION_IDLE: Duration = Duration::from_secs(12);
+
+/// The share of a probe's time within which another relay must accept a connection to count as working. It is less than
+/// the probed relay gets, so that a slow or returning link does not make one of two equal relays look dead.
+const OTHER_RELAY_SHARE: f64 = 0.75;
+
+/// The kind of a failure, as in [`ProbeResult::kind`], and its reason.
+type Failure = (&'static str, String);
 
 /// The result of a probe.
 #[derive(Debug, Clone)]
 pub struct ProbeResult {
-    /// One of `ok`, `unreachable` (the relay itself is down), `silent` (the relay is up but does not reach this
-    /// endpoint) and `refused` (the relay does not admit the prober, so nothing is known).
+    /// One of `ok`, `unreachable` (the relay is down, and another is up), `offline` (no relay can be reached, which may
+    /// be the fault of this machine's link), `silent` (the relay is up but does not reach this endpoint) and `refused`
+    /// (the relay does not admit the prober, so nothing is known).
     pub kind: &'static str,
     /// The probe's duration in seconds.
     pub seconds: f64,
@@ -41,14 +47,23 @@ pub struct ProbeResult {
     pub message: String,
 }
 
-/// The second endpoint that probes its owner through relays.
+/// The connection that the last probe left open.
+#[derive(Debug)]
+struct IdleConnection {
+    url: RelayUrl,
+    client: Client,
+    since: Instant,
+}
+
+/// The relay client that probes its owner.
 #[derive(Debug)]
 pub struct Prober {
     owner: PublicKey,
     secret: SecretKey,
     token: String,
+    credentials: Arc<Credentials>,
     trust_roots: TrustRoots,
-    endpoint: tokio::sync::Mutex<Option<iroh::Endpoint>>,
+    idle: Mutex<Option<IdleConnection>>,
     result: Mutex<Option<ProbeResult>>,
 }
 
@@ -58,17 +73,18 @@ impl Prober {
         let secret = token::prober(owner);
         Self {
             owner: owner.public(),
+            credentials: Arc::new(Credentials::new(owner.public())),
             token: token::vouch(owner, &secret.public()),
             secret,
             trust_roots,
-            endpoint: tokio::sync::Mutex::default(),
+            idle: Mutex::default(),
             result: Mutex::default(),
         }
     }
 
-    /// Returns the prober's NodeId.
-    pub fn id(&self) -> PublicKey {
-        self.secret.public()
+    /// Returns the owner's credentials, on which the prober is admitted too.
+    pub fn credentials(&self) -> &Arc<Credentials> {
+        &self.credentials
     }
 
     /// Returns and clears the result of the last probe.
@@ -77,16 +93,20 @@ impl Prober {
         result.take()
     }
 
-    /// Dials the owner through this relay, and stores the result. Returns whether the dial succeeded.
-    pub async fn probe(self: Arc<Self>, url: RelayUrl, limit: Duration) -> bool {
+    /// Probes the owner through a relay, and stores the result. Returns whether the probe succeeded.
+    ///
+    /// `limit` applies to connecting and to the reply separately. `others` are the owner's other relays. `traffic`
+    /// returns the owner's counters of what it has received through this relay, and of what it has sent through any.
+    pub async fn probe(
+        self: &Arc<Self>,
+        url: &RelayUrl,
+        others: Vec<RelayUrl>,
+        limit: Duration,
+        traffic: impl Fn() -> (u64, u64),
+    ) -> bool {
         let began = Instant::now();
-        let (kind, message) = match self.dial_owner(&url, limit).await {
-            Ok(()) => ("ok", String::new()),
-            Err(dial_error) => {
-                self.reset().await;
-                self.diagnose(&url, dial_error).await
-            }
-        };
+        let outcome = self.test(url, others, limit, &traffic).await;
+        let (kind, message) = outcome.err().unwrap_or(("ok", String::new()));
         let probed = ProbeResult {
             kind,
             seconds: began.elapsed().as_secs_f64(),
@@ -97,87 +117,141 @@ impl Prober {
         kind == "ok"
     }
 
-    async fn dial_owner(&self, url: &RelayUrl, limit: Duration) -> std::result::Result<(), String> {
-        let endpoint = match self.endpoint().await {
-            Ok(endpoint) => endpoint,
-            Err(error) => return Err(format!("the probe could not be started: {error:?}")),
+    async fn test(
+        self: &Arc<Self>,
+        url: &RelayUrl,
+        others: Vec<RelayUrl>,
+        limit: Duration,
+        traffic: &impl Fn() -> (u64, u64),
+    ) -> Result<(), Failure> {
+        let silent = || {
+            (
+                "silent",
+                format!("no answer in {:.1} s", limit.as_secs_f64()),
+            )
         };
-        let config = RelayConfig::new(url.clone(), None).with_auth_token(self.token.clone());
-        endpoint.insert_relay(url.clone(), Arc::new(config)).await;
-        let owner = EndpointAddr::from_parts(self.owner, [TransportAddr::Relay(url.clone())]);
-        match timeout(limit, endpoint.connect(owner, PROBE_ALPN)).await {
-            Ok(Ok(connection)) => {
-                connection.close(0_u8.into(), b"there");
-                Ok(())
+        let idle = self.replace_idle(None);
+        let idle =
+            idle.filter(|idle| idle.url == *url && idle.since.elapsed() < MAX_CONNECTION_IDLE);
+        let mut timed_out = false;
+        if let Some(IdleConnection { mut client, .. }) = idle {
+            match self.reaches_owner(&mut client, limit, traffic).await {
+                Some(true) => {
+                    self.keep(url, client);
+                    return Ok(());
+                }
+                Some(false) => {}
+                None => timed_out = true,
             }
-            Ok(Err(error)) => Err(format!("{error:#}")),
-            Err(_) => Err(format!("no answer in {} s", limit.as_secs_f64())),
+        }
+        // A new connection shows whether the relay is up. It also replaces one that is dead only for the prober.
+        let any_other = self
+            .clone()
+            .any_answers(others, limit.mul_f64(OTHER_RELAY_SHARE));
+        let any_other = AbortOnDropHandle::new(tokio::spawn(any_other));
+        let mut client = match self.connect(url, limit).await {
+            Ok(client) => client,
+            Err(fault) if fault.cause == Cause::Refused => return Err(("refused", fault.text)),
+            Err(fault) => {
+                let online = any_other.await.unwrap_or(false);
+                return Err((if online { "unreachable" } else { "offline" }, fault.text));
+            }
+        };
+        drop(any_other);
+        let reached =
+            !timed_out && self.reaches_owner(&mut client, limit, traffic).await == Some(true);
+        self.keep(url, client);
+        reached.then_some(()).ok_or_else(silent)
+    }
+
+    /// Returns `Some(true)` if packets reach the owner, `Some(false)` if the connection ends, and `None` after `limit`.
+    ///
+    /// The reply may wait behind a backlog of relayed data. It is not needed if, in the second half of the time, peers'
+    /// packets arrived through the relay and the owner's own were taken from its queue.
+    async fn reaches_owner(
+        &self,
+        client: &mut Client,
+        limit: Duration,
+        traffic: &impl Fn() -> (u64, u64),
+    ) -> Option<bool> {
+        let is_busy = async {
+            sleep(limit / 2).await;
+            let before = traffic();
+            sleep(limit / 2).await;
+            let after = traffic();
+            after.0 > before.0 && after.1 > before.1
+        };
+        tokio::select! {
+            biased;
+            answered = echo::exchange(client, self.owner) => Some(answered),
+            busy = is_busy => busy.then_some(true),
         }
     }
 
-    async fn endpoint(&self) -> Result<iroh::Endpoint> {
-        let mut endpoint = self.endpoint.lock().await;
-        if let Some(endpoint) = &*endpoint {
-            return Ok(endpoint.clone());
-        }
-        let made = proxy::configure(iroh::Endpoint::builder(presets::Minimal))
-            .secret_key(self.secret.clone())
-            .clear_ip_transports()
-            .relay_mode(RelayMode::Custom(RelayMap::empty()))
-            .net_report_config(NetReportConfig::minimal())
-            .portmapper_config(iroh::endpoint::PortmapperConfig::Disabled)
-            .dns_resolver(dns::resolver())
-            .ca_tls_config(self.trust_roots.config())
-            .bind()
+    /// Returns whether any of these relays admits or refuses the prober within `limit`.
+    async fn any_answers(self: Arc<Self>, urls: Vec<RelayUrl>, limit: Duration) -> bool {
+        let attempts = urls.iter().map(async |url| {
+            let fault = self.connect(url, limit).await.err();
+            fault.is_none_or(|fault| fault.cause == Cause::Refused)
+        });
+        any(attempts.collect()).await
+    }
+
+    fn keep(&self, url: &RelayUrl, client: Client) {
+        let (url, since) = (url.clone(), Instant::now());
+        self.replace_idle(Some(IdleConnection { url, client, since }));
+    }
+
+    fn replace_idle(&self, new: Option<IdleConnection>) -> Option<IdleConnection> {
+        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        std::mem::replace(&mut idle, new)
+    }
+
+    /// Closes the prober's connection.
+    pub fn disconnect(&self) {
+        self.replace_idle(None);
+    }
+
+    /// Returns whether another endpoint answers through any of these relays within `limit`.
+    pub async fn reaches(&self, peer: PublicKey, urls: &[RelayUrl], limit: Duration) -> bool {
+        let attempts = urls.iter().map(async |url| match self.log_in(url).await {
+            Ok(mut client) => echo::exchange(&mut client, peer).await,
+            Err(_) => false,
+        });
+        timeout(limit, any(attempts.collect()))
             .await
-            .map_err(|error| Error::Bind(format!("{error:#}")))?;
-        Ok(endpoint.insert(made).clone())
-    }
-
-    /// Closes the prober's endpoint, so that the next probe starts afresh. A stuck prober must not make its owner look
-    /// unreachable.
-    pub async fn reset(&self) {
-        if let Some(endpoint) = self.endpoint.lock().await.take() {
-            tokio::spawn(async move { endpoint.close().await });
-        }
+            .unwrap_or(false)
     }
 
     /// Returns whether a relay admits the owner, without disturbing the owner's connection. The caller sets the deadline.
-    pub async fn verdict(&self, url: &RelayUrl) -> std::result::Result<(), Fault> {
-        let token = Some(self.token.clone());
-        let client = diagnosis::connect(url, &self.secret, token, &self.trust_roots).await;
-        client.map(drop)
-    }
-
-    async fn quick_verdict(&self, url: &RelayUrl) -> std::result::Result<(), Fault> {
-        let verdict = timeout(DIAGNOSIS_TIMEOUT, self.verdict(url)).await;
-        verdict.unwrap_or_else(|_| Err(Fault::timeout(DIAGNOSIS_TIMEOUT)))
+    pub async fn verdict(&self, url: &RelayUrl) -> Result<(), Fault> {
+        self.log_in(url).await.map(drop)
     }
 
     /// Describes why a relay cannot be used. Returns `None` if the relay works. The text also serves as a close reason.
     pub async fn diagnose_failure(&self, url: &RelayUrl) -> Option<String> {
-        let fault = self.quick_verdict(url).await.err()?;
+        let fault = self.connect(url, DIAGNOSIS_TIMEOUT).await.err()?;
         Some(diagnosis::describe(url, &fault))
     }
 
-    /// Connects to a relay directly, without an endpoint, and returns the kind of failure and a message.
-    async fn diagnose(&self, url: &RelayUrl, dial_error: String) -> (&'static str, String) {
-        match self.quick_verdict(url).await {
-            Ok(()) => ("silent", dial_error),
-            Err(fault) if fault.cause == Cause::Refused => ("refused", fault.text),
-            Err(fault) => ("unreachable", fault.text),
-        }
+    async fn connect(&self, url: &RelayUrl, limit: Duration) -> Result<Client, Fault> {
+        let client = timeout(limit, self.log_in(url)).await;
+        client.unwrap_or_else(|_| Err(Fault::timeout(limit)))
+    }
+
+    async fn log_in(&self, url: &RelayUrl) -> Result<Client, Fault> {
+        let token = Some(self.token.clone());
+        let url = self.credentials.guest_url(url);
+        diagnosis::connect(&url, &self.secret, token, &self.trust_roots).await
     }
 }
 
-/// The handler that accepts probe connections.
-#[derive(Debug)]
-pub struct ProbeHandler;
-
-impl ProtocolHandler for ProbeHandler {
-    async fn accept(&self, connection: Connection) -> std::result::Result<(), AcceptError> {
-        // The handshake has already answered the probe. Let the prober close first.
-        let _ = timeout(CLOSE_TIMEOUT, connection.closed()).await;
-        Ok(())
+/// Runs the attempts together, and returns `true` as soon as one does.
+async fn any(mut attempts: FuturesUnordered<impl Future<Output = bool>>) -> bool {
+    while let Some(succeeded) = attempts.next().await {
+        if succeeded {
+            return true;
+        }
     }
+    false
 }
