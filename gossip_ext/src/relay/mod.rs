@@ -11,11 +11,8 @@ pub mod local;
 pub mod loss;
 pub mod probe;
 pub mod proxy;
-<<<<<<< Updated upstream
 pub mod refusal;
-=======
 pub mod reports;
->>>>>>> Stashed changes
 pub mod retired;
 pub mod roster;
 pub mod server;
