@@ -6,6 +6,7 @@ use std::str::FromStr;
 
 use pyo3::prelude::*;
 
+use crate::net::keys;
 use crate::python::args::{public_set, seconds};
 use crate::relay::server::RelayServer;
 use crate::runtime::error::{Error, Result};
@@ -17,7 +18,7 @@ pub struct Relay(RelayServer);
 #[pymethods]
 impl Relay {
     #[staticmethod]
-    #[pyo3(signature = (*, bind="127.0.0.1:0", tls_cert=None, tls_key=None, open=false, allow=Vec::new()))]
+    #[pyo3(signature = (*, bind="127.0.0.1:0", tls_cert=None, tls_key=None, open=false, allow=Vec::new(), hub_key=None))]
     fn start(
         py: Python<'_>,
         bind: &str,
@@ -25,6 +26,7 @@ impl Relay {
         tls_key: Option<&[u8]>,
         open: bool,
         allow: Vec<String>,
+        hub_key: Option<&str>,
     ) -> Result<Self> {
         let bind = SocketAddr::from_str(bind)
             .map_err(|error| Error::Value(format!("bind: not ip:port: {bind:?} ({error})")))?;
@@ -34,7 +36,8 @@ impl Relay {
             _ => return Err(Error::value("tls_cert and tls_key must be given together")),
         };
         let allow = public_set(&allow)?;
-        py.detach(|| RelayServer::start(bind, tls, open, allow))
+        let hub_key = hub_key.map(keys::public).transpose()?;
+        py.detach(|| RelayServer::start(bind, tls, open, allow, hub_key))
             .map(Self)
     }
 
@@ -47,8 +50,15 @@ impl Relay {
     }
 
     #[pyo3(signature = (*, open, allow))]
-    fn admit(&self, open: bool, allow: Vec<String>) -> Result<usize> {
-        self.0.admit(open, public_set(&allow)?)
+    fn admit(&self, open: bool, allow: Vec<String>) -> Result<u64> {
+        Ok(self.0.admit(open, public_set(&allow)?))
+    }
+
+    fn refusals(&self) -> Vec<(String, &'static str)> {
+        let refusals = self.0.take_refusals().into_iter();
+        refusals
+            .map(|(id, refusal)| (id.to_string(), refusal.text()))
+            .collect()
     }
 
     fn certify(&self, tls_cert: &[u8], tls_key: &[u8]) -> Result<()> {

@@ -1,113 +1,251 @@
-//! Access control of the relay server: which NodeIds may connect, and which are connected.
+//! Access control of the relay server. It passes connections and datagrams to the [`Roster`], and carries out its
+//! effects.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::{Duration, Instant};
 
 use iroh::PublicKey;
-use iroh_relay::server::{Access, AccessControl, ClientRequest, ConnectionId};
+use iroh_relay::server::clients::Clients;
+use iroh_relay::server::{Access, AccessControl, ClientRequest, ConnectionId, Metrics};
+use tokio::sync::Notify;
 
+use crate::relay::local::LocalClient;
+use crate::relay::refusal::Refusal;
+use crate::relay::roster::{Decision, Effect, Request, Roster};
 use crate::runtime::counters::Counter;
+use crate::wire::claim::{self, Claim};
 use crate::wire::token;
 
-const NOT_ADMITTED: &str =
-    "this NodeId is not on the relay's list; whoever runs the relay can admit it";
+/// The most connections that wait for a decision. Further ones are refused unless they can be decided immediately.
+const MAX_WAITING: usize = 1_024;
+
+/// The most refusals that are remembered until Python takes them. Further ones are only counted.
+const MAX_REFUSALS: usize = 64;
+
+/// How often closing a connection is retried. `iroh-relay` registers a connection slightly after it was admitted, so
+/// one attempt can miss it.
+const DISCONNECT_RETRY_INTERVAL: Duration = Duration::from_millis(20);
+
+/// How often hubs that have stayed away are looked for.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 struct State {
-    open: bool,
-    allow: HashSet<PublicKey>,
-    /// The number of open connections of each admitted NodeId.
-    live: HashMap<PublicKey, usize>,
-    /// The NodeIds that were admitted with a token, each with the sponsor that signed it.
-    guests: HashMap<PublicKey, PublicKey>,
+    roster: Roster,
+    /// The relay's own connection; `None` until the server runs.
+    local: Option<LocalClient>,
+    waiting: HashMap<ConnectionId, Arc<Notify>>,
+    /// The connections to close, with their NodeId and the time at which to do so.
+    closing: HashMap<ConnectionId, (PublicKey, Instant)>,
+    refusals: Vec<(PublicKey, Refusal)>,
 }
 
-impl State {
-    fn is_listed(&self, id: &PublicKey) -> bool {
-        self.open || self.allow.contains(id)
-    }
-
-    fn admits(&self, id: &PublicKey) -> bool {
-        let sponsor = self.guests.get(id);
-        self.is_listed(id) || sponsor.is_some_and(|sponsor| self.is_listed(sponsor))
-    }
-
-    fn enter(&mut self, id: PublicKey, token: Option<String>) -> bool {
-        if !self.admits(&id) {
-            let sponsor = token.and_then(|token| token::sponsor(&token, &id));
-            let Some(sponsor) = sponsor.filter(|sponsor| self.is_listed(sponsor)) else {
-                return false;
-            };
-            self.guests.insert(id, sponsor);
-        }
-        *self.live.entry(id).or_default() += 1;
-        true
-    }
-
-    fn leave(&mut self, id: PublicKey) {
-        if let Some(count) = self.live.get_mut(&id) {
-            *count -= 1;
-            if *count == 0 {
-                self.live.remove(&id);
-                self.guests.remove(&id);
-            }
-        }
-    }
-}
-
-/// The allow list of one relay. It can be replaced while the relay runs.
+/// The access control of one relay.
 #[derive(Debug, Default)]
-pub struct AllowList {
+pub struct Gate {
+    /// The public key of the secret in the relay's ticket. A hub that has the secret counts as listed.
+    hub_key: Option<PublicKey>,
     state: Mutex<State>,
+    /// Wakes the task that closes connections.
+    has_closing: Arc<Notify>,
     /// Connections that were admitted.
     pub accepted: Counter,
     /// Connections that were refused.
     pub refused: Counter,
-    /// NodeIds that were disconnected because they are no longer admitted.
-    pub cut: Counter,
 }
 
-impl AllowList {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+/// Removes a connection from the roster when it is refused, or when its client leaves during the wait.
+struct Arrival<'a> {
+    gate: &'a Gate,
+    id: ConnectionId,
+    is_admitted: bool,
+}
+
+impl Drop for Arrival<'_> {
+    fn drop(&mut self) {
+        self.gate.update(|state, now| {
+            state.waiting.remove(&self.id);
+            if !self.is_admitted {
+                state.roster.on_departure(self.id, now);
+            }
+        });
+    }
+}
+
+impl Gate {
+    /// Creates a gate that admits only the holders of the relay's ticket.
+    pub fn new(hub_key: Option<PublicKey>) -> Self {
+        Self {
+            hub_key,
+            ..Self::default()
+        }
     }
 
-    /// Replaces the allow list. With `open`, every NodeId is admitted.
-    pub fn replace(&self, open: bool, allow: HashSet<PublicKey>) {
-        let mut state = self.lock();
-        state.open = open;
-        state.allow = allow;
+    /// Connects the gate to the running server, through which it talks to hubs and closes connections.
+    pub fn attach(self: &Arc<Self>, clients: Clients, metrics: Arc<Metrics>) {
+        let gate = Arc::downgrade(self);
+        let local = LocalClient::register(&clients, metrics, move |sender, datagram| {
+            if let Some(gate) = gate.upgrade() {
+                gate.update(|state, now| state.roster.on_datagram(sender, datagram, now));
+            }
+        });
+        self.update(|state, _| state.local = Some(local));
+        let has_closing = self.has_closing.clone();
+        tokio::spawn(close_connections(
+            Arc::downgrade(self),
+            clients,
+            has_closing,
+        ));
     }
 
-    /// Returns the connected NodeIds that are no longer admitted.
-    pub fn no_longer_admitted(&self) -> Vec<PublicKey> {
-        let state = self.lock();
-        let live = state.live.keys();
-        live.filter(|id| !state.admits(id)).copied().collect()
+    /// Changes the state, and carries out the effects of the change.
+    fn update<T>(&self, change: impl FnOnce(&mut State, Instant) -> T) -> T {
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let result = change(&mut state, Instant::now());
+        for effect in std::mem::take(&mut state.roster.effects) {
+            match effect {
+                Effect::Send(to, datagram) => {
+                    if let Some(local) = &state.local {
+                        local.send(to, &datagram);
+                    }
+                }
+                Effect::Disconnect(node, id, at) => {
+                    state.closing.insert(id, (node, at));
+                    self.has_closing.notify_one();
+                }
+                Effect::Wake(id) => {
+                    if let Some(waiting) = state.waiting.get(&id) {
+                        waiting.notify_one();
+                    }
+                }
+            }
+        }
+        result
+    }
+
+    /// Replaces the allow list; with `open`, every NodeId is admitted. Returns how many NodeIds it disconnects.
+    pub fn replace(&self, open: bool, allow: HashSet<PublicKey>) -> u64 {
+        self.update(|state, now| {
+            let before = state.roster.revoked;
+            state.roster.replace(open, allow, now);
+            state.roster.revoked - before
+        })
     }
 
     /// Returns the number of connected NodeIds and the number of their connections.
     pub fn connection_counts(&self) -> (usize, usize) {
-        let state = self.lock();
-        (state.live.len(), state.live.values().sum())
+        self.update(|state, _| state.roster.connection_counts())
     }
-}
 
-impl AccessControl for AllowList {
-    async fn on_connect(&self, request: &ClientRequest) -> Access {
-        let id = request.endpoint_id();
-        if self.lock().enter(id, request.auth_token()) {
-            self.accepted.inc();
-            Access::Allow
-        } else {
-            self.refused.inc();
-            Access::Deny {
-                reason: Some(NOT_ADMITTED.to_owned()),
-            }
+    /// Returns the number of NodeIds that were disconnected because they are no longer admitted.
+    pub fn revoked(&self) -> u64 {
+        self.update(|state, _| state.roster.revoked)
+    }
+
+    /// Returns and clears the refused NodeIds with their reasons, oldest first and each pair once.
+    pub fn take_refusals(&self) -> Vec<(PublicKey, Refusal)> {
+        self.update(|state, _| std::mem::take(&mut state.refusals))
+    }
+
+    /// Parses a client's tokens and verifies their signatures. An invalid token counts as none.
+    fn verify(&self, client: &ClientRequest) -> Request {
+        let (id, token) = (
+            client.endpoint_id(),
+            client.auth_token().unwrap_or_default(),
+        );
+        let sponsor = token::sponsor(&token, &id);
+        let claim = match sponsor {
+            None => Claim::decode(&token),
+            Some(_) => client
+                .query_pairs()
+                .find(|(name, _)| name == claim::QUERY_PARAMETER)
+                .and_then(|(_, token)| Claim::decode(&token)),
+        };
+        let has_pass = match (&claim, &self.hub_key) {
+            (Some(claim), Some(hub_key)) => claim.has_pass(hub_key, &sponsor.unwrap_or(id)),
+            _ => false,
+        };
+        Request {
+            id,
+            sponsor,
+            claim,
+            has_pass,
         }
     }
 
-    fn on_disconnect(&self, endpoint_id: PublicKey, _: ConnectionId) {
-        self.lock().leave(endpoint_id);
+    async fn admit(&self, id: ConnectionId, request: Request) -> Result<(), Refusal> {
+        let mut arrival = Arrival {
+            gate: self,
+            id,
+            is_admitted: false,
+        };
+        let changed = Arc::new(Notify::new());
+        let is_full = self.update(|state, now| {
+            state.roster.on_arrival(id, request, now);
+            state.waiting.insert(id, changed.clone());
+            state.waiting.len() > MAX_WAITING
+        });
+        loop {
+            match self.update(|state, now| state.roster.decide(id, now)) {
+                Decision::Admit => break,
+                Decision::Refuse(refusal) => return Err(refusal),
+                Decision::Wait(_) if is_full => return Err(Refusal::Busy),
+                Decision::Wait(deadline) => {
+                    let _ = tokio::time::timeout_at(deadline.into(), changed.notified()).await;
+                }
+            }
+        }
+        arrival.is_admitted = true;
+        drop(arrival);
+        Ok(())
+    }
+}
+
+impl AccessControl for Gate {
+    async fn on_connect(&self, client: &ClientRequest) -> Access {
+        let request = self.verify(client);
+        let owner = request.owner();
+        let Err(refusal) = self.admit(client.connection_id(), request).await else {
+            self.accepted.inc();
+            return Access::Allow;
+        };
+        self.refused.inc();
+        self.update(|state, _| {
+            let entry = (owner, refusal);
+            if state.refusals.len() < MAX_REFUSALS && !state.refusals.contains(&entry) {
+                state.refusals.push(entry);
+            }
+        });
+        Access::Deny {
+            reason: Some(refusal.text().to_owned()),
+        }
+    }
+
+    fn on_disconnect(&self, _: PublicKey, id: ConnectionId) {
+        self.update(|state, now| {
+            state.closing.remove(&id);
+            state.roster.on_departure(id, now);
+        });
+    }
+}
+
+/// Closes connections when they are due, until the gate is dropped.
+async fn close_connections(gate: Weak<Gate>, clients: Clients, has_closing: Arc<Notify>) {
+    while let Some(gate) = gate.upgrade() {
+        gate.update(|state, now| state.roster.expire(now));
+        let closing = gate.update(|state, _| state.closing.clone());
+        // The state is not locked here, because the server calls the gate while it holds its own locks.
+        for (id, (node, at)) in &closing {
+            if *at <= Instant::now() && clients.disconnect(*node, Some(*id)) {
+                gate.update(|state, _| state.closing.remove(id));
+            }
+        }
+        drop(gate);
+        let pause = match closing.is_empty() {
+            true => EXPIRY_INTERVAL,
+            false => DISCONNECT_RETRY_INTERVAL,
+        };
+        let _ = tokio::time::timeout(pause, has_closing.notified()).await;
     }
 }

@@ -22,7 +22,7 @@ pub enum Refusal {
 }
 
 impl Refusal {
-    /// Returns the text for the client. The words before the colon are fixed (docs/protocol.md).
+    /// Returns the text for the client. Clients recognise it by its first words (docs/protocol.md).
     pub fn text(self) -> &'static str {
         match self {
             Self::NotListed => {
@@ -39,8 +39,7 @@ impl Refusal {
                 "invite unknown: it is of another hub, or this hub has forgotten it; ask for a new one (`broker invite`)"
             }
             Self::ByHub(_) => {
-                "not a member: this NodeId is not on the relay's list or the hub's, and has no invite; ask for one \
-                 (`broker invite`)"
+                "this NodeId is not on the relay's list or the hub's, and has no invite; ask for one (`broker invite`)"
             }
             Self::HubNotAdmitted => {
                 "hub not admitted: this NodeId is not on the relay's list, and the ticket's hub is not admitted at this \

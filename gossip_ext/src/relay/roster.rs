@@ -236,8 +236,10 @@ impl Roster {
             return Decision::Refuse(Refusal::Busy);
         };
         if let Some(refusal) = self.refusal(connection) {
+            let request = &connection.request;
             let timeout = match refusal {
                 Refusal::HubSilent => HUB_ANSWER_TIMEOUT,
+                _ if request.id != request.owner() => Duration::ZERO, // a prober wants the present state
                 Refusal::HubNotConnected | Refusal::HubNotAdmitted => HUB_CONNECT_TIMEOUT,
                 _ => Duration::ZERO,
             };
@@ -329,15 +331,19 @@ impl Roster {
         let Some(issuer) = request.hubs().first() else {
             return Some(Refusal::NotListed);
         };
-        let (mut answers, mut is_member, mut is_awaited) = (Vec::new(), false, false);
+        let mut answers = Vec::new();
+        let (mut is_member, mut was_member, mut is_awaited) = (false, false, false);
         for id in request.hubs() {
             let Some(hub) = self.hub(id) else { continue };
-            is_member |= hub.members.contains(request.owner().as_bytes());
+            let is_connected = matches!(hub.presence, Presence::Connected(..));
+            let is_remembered = hub.members.contains(request.owner().as_bytes());
+            is_member |= is_remembered && is_connected;
+            was_member |= is_remembered;
             match connection.answers.get(id) {
                 // Only the hub that issued an invite knows it.
                 Some(Answer::InviteUnknown) if id != issuer => {}
                 Some(answer) => answers.push(*answer),
-                None => is_awaited |= matches!(hub.presence, Presence::Connected(..)),
+                None => is_awaited |= is_connected,
             }
         }
         if answers.contains(&Answer::Banned) {
@@ -346,6 +352,8 @@ impl Roster {
             None
         } else if is_awaited {
             Some(Refusal::HubSilent)
+        } else if was_member {
+            None
         } else if let Some(answer) = answers.first() {
             Some(Refusal::ByHub(*answer))
         } else if self.hub(issuer).is_some() || self.lists(issuer) {

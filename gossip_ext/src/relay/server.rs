@@ -1,4 +1,4 @@
-//! The relay server: the `iroh-relay` crate's server with a replaceable certificate and an allow list.
+//! The relay server: the `iroh-relay` crate's server with a replaceable certificate and access control.
 
 use std::collections::{HashMap, HashSet};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use iroh::PublicKey;
 use iroh_relay::defaults::{DEFAULT_HTTPS_PORT, DEFAULT_RELAY_QUIC_PORT};
-use iroh_relay::server::clients::Clients;
 use iroh_relay::server::{
     CertConfig, QuicConfig, RelayConfig, Server, ServerConfig, SpawnError, TlsConfig,
 };
@@ -17,7 +16,8 @@ use rustls::pki_types::pem::PemObject;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 
-use crate::relay::access::AllowList;
+use crate::relay::access::Gate;
+use crate::relay::refusal::Refusal;
 use crate::relay::tls::certificates;
 use crate::runtime::error::{Error, Result};
 use crate::runtime::executor;
@@ -25,13 +25,6 @@ use crate::runtime::process::OwningProcess;
 
 /// How many ports are tried to find one that is free for both TCP and UDP.
 const FREE_PORT_ATTEMPTS: usize = 16;
-
-/// How often disconnecting the removed NodeIds is retried. `iroh-relay` registers a connection slightly after it was
-/// admitted, so one attempt can miss it.
-const DISCONNECT_RETRY_INTERVAL: Duration = Duration::from_millis(20);
-
-/// After this time, `iroh-relay` has given up on a connection that was admitted but never established.
-const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A certificate chain and its key, which may be replaced while the relay runs.
 #[derive(Debug)]
@@ -87,11 +80,7 @@ fn quic_port(https: u16) -> u16 {
     }
 }
 
-fn config(
-    bind: SocketAddr,
-    access: Arc<AllowList>,
-    tls: Option<rustls::ServerConfig>,
-) -> ServerConfig {
+fn config(bind: SocketAddr, access: Arc<Gate>, tls: Option<rustls::ServerConfig>) -> ServerConfig {
     let mut config = ServerConfig::default();
     let mut relay = match tls {
         None => RelayConfig::new(bind),
@@ -120,7 +109,7 @@ fn find_free_address(bind: SocketAddr) -> std::io::Result<SocketAddr> {
 
 async fn spawn(
     bind: SocketAddr,
-    access: &Arc<AllowList>,
+    access: &Arc<Gate>,
     certificate: Option<&Arc<Certificate>>,
 ) -> Result<Server> {
     let mut left = FREE_PORT_ATTEMPTS;
@@ -134,7 +123,12 @@ async fn spawn(
         };
         let tls = certificate.cloned().map(tls).transpose()?;
         match Server::spawn(config(address, access.clone(), tls)).await {
-            Ok(server) => return Ok(server),
+            Ok(server) => {
+                if let Some(service) = server.relay_service() {
+                    access.attach(service.clients().clone(), server.metrics().server.clone());
+                }
+                return Ok(server);
+            }
             Err(_) if may_retry => {}
             Err(error) => return Err(bind_error(bind, &error)),
         }
@@ -164,16 +158,11 @@ fn bind_error(address: SocketAddr, error: &SpawnError) -> Error {
     Error::Bind(format!("the relay cannot bind {address}\n{text}"))
 }
 
-struct Running {
-    server: Server,
-    clients: Option<Clients>,
-}
-
 /// A running relay server. It stops when it is closed or dropped.
 pub struct RelayServer {
     process: OwningProcess,
-    running: Mutex<Option<Running>>,
-    access: Arc<AllowList>,
+    running: Mutex<Option<Server>>,
+    access: Arc<Gate>,
     certificate: Option<Arc<Certificate>>,
     /// The TCP address that serves HTTPS, or HTTP without a certificate.
     pub address: SocketAddr,
@@ -183,12 +172,14 @@ pub struct RelayServer {
 }
 
 impl RelayServer {
-    /// Binds and starts the server. `tls` is a PEM certificate chain and its PEM key. Blocks the calling thread.
+    /// Binds and starts the server. `tls` is a PEM certificate chain and its PEM key. `hub_key` is the public key of the
+    /// secret in the relay's ticket. Blocks the calling thread.
     pub fn start(
         bind: SocketAddr,
         tls: Option<(&[u8], &[u8])>,
         open: bool,
         allow: HashSet<PublicKey>,
+        hub_key: Option<PublicKey>,
     ) -> Result<Self> {
         let certificate = match tls {
             Some((cert, key)) => Some(Arc::new(Certificate(RwLock::new(load_certificate(
@@ -196,7 +187,7 @@ impl RelayServer {
             )?)))),
             None => None,
         };
-        let access = Arc::new(AllowList::default());
+        let access = Arc::new(Gate::new(hub_key));
         access.replace(open, allow);
         let server = executor::block_on(spawn(bind, &access, certificate.as_ref()))??;
         Ok(Self {
@@ -206,25 +197,19 @@ impl RelayServer {
             address: server.https_addr().or(server.http_addr()).unwrap_or(bind),
             quic_address: server.quic_addr(),
             metrics: server.metrics().server.clone(),
-            running: Mutex::new(Some(Running {
-                clients: server
-                    .relay_service()
-                    .map(|service| service.clients().clone()),
-                server,
-            })),
+            running: Mutex::new(Some(server)),
         })
     }
 
-    /// Replaces the allow list and disconnects the NodeIds that it no longer admits. Returns their number.
-    pub fn admit(&self, open: bool, allow: HashSet<PublicKey>) -> Result<usize> {
-        self.access.replace(open, allow);
-        let no_longer_admitted = self.access.no_longer_admitted();
-        self.access.cut.add(no_longer_admitted.len() as u64);
-        let running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(clients) = running.as_ref().and_then(|running| running.clients.clone()) {
-            executor::runtime()?.spawn(disconnect_removed(self.access.clone(), clients));
-        }
-        Ok(no_longer_admitted.len())
+    /// Replaces the allow list and disconnects the NodeIds that are no longer admitted. Returns their number, without
+    /// those about which a hub must be asked first.
+    pub fn admit(&self, open: bool, allow: HashSet<PublicKey>) -> u64 {
+        self.access.replace(open, allow)
+    }
+
+    /// Returns and clears the NodeIds that were refused, each with its reason.
+    pub fn take_refusals(&self) -> Vec<(PublicKey, Refusal)> {
+        self.access.take_refusals()
     }
 
     /// Replaces the certificate for new connections.
@@ -250,7 +235,7 @@ impl RelayServer {
             ("connections", connections as u64),
             ("accepted", self.access.accepted.get()),
             ("refused", self.access.refused.get()),
-            ("cut", self.access.cut.get()),
+            ("cut", self.access.revoked()),
             ("bytes_in", metrics.bytes_recv.get()),
             ("bytes_out", metrics.bytes_sent.get()),
             ("packets_in", metrics.send_packets_recv.get()),
@@ -270,7 +255,7 @@ impl RelayServer {
         if let Some(running) = running {
             executor::block_on(async {
                 // A timeout is harmless: the rest ends when the server is dropped.
-                let _ = tokio::time::timeout(limit, running.server.shutdown()).await;
+                let _ = tokio::time::timeout(limit, running.shutdown()).await;
             })?;
         }
         Ok(())
@@ -285,21 +270,4 @@ impl Drop for RelayServer {
             std::mem::forget(running); // its sockets belong to the parent process
         }
     }
-}
-
-/// Disconnects all NodeIds that are no longer admitted.
-async fn disconnect_removed(access: Arc<AllowList>, clients: Clients) {
-    let all = async {
-        loop {
-            let no_longer_admitted = access.no_longer_admitted();
-            if no_longer_admitted.is_empty() {
-                return;
-            }
-            for id in no_longer_admitted {
-                clients.disconnect(id, None);
-            }
-            tokio::time::sleep(DISCONNECT_RETRY_INTERVAL).await;
-        }
-    };
-    let _ = tokio::time::timeout(DISCONNECT_TIMEOUT, all).await;
 }
