@@ -10,7 +10,6 @@ exist, it lets unknown NodeIds complete the handshake, and gate.py handles them 
 
 from __future__ import annotations
 
-import hashlib
 import hmac
 import logging
 import re
@@ -28,6 +27,7 @@ from broker.hub.component import Component
 from broker.hub.data_dir import admin_key_path
 from broker.protocol.access import bans
 from broker.protocol.access.bans import Bans
+from broker.protocol.access.invites import invite_hash
 from broker.protocol.access.policy import ADMIN, MAX_ENTRIES, Permissions, Policy, Scope
 from broker.protocol.wire import CLUSTER_SCOPE
 from broker.runtime.clock import Alarm, Clock
@@ -35,7 +35,7 @@ from broker.runtime.files import write_atomically
 from broker.runtime.identity import check_node_ids
 from broker.transport import Transport
 
-__all__ = ["Admission", "AdmissionState", "Invite", "read_admissions"]
+__all__ = ["Admission", "AdmissionState", "Invite", "Membership", "read_admissions"]
 
 log = logging.getLogger("broker.hub")
 
@@ -47,6 +47,8 @@ MAX_TTL: Final = 31_536_000.0
 MAX_INVITES: Final = 1_000
 """Maximum number of unspent invites. The secret that a new peer presents is compared with each of them, which takes 0.2
 ms at this limit."""
+MAX_ENDED_INVITES: Final = 1_000
+"""Maximum number of spent and expired invites that are remembered, so that a refusal can say which it was."""
 MAX_SCOPES: Final = 64
 """Maximum number of scopes (named sets of permissions) that can be granted by one invite."""
 MAX_CACHED_PERMISSIONS: Final = 1_000
@@ -88,6 +90,17 @@ class AdmissionState:
     """A counter (version) for each NodeId that is or was banned. Each ban or unban raises it, so an odd value means
     banned (protocol/access/bans.py)."""
     invites: tuple[Invite, ...] = ()
+    ended: Mapping[str, float | None] = field(default_factory=dict)
+    """The hashes of the latest invites that can no longer be used, oldest first. Each has its expiry in Unix seconds,
+    or None if it was spent."""
+
+
+class Membership(NamedTuple):
+    """The lists from which a hub answers its relays. ``invites`` has each hash with its expiry, or None if spent."""
+
+    members: list[str]
+    banned: list[str]
+    invites: list[tuple[str, float | None]]
 
 
 class Admission(Component):
@@ -126,6 +139,8 @@ class Admission(Component):
         self._permissions: dict[tuple[str, ...], Permissions] = {}
         self._hubs: frozenset[str] = frozenset()
         self._draining: list[str] | None = None
+        self.on_membership_change: Callable[[], None] = lambda: None
+        """Called after each change that may alter `membership`."""
         self._expiry_alarm = Alarm(clock, self._on_expiry)
         self.policy = self._build_policy()
         self._schedule_expiry()
@@ -148,6 +163,15 @@ class Admission(Component):
         that the hub dialled.
         """
         return bool(self.policy.admitted(node_id)) or (node_id in self._connected and node_id not in self.policy.deny)
+
+    def membership(self) -> Membership:
+        """Return the NodeIds and invites for which the hub vouches at its relays.
+
+        An open hub vouches for no more than these, or it would open its relays to everybody.
+        """
+        policy, state = self.policy, self._state
+        invites = [*state.ended.items(), *((invite.hash, invite.expires) for invite in state.invites)]
+        return Membership([*policy.allow, *policy.admins], list(policy.deny), invites)
 
     def permissions_of(self, node_id: str) -> Permissions:
         """Return the permissions of a NodeId. Hubs of the cluster may do everything."""
@@ -259,8 +283,9 @@ class Admission(Component):
                 f"{MAX_INVITES} invites are unspent, which is the limit; wait until some are used or expire"
             )
         secret = self._rng.randbytes(SECRET_BYTES).hex()
-        made = Invite(hash=_hash(secret), scopes=scopes, expires=now + ttl)
-        self._save_and_apply(replace(self._state, invites=(*live, made)))
+        made = Invite(hash=invite_hash(secret), scopes=scopes, expires=now + ttl)
+        ended = self._with_ended({one.hash: one.expires for one in self._state.invites if one.expires <= now})
+        self._save_and_apply(replace(self._state, invites=(*live, made), ended=ended))
         return secret, made.expires
 
     def redeem(self, node_id: str, secret: object) -> bool:
@@ -268,7 +293,7 @@ class Admission(Component):
         spent."""
         if not isinstance(secret, str) or len(secret) > 2 * SECRET_BYTES or node_id in self.policy.deny:
             return False
-        wanted, now, found = _hash(secret), self._clock.time(), None
+        wanted, now, found = invite_hash(secret), self._clock.time(), None
         for invite in self._state.invites:  # no early exit, so that timing reveals nothing
             if hmac.compare_digest(invite.hash, wanted) and invite.expires > now:
                 found = invite
@@ -281,8 +306,9 @@ class Admission(Component):
         version, scopes = state.admitted.get(node_id, (0, ()))
         decided = InvitedNode(version + 1, found.scopes or scopes)
         rest = tuple(invite for invite in state.invites if invite is not found)
+        admitted, ended = {**state.admitted, node_id: decided}, self._with_ended({found.hash: None})
         try:
-            self._save_and_apply(replace(state, admitted={**state.admitted, node_id: decided}, invites=rest))
+            self._save_and_apply(replace(state, admitted=admitted, invites=rest, ended=ended))
         except ExecutionFailed as error:
             log.error("an invite cannot be used: %s", error)
             return False
@@ -316,6 +342,10 @@ class Admission(Component):
         self._save_and_apply(replace(self._state, bans=bans.trimmed(decided, MAX_ENTRIES)))
         return True
 
+    def _with_ended(self, invites: Mapping[str, float | None]) -> dict[str, float | None]:
+        """Return the invites that can no longer be used, with these added and the oldest beyond the limit dropped."""
+        return dict([*self._state.ended.items(), *invites.items()][-MAX_ENDED_INVITES:])
+
     def _save_and_apply(self, state: AdmissionState) -> None:
         """Save new admissions, bans and invites to disk, and then apply them. In this order, a hub that is killed in
         between has not acted on a change that it then forgets."""
@@ -325,6 +355,7 @@ class Admission(Component):
             self._apply()
             return
         self._schedule_expiry()  # only invites changed, so no permissions did; but guests may now be let in
+        self.on_membership_change()
         if self.has_usable_invites != had_invites:
             self._on_change(self._update_transport())
 
@@ -369,6 +400,7 @@ class Admission(Component):
         self._permissions.clear()
         self._schedule_expiry()
         self._on_change(self._update_transport())
+        self.on_membership_change()
 
     def _update_transport(self) -> list[int]:
         """Give the transport the current allow and deny lists, and return the connections that it closed as
@@ -411,6 +443,7 @@ class Admission(Component):
             "banned": sorted(bans.banned(state.bans)),
             "bans": state.bans,
             "invites": [{"hash": one.hash, "scopes": one.scopes, "expires": one.expires} for one in state.invites],
+            "ended_invites": state.ended,
         }
         try:
             write_atomically(self._path, orjson.dumps(content, option=orjson.OPT_INDENT_2) + b"\n", mode=0o600)
@@ -454,10 +487,6 @@ class Admission(Component):
         }
 
 
-def _hash(secret: str) -> str:
-    return hashlib.sha256(secret.encode("utf-8", "replace")).hexdigest()
-
-
 def read_admissions(path: Path) -> AdmissionState:
     """Read the file in which the hub stores the admissions, bans and invites made at run time. A missing file is an
     empty state.
@@ -472,6 +501,7 @@ def read_admissions(path: Path) -> AdmissionState:
             ),
             bans=_parse_bans(value["banned"], value.get("bans")),
             invites=tuple(map(_parse_invite, value["invites"])),
+            ended=_parse_ended(value.get("ended_invites", {})),
         )
         check_node_ids((*state.admitted, *state.bans))
         return state
@@ -491,10 +521,18 @@ def _parse_node_id(value: Any) -> str:
     return value
 
 
-def _parse_invite(row: Mapping[str, Any]) -> Invite:
-    if not _HEX_64.fullmatch(row["hash"]):
+def _parse_hash(value: str) -> str:
+    if not _HEX_64.fullmatch(value):
         raise ValueError("the hash of an invite must be 64 hex digits")
-    return Invite(hash=row["hash"], scopes=_parse_scopes(row["scopes"]), expires=float(row["expires"]))
+    return value
+
+
+def _parse_invite(row: Mapping[str, Any]) -> Invite:
+    return Invite(hash=_parse_hash(row["hash"]), scopes=_parse_scopes(row["scopes"]), expires=float(row["expires"]))
+
+
+def _parse_ended(rows: Mapping[str, Any]) -> dict[str, float | None]:
+    return {_parse_hash(one): None if expires is None else float(expires) for one, expires in rows.items()}
 
 
 def _parse_admitted(scopes: Mapping[str, Any], raw_versions: Any) -> dict[str, InvitedNode]:
