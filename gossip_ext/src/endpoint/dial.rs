@@ -7,32 +7,15 @@ use iroh::EndpointAddr;
 use iroh::endpoint::{
     ConnectError, ConnectWithOptsError, ConnectingError, ConnectionError, TransportErrorCode,
 };
-use n0_future::task::AbortOnDropHandle;
 
+use crate::endpoint::findings::Watch;
 use crate::endpoint::state::EndpointState;
-use crate::net::addresses;
 use crate::net::open::{Opened, open};
 use crate::net::quic::Profile;
+use crate::relay::diagnosis::display_url;
 use crate::runtime::inbox::Item;
 use crate::wire::close;
 use crate::wire::frame::Decoder;
-
-/// Starts a task that, after a delay, finds out what is wrong with the relays of an address that is being dialled.
-fn diagnose_relays_after(
-    state: &EndpointState,
-    addr: &EndpointAddr,
-    after: Duration,
-) -> Option<AbortOnDropHandle<Option<String>>> {
-    let (relays, endpoint) = (state.relays.clone()?, state.core.endpoint()?);
-    let urls: Vec<_> = addr.relay_urls().cloned().collect();
-    if urls.is_empty() {
-        return None;
-    }
-    Some(AbortOnDropHandle::new(tokio::spawn(async move {
-        tokio::time::sleep(after).await;
-        relays.diagnose_failure(&endpoint, urls).await
-    })))
-}
 
 /// Dials a peer and puts `OPENED` or `DIAL_FAILED` into the inbox.
 pub async fn dial(
@@ -44,8 +27,8 @@ pub async fn dial(
 ) {
     let core = &state.core;
     let target = describe(&addr);
-    let diagnosis = diagnose_relays_after(&state, &addr, limit / 2);
     let addr = state.with_current_relay_urls(addr);
+    let watch = state.dials.watch(&addr);
     let Some(socket) = core.sockets.current() else {
         return; // The endpoint closed after the dial was requested, so nobody waits for the result.
     };
@@ -58,7 +41,12 @@ pub async fn dial(
         let (send, recv) = quic.open_bi().await.map_err(ConnectError::from)?;
         Ok::<_, ConnectError>((quic, send, recv))
     });
-    let (kind, code, message) = match connected.await {
+    let connected = tokio::select! {
+        biased;
+        connected = connected => connected,
+        never = watch.run(&socket.iroh, state.relays.as_deref()) => never,
+    };
+    let (kind, code, message) = match connected {
         Ok(Ok((quic, send, recv))) => {
             let decoder = Decoder::new(core.options.bounds.frame);
             let number = socket.number;
@@ -76,23 +64,8 @@ pub async fn dial(
             quic.close(close.code.into(), close.reason.as_bytes());
             ("closed", None, "this endpoint is closed".to_owned())
         }
-        Ok(Err(error)) => dial_error(&error, &target),
-        Err(_) => {
-            let timed_out = format!(
-                "nobody answered at {target} within {} s",
-                limit.as_secs_f64()
-            );
-            let reason = diagnosis.filter(|diagnosis| diagnosis.is_finished());
-            let reason = match reason {
-                Some(reason) => reason.await.ok().flatten(),
-                None => None,
-            };
-            let message = reason.map_or_else(
-                || timed_out.clone(),
-                |reason| format!("{timed_out}; {reason}"),
-            );
-            ("unreachable", None, message)
-        }
+        Ok(Err(error)) => dial_error(&error, &target, &watch),
+        Err(_) => ("unreachable", None, watch.describe(Some(limit))),
     };
     core.inbox.push(Item::DialFailed {
         token,
@@ -104,17 +77,18 @@ pub async fn dial(
 
 fn describe(addr: &EndpointAddr) -> String {
     let mut addresses: Vec<String> = addr.ip_addrs().map(ToString::to_string).collect();
-    addresses.extend(
-        addr.relay_urls()
-            .map(|url| addresses::without_fragment(url).to_string()),
-    );
+    addresses.extend(addr.relay_urls().map(display_url));
     match addresses.as_slice() {
         [] => "no address".to_owned(),
         _ => addresses.join(", "),
     }
 }
 
-fn dial_error(error: &ConnectError, target: &str) -> (&'static str, Option<u64>, String) {
+fn dial_error(
+    error: &ConnectError,
+    target: &str,
+    watch: &Watch,
+) -> (&'static str, Option<u64>, String) {
     let quic = match error {
         ConnectError::Connection { source, .. } => Some(source),
         ConnectError::Connecting {
@@ -163,9 +137,7 @@ fn dial_error(error: &ConnectError, target: &str) -> (&'static str, Option<u64>,
         Some(
             error @ (ConnectionError::ConnectionClosed(_) | ConnectionError::TransportError(_)),
         ) => ("refused", None, format!("{target}: {error}")),
-        Some(ConnectionError::TimedOut) => {
-            ("unreachable", None, format!("nobody answered at {target}"))
-        }
+        Some(ConnectionError::TimedOut) => ("unreachable", None, watch.describe(None)),
         _ => ("unreachable", None, format!("{target}: {error:#}")),
     }
 }
