@@ -235,7 +235,7 @@ class HubRouter(Router):
             transport, sessions, calls, admission, operations, metrics, scheduler, clock, rng, sign
         )
         group_messages = GroupHandler(
-            self.coordinator, transport, sessions, admission, operations, listings, clock, grace=config.groups.grace,
+            self.coordinator, transport, sessions, admission, operations, listings,
             has_independent_hubs=lambda: cluster.has_other_hubs and not cluster.shares_store,
         )  # fmt: skip
         self.shortcuts = ShortcutGrants(config, sessions, calls, self.introductions, metrics)

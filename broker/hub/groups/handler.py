@@ -20,7 +20,6 @@ from broker.hub.sessions import Sessions
 from broker.protocol.groups.messages import REJOIN, GroupJoin, GroupStatus, MemberReport, check_group_name
 from broker.protocol.liveness import Liveness
 from broker.protocol.topics.patterns import check_pattern
-from broker.runtime.clock import Clock
 from broker.transport import TOPICS, Transport
 
 __all__ = ["NEEDS_SHARED_STORE", "GroupHandler"]
@@ -59,9 +58,6 @@ class GroupHandler(Component):
     """Handles spokes' messages about consumer groups, and offers the operations ``hub.name`` and ``hub.names``.
 
     ``has_independent_hubs`` returns whether other hubs, with stores of their own, would dispatch the same events.
-
-    The members of an absent spoke count as disconnected, and join again if it is heard within ``grace`` seconds. After
-    that its connection is closed: events that are still on their way to it have been reassigned, and must not arrive.
     """
 
     def __init__(
@@ -72,17 +68,12 @@ class GroupHandler(Component):
         admission: Admission,
         operations: HubOperations,
         listings: Listings,
-        clock: Clock,
         *,
-        grace: float,
         has_independent_hubs: Callable[[], bool],
     ) -> None:
         self._groups, self._transport, self._sessions = groups, transport, sessions
         self._admission, self._has_independent_hubs = admission, has_independent_hubs
         self._connections: dict[int, _LocalConnection] = {}
-        self._clock, self._grace = clock, grace
-        self._close_at: dict[int, float] = {}
-        """The end of the grace period of each absent connection that has joined a group, earliest first."""
         self.controls = {"topic.join": self._on_join, "topic.handled": self._on_report}
         listings.add(
             "names", "List the consumer groups and their backlogs", lambda after: rows_from_dict(groups.rows())(after)
@@ -91,28 +82,19 @@ class GroupHandler(Component):
         operations.add("hub.name", description, self._change, kind="mutation")
 
     def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
-        self._close_at.pop(session.peer, None)
         if (connection := self._connections.pop(session.peer, None)) is not None:
             self._groups.on_member_disconnected(connection)
 
     def on_liveness_changed(self, session: Session, before: Liveness) -> None:
+        """Treat the members of an absent spoke as disconnected, and make them join again when it is heard."""
         if (connection := self._connections.get(session.peer)) is None:
             return
         if session.liveness is Liveness.ABSENT:
             self._groups.on_member_disconnected(connection)
-            self._close_at[session.peer] = self._clock.monotonic() + self._grace
-        elif self._close_at.pop(session.peer, None) is not None:
+        elif before is Liveness.ABSENT:
             self._sessions.queue(session.peer, GroupStatus("", code=REJOIN).frame())
         else:
             self._groups.on_silence_changed(connection)
-
-    def tick(self, now: float) -> None:
-        for peer in [peer for peer, due in self._close_at.items() if due <= now]:
-            del self._close_at[peer]
-            self._sessions.close_absent(self._sessions[peer], "its consumer groups have removed it")
-
-    def flush(self, now: float) -> float | None:
-        return next(iter(self._close_at.values()), None)
 
     def on_access_changed(self, sessions: Sequence[Session]) -> None:
         """Make the consumer group members on these connections join again, so that their changed permissions are

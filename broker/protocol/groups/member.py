@@ -6,7 +6,8 @@ Rules:
 2. An outcome is reported until the hub confirms that it is stored. Acknowledgements of quick jobs share a report.
 3. The member prefetches as many events as it has acknowledged in the last `PREFETCH_WINDOW`, so a slow one hoards none.
 4. It releases prefetched events in one way, whatever the reason (an event with a key has failed, it has become slow, it
-   has reconnected): it reports what it still holds, and ignores what was dispatched before the hub received that.
+   has reconnected, its hub is silent): it reports what it still holds, and ignores what was dispatched before the hub
+   received that.
 5. It starts nothing while the hub may have removed it.
 """
 
@@ -133,6 +134,10 @@ class GroupMember:
 
     def on_disconnected(self) -> None:
         self.connected, self._lease_until = False, -math.inf
+        self._release_prefetched()
+
+    def on_hub_silent(self) -> None:
+        """Refuse the events that are on their way during an outage: the hub may reassign them before they arrive."""
         self._release_prefetched()
 
     def on_work(self, work: Work, max_event_bytes: int, now: float) -> None:

@@ -107,6 +107,10 @@ class SpokeSwarms(Component):
         """Whether this spoke is in at least one gossip swarm."""
         return bool(self._handles)
 
+    def needs_no_hub(self) -> bool:
+        """Return whether this spoke is in a swarm into which the publishers send their events themselves."""
+        return any(handle.topic.membership.mode == "gossip" for handle in self._handles.values())
+
     # Requests from the program.
 
     async def join(self, topic: str, timeout: float = JOIN_TIMEOUT) -> None:

@@ -92,6 +92,12 @@ class Memberships(Component):
             subscription.member.on_disconnected()
             subscription.moved()
 
+    def on_hub_silent(self) -> None:
+        """Tell all members that the hub has missed its keep-alives, although it is still connected."""
+        for subscription in self._subscriptions.values():
+            subscription.member.on_hub_silent()
+            subscription.moved()
+
     def _join(self, subscription: GroupSubscription) -> None:
         if self._hub is None:
             return
