@@ -40,6 +40,8 @@ LONG_DIAL_TIMEOUT: Final = 30.0
 """The least seconds that a long dial lasts. It gets through a link that is too slow for ``dial_timeout``."""
 LONG_DIAL_INTERVAL: Final = 8
 """A hub's second dial in an outage is a long one, and then one in this many, since each costs traffic."""
+REPORT_TIMEOUT: Final = 10.0
+"""Seconds beyond a dial's timeout within which its result must be reported."""
 MAX_SWARM_BACKOFF: Final = 3.0
 """Maximum reconnect backoff, in seconds, for a member of a gossip swarm. Split swarms merge through the hub and should
 do so within 10 s after a partition, and a dial that is in progress can take that long to fail."""
@@ -74,6 +76,8 @@ class _Dial(NamedTuple):
     node_id: str
     started: float
     is_long: bool
+    overdue: float
+    """The time at which the dial is given up if its transport has not reported it."""
 
 
 class HubDialler:
@@ -191,6 +195,9 @@ class HubDialler:
         """Dial a hub unless a recent dial of it is in progress, and wait until it is time to move on."""
         link, timeout = self._link, self._link.options.dial_timeout
         now = link.clock.monotonic()
+        for overdue in [token for token, dial in self._dials.items() if now >= dial.overdue]:
+            link.connector.cancel(overdue)
+            del self._dials[overdue]
         own = {token: dial for token, dial in self._dials.items() if dial.node_id == ticket.node_id}
         token = next((one for one, dial in own.items() if not dial.is_long or now < dial.started + timeout), None)
         if token is None:
@@ -204,15 +211,15 @@ class HubDialler:
                 link.set_failure(Unreachable(f"the ticket cannot be dialled: {error}"))
                 self._log_failure()
                 return
-            self._dials[token] = _Dial(ticket.node_id, now, is_long)
+            self._dials[token] = _Dial(ticket.node_id, now, is_long, now + limit + REPORT_TIMEOUT)
         if len(link.hubs) > 1:
             await self._wait(min(timeout, FAILOVER_DELAY), token)
         else:  # an ordinary dial reports its own timeout
-            await self._wait(timeout if self._dials[token].is_long else None, token)
+            await self._wait(timeout if self._dials[token].is_long else timeout + REPORT_TIMEOUT, token)
         if link.conn is None and token not in self._dials:
             self._log_failure()  # the connection has opened and closed within one batch
 
-    async def _wait(self, seconds: float | None, token: int | None = None) -> None:
+    async def _wait(self, seconds: float, token: int | None = None) -> None:
         """Wait for at most ``seconds``, until a connection opens, the loop restarts or the dial ``token`` ends."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):

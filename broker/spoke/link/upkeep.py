@@ -7,6 +7,7 @@ by a rewritten ticket file, a hub's own word or the address book, the endpoint i
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Callable
 from dataclasses import replace
@@ -33,6 +34,8 @@ HEAD_START: Final = 1.0
 """Seconds that a dial from the present endpoint has to itself, before a trial and again after one has succeeded."""
 REBIND_DELAY: Final = 0.1
 """Seconds between attempts to bind a fixed port that the former endpoint is still releasing."""
+MAX_RELAYS_IN_USE: Final = 32
+"""Number of relays beyond which an endpoint gets no more to choose its home relay from. Dials use the others too."""
 
 
 class _Link(Handler, Protocol):
@@ -68,17 +71,15 @@ class EndpointUpkeep:
             self._must_replace = True
 
     def update_relays(self) -> None:
-        """Make the endpoint use the relays that are known now, and no others, if it supports relays."""
+        """Add the relays that have become known to the endpoint, if it supports relays."""
         known = self._link.hubs.as_ticket()
         if self.renewal is None or known is None or known.url:
             return
-        before, self._relays = self._relays, plan_endpoint(known, self._link.options.relays)[1]
-        for url in self._relays:
-            if url not in before:
-                self._endpoint.insert_relay(url)
-        for url in before:
-            if url not in self._relays:
-                self._endpoint.remove_relay(url)
+        for url in plan_endpoint(known, ())[1]:
+            if url not in self._relays and len(self._relays) < MAX_RELAYS_IN_USE:
+                self._relays.append(url)
+                with contextlib.suppress(ValueError):  # the next dial reports a malformed URL
+                    self._endpoint.insert_relay(url)
 
     async def replace_if_needed(self, redial: Callable[[], None]) -> None:
         """Replace the endpoint if the known hubs need more than it has, and nothing is lost by that. Otherwise start a
