@@ -22,7 +22,7 @@ from broker.protocol.backoff import backoff_delay
 from broker.protocol.ticket import Ticket
 from broker.runtime.clock import Clock
 from broker.spoke.link.connections import HANDSHAKE_LINGER
-from broker.spoke.link.failures import dial_error
+from broker.spoke.link.failures import FailureLog, dial_error
 from broker.spoke.link.hubs import KnownHubs
 from broker.spoke.link.upkeep import EndpointUpkeep
 from broker.spoke.options import SpokeOptions
@@ -90,8 +90,7 @@ class HubDialler:
         self._dial_counts = Counter[str]()
         """How often each hub has been dialled in this outage."""
         self._abandoned_at = -math.inf
-        self._logged = set[type]()
-        """The types of failure that were already logged in this outage."""
+        self._logged = FailureLog()
         self._restart_delay: float | None = None
         """Set when the loop is to start afresh: the seconds to wait before that."""
         self._watch: NetworkWatch | None = None
@@ -243,7 +242,7 @@ class HubDialler:
             log.warning("connected to hub %s", link.hub_node_id[:10])
         await self._wait_until(lambda: link.conn is None)
         log.warning("%s; connecting again", link.failure())
-        self._logged = {ConnectionLost, Unreachable}
+        self._logged = FailureLog(known=(ConnectionLost, Unreachable))
         return link.clock.monotonic() - since >= STABLE_AFTER
 
     async def _wait_until(self, condition: Callable[[], bool]) -> None:
@@ -252,9 +251,8 @@ class HubDialler:
             await self._changed.wait()
 
     def _log_failure(self) -> None:
-        if type(failure := self._link.failure()) not in self._logged:
+        if self._logged.is_new(failure := self._link.failure()):
             log.warning("not connected yet, still trying: %s", failure)
-            self._logged.add(type(failure))
 
     def _cancel_dials(self) -> None:
         for token in self._dials:

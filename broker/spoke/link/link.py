@@ -43,7 +43,7 @@ from broker.runtime.ffi import Handler, SwarmHandler
 from broker.spoke.component import Acceptor, ConnectedHub, Control
 from broker.spoke.link.connections import PeerConnections
 from broker.spoke.link.dialler import HubDialler
-from broker.spoke.link.failures import is_refusal, refusal_error
+from broker.spoke.link.failures import MAX_IMPATIENT_WAIT, POLL_INTERVAL, DialProgress, is_refusal, refusal_error
 from broker.spoke.link.hubs import KnownHubs
 from broker.spoke.link.incoming import HubAdmission, PendingConnections
 from broker.spoke.link.network import QUICK_CLOSE_TIMEOUT, BoundTransport, Network
@@ -208,7 +208,9 @@ class Link:
 
     def failure_summary(self) -> str | None:
         """Return one line on why the spoke has no hub, or None if it is connected or no reason is known."""
-        return None if self._registered or self._failure is None else str(self._failure).splitlines()[0]
+        if self._registered:
+            return None
+        return self._dial_progress().cause() if self._failure is None else str(self._failure).splitlines()[0]
 
     def failure(self) -> ConnectError | Closed | None:
         if self._closing:
@@ -219,20 +221,32 @@ class Link:
         """Wait until the spoke is connected to a hub and has received that hub's registration message.
 
         Raise Refused or Closed as soon as that is known. After ``timeout`` seconds, raise the latest ConnectError, or
-        Unreachable. A `StepTimeout` starts again at each step.
+        Unreachable. A `StepTimeout` starts again at each step. A short wait ends as soon as the dial is hopeless.
         """
+        is_impatient = timeout is not None and timeout <= MAX_IMPATIENT_WAIT
         try:
             async with asyncio.timeout(timeout) as limit:
                 with extended_by_steps(limit, timeout, self._steps_done):
                     while not self._registered:
                         self._raise_if_final()
-                        await self._change.wait()
+                        if is_impatient and (progress := self._dial_progress()).is_hopeless:
+                            raise progress.error()
+                        with contextlib.suppress(TimeoutError):
+                            async with asyncio.timeout(POLL_INTERVAL if is_impatient else None):
+                                await self._change.wait()
         except TimeoutError:
-            lookups = self._dialler.lookup_problems()
-            raise self._failure or Unreachable(
-                f"the hub did not answer within {round(timeout or 0, 2):g} s; {''.join(f'{one}; ' for one in lookups)}"
-                "is it running, and does the ticket have its current address?"
-            ) from None
+            progress = self._dial_progress()
+            if self._failure is not None and progress.cause() is None:
+                raise self._failure from None
+            if self._conn is not None:
+                raise Unreachable("the hub accepted the connection but has sent no hub.register yet") from None
+            raise progress.error(timeout) from None
+
+    def _dial_progress(self) -> DialProgress:
+        if self._bound is None or self._conn is not None:
+            return DialProgress([], ())
+        hubs = [self.hubs.nth(turn).node_id for turn in range(len(self.hubs))]
+        return DialProgress([*map(self._bound.dial_progress, hubs)], self._dialler.lookup_problems())
 
     def _steps_done(self) -> int:
         """Return how far connecting has come: 2 if the hub has answered, 1 if a relay has, and otherwise 0."""

@@ -46,6 +46,8 @@ class BoundTransport(NamedTuple):
     spokes need it; their connections start with ``options.max_frame_bytes``."""
     read_network: Callable[[Sequence[str]], NetworkState] | None = None
     """A function that reads the machine's routes to some addresses, or None if the transport does not use them."""
+    dial_progress: Callable[[str], tuple[str, bool] | None] = lambda _node_id: None
+    """A function that describes the dial of a NodeId that is in progress, as `ext.Diagnostics.dial_progress` does."""
 
 
 Network = Callable[[bytes, SpokeOptions, Ticket | None, Handler, SwarmHandler], BoundTransport]
@@ -91,4 +93,7 @@ def bind_iroh(
     )
     endpoint = bind_exactly(create, options.bind) if options.bind else create(bind=address)
     detach = attach(endpoint, handler, swarms)
-    return BoundTransport(endpoint, detach, endpoint.close, endpoint, endpoint.set_receive_limit, read_network_state)
+    progress = ext.Diagnostics(endpoint).dial_progress
+    return BoundTransport(
+        endpoint, detach, endpoint.close, endpoint, endpoint.set_receive_limit, read_network_state, progress
+    )
