@@ -5,7 +5,7 @@ from __future__ import annotations
 import ipaddress
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
+from datetime import date
 from typing import Final, Literal, NamedTuple
 from urllib.parse import urlsplit
 
@@ -189,7 +189,7 @@ def _udp_state(seen: Observations, network: NetworkTest) -> Literal["works", "lo
     # A hub that is reached and has a public address has learned it by UDP, or was given it in order to answer there.
     reached = [hub for hub in seen.hubs if hub.path == "relay"]
     if any(_is_public(address) for hub in reached for address in hub.announced):
-        return "blocked" if any(relay.udp_port is not None and not relay.server for relay in seen.relays) else "unknown"
+        return "blocked" if any(relay.udp_port is not None for relay in seen.relays) else "unknown"
     if any(relay.udp_port == "rejected by a firewall" for relay in seen.relays):
         return "blocked"
     return "local" if answered else "unknown"
@@ -254,7 +254,12 @@ def _proxy(seen: Observations) -> list[Finding]:
 
 
 def _time(unix: float) -> str:
-    return f"{datetime.fromtimestamp(unix, UTC):%Y-%m-%d %H:%M} UTC"
+    days, minutes = divmod(int(unix // 60), 24 * 60)
+    return f"{date.fromordinal(date(1970, 1, 1).toordinal() + days)} {minutes // 60:02}:{minutes % 60:02} UTC"
+
+
+def _milliseconds(seconds: float) -> str:
+    return f"{max(1, round(seconds * 1000))} ms"
 
 
 def _duration(seconds: float) -> str:
@@ -286,7 +291,7 @@ def _relay(seen: Observations, network: NetworkTest, relay: RelayTest) -> Iterat
     if relay.latency is None:
         yield Finding("relay", "failed", relay.fault, RELAY_ADVICE.get(relay.cause or "", ""), name)
         return
-    yield Finding("relay", "ok", f"answers in {relay.latency * 1000:.0f} ms", subject=name)
+    yield Finding("relay", "ok", f"answers in {_milliseconds(relay.latency)}", subject=name)
     yield _certificate(seen, relay)._replace(subject=name)
     yield _relay_admission(seen, relay)._replace(subject=name)
     if name in network.discovering:
@@ -331,12 +336,12 @@ def _no_discovery(seen: Observations, network: NetworkTest, relay: RelayTest) ->
     if url.scheme != "https":
         return "a relay without TLS has no address discovery", "run the relay with --data, or with a certificate"
     port = f"UDP port {url.port or 7842}"
-    if relay.server:
-        text = f"{relay.server} in front of the relay passes on no UDP, so there is no address discovery"
-        return text, f"give the relay itself the certificate too, and open its {port}"
     state = _udp_state(seen, network)
     if state == "blocked":
         return "no address discovery, because UDP seems blocked here", ALLOW_UDP
+    if relay.server:
+        text = f"the relay behind {relay.server} offers no address discovery on {port}"
+        return text, "run the relay with TLS on port 7842, open that port for UDP, and use a URL without a port"
     if state == "works":
         return f"the relay offers no address discovery on {port}", f"open or forward the relay's {port}"
     text = f"the relay's {port} does not answer: UDP is blocked here or there"
@@ -349,6 +354,8 @@ def _no_discovery(seen: Observations, network: NetworkTest, relay: RelayTest) ->
 def _address(hub: HubTest, address: str, result: str) -> Finding:
     if result == ANSWERS:
         return Finding("address", "ok", result, subject=address)
+    if hub.path == "direct" and hub.remote == address:
+        return Finding("address", "ok", f"{ANSWERS} after hole punching", subject=address)
     if hub.outcome != "unreachable":  # most addresses of a hub behind NAT lead nowhere, and need not
         return Finding("address", "unknown", result, subject=address)
     return Finding("address", "warning", result, ADDRESS_ADVICE.get(result, ""), address)
@@ -380,7 +387,7 @@ def _admission(seen: Observations, hub: HubTest) -> Finding:
 
 
 def _path(seen: Observations, hub: HubTest) -> Finding:
-    rtt = f"round trip {hub.rtt * 1000:.0f} ms"
+    rtt = f"round trip {_milliseconds(hub.rtt)}"
     if hub.path != "relay" or seen.network is None:
         text = f"direct to {hub.remote}, {rtt}" if hub.path == "direct" else "by WebSocket"
         return Finding("path", "ok", text, subject=hub.name)

@@ -124,6 +124,8 @@ pub async fn connect(
     // iroh's error does not say enough, least of all behind the forwarder. The earlier steps do.
     let target = target(url)?;
     ping(proxy::connect(&target).await?, &target, tls).await?;
+    let chain = format!("{error:#}");
+    let detail = chain.rsplit(": ").next().unwrap_or_default();
     Err(match error {
         ConnectError::Dial {
             source: DialError::Timeout { .. },
@@ -131,10 +133,10 @@ pub async fn connect(
         } => Fault::new(Cause::NoReply, "connecting to it takes more than 1.5 s"),
         ConnectError::Websocket { .. } | ConnectError::UnexpectedUpgradeStatus { .. } => {
             let advice = "a web server in front of it must pass on the Upgrade header";
-            let text = format!("it accepts no WebSocket ({error:#}); {advice}");
+            let text = format!("it accepts no WebSocket ({detail}); {advice}");
             Fault::new(Cause::Protocol, text)
         }
-        _ => Fault::new(Cause::Protocol, format!("its handshake failed: {error:#}")),
+        _ => Fault::new(Cause::Protocol, format!("its handshake failed: {detail}")),
     })
 }
 
