@@ -135,7 +135,9 @@ NoGossip = Annotated[
 Metered = Annotated[
     bool,
     typer.Option(
-        "--metered", envvar="BROKER_METERED", help="Send as little as possible while idle; failures are noticed later."
+        "--metered",
+        envvar="BROKER_METERED",
+        help="Send as little as possible while idle, and join no gossip swarm. Failures are noticed later.",
     ),
 ]
 DrainTimeout = Annotated[
@@ -211,9 +213,11 @@ class ClientOptions:
         return self.json or not writer.terminal
 
     def check_carrier(self, carrier: Carrier) -> None:
-        """Raise UsageError for ``--carrier gossip`` together with ``--no-gossip``."""
+        """Raise UsageError for ``--carrier gossip`` together with ``--no-gossip`` or ``--metered``."""
         if carrier == "gossip" and not self.gossip:
-            raise UsageError("--no-gossip and --carrier gossip exclude each other")
+            raise UsageError(
+                f"{'--metered' if self.metered else '--no-gossip'} and --carrier gossip exclude each other"
+            )
 
 
 class CommandWithOldFlags(TyperCommand):

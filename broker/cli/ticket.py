@@ -12,7 +12,7 @@ from broker.cli.output import dumps
 from broker.discovery.ticket_file import read_ticket
 from broker.errors import TicketError, UsageError
 from broker.protocol.text import escape_unprintable
-from broker.protocol.ticket import MESSAGE_BYTES, Ticket, make_ticket
+from broker.protocol.ticket import Ticket, make_ticket
 
 __all__ = ["app"]
 
@@ -34,7 +34,7 @@ def show(
     parsed = Ticket.decode(read_ticket(ticket))
     content = _describe_node(parsed) | {
         "others": [_describe_node(other) for other in parsed.others],
-        "gossip_message_bytes": parsed.message_bytes or MESSAGE_BYTES,
+        "gossip_message_bytes": parsed.message_bytes,
         "has_secret": parsed.secret is not None,
     }
     if secret:
@@ -80,7 +80,8 @@ def _rows(content: dict[str, Any]) -> Iterator[tuple[str, str]]:
     for other in content["others"]:
         yield "other hub", other["node_id"]
         yield from _address_rows(other, "  ")
-    yield "gossip message", f"{content['gossip_message_bytes']} bytes at most"
+    if size := content["gossip_message_bytes"]:
+        yield "gossip message", f"{size} bytes at most"
     yield "secret", content.get("secret") or ("hidden; --secret shows it" if content["has_secret"] else "none")
 
 

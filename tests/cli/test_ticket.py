@@ -44,7 +44,7 @@ def test_the_secret_is_shown_only_on_request(run, tmp_path, format):
     (file := tmp_path / "invite").write_text(ticket.encode())
     status, shown, _ = run("ticket", "show", f"@{file}", *format)
     assert (status, "hush" in shown) == (0, False)
-    assert all(part in shown for part in (NODE, "192.0.2.1:1", OTHER, "b.example:2", "4096"))
+    assert all(part in shown for part in (NODE, "192.0.2.1:1", OTHER, "b.example:2"))
     assert "hush" in run("ticket", "show", f"@{file}", "--secret", *format)[1]
 
 
@@ -57,6 +57,7 @@ def test_the_secret_is_shown_only_on_request(run, tmp_path, format):
         (("ticket", "new", NODE, "--addr", "a"), "is not HOST:PORT"),
         (("ticket", "show", "hub1abc"), "cut off or mistyped"),
         (("call", f"02{'0' * 62}@127.0.0.1:9", "a"), "not a valid public key"),
+        (("sub", "@none", "a", "--metered", "--carrier", "gossip"), "--metered and --carrier gossip"),
         (("ticket", "show", "@127.0.0.1:9"), "needs a NodeId before the @"),
         (("serve", "--listen", "--exec", "a=cat", "--bind", "nowhere"), "--bind: "),
         (("serve", "--listen", "--exec", "a=cat", "--advertise", "0.0.0.0:1"), "--advertise: "),
