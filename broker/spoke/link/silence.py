@@ -57,7 +57,7 @@ class SilenceWatch(Component):
     async def _watch(self, ticket: Ticket, answers: dict[str, tuple[str, ...]]) -> None:
         """Check the connection until it is given up. ``ticket`` and the host names' ``answers`` are those with which it
         was made."""
-        link = self._link
+        link, first_address = self._link, self._address()
         while True:
             await asyncio.sleep(POLL_INTERVAL)
             if not self._is_silent():
@@ -65,7 +65,7 @@ class SilenceWatch(Component):
             if len(link.hubs) > 1:
                 link.disconnect("idle timeout: the hub is silent, and there are others")
                 return
-            if await self._has_moved(ticket, answers) and self._is_silent():
+            if await self._has_moved(self._address() or first_address, ticket, answers) and self._is_silent():
                 link.disconnect("idle timeout: the hub is silent, and has another address now")
                 return
             await asyncio.sleep(LOOKUP_INTERVAL - POLL_INTERVAL)
@@ -78,11 +78,13 @@ class SilenceWatch(Component):
         unheard = self._stall.unheard >= max(limit, MEASURING_DELAY)
         return unheard or any(conn == link.conn and seconds >= limit for conn, seconds in silences)
 
-    async def _has_moved(self, ticket: Ticket, answers: dict[str, tuple[str, ...]]) -> bool:
-        """Return whether the ticket file names another hub, or the file or a host name has dropped the address that the
-        connection uses. A file that cannot be read and a name that cannot be resolved say nothing."""
-        stats = self._link.stats()
-        address = stats.remote_addr if stats is not None else ""
+    def _address(self) -> str:
+        """Return the hub's address on the path in use; empty if QUIC has abandoned all paths."""
+        return stats.remote_addr if (stats := self._link.stats()) is not None else ""
+
+    async def _has_moved(self, address: str, ticket: Ticket, answers: dict[str, tuple[str, ...]]) -> bool:
+        """Return whether the ticket file names another hub, or the file or a host name has dropped the connection's
+        ``address``. A file that cannot be read and a name that cannot be resolved say nothing."""
         if (file := self._link.hubs.ticket_file) is not None:
             with contextlib.suppress(TicketError):
                 now = file.read()

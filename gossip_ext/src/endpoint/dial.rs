@@ -10,6 +10,7 @@ use iroh::endpoint::{
 
 use crate::endpoint::findings::Watch;
 use crate::endpoint::state::EndpointState;
+use crate::net::handshake;
 use crate::net::open::{Opened, open};
 use crate::net::quic::Profile;
 use crate::relay::diagnosis::display_url;
@@ -33,11 +34,7 @@ pub async fn dial(
         return; // The endpoint closed after the dial was requested, so nobody waits for the result.
     };
     let connected = tokio::time::timeout(limit, async {
-        let quic = core
-            .options
-            .timeouts
-            .connect(&socket.iroh, addr, profile)
-            .await?;
+        let quic = handshake::connect(&socket.iroh, addr, core.options.timeouts, profile).await?;
         let (send, recv) = quic.open_bi().await.map_err(ConnectError::from)?;
         Ok::<_, ConnectError>((quic, send, recv))
     });

@@ -6,6 +6,7 @@ pub mod connection;
 pub mod core;
 pub mod flight;
 pub mod gossip_peers;
+pub mod handshake;
 pub mod heartbeat;
 pub mod keys;
 pub mod open;

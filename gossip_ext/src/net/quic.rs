@@ -2,24 +2,20 @@
 
 use std::time::Duration;
 
-use iroh::EndpointAddr;
 use iroh::endpoint::{
-    ConnectError, ConnectOptions, ConnectingError, Connection, ConnectionError, IdleTimeout,
-    Incoming, QuicTransportConfig, Side,
+    IdleTimeout, Incoming, QuicTransportConfig, QuicTransportConfigBuilder, Side,
 };
 
-use crate::wire::alpn::{FRAMED_ALPN, HUB_LINK_MARKER, METERED_MARKER};
+use crate::wire::alpn::{HUB_LINK_MARKER, METERED_MARKER};
+use crate::wire::window::SEND_BUFFER_BYTES;
 
-/// Bytes that a peer may send on one stream ahead of this side's reading. Together with `SEND_WINDOW`, this is the
+/// Bytes that a peer may send on one stream ahead of this side's reading. Together with `SEND_BUFFER_BYTES`, this is the
 /// buffering beyond the lanes when a reader is slow. At 1 MiB, a path with a 50 ms round trip still carries 20 MB/s.
 const STREAM_WINDOW: u32 = 1024 * 1024;
 
 /// The receive window for all streams of a connection together. Gossip uses one stream per topic, `alkhub/1` one in
 /// all.
 pub const RECEIVE_WINDOW: u32 = 2 * 1024 * 1024;
-
-/// Bytes that QUIC buffers on the sending side until they are acknowledged.
-const SEND_WINDOW: u64 = 1024 * 1024;
 
 /// The protocol uses one bidirectional stream. A second is allowed so that it can be refused with a reason and does not
 /// just block.
@@ -77,7 +73,8 @@ impl Profile {
         marked.unwrap_or(Self::Peer)
     }
 
-    fn marker(self) -> Option<&'static [u8]> {
+    /// Returns the marker that a dialler offers to ask for this profile.
+    pub fn marker(self) -> Option<&'static [u8]> {
         match self {
             Self::Peer => None,
             Self::HubLink => Some(HUB_LINK_MARKER),
@@ -107,39 +104,13 @@ pub struct Timeouts {
 }
 
 impl Timeouts {
-    /// Dials an `alkhub/1` connection with this profile. It has no deadline of its own: a handshake that QUIC's idle
-    /// timeout ends is begun again.
-    pub async fn connect(
-        &self,
-        socket: &iroh::Endpoint,
-        peer: EndpointAddr,
-        profile: Profile,
-    ) -> Result<Connection, ConnectError> {
-        loop {
-            let marker = profile.marker().into_iter().map(<[u8]>::to_vec);
-            let options = ConnectOptions::new()
-                .with_transport_config(self.transport_for(profile, Side::Client))
-                .with_additional_alpns(marker.collect());
-            match socket
-                .connect_with_opts(peer.clone(), FRAMED_ALPN, options)
-                .await?
-                .await
-            {
-                Err(ConnectingError::ConnectionError {
-                    source: ConnectionError::TimedOut,
-                    ..
-                }) => {}
-                result => return Ok(result?),
-            }
-        }
-    }
-
-    /// Returns the QUIC settings of a connection with this profile.
+    /// Returns the QUIC settings of an incoming connection with this profile.
     pub fn transport(&self, profile: Profile) -> QuicTransportConfig {
-        self.transport_for(profile, Side::Server)
+        self.builder(profile, Side::Server).build()
     }
 
-    fn transport_for(&self, profile: Profile, side: Side) -> QuicTransportConfig {
+    /// Returns the QUIC settings of one side of a connection, in a form that can still be changed.
+    pub fn builder(&self, profile: Profile, side: Side) -> QuicTransportConfigBuilder {
         let (idle, longest_keep_alive) = match profile {
             Profile::Peer => (self.idle, MAX_KEEP_ALIVE),
             Profile::HubLink => (self.outage, HUB_LINK_KEEP_ALIVE),
@@ -170,11 +141,10 @@ impl Timeouts {
             .default_path_keep_alive_interval(path_keep_alive)
             .stream_receive_window(STREAM_WINDOW.into())
             .receive_window(RECEIVE_WINDOW.into())
-            .send_window(SEND_WINDOW)
+            .send_window(SEND_BUFFER_BYTES as u64)
             .max_concurrent_bidi_streams(MAX_BIDI_STREAMS.into())
             .max_concurrent_uni_streams(MAX_UNI_STREAMS.into())
             .datagram_receive_buffer_size(Some(DATAGRAM_BUFFER_BYTES))
             .datagram_send_buffer_size(DATAGRAM_BUFFER_BYTES)
-            .build()
     }
 }
