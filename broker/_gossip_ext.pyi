@@ -12,8 +12,8 @@ from typing import Any, Final, Literal, final
 __all__ = [
     "BATCH", "CALLS", "CLOSED", "DATAGRAM", "DIAL_FAILED", "DRAINED", "FRAMES", "HEAD", "LAGGED", "NEIGHBOUR",
     "OPENED", "SWARM_DRAINED", "TOPICS", "ConnectionStats", "Diagnostics", "Endpoint", "Frames", "Group", "Overview",
-    "Relay", "Swarm", "arrived", "drive", "event_hash", "forget", "generate_secret", "is_node_id", "node_id",
-    "open_batch", "run_parts", "runtime_stats", "sign", "start_thread", "topic_id", "verify",
+    "Relay", "Swarm", "Voucher", "arrived", "drive", "event_hash", "forget", "generate_secret", "is_node_id", "node_id",
+    "open_batch", "run_parts", "runtime_stats", "set_relay_grounds", "sign", "start_thread", "topic_id", "verify",
 ]  # fmt: skip
 
 # Inbox item kinds: the first member of each tuple that Endpoint.drain returns.
@@ -216,6 +216,7 @@ class Endpoint:
         receive_limit: int | None = None,
         outage_timeout: float | None = None,
         metered: bool = False,
+        relay_grounds: tuple[Sequence[str], str | None, Sequence[bytes]] | None = None,
     ) -> Endpoint:
         """Create an iroh endpoint with the secret key ``secret``, and bind its UDP socket. It contacts nobody unless
         relays or a lookup service are given.
@@ -254,6 +255,8 @@ class Endpoint:
                 lower of the two ends' values applies. The link ends after about 6 s if the peer has restarted, or if
                 its port on a private network is closed.
             metered: Whether to send as little as possible while idle, at the cost of noticing failures later.
+            relay_grounds: The grounds for being admitted at relays that do not list this NodeId
+                (:class:`broker.protocol.access.invites.RelayGrounds`).
 
         Raises:
             broker.errors.BindError: The address cannot be bound.
@@ -639,6 +642,35 @@ class Group:
         """
 
 @final
+class Voucher:
+    """A hub's connections to its endpoint's relays, over which it tells them whom it admits.
+
+    Args:
+        endpoint: The hub's endpoint, which must have relays.
+        members: The NodeIds that the hub admits by name.
+        banned: The NodeIds that it refuses, even if they are members.
+        invites: The hash of each invite, with its expiry in Unix seconds, or with None if it is spent.
+    """
+
+    def __new__(
+        cls,
+        endpoint: Endpoint,
+        members: Sequence[str],
+        banned: Sequence[str],
+        invites: Sequence[tuple[str, float | None]],
+    ) -> Voucher: ...
+    def update(
+        self, members: Sequence[str], banned: Sequence[str], invites: Sequence[tuple[str, float | None]]
+    ) -> None:
+        """Replace the lists. The relays disconnect the NodeIds for which the hub no longer vouches."""
+
+    def close(self) -> None:
+        """Disconnect from the relays. They go on admitting the members that they know for an hour."""
+
+def set_relay_grounds(endpoint: Endpoint, grounds: tuple[Sequence[str], str | None, Sequence[bytes]]) -> None:
+    """Replace the ``relay_grounds`` of :meth:`Endpoint.bind`. They are presented once the relays have been renewed."""
+
+@final
 class Relay:
     """An iroh relay server, through which connected NodeIds reach each other from behind any NAT.
 
@@ -653,6 +685,7 @@ class Relay:
         tls_key: bytes | None = None,
         open: bool = False,
         allow: Sequence[str] = ...,
+        hub_key: str | None = None,
     ) -> Relay:
         """Start a relay server.
 
@@ -662,7 +695,8 @@ class Relay:
                 eavesdroppers see the NodeIds, and endpoints behind NAT cannot learn their address and stay relayed.
             tls_key: The PEM private key of the certificate.
             open: Whether to admit every NodeId.
-            allow: The NodeIds to admit otherwise.
+            allow: The NodeIds to admit otherwise. A hub among them may vouch for others (:class:`Voucher`).
+            hub_key: The public key of the secret in the relay's ticket. A hub that has the secret counts as allowed.
 
         Raises:
             broker.errors.BindError: The address cannot be bound.
@@ -679,8 +713,11 @@ class Relay:
         """Replace the list of NodeIds that may use the relay, disconnect the NodeIds that it no longer admits, and
         return their number.
 
-        A connection that is still being established may take up to 30 s to be closed.
+        A NodeId whose hub is connected is not counted: it is disconnected later, unless the hub vouches for it.
         """
+
+    def refusals(self) -> list[tuple[str, str]]:
+        """Return and clear the NodeIds that were refused, each with the reason: at most 64, and each pair once."""
 
     def certify(self, tls_cert: bytes, tls_key: bytes) -> None:
         """Replace the relay's TLS certificate and key, for new connections. If it is invalid, raise ValueError and keep

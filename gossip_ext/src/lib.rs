@@ -40,6 +40,8 @@ mod _gossip_ext {
     use crate::python::stats::ConnectionStats;
     #[pymodule_export]
     use crate::python::swarm::Swarm;
+    #[pymodule_export]
+    use crate::python::vouch::{Voucher, set_relay_grounds};
 
     use pyo3::prelude::*;
 

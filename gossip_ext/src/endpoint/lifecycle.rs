@@ -15,6 +15,7 @@ use crate::net::core::Core;
 use crate::net::router::Router;
 use crate::net::sockets::{FIRST_SOCKET, Socket, Sockets};
 use crate::relay::client::Relays;
+use crate::relay::credentials::Grounds;
 use crate::relay::dns;
 use crate::relay::loss;
 use crate::relay::reports;
@@ -37,7 +38,7 @@ pub fn spawn_router(state: &EndpointState, socket: &Socket) -> Router {
 }
 
 /// Binds an endpoint, and starts accepting connections if the settings ask for that.
-pub async fn bind(settings: Settings) -> Result<Arc<EndpointState>> {
+pub async fn bind(settings: Settings, grounds: Grounds) -> Result<Arc<EndpointState>> {
     let counters = Arc::new(Counters::default());
     let inbox = Inbox::new(counters.clone())?;
     let sets = AccessLists {
@@ -52,6 +53,9 @@ pub async fn bind(settings: Settings) -> Result<Arc<EndpointState>> {
             settings.relay_quic_port,
         ))
     });
+    if let Some(relays) = &relays {
+        relays.prober().credentials().replace(&grounds);
+    }
     let admission = Arc::new(Admission::new(sets, counters.clone()));
     let factory = SocketFactory::new(settings, admission.clone(), relays.clone())?;
     let first = factory

@@ -26,6 +26,7 @@ use crate::net::keys;
 use crate::net::quic::{Profile, Timeouts};
 use crate::python::args::{check_payload, parse_all, payloads, public_set, seconds};
 use crate::python::fanout::{Frames, Group};
+use crate::python::grounds::{self, GroundsArgument};
 use crate::python::inbox;
 use crate::python::overview::Overview;
 use crate::python::stats::ConnectionStats;
@@ -113,7 +114,7 @@ impl Endpoint {
         max_frame_bytes=1_048_576, calls_queue_bytes=8_388_608, topics_queue_bytes=1_048_576,
         inbox_bytes=4_194_304, open_timeout=10.0, frame_timeout=30.0, idle_timeout=15.0,
         gossip_message_bytes=0, lookup="", advertise=Vec::new(), relay_quic_port=0, receive_limit=None,
-        outage_timeout=None, metered=false,
+        outage_timeout=None, metered=false, relay_grounds=None,
     ))]
     #[expect(clippy::too_many_arguments, reason = "keyword-only in Python")]
     fn bind(
@@ -138,6 +139,7 @@ impl Endpoint {
         receive_limit: Option<usize>,
         outage_timeout: Option<f64>,
         metered: bool,
+        relay_grounds: Option<GroundsArgument>,
     ) -> Result<Self> {
         if u32::try_from(max_frame_bytes).is_err() || max_frame_bytes == 0 {
             return Err(Error::Value(format!(
@@ -186,7 +188,8 @@ impl Endpoint {
                 },
             },
         };
-        let state = py.detach(|| executor::block_on(lifecycle::bind(settings)))??;
+        let grounds = grounds::parse(relay_grounds)?;
+        let state = py.detach(|| executor::block_on(lifecycle::bind(settings, grounds)))??;
         let core = state.core.clone();
         Ok(Self { state, core })
     }
@@ -614,7 +617,13 @@ pub fn arrived<'py>(endpoints: &Bound<'py, PyDict>) -> PyResult<Vec<Bound<'py, E
 }
 
 impl Endpoint {
-    fn relays(&self) -> Result<Arc<Relays>> {
+    /// Returns the components of the endpoint.
+    pub fn state(&self) -> &EndpointState {
+        &self.state
+    }
+
+    /// Returns the relay client. Fails if the endpoint has none, or is closed.
+    pub fn relays(&self) -> Result<Arc<Relays>> {
         let relays = self.state.relays.clone().ok_or(Error::NoRelays)?;
         self.check_open()?;
         Ok(relays)
