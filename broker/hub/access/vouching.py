@@ -1,0 +1,31 @@
+"""Lets a hub's members and invites use its relays, by answering the relays' questions (docs/decisions/0024)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from broker import _gossip_ext as ext
+from broker.config import HubConfig
+from broker.hub.access.admission import Admission
+from broker.protocol.access.invites import RelayGrounds
+from broker.protocol.relay_ticket import relay_secrets
+
+__all__ = ["hub_grounds", "vouching"]
+
+
+def hub_grounds(config: HubConfig) -> RelayGrounds:
+    """Return the grounds on which a hub asks its relays to admit it: the secrets of their tickets."""
+    return RelayGrounds(relay_secrets=list(relay_secrets(config.relays).values()))
+
+
+@contextmanager
+def vouching(endpoint: ext.Endpoint, admission: Admission) -> Iterator[None]:
+    """Vouch at the endpoint's relays for those whom ``admission`` admits by name or by invite, and follow its
+    changes."""
+    voucher = ext.Voucher(endpoint, *admission.membership())
+    admission.on_membership_change = lambda: voucher.update(*admission.membership())
+    try:
+        yield
+    finally:
+        voucher.close()
