@@ -30,6 +30,7 @@ from typing import Any, Final, Protocol
 
 from broker.errors import UsageError
 from broker.lab.scenario import GUEST, Scenario, Step
+from broker.protocol.timeouts import OUTAGE_TIMEOUT
 
 __all__ = [
     "RECOVERY_TIMEOUT",
@@ -51,7 +52,9 @@ DIRECT_PATH_TIMEOUT: Final = 150.0
 iroh looks for one only every minute (its UPGRADE_INTERVAL), and fails until it has learned of a new port.
 """
 DEAD_SPOKE_TIMEOUT: Final = 10.0
-"""Seconds after which a hub no longer counts a killed spoke: its idle timeout, and a scrape."""
+"""Seconds after which a hub has disconnected a killed spoke or counts it as silent, including a scrape."""
+SILENT_SPOKE_TIMEOUT: Final = OUTAGE_TIMEOUT + 5.0
+"""Seconds after which a hub has disconnected a silent spoke, including a scrape."""
 OWN: Final = f'node!="{GUEST}"'
 """The PromQL label matcher that selects the testbed's own processes, and leaves out the user's services."""
 OBSERVER_METRICS: Final = {
@@ -282,6 +285,8 @@ class Chaos:
         # that time consists of clients that Prometheus does not scrape, such as a console.
         with contextlib.suppress(CheckFailed):
             self.expect("(sum(broker_spokes_connected) <= sum(broker_spoke_connected))", DEAD_SPOKE_TIMEOUT)
+        with contextlib.suppress(CheckFailed):
+            self.expect("(sum(broker_spokes_silent) or vector(0)) == bool 0", SILENT_SPOKE_TIMEOUT)
         self.expect(f"(sum(broker_spokes_connected) >= {connected})", RECOVERY_TIMEOUT)
         if self._scenario.nat:
             self.expect(f'(sum(broker_spokes_connected{{path="direct"}}) >= {connected})', DIRECT_PATH_TIMEOUT)

@@ -60,17 +60,27 @@ NODES: Final = Board(
             Panel(
                 title="Spokes by path",
                 unit="none",
+                width=6,
                 stacked=True,
                 queries={"{{transport}} {{path}}": "sum by (transport, path) (broker_spokes_connected)"},
             ),
             Panel(
+                title="Silent spokes",
+                unit="none",
+                width=6,
+                queries={"{{instance}}": "broker_spokes_silent"},
+                text="Spokes that count as connected but have sent nothing for 3 s: they are in an outage, or dead.",
+            ),
+            Panel(
                 title="Direct bytes",
                 unit="Bps",
+                width=6,
                 queries={"{{job}} {{direction}}": sum_rate("broker_direct_bytes_total", "job, direction")},
             ),
             Panel(
                 title="Relay bytes",
                 unit="Bps",
+                width=6,
                 queries={"{{job}} {{direction}}": sum_rate("broker_relay_bytes_total", "job, direction")},
             ),
         ],

@@ -14,11 +14,12 @@ export function spokes({ watch, about }) {
     nodeIds,
     { title: "Path", value: path },
     numbers("Round trip", "rtt_ms", ms => (ms ? `${count(ms)} ms` : "")),
+    numbers("Silent", "silent_for", seconds => (seconds ? `${Math.round(seconds)} s` : ""), "warn"),
     numbers("Operations", "operations"),
     numbers("Queued", "queued_bytes", bytes),
     numbers("Behind", "lagging", count, "warn"),
     numbers("Lost", "dropped", count, "bad"),
-  ], { search, empty: "No spoke is connected.", rank: row => 2 * !!row.lagging + !!row.dropped });
+  ], { search, empty: "No spoke is connected.", rank: row => 4 * !!row.silent_for + 2 * !!row.lagging + !!row.dropped });
   watch("spokes", { show: all => [picture, here].forEach(view => view.show(all)), fail: here.fail });
   watch("departures", left);
   return [heading("Spokes", search), picture, here, h("h2", "Recent disconnects"), left];
