@@ -35,6 +35,7 @@ from broker.monitoring.http import serve_http
 from broker.monitoring.process import process_families
 from broker.protocol.values import as_utf8
 from broker.relay_keys import RelayKeys
+from broker.relay_refusals import RefusalLog
 from broker.runtime.files import FileWatcher
 from broker.runtime.loop import run_network
 from broker.version import VERSION
@@ -47,6 +48,8 @@ RELAY_PREFIX: Final = "BROKER_RELAY_"
 """The prefix of the environment variables that set the keys of RelayConfig."""
 FILE_POLL_INTERVAL: Final = 1.0
 """Seconds between checks of the relay's file of allowed NodeIds and its certificate files for changes."""
+REFUSAL_POLL_INTERVAL: Final = 0.5
+"""Seconds between checks for refused connections to log."""
 HTTPS_PORT: Final = 443
 MAX_FILE_BYTES: Final = 64 * 1024 * 1024
 """The size limit of the relay's file of allowed NodeIds and of its certificate files, in bytes. It fits a list of a
@@ -177,6 +180,8 @@ class RelayServer:
         ProcessCollector(registry=registry)
         watching = asyncio.create_task(self._reload_changed_files(certificate, allow_list), name="broker-relay-files")
         self._stack.push_async_callback(_cancel_and_wait, watching)
+        logging_refusals = asyncio.create_task(self._log_refusals(), name="broker-relay-refusals")
+        self._stack.push_async_callback(_cancel_and_wait, logging_refusals)
         if config.http:
             self.http_address = await self._stack.enter_async_context(
                 serve_http(config.http, registry=registry, not_ready=self._not_ready_reason, status=self._status_page)
@@ -199,6 +204,13 @@ class RelayServer:
                     log.info("reloaded the TLS certificate")
             except (ConfigError, ValueError) as error:
                 log.error("reload failed, so the previous allow list or certificate stays in use: %s", error)
+
+    async def _log_refusals(self) -> None:
+        refusal_log = RefusalLog()
+        while True:
+            await asyncio.sleep(REFUSAL_POLL_INTERVAL)
+            total = self.relay.counters()["refused"]  # read first, so that it has none that the next poll reports
+            refusal_log.update(time.monotonic(), self.relay.refusals(), total)
 
     def _not_ready_reason(self) -> str | None:
         return "draining" if self.draining else None
@@ -241,8 +253,11 @@ def _start_relay(
     invalid."""
     allow = allow_list.read()
     cert, key = keys.certify(_host_of(config)) if keys is not None and config.tls_cert is None else certificate.read()
+    hub_key = None if keys is None else keys.hub_key
     try:
-        relay = ext.Relay.start(bind=config.bind, tls_cert=cert, tls_key=key, open=config.open, allow=allow)
+        relay = ext.Relay.start(
+            bind=config.bind, tls_cert=cert, tls_key=key, open=config.open, allow=allow, hub_key=hub_key
+        )
     except ValueError as error:
         name, colon, text = str(error).partition(": ")
         if name not in ("tls_cert", "tls_key") or not colon:

@@ -8,7 +8,7 @@ import shutil
 import ssl
 import stat
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -219,3 +219,19 @@ async def test_an_unusable_ssl_cert_file_is_a_warning(
     async with rig.relay() as relay, a_hub(relays=[relay.url]) as hub, spokes(hub.ticket, "near"):
         warnings = [one for one in caplog.messages if "SSL_CERT_FILE" in one]
         assert [problem in one for one in warnings] == [True, True], "one from the hub, and one from the spoke"
+
+
+async def test_a_spoke_follows_a_new_pin_in_its_ticket_file(tmp_path: Path) -> None:
+    ticket_file, config = tmp_path / "hub.ticket", {"data": tmp_path / "hub"}
+    async with AsyncExitStack() as old:
+        relay = await old.enter_async_context(own_key_relay(tmp_path / "old"))
+        hub = await old.enter_async_context(a_hub(relays=[relay.url], **config))
+        ticket_file.write_text(relay_only_ticket(hub))
+        address = relay.relay.address()
+        async with spokes(f"@{ticket_file}", "far", options=replace(RELAY_ONLY, dial_timeout=2)) as (far,):
+            await old.aclose()
+            await until(lambda: not far.connected)
+            async with own_key_relay(tmp_path / "new", bind=address) as new, a_hub(relays=[new.url], **config) as hub:
+                ticket_file.write_text(relay_only_ticket(hub))
+                await far.wait_connected(TIMEOUT)
+                assert [row["path"] for row in await far.call("hub.spokes", timeout=TIMEOUT)] == ["relay"]
