@@ -104,7 +104,7 @@ class SpokeRuntime:
         stall = StallWatch(link, self.calls)
         self.components: tuple[Component, ...] = (
             stall,
-            SilenceWatch(link, stall),
+            SilenceWatch(link, stall, on_silent=self.groups.on_hub_silent, has_swarm=self.swarms.needs_no_hub),
             self.groups,
             listeners,
             self.presence,

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Callable
 from typing import Final
 
 from broker.discovery.resolver import ResolveError, last_answer, resolve
@@ -30,9 +31,16 @@ LOOKUP_INTERVAL: Final = 2.0
 
 class SilenceWatch(Component):
     """The spoke component that disconnects from a hub that has been silent for ``idle_timeout``, if there is another
-    hub or this one has moved."""
+    hub or this one has moved.
 
-    def __init__(self, link: Link, stall: StallWatch) -> None:
+    It also disconnects if ``has_swarm`` says that a gossip swarm would go on without the hub, and other peers are still
+    heard. ``on_silent`` is called at the start of each silence.
+    """
+
+    def __init__(
+        self, link: Link, stall: StallWatch, *, on_silent: Callable[[], None], has_swarm: Callable[[], bool]
+    ) -> None:
+        self._on_silent, self._has_swarm = on_silent, has_swarm
         self._link, self._stall = link, stall
         self._task: asyncio.Task[None] | None = None
 
@@ -58,10 +66,21 @@ class SilenceWatch(Component):
         """Check the connection until it is given up. ``ticket`` and the host names' ``answers`` are those with which it
         was made."""
         link, first_address = self._link, self._address()
+        received: int | None = None  # from all peers, when the current silence was noticed
         while True:
             await asyncio.sleep(POLL_INTERVAL)
+            if not (seconds := self._silence()):
+                received = None
+            elif received is None:
+                received = self._direct_bytes_received()
+                self._on_silent()
             if not self._is_silent():
                 continue
+            # Later, a packet from another peer would more likely mean that this spoke's own outage is ending.
+            is_early = received is not None and seconds <= link.options.idle_timeout + MEASURING_DELAY
+            if is_early and self._has_swarm() and self._direct_bytes_received() != received:
+                link.disconnect("idle timeout: the hub is silent, and a swarm can go on without it")
+                return
             if len(link.hubs) > 1:
                 link.disconnect("idle timeout: the hub is silent, and there are others")
                 return
@@ -70,13 +89,21 @@ class SilenceWatch(Component):
                 return
             await asyncio.sleep(LOOKUP_INTERVAL - POLL_INTERVAL)
 
-    def _is_silent(self) -> bool:
+    def _silence(self) -> float:
+        """Return the seconds for which the hub has sent nothing, or 0 if no keep-alive is overdue."""
         link = self._link
         silences = link.endpoint.silences() if link.endpoint is not None else ()
+        return next((seconds for conn, seconds in silences if conn == link.conn), 0.0)
+
+    def _direct_bytes_received(self) -> int:
+        return 0 if self._link.endpoint is None else self._link.endpoint.counters()["direct_bytes_in"]
+
+    def _is_silent(self) -> bool:
+        link, seconds = self._link, self._silence()
         limit = link.options.idle_timeout - MEASURING_DELAY
         # A hub that has moved may still be heard, although it receives nothing.
         unheard = self._stall.unheard >= max(limit, MEASURING_DELAY)
-        return unheard or any(conn == link.conn and seconds >= limit for conn, seconds in silences)
+        return unheard or (seconds > 0 and seconds >= limit)
 
     def _address(self) -> str:
         """Return the hub's address on the path in use; empty if QUIC has abandoned all paths."""

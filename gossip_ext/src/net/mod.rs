@@ -2,6 +2,7 @@
 
 pub mod addresses;
 pub mod admission;
+pub mod congestion;
 pub mod connection;
 pub mod core;
 pub mod flight;

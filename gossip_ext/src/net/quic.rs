@@ -1,11 +1,13 @@
 //! The QUIC settings of each kind of connection: windows, timeouts and keep-alives (docs/decisions/0022).
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use iroh::endpoint::{
     IdleTimeout, Incoming, QuicTransportConfig, QuicTransportConfigBuilder, Side,
 };
 
+use crate::net::congestion::RecoveringCubic;
 use crate::wire::alpn::{HUB_LINK_MARKER, METERED_MARKER};
 use crate::wire::window::SEND_BUFFER_BYTES;
 
@@ -139,6 +141,7 @@ impl Timeouts {
             .keep_alive_interval(keep_alive)
             .default_path_max_idle_timeout(path_idle)
             .default_path_keep_alive_interval(path_keep_alive)
+            .congestion_controller_factory(Arc::new(RecoveringCubic::default()))
             .stream_receive_window(STREAM_WINDOW.into())
             .receive_window(RECEIVE_WINDOW.into())
             .send_window(SEND_BUFFER_BYTES as u64)

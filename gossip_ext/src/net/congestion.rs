@@ -1,0 +1,153 @@
+//! QUIC's default congestion controller, amended to recover immediately from an outage on a relay path.
+//!
+//! A relay path runs over TCP, which delivers after an outage what UDP would have lost. QUIC then measures a round trip
+//! as long as the outage, and would send nothing for about as long again, for two reasons:
+//!
+//! - It spreads each congestion window over a round trip.
+//! - An end whose window is full sends no acknowledgements either. If both are full, they wait for a probe timeout,
+//!   which is longer than a round trip.
+
+use std::any::Any;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use iroh::endpoint::{Controller, ControllerFactory, ControllerMetrics, RttEstimator};
+use noq_proto::congestion::CubicConfig;
+
+/// A round trip counts as inflated if it takes this many times the path's shortest one, and at least
+/// `MIN_INFLATED_RTT`. Below that limit the default controller is unchanged.
+const INFLATED_RTT_FACTOR: u32 = 4;
+const MIN_INFLATED_RTT: Duration = Duration::from_secs(1);
+
+/// Creates the congestion controller of each path.
+#[derive(Debug, Default)]
+pub struct RecoveringCubic(Arc<CubicConfig>);
+
+impl ControllerFactory for RecoveringCubic {
+    fn build(self: Arc<Self>, now: Instant, current_mtu: u16) -> Box<dyn Controller> {
+        Box::new(Recovering {
+            inner: self.0.clone().build(now, current_mtu),
+            mtu: current_mtu,
+            period: None,
+            is_ack_late: false,
+            min_window: 0,
+        })
+    }
+}
+
+/// A controller that overrides `inner` only while round trips are inflated.
+#[derive(Debug)]
+struct Recovering {
+    inner: Box<dyn Controller>,
+    /// The time in which a window is sent, while the measured round trip is longer than the limit.
+    period: Option<Duration>,
+    /// Whether the packet that was acknowledged last had an inflated round trip.
+    is_ack_late: bool,
+    /// After a late acknowledgement, the window that lets one more packet out; otherwise 0. That packet carries this
+    /// end's acknowledgements, and takes the place of at least one that has left the network.
+    min_window: u64,
+    mtu: u16,
+}
+
+impl Controller for Recovering {
+    fn on_ack(
+        &mut self,
+        now: Instant,
+        sent: Instant,
+        bytes: u64,
+        pn: u64,
+        app_limited: bool,
+        rtt: &RttEstimator,
+    ) {
+        let limit = (rtt.min() * INFLATED_RTT_FACTOR).max(MIN_INFLATED_RTT);
+        // The estimate does not include this acknowledgement yet.
+        self.is_ack_late = now.saturating_duration_since(sent) > limit;
+        self.period = (self.is_ack_late || rtt.get() > limit).then_some(limit);
+        self.inner.on_ack(now, sent, bytes, pn, app_limited, rtt);
+    }
+
+    fn metrics(&self) -> ControllerMetrics {
+        let mut metrics = self.inner.metrics();
+        if let Some(period) = self.period {
+            let rate = metrics.congestion_window as f64 / period.as_secs_f64();
+            metrics.pacing_rate = Some(rate as u64);
+        }
+        metrics
+    }
+
+    fn on_sent(&mut self, now: Instant, bytes: u64, largest_pn: u64) {
+        self.inner.on_sent(now, bytes, largest_pn);
+    }
+
+    fn on_packet_sent(&mut self, now: Instant, bytes: u16, pn: u64) {
+        self.inner.on_packet_sent(now, bytes, pn);
+    }
+
+    fn on_cwnd_limited(&mut self) {
+        self.inner.on_cwnd_limited();
+    }
+
+    fn on_end_acks(
+        &mut self,
+        now: Instant,
+        in_flight: u64,
+        app_limited: bool,
+        largest_acked: Option<u64>,
+    ) {
+        self.min_window = match self.is_ack_late {
+            true => in_flight + u64::from(self.mtu),
+            false => 0,
+        };
+        self.inner
+            .on_end_acks(now, in_flight, app_limited, largest_acked);
+    }
+
+    fn on_congestion_event(
+        &mut self,
+        now: Instant,
+        sent: Instant,
+        is_persistent: bool,
+        is_ecn: bool,
+        lost_bytes: u64,
+        largest_lost: u64,
+    ) {
+        self.inner
+            .on_congestion_event(now, sent, is_persistent, is_ecn, lost_bytes, largest_lost);
+    }
+
+    fn on_packet_lost(&mut self, lost_bytes: u16, pn: u64, now: Instant) {
+        self.inner.on_packet_lost(lost_bytes, pn, now);
+    }
+
+    fn on_spurious_congestion_event(&mut self) {
+        self.inner.on_spurious_congestion_event();
+    }
+
+    fn on_mtu_update(&mut self, new_mtu: u16) {
+        self.mtu = new_mtu;
+        self.inner.on_mtu_update(new_mtu);
+    }
+
+    fn on_ack_frequency_update(&mut self, threshold: u64, max_ack_delay: Duration) {
+        self.inner.on_ack_frequency_update(threshold, max_ack_delay);
+    }
+
+    fn window(&self) -> u64 {
+        self.inner.window().max(self.min_window)
+    }
+
+    fn initial_window(&self) -> u64 {
+        self.inner.initial_window()
+    }
+
+    fn clone_box(&self) -> Box<dyn Controller> {
+        Box::new(Self {
+            inner: self.inner.clone_box(),
+            ..*self
+        })
+    }
+
+    fn into_any(self: Box<Self>) -> Box<dyn Any> {
+        self
+    }
+}
