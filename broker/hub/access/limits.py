@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import logging
 import math
+from collections.abc import Collection
 from typing import Any, Final
 
 from broker.config import LimitsConfig
@@ -22,6 +23,7 @@ from broker.hub.session import Session
 from broker.hub.sessions import Sessions
 from broker.protocol.calls.answering import CallRefused
 from broker.protocol.calls.table import CallTable
+from broker.protocol.liveness import Liveness
 from broker.protocol.topics.patterns import SubscriptionTable
 from broker.protocol.wire import CloseCode
 from broker.runtime.clock import Clock
@@ -100,18 +102,33 @@ class NodeLimits(Component):
     # Connections, operations, calls, subscriptions.
 
     def check_connection(self, node_id: str) -> str:
-        """Return the reason to refuse another connection of this NodeId, or an empty string if the limits allow it."""
-        limits = self._config
-        if len(self._sessions) >= limits.connections:
+        """Return the reason to refuse another connection of this NodeId, or an empty string if the limits allow it.
+
+        At a limit, the connection of an absent spoke is closed in favour of the new one.
+        """
+        limits, own = self._config, self._sessions.by_node.get(node_id, {})
+        node_has_capacity = self._make_capacity(own.values(), limits.connections_per_node)
+        if node_has_capacity and not self._make_capacity(self._sessions.values(), limits.connections):
             self._metrics.record_limit("hub_connections")
             return f"the hub has {limits.connections} connections, which is its limit (limits.connections)"
-        if len(self._sessions.by_node.get(node_id, ())) >= limits.connections_per_node:
+        if not node_has_capacity:
             self._metrics.record_limit("connections")
             return (
                 f"this NodeId has {limits.connections_per_node} connections, which is the limit "
                 "(limits.connections_per_node)"
             )
         return ""
+
+    def _make_capacity(self, sessions: Collection[Session], limit: int) -> bool:
+        """Return whether one more connection fits beside ``sessions``, after closing an absent one if necessary."""
+        if len(sessions) < limit:
+            return True
+        absent = [one for one in sessions if one.liveness is Liveness.ABSENT]
+        if len(sessions) - sum(one.closing for one in absent) < limit:
+            return True
+        if (evicted := next((one for one in absent if not one.closing), None)) is not None:
+            self._sessions.close_absent(evicted, "the hub is at a limit of connections")
+        return evicted is not None
 
     def check_operations(self, session: Session, ids: list[str]) -> int:
         """Return the maximum number of RPC operations that a connection may offer, and send the spoke an error if the
@@ -133,7 +150,7 @@ class NodeLimits(Component):
         hub may have more spokes than the limit.
         """
         limit, table = self._config.calls_in_flight_per_node, self._calls
-        if table.legs < limit or sum(map(table.outgoing_legs, self._sessions.by_node[session.node_id])) < limit:
+        if table.legs < limit or sum(map(table.outgoing_legs, self._sessions.open_peers(session.node_id))) < limit:
             return None
         self._metrics.record_limit("calls_in_flight")
         message = (
@@ -146,7 +163,7 @@ class NodeLimits(Component):
         """Return the patterns that fit within the NodeId's subscription limit, and send an error for each of the
         others."""
         limit, table = self._config.subscriptions_per_node, self._subscriptions
-        capacity = limit - sum(map(table.count, self._sessions.by_node[session.node_id]))
+        capacity = limit - sum(map(table.count, self._sessions.open_peers(session.node_id)))
         if len(patterns) <= capacity:
             return patterns
         known = set(table.patterns(session.peer))
