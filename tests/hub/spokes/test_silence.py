@@ -228,13 +228,48 @@ async def test_an_absent_member_keeps_its_event_for_the_grace_period(become, gra
             with not_reading(first):
                 await become(hub, conn, ABSENT)
                 if grace < TIMEOUT:
-                    await until(lambda: begun == [0, 1] and conn not in hub.router.sessions)
-            if grace > TIMEOUT:
-                await become(hub, conn, RESPONSIVE)
+                    await until(lambda: begun == [0, 1])
+            await become(hub, conn, RESPONSIVE)
             await until(lambda: "first" in row(hub)["members"])
             go.set()
             await idle(hub)
     assert begun == ([0, 1] if grace < TIMEOUT else [0])
+
+
+async def test_a_member_does_not_start_an_event_that_was_reassigned_during_its_outage(become, monkeypatch):
+    done = []
+
+    def work(who):
+        async def handle(event):
+            done.append((who, event.detail))
+
+        return handle
+
+    async with stage({"grace": 0}) as (hub, admin), working(hub, work("first"), "first") as first:
+        await publish(admin, [0])
+        await until(lambda: done)
+        await idle(hub)
+        with not_reading(first):
+            await publish(admin, [1])
+            await until(lambda: row(hub)["out"] == 1)
+            await become(hub, "first", ABSENT)
+            async with working(hub, work("second"), "second"):
+                await idle(hub)
+            polls, at_hub = [], ext.Endpoint.silences
+            with monkeypatch.context() as patch:
+
+                def silences(endpoint):
+                    if endpoint is not first.endpoint:
+                        return at_hub(endpoint)
+                    polls.append(1)
+                    return [(conn, 3.0) for conn, _ in endpoint.overview(()).paths]
+
+                patch.setattr(ext.Endpoint, "silences", silences)
+                await until(lambda: polls)
+        await become(hub, "first", RESPONSIVE)
+        await publish(admin, [2])
+        await until(lambda: ("first", 2) in done)
+    assert done == [("first", 0), ("second", 1), ("first", 2)]
 
 
 async def announce(peer, after):

@@ -46,6 +46,11 @@ class Killable:
         assert self.ticket in ("", ready["ticket"])
         self.ticket = ready["ticket"]
 
+    def freeze(self) -> None:
+        """Stop the hub without closing its port, so that it is as silent as a dead machine."""
+        assert self._process is not None
+        self._process.send_signal(signal.SIGSTOP)
+
     async def kill(self) -> None:
         if self._process is not None and self._process.returncode is None:
             self._process.send_signal(signal.SIGKILL)
@@ -105,6 +110,18 @@ async def test_the_swarm_goes_on_without_the_hub_whose_history_is_filled_from_it
             assert (verdict.received, verdict.lost, verdict.missing) == (1_200, (), ())
         async with connect(hub.ticket, name="late", options=FAST, timeout=TIMEOUT) as late:
             await until_history(late, 1_200)
+
+
+async def test_a_swarm_does_not_wait_for_a_silent_hub_to_time_out(tmp_path: Path) -> None:
+    async with swarm(tmp_path, 3) as (hub, [author, *subscribers]), AsyncExitStack() as stack:
+        readers = [await stack.enter_async_context(reading(one)) for one in subscribers]
+        await publish(author, range(100))
+        await author.flush(TIMEOUT)
+        hub.freeze()
+        await until(lambda: not any(one.connected for one in (author, *subscribers)), NOTICE)
+        await publish(author, range(100, 6_000))  # more than may be unacknowledged
+        for reader in readers:
+            await reader.expect(range(6_000))
 
 
 async def test_events_published_just_before_closing_reach_the_swarm(tmp_path: Path) -> None:
