@@ -4,13 +4,14 @@ outcome."""
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from itertools import pairwise
+from itertools import pairwise, product
 
 from hypothesis import given
 from hypothesis import strategies as st
 
 from broker.protocol.reachability import (
     INITIAL_REBUILD_INTERVAL,
+    PROBE_TIMEOUT,
     STUCK_WINDOW,
     Effect,
     ProbeRelay,
@@ -41,12 +42,17 @@ class Relays:
     urls: tuple[str, ...]
     state: dict[str, str] = field(default_factory=dict)
     """``up``, ``down``, ``silent`` (takes what is sent, and no more), ``stuck`` (the hub's own connection is dead),
+    ``backoff`` (the relay is up, and the endpoint waits before it connects again),
     ``deaf`` (lets no probe in), ``closed`` (lets this hub not in)."""
     out: set[str] = field(default_factory=set)
     now: float = 0.0
     home: str | None = None
     stuck: float = 0.0
     """Until then the endpoint receives nothing from any relay, unless it is rebuilt."""
+    outage: float = 0.0
+    """Until then the hub's own link is down."""
+    round_trip: float = 0.0
+    """Seconds that a packet needs to a relay and back."""
     rebuilt: list[float] = field(default_factory=list)
     done: list[object] = field(default_factory=list)
     _ends: tuple[float, str, str] | None = None
@@ -61,7 +67,8 @@ class Relays:
         if self.home in self.out or self.home is None:
             self.home = alive[0] if alive else self.home
         trouble = "not admitted" if self.state.get(self.home or "") == "closed" else None
-        self._carry_out(self.watch.poll(self.now, self.home, trouble))
+        waits = self.state.get(self.home or "") in ("down", "backoff")
+        self._carry_out(self.watch.poll(self.now, self.home, trouble, "waiting" if waits else "connected"))
 
     def run(self, seconds: float) -> None:
         until = self.now + seconds
@@ -95,7 +102,7 @@ class Relays:
                     self.out.add(url)
                 case RestoreRelay(url):
                     self.out.discard(url)
-                case ReconnectRelay(url) if self.state.get(url) == "stuck":
+                case ReconnectRelay(url) if self.state.get(url) in ("stuck", "backoff"):
                     self.state[url] = "up"
                 case RebuildEndpoint():
                     self.stuck = self.now + CONNECTS
@@ -107,21 +114,25 @@ class Relays:
 
     def _probe(self, url: str, limit: float) -> tuple[float, str, str]:
         heard = [after for after in SENT if after < limit and self.now + after >= self.stuck]
+        if self.now < self.outage or 2 * self.round_trip > limit:
+            return self.now + limit, "offline", "says nothing"
+        others = [self.state.get(other, "up") for other in self.urls if other != url]
+        failure = "unreachable" if set(others) - {"down", "silent"} else "offline"
         match self.state.get(url, "up"):
             case "up" if url == self.home and heard:
-                return self.now + heard[0] + 0.01, "ok", ""
+                return self.now + heard[0] + 2 * self.round_trip + 0.01, "ok", ""
             case "down":
-                return self.now + limit, "unreachable", "refused"
+                return self.now + TURN, failure, "refused"
             case "silent":
-                return self.now + limit + 2, "unreachable", "says nothing"
+                return self.now + 2 * limit, failure, "says nothing"
             case "deaf" | "closed":
                 return self.now + limit, "refused", "not on the list"
             case _:
                 return self.now + limit, "silent", "no answer"
 
 
-def started(*urls: str) -> Relays:
-    relays = Relays(RelayMonitor(urls, 0.0), urls)
+def started(*urls: str, metered: bool = False) -> Relays:
+    relays = Relays(RelayMonitor(urls, 0.0, metered=metered), urls)
     relays.run(5)
     return relays
 
@@ -161,7 +172,7 @@ def test_the_only_relay_is_retried_and_reconnected_when_it_returns() -> None:
     assert relays.watch.reachable is False
     assert relays.watch.relays()[A] == (False, "refused")
     assert relays.out == set(), "the only relay is never left"
-    relays.state[A] = "stuck"  # the relay is back, but the endpoint still waits for its next attempt
+    relays.state[A] = "backoff"
     relays.after(ReconnectRelay(A), NOTICED)
     relays.run(5)
     assert relays.watch.reachable is True
@@ -279,6 +290,60 @@ def test_a_relay_that_drops_everything_causes_rebuilds_less_and_less_often() -> 
         assert between[0] >= INITIAL_REBUILD_INTERVAL
         assert all(later >= sooner for sooner, later in pairwise(between[:3]))
         assert len(between) <= 10
+
+
+def count_probes(relays: Relays, seconds: float) -> int:
+    before = len(relays.done)
+    relays.run(seconds)
+    return sum(isinstance(effect, ProbeRelay) for effect in relays.done[before:])
+
+
+def test_an_outage_of_the_hubs_own_link_changes_nothing() -> None:
+    for urls, seconds, phase in product(((A,), (A, B)), (3, 8, 15), range(9)):
+        relays = started(*urls)
+        relays.run(phase * TURN)
+        relays.outage = relays.now + seconds
+        relays.stuck = relays.outage + seconds  # TCP's backoff
+        relays.run(60)
+        assert {type(effect) for effect in relays.done} == {ProbeRelay}
+        assert relays.watch.reachable is True
+
+
+def test_a_connection_that_stays_silent_after_an_outage_is_reopened() -> None:
+    relays = started(A)
+    relays.outage, relays.state[A] = relays.now + 8, "stuck"
+    relays.after(ReconnectRelay(A), 60)
+
+
+def test_probes_get_more_time_on_a_slow_link_and_less_afterwards() -> None:
+    for urls in ((A,), (A, B)):
+        relays = started(*urls)
+        relays.round_trip = 4.0
+        relays.run(60)
+        assert relays.watch.reachable is True
+        assert {type(effect) for effect in relays.done} == {ProbeRelay}
+        relays.round_trip = 0.0
+        relays.run(30)
+        assert relays.done[-1] == ProbeRelay(A, PROBE_TIMEOUT)
+
+
+def test_probes_of_a_relay_that_stays_down_back_off() -> None:
+    for metered, most in ((False, 150), (True, 15)):
+        relays = started(A, metered=metered)
+        relays.state[A] = "down"
+        assert 5 < count_probes(relays, 600) <= most
+        relays.state[A] = "up"
+        relays.run(2)
+        assert relays.watch.reachable is True, "the endpoint's own reconnect makes a probe due"
+
+
+def test_a_metered_hub_probes_rarely_and_leaves_a_relay_that_it_has_lost() -> None:
+    relays = started(A, B, metered=True)
+    assert count_probes(relays, 3_600) <= 6
+    relays.state[A] = "down"
+    relays.after(RemoveRelay(A), NOTICED)
+    relays.run(3)
+    assert relays.watch.relays()[B] == (True, "")
 
 
 STATES = st.sampled_from(["up", "down", "silent", "stuck"])
