@@ -1,0 +1,50 @@
+"""Idle hubs and spokes behind NAT send little, and still recover. `python -m benchmarks.idle` measures for longer."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+
+import pytest
+
+from benchmarks.idle import ROWS, idle_lab
+from tests.faults.gossip_rig import until
+
+pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
+
+SETTLED = 12.0
+"""Seconds after which a new connection has its direct path, and the network reports are paused."""
+RELAY_PATH_CLOSED = 36.0
+"""Seconds after which a metered spoke has abandoned its standby relay path."""
+WINDOW = 12.0
+OUTAGE = 8.0
+RECOVERY_TIMEOUT = 90.0
+
+
+def test_idle_nodes_stay_within_their_traffic_budgets_and_recover_from_faults(tmp_path: Path) -> None:
+    """One network serves all checks, because each needs the same long wait."""
+    rows = {name: ROWS[name] for name in ("hub", "subscriber", "subscriber-metered", "spoke-metered")}
+    with idle_lab(tmp_path, rows) as lab:
+        began = time.monotonic()
+        time.sleep(RELAY_PATH_CLOSED)  # the traffic during this time is the subject
+        hub = lab.lines["hub"].rates(began + SETTLED, time.monotonic())
+        spoke = lab.lines["subscriber"].rates(began + SETTLED, time.monotonic())
+        assert sum(hub.values()) < 926, hub
+        assert spoke["discovery"] < 100, "iroh's report of every 20 to 26 s is paused"
+        assert sum(spoke.values()) < 600, spoke
+        assert {lab.state(name) for name in rows if name != "hub"} == {("direct", 1)}
+
+        lab.lans["spoke-metered"].block_udp(lab.internet.address("nat-home"))
+        lab.lines["hub"].down = True
+        time.sleep(OUTAGE)
+        lab.lines["hub"].down = False
+
+        time.sleep(WINDOW - OUTAGE)
+        metered = lab.lines["subscriber-metered"].rates(time.monotonic() - WINDOW, time.monotonic())
+        assert metered["relay"] < 50, "only the relay's own pings are left"
+        assert lab.state("subscriber-metered") == ("direct", 1)
+
+        until(lambda: lab.state("spoke-metered")[0] == "relay", RECOVERY_TIMEOUT, lambda: lab.log("spoke-metered"))
+        until(lambda: lab.log("hub").count("is reachable") == 2, RECOVERY_TIMEOUT, lambda: lab.log("hub"))
+        assert "reconnecting" not in lab.log("hub")
+        assert "replacing" not in lab.log("hub")
