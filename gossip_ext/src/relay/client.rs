@@ -280,22 +280,6 @@ impl Relays {
         lock(&self.rebuild_result).take()
     }
 
-    /// Describes what is wrong with any of these relays, as far as that can be found out within two seconds.
-    pub async fn diagnose_failure(
-        &self,
-        endpoint: &iroh::Endpoint,
-        urls: Vec<RelayUrl>,
-    ) -> Option<String> {
-        let connected = home_status(endpoint).filter(|(_, connected, ..)| *connected);
-        let home = connected.map(|(url, ..)| url);
-        // The connected home relay evidently works.
-        let others = urls.iter().filter(|url| Some(*url) != home.as_ref());
-        let asked = others.map(|url| self.prober.diagnose_failure(url));
-        let found = n0_future::join_all(asked).await;
-        let found: Vec<_> = found.into_iter().flatten().collect();
-        (!found.is_empty()).then(|| found.join("; "))
-    }
-
     /// Probes this endpoint through a relay. If that fails, it connects to the other relays, to be reachable there
     /// soon.
     pub async fn probe(&self, core: &Core, url: RelayUrl, limit: Duration) {
