@@ -10,7 +10,7 @@ use iroh::endpoint::{
 
 use crate::endpoint::findings::Watch;
 use crate::endpoint::state::EndpointState;
-use crate::net::handshake;
+use crate::net::handshake::Handshake;
 use crate::net::open::{Opened, open};
 use crate::net::quic::Profile;
 use crate::relay::diagnosis::display_url;
@@ -34,7 +34,13 @@ pub async fn dial(
         return; // The endpoint closed after the dial was requested, so nobody waits for the result.
     };
     let connected = tokio::time::timeout(limit, async {
-        let quic = handshake::connect(&socket.iroh, addr, core.options.timeouts, profile).await?;
+        let handshake = Handshake {
+            socket: &socket.iroh,
+            peer: addr,
+            timeouts: core.options.timeouts,
+            profile,
+        };
+        let quic = handshake.connect().await?;
         let (send, recv) = quic.open_bi().await.map_err(ConnectError::from)?;
         Ok::<_, ConnectError>((quic, send, recv))
     });

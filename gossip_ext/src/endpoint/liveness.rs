@@ -18,6 +18,7 @@ use tokio::net::UdpSocket;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 use crate::endpoint::state::EndpointState;
+use crate::net::addresses::is_private;
 use crate::net::connection::Link;
 use crate::net::stats::ConnectionSnapshot;
 use crate::wire::alpn::UNSERVED_ALPN;
@@ -117,13 +118,6 @@ async fn test_port(address: SocketAddr) -> std::io::Result<()> {
     socket.send(&[0]).await?;
     sleep(CHECK_INTERVAL / 4).await;
     socket.take_error()?.map_or(Ok(()), Err)
-}
-
-fn is_private(ip: IpAddr) -> bool {
-    match ip.to_canonical() {
-        IpAddr::V4(ip) => ip.is_loopback() || ip.is_private() || ip.is_link_local(),
-        IpAddr::V6(ip) => ip.is_loopback() || ip.is_unique_local() || ip.is_unicast_link_local(),
-    }
 }
 
 /// Returns when the peer answers a handshake. iroh sends it on the path that the silent connection uses.

@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, OnceLock, PoisonError};
 
 use iroh::{RelayUrl, TransportAddr};
 
@@ -104,6 +104,29 @@ fn address_scopes() -> HashMap<IpAddr, AddressScope> {
         found.extend(interface.ip_addrs().into_iter().map(|ip| (ip, scope)));
     }
     found
+}
+
+/// Returns whether an address is for loopback or a private network, and so not unique on the internet.
+pub fn is_private(ip: IpAddr) -> bool {
+    match ip.to_canonical() {
+        IpAddr::V4(ip) => ip.is_loopback() || ip.is_private() || ip.is_link_local(),
+        IpAddr::V6(ip) => ip.is_loopback() || ip.is_unique_local() || ip.is_unicast_link_local(),
+    }
+}
+
+/// The networks that this machine's interfaces are on. They are queried on first use.
+#[derive(Debug, Default)]
+pub struct LocalNetworks(OnceLock<Vec<netdev::Interface>>);
+
+impl LocalNetworks {
+    /// Returns whether the address can be reached without a router.
+    pub fn contains(&self, ip: IpAddr) -> bool {
+        let is_on = |interface: &netdev::Interface| match ip {
+            IpAddr::V4(ip) => interface.ipv4.iter().any(|net| net.contains(&ip)),
+            IpAddr::V6(ip) => interface.ipv6.iter().any(|net| net.contains(&ip)),
+        };
+        ip.is_loopback() || self.0.get_or_init(netdev::get_interfaces).iter().any(is_on)
+    }
 }
 
 /// Returns whether Linux lists the interface as a bridge. On other systems it returns false.
