@@ -210,9 +210,11 @@ class RelayMonitor:
             return []
         (probe, began), self._probing = self._probing, None
         url, relay = probe.url, self._relays[probe.url]
+        # A probe that had to connect may also have waited for the endpoint, so it can only shorten the timeout.
+        longest = self._timeout if relay.needs_connection else MAX_PROBE_TIMEOUT
         relay.needs_connection = outcome != "ok" or self._interval == METERED_PROBE_INTERVAL
         if outcome == "ok":
-            self._timeout, self._failures = min(TIMEOUT_FACTOR * (now - began), MAX_PROBE_TIMEOUT), 0
+            self._timeout, self._failures = min(round(TIMEOUT_FACTOR * (now - began), 1), longest), 0
             return self._on_probe_succeeded(relay, now)
         self._failures += 1
         if outcome == "offline":

@@ -22,6 +22,8 @@ pytestmark = pytest.mark.timeout(240)
 FAILOVER_TIMEOUT = 60.0
 """Seconds, allowing for a busy machine. test_reachability.py checks the promised 10 s in virtual time."""
 CALL_TIMEOUT = 30.0
+SHORT_OUTAGES = {"idle_timeout": 6.0}
+"""The limits of a hub whose spokes must notice a dead relay soon."""
 
 
 def states(hub: Hub) -> dict[str, Any]:
@@ -56,7 +58,7 @@ async def test_a_relay_only_hub_is_not_ready_while_its_relay_is_down(rig: RelayR
     async with AsyncExitStack() as stack:
         relay = await stack.enter_async_context(rig.relay())
         address = relay.relay.address()
-        hub = await stack.enter_async_context(rig.hub(relay.url, http="127.0.0.1:0"))
+        hub = await stack.enter_async_context(rig.hub(relay.url, http="127.0.0.1:0", limits=SHORT_OUTAGES))
         far = await stack.enter_async_context(
             serving(relay_only_ticket(hub), "far", options=rig.relay_only_options, echo=lambda text: text)
         )
@@ -210,7 +212,7 @@ async def test_a_hub_that_the_relay_does_not_admit_says_so(rig: RelayRig) -> Non
 
 
 async def test_a_spoke_whose_relay_comes_back_is_back_soon(rig: RelayRig) -> None:
-    async with rig.relay() as relay, pausable_proxy(relay) as only, rig.hub(only.url) as hub:
+    async with rig.relay() as relay, pausable_proxy(relay) as only, rig.hub(only.url, limits=SHORT_OUTAGES) as hub:
         await wait_reachable(hub)
         async with spokes(relay_only_ticket(hub), "far", options=rig.relay_only_options) as (far,):
             only.pause()

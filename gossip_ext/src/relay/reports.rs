@@ -13,10 +13,11 @@ use tokio::time::{Instant, sleep};
 
 use crate::net::core::Core;
 use crate::net::paths;
+use crate::net::quic::Profile;
 use crate::net::sockets::Socket;
 use crate::relay::client::{self, Relays};
 
-const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The time that one report may take. Reports run for at least this long.
 const REPORT_TIME: Duration = Duration::from_secs(6);
@@ -139,7 +140,11 @@ impl Schedule {
             self.pin(socket, Vec::new()).await;
             true
         } else if self.paused {
-            !self.is_report_due(socket, signs)
+            let settled = has_only_direct_hub_link(core, socket);
+            if settled {
+                self.pin(socket, Vec::new()).await;
+            }
+            !self.is_report_due(socket, signs, settled)
         } else {
             self.is_finished(socket, signs, advertised).await
         };
@@ -149,8 +154,8 @@ impl Schedule {
         }
     }
 
-    /// Returns whether paused reports must resume.
-    fn is_report_due(&mut self, socket: &Socket, signs: Signs) -> bool {
+    /// Returns whether paused reports must resume. A `settled` socket needs none until something changes.
+    fn is_report_due(&mut self, socket: &Socket, signs: Signs, settled: bool) -> bool {
         let seen = std::mem::replace(&mut self.seen, signs);
         let troubled = signs.trouble != seen.trouble || self.lacks_home(socket);
         self.udp_blocked &= !troubled;
@@ -163,7 +168,7 @@ impl Schedule {
         };
         troubled
             || (signs.connections != seen.connections && outdated && !self.udp_blocked)
-            || paused_for >= longest
+            || (paused_for >= longest && !settled)
     }
 
     /// Returns whether running reports have found what they can, and pins the public addresses that they found.
@@ -233,6 +238,19 @@ fn public_addresses(socket: &Socket) -> Vec<SocketAddr> {
     }
     found.extend(report.global_v6.map(SocketAddr::V6));
     found
+}
+
+/// Returns whether the socket's only connection is a direct one that it has dialled to a hub. Nothing needs its public
+/// address then, and iroh's hole punching, which is repeated every minute, costs half as much without it.
+fn has_only_direct_hub_link(core: &Core, socket: &Socket) -> bool {
+    let metrics = &socket.iroh.metrics().socket;
+    let [link] = &core.links()[..] else {
+        return false;
+    };
+    metrics.num_conns_opened.get() == metrics.num_conns_closed.get() + 1
+        && !link.incoming
+        && link.profile != Profile::Peer
+        && paths::kind(&link.quic.paths()) == "direct"
 }
 
 fn has_relayed_link(core: &Core) -> bool {
