@@ -51,6 +51,13 @@ class FakeEndpoint:
 
     def stats(self, _conn: int) -> None: ...
 
+    def progress(self, _conn: int) -> Any: ...
+
+    def silences(self) -> list[tuple[int, float]]:
+        return []
+
+    def set_peer_addresses(self, _conn: int, _addrs: Any) -> None: ...
+
     def close(self, _timeout: float) -> None: ...
 
 
