@@ -111,7 +111,10 @@ class KnownHubs:
     def with_known_addresses(self, ticket: Ticket) -> Ticket:
         """Return ``ticket`` with the addresses, relays and host names that the address book has for its hubs."""
         others = tuple(self._with_address_book(one) for one in ticket.others)
-        return replace(self._with_address_book(ticket), others=others, message_bytes=ticket.message_bytes)
+        secret = ticket.secret or self.invite_for(ticket.node_id)
+        return replace(
+            self._with_address_book(ticket), secret=secret, others=others, message_bytes=ticket.message_bytes
+        )
 
     def likely_addresses(self) -> list[str]:
         """Return the first few ``ip:port`` addresses of each hub."""

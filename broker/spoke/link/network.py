@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 from broker import _gossip_ext as ext
 from broker.discovery.relays import plan_endpoint, read_authorities
 from broker.discovery.routes import NetworkState, read_network_state
+from broker.protocol.access.invites import relay_grounds
 from broker.protocol.ticket import Ticket
 from broker.runtime.binding import bind_exactly
 from broker.runtime.cert_file import warn_of_unusable_cert_file
@@ -80,6 +81,7 @@ def bind_iroh(
         advertise=list(advertised(options)[0]),
         relay_urls=relays,
         relay_ca=read_authorities(options.relay_ca),
+        relay_grounds=relay_grounds(ticket),
         accept=options.accept or options.gossip or options.introduced,
         open=options.accept,
         lookup=options.lookup or "",

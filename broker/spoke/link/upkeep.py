@@ -16,6 +16,7 @@ from typing import Final, Protocol
 from broker import _gossip_ext as ext
 from broker.discovery.relays import leaves_loopback, needs_new_endpoint, plan_endpoint
 from broker.errors import BindError, ConfigError
+from broker.protocol.access.invites import relay_grounds
 from broker.protocol.address import bind_addresses
 from broker.protocol.ticket import Ticket
 from broker.runtime.clock import Clock
@@ -71,10 +72,11 @@ class EndpointUpkeep:
             self._must_replace = True
 
     def update_relays(self) -> None:
-        """Add the relays that have become known to the endpoint, if it supports relays."""
+        """Give the endpoint the relays that have become known, and the hubs and invite to present there."""
         known = self._link.hubs.as_ticket()
         if self.renewal is None or known is None or known.url:
             return
+        ext.set_relay_grounds(self._endpoint, relay_grounds(known))
         for url in plan_endpoint(known, ())[1]:
             if url not in self._relays and len(self._relays) < MAX_RELAYS_IN_USE:
                 self._relays.append(url)
