@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 from broker.runtime.clock import Clock, SystemClock, Timer
 
-__all__ = ["NetworkState", "NetworkWatch", "read_network_state"]
+__all__ = ["POLL_INTERVAL", "NetworkState", "NetworkWatch", "read_network_state"]
 
 POLL_INTERVAL: Final = 0.25
 """Seconds between two readings of the network's state."""

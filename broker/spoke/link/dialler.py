@@ -60,6 +60,7 @@ class _Link(Protocol):
     upkeep: EndpointUpkeep | None
     hub_node_id: str
     connects: int
+    former_conn: int | None
 
     @property
     def node_id(self) -> str: ...
@@ -132,9 +133,10 @@ class HubDialler:
         self._link.set_failure(dial_error(kind, code, message, self._link.node_id))
         self._log_failure()
 
-    def _on_network_change(self, slept: bool) -> None:
+    def on_network_change(self, presumed_dead: bool) -> None:
+        """Dial soon, without backoff. ``presumed_dead`` says that the relay connection must be renewed as well."""
         if (upkeep := self._link.upkeep) is not None and upkeep.renewal is not None:
-            upkeep.renewal.on_network_change(slept)
+            upkeep.renewal.on_network_change(presumed_dead)
         self._restart(self._link.rng.uniform(0.0, NETWORK_JITTER))
 
     def _restart(self, delay: float = 0.0) -> None:
@@ -176,7 +178,7 @@ class HubDialler:
         """Watch the network, and bring the endpoint up to date with what is known of the hubs."""
         link = self._link
         if self._watch is None and (read := link.network_reader()) is not None:
-            self._watch = NetworkWatch(read, link.clock, self._on_network_change)
+            self._watch = NetworkWatch(read, link.clock, self.on_network_change)
         if (upkeep := link.upkeep) is None:
             link.hubs.reload_ticket_file()
             return
@@ -186,9 +188,9 @@ class HubDialler:
             self._dials.clear()  # they ended with the former endpoint
             return
         upkeep.update_relays()
-        if upkeep.renewal is not None and upkeep.renewal.is_due():
+        if upkeep.renewal is not None and upkeep.renewal.is_due(link.former_conn):
             self._cancel_dials()
-            await upkeep.renewal.renew()
+            await upkeep.renewal.renew(link.former_conn)
 
     async def _dial(self, ticket: Ticket) -> None:
         """Dial a hub unless a recent dial of it is in progress, and wait until it is time to move on."""

@@ -127,6 +127,8 @@ class Link:
         """A counter of the changes to this spoke's operations and subscriptions. Automatic direct connections use it to
         hold calls back until the hub has seen those changes."""
         self._conn: int | None = None
+        self.former_conn: int | None = None
+        """The hub connection that ended last, which the transport may still be closing."""
         self._backlog: deque[bytes] = deque()
         self._backlog_bytes = 0
         self._coalesced: Callable[[], None] | None = None
@@ -167,7 +169,7 @@ class Link:
 
     def use_transport(self, bound: BoundTransport, ticket: Ticket | None) -> None:
         """Make ``bound``, which was opened for ``ticket``, the spoke's transport."""
-        self._bound = bound
+        self._bound, self.former_conn = bound, None
         self.transport, self.endpoint = bound.transport, bound.endpoint
         self.connector = Connector(bound.transport, bound.endpoint, self.clock, self._on_dial_failed)
         if bound.endpoint is None:
@@ -398,6 +400,11 @@ class Link:
             self._failure = ConnectionLost(f"this spoke closed its connection to the hub: {reason}")
             self._reset_connection()
 
+    def start_afresh(self, reason: str) -> None:
+        """Disconnect, and dial without backoff over new relay connections."""
+        self.disconnect(reason)
+        self._dialler.on_network_change(presumed_dead=True)
+
     def set_receive_limit(self, conn: int, limit: int) -> None:
         """Accept frames of up to ``limit`` bytes on one connection."""
         if self._bound is not None:
@@ -544,6 +551,7 @@ class Link:
         return self.transport.node_id if self.transport is not None else ""
 
     def _reset_connection(self) -> None:
+        self.former_conn = self._conn
         was_up, self._registered, self._conn = self._registered, False, None
         self._backlog.clear()
         self._backlog_bytes, self._coalesced = 0, None

@@ -17,12 +17,15 @@ STUCK_AFTER: Final = 8
 """Failed attempts to connect to a relay after which iroh's backoff, which doubles from 10 ms, exceeds a second."""
 REBUILD_TIMEOUT, REBUILD_POLL = 2.0, 0.01
 """Seconds that a dial waits for a new socket, and between checks for it."""
+GOSSIP_ALPN: Final = "/iroh-gossip/1"
 
 
-def connection_paths(endpoint: ext.Endpoint) -> set[str]:
-    """Return the kinds of network path (such as ``direct``) that an endpoint's connections use, including gossip."""
-    histograms = endpoint.overview(()).rtt.values()
-    return {path for by_path in histograms for path, (counts, _) in by_path.items() if any(counts)}
+def connection_paths(endpoint: ext.Endpoint, ignored: int | None = None) -> set[str]:
+    """Return the kinds of network path (such as ``direct``) that an endpoint's connections use, including gossip.
+    ``ignored`` is a connection that is being closed."""
+    overview = endpoint.overview(())
+    gossip = {path for path, (counts, _) in overview.rtt.get(GOSSIP_ALPN, {}).items() if any(counts)}
+    return gossip | {path for conn, path in overview.paths if conn != ignored}
 
 
 class RelayRenewal:
@@ -33,31 +36,34 @@ class RelayRenewal:
         self._first_sockets = len(endpoint.overview(()).sockets)
         self._excused = 0
         """iroh's count of failed relay connections when the relay last worked or was renewed."""
-        self._network_changed = self._slept = False
+        self._network_changed = self._presumed_dead = False
 
-    def on_network_change(self, slept: bool) -> None:
-        self._network_changed, self._slept = True, self._slept or slept
+    def on_network_change(self, presumed_dead: bool) -> None:
+        """Note a change of the network. With ``presumed_dead``, as after sleep, a relay connection that iroh takes to
+        be open is renewed too."""
+        self._network_changed, self._presumed_dead = True, self._presumed_dead or presumed_dead
 
-    def is_due(self) -> bool:
-        """Return whether the relay connection is dead or stuck, and no connection depends on it. Each network change
-        counts for one call."""
-        changed, slept = self._network_changed, self._slept
-        self._network_changed = self._slept = False
-        failures, home = self._failures(), self._endpoint.home_relay()
-        if home is not None and home[1]:
+    def is_due(self, former_hub: int | None) -> bool:
+        """Return whether the relay connection is dead or stuck, and no connection but ``former_hub`` depends on it.
+        Each network change counts for one call."""
+        changed, dead = self._network_changed, self._presumed_dead
+        self._network_changed = self._presumed_dead = False
+        counters, home = self._endpoint.counters(), self._endpoint.home_relay()
+        failures = counters["relay_connects_failed"]
+        # A metered endpoint has no home relay.
+        if counters["relay_connects"] > counters["relay_disconnects"] if home is None else home[1]:
             self._excused = failures
-        # After sleep, a connection that the relay gave up long ago still counts as open.
-        stuck = slept or failures - self._excused >= (1 if changed else STUCK_AFTER)
-        return stuck and connection_paths(self._endpoint) <= {"direct"}
+        stuck = dead or failures - self._excused >= (1 if changed else STUCK_AFTER)
+        return stuck and connection_paths(self._endpoint, former_hub) <= {"direct"}
 
-    async def renew(self) -> None:
+    async def renew(self, former_hub: int | None) -> None:
         """Connect to the relays anew. Dials in progress may be lost."""
         endpoint = self._endpoint
-        self._excused = self._failures()
+        self._excused = endpoint.counters()["relay_connects_failed"]
         # A new socket also gets rid of the packets that wait for the old relay connection and block all others. But it
         # closes the connections of an earlier replacement, and only TLS keeps the old socket away from a relay.
         is_replacement = len(endpoint.overview(()).sockets) > self._first_sockets
-        if (is_replacement and connection_paths(endpoint)) or any(
+        if (is_replacement and connection_paths(endpoint, former_hub)) or any(
             not url.startswith("https:") for url in endpoint.relay_urls()
         ):
             endpoint.renew_relays()
@@ -67,6 +73,3 @@ class RelayRenewal:
             await asyncio.sleep(REBUILD_POLL)
             if endpoint.rebuilt() is not None:
                 break
-
-    def _failures(self) -> int:
-        return self._endpoint.counters()["relay_connects_failed"]

@@ -45,6 +45,7 @@ class _Link(Handler, Protocol):
     clock: Clock
     options: SpokeOptions
     hubs: KnownHubs
+    former_conn: int | None
 
     def open_transport(self, options: SpokeOptions, ticket: Ticket | None, handler: Handler) -> BoundTransport: ...
     def drop_transport(self) -> None: ...
@@ -89,7 +90,8 @@ class EndpointUpkeep:
         if (known := self._unserved_ticket()) is None or self._bound_for is None:
             return
         exposes = not self._link.options.bind and leaves_loopback(self._bound_for, known, self._link.options.relays)
-        if self._must_replace or not (exposes or self._has_swarms() or connection_paths(self._endpoint)):
+        has_peers = self._has_swarms() or connection_paths(self._endpoint, self._link.former_conn)
+        if self._must_replace or not (exposes or has_peers):
             self.stop_trial()
             await self._replace(known)
         elif self._trial is None or self._trial.done():

@@ -1,0 +1,91 @@
+"""Gives up a silent connection to the hub when a new one would work sooner.
+
+TCP, QUIC and iroh's relay client each back off during an outage, and none can be told to try now. A connection may
+therefore stand still for 20 s after the machine's network is back, where a new one takes a second. And a hub that has
+moved may be reachable only by a relay or address that it announced after the endpoint was bound.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from broker.discovery.routes import POLL_INTERVAL, NetworkWatch
+from broker.protocol.stall import PROBE_PADDING, Progress
+from broker.spoke.component import Component
+from broker.spoke.link.link import Link
+from broker.spoke.link.stall import Prober
+
+__all__ = ["ResumptionWatch"]
+
+RESUME_TIME: Final = 3.0
+"""Seconds that a connection has to advance once there is a way to the hub, besides `RESUME_ROUND_TRIPS`."""
+RESUME_ROUND_TRIPS: Final = 8
+"""The round trips that it takes to connect to a relay again and to hear from the hub through it."""
+
+
+class ResumptionWatch(Component):
+    """The spoke component that looks for a way to a silent hub, and reconnects if the connection does not take it."""
+
+    def __init__(self, link: Link, calls: Prober) -> None:
+        self._link, self._calls = link, calls
+        self._task: asyncio.Task[None] | None = None
+
+    def on_hub_silent(self) -> None:
+        if self._task is None or self._task.done():
+            self._task = asyncio.create_task(self._watch(), name="broker-resumption")
+
+    def on_hub_disconnected(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+            self._task = None
+
+    def close(self) -> None:
+        self.on_hub_disconnected()
+
+    async def _watch(self) -> None:
+        if (sign := await self._wait_for_sign()) is not None and not await self._advances():
+            self._link.start_afresh(f"idle timeout: {sign}, and the connection does not resume")
+
+    async def _wait_for_sign(self) -> str | None:
+        """Return what suggests that the hub can be reached, or None if the silence ends without such a sign."""
+        link, changed = self._link, asyncio.Event()
+        if link.upkeep is None or (read := link.network_reader()) is None:
+            return None
+        network = NetworkWatch(read, link.clock, lambda _slept: changed.set())
+        trial = asyncio.create_task(link.upkeep.finds_hub_elsewhere(), name="broker-trial")
+        try:
+            is_silent = True
+            while is_silent:
+                is_silent = self._is_silent()  # one more round, since packets may arrive before the change is noticed
+                await asyncio.sleep(2 * POLL_INTERVAL)
+                if changed.is_set():
+                    return "the network is back"
+                if trial.done() and trial.result() and self._is_silent():
+                    return "the hub answers elsewhere"
+            return None
+        finally:
+            network.stop()
+            trial.cancel()
+
+    def _is_silent(self) -> bool:
+        link = self._link
+        return link.endpoint is not None and any(conn == link.conn for conn, _ in link.endpoint.silences())
+
+    async def _advances(self) -> bool:
+        """Send the hub a probe, and return whether the stream advances in time. A hub that is busy acknowledges it."""
+        if (before := self._progress()) is None:
+            return True
+        answer = self._calls.probe(PROBE_PADDING)
+        try:
+            await asyncio.sleep(RESUME_TIME + RESUME_ROUND_TRIPS * before.rtt)
+        finally:
+            if answer is not None and not answer.cancel() and not answer.cancelled():
+                answer.exception()  # an error is an answer too
+        after = self._progress()
+        return after is None or after.read > before.read or after.acknowledged > before.acknowledged
+
+    def _progress(self) -> Progress | None:
+        link = self._link
+        reading = None if link.endpoint is None or link.conn is None else link.endpoint.progress(link.conn)
+        return None if reading is None else Progress(*reading)
