@@ -24,6 +24,7 @@ from broker.config import HubConfig
 from broker.discovery.address_book import AddressBook
 from broker.discovery.relays import read_authorities
 from broker.errors import BindError, ConfigError
+from broker.hub.access.vouching import hub_grounds, vouching
 from broker.hub.addresses import AdvertisedAddresses, watch_addresses
 from broker.hub.cluster.joining import FILE_POLL_INTERVAL, follow_join_file, join_cluster, read_join_ticket
 from broker.hub.cluster_state import Cluster
@@ -332,6 +333,7 @@ class Hub:
         refusals = asyncio.create_task(self._log_refusals(), name="broker-refusals")
         self._stack.push_async_callback(_cancel_and_wait, refusals)
         if config.relays:
+            self._stack.enter_context(vouching(endpoint, router.admission))
             watch = self._relay_watch = RelayWatch(
                 endpoint, config.relays, self._on_addresses_changed, metered=config.metered
             )
@@ -478,6 +480,7 @@ class Hub:
             advertise=advertise,
             relay_urls=list(self.config.relays),
             relay_ca=read_authorities(self.config.relay_ca),
+            relay_grounds=hub_grounds(self.config),
             relay_quic_port=self.config.relay_quic_port,
             lookup=self.config.lookup or "",
             accept=True,
