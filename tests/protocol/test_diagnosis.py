@@ -1,0 +1,103 @@
+"""The rules that turn observations into the doctor's findings, and a failed dial's message into advice."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from broker.protocol.diagnosis import HubTest, NetworkTest, Observations, RelayTest, diagnose, exit_status
+from broker.protocol.dial_failure import may_pass, with_advice
+
+URL = "https://relay.test"
+NOW = 1_800_000_000.0
+RELAY = RelayTest(url=URL, latency=0.02, expires=NOW + 1e7, clock_error=0.5, udp_port="no reply", proxied=False)
+NETWORK = NetworkTest(public_v4="198.51.100.7:5000", local_port=5000, discovering=frozenset({URL}))
+UNDISCOVERED = NetworkTest(local_port=5000)
+HUB = HubTest(name="hub", outcome="admitted", path="relay", announced=("10.0.0.2:4433", "203.0.113.9:4433"))
+HIDDEN_HUB = replace(HUB, announced=("10.0.0.2:4433", "100.64.0.1:4433"))
+
+
+def _diagnose(network=NETWORK, relay=RELAY, hub=HUB, is_invite=False):
+    seen = Observations(
+        now=NOW, node_id="n", has_key=True, is_invite=is_invite, network=network, relays=(relay,), hubs=(hub,)
+    )
+    findings = diagnose(seen)
+    return {one.check: one for one in findings}, exit_status(findings)
+
+
+@pytest.mark.parametrize(
+    ("given", "reason"),
+    [
+        ({"network": UNDISCOVERED}, "UDP seems blocked in this network"),
+        ({"network": UNDISCOVERED, "relay": replace(RELAY, server="nginx")}, "UDP seems blocked in this network"),
+        ({"network": UNDISCOVERED, "relay": replace(RELAY, server="nginx"), "hub": HIDDEN_HUB}, "behind nginx"),
+        ({"network": UNDISCOVERED, "relay": replace(RELAY, url="http://relay.test", udp_port=None)}, "without TLS"),
+        ({"network": UNDISCOVERED, "relay": replace(RELAY, udp_port="port closed")}, "offers no address discovery"),
+        ({"network": UNDISCOVERED, "hub": HIDDEN_HUB}, "blocked here or there"),
+        ({"hub": HIDDEN_HUB}, "the hub has no public address"),
+        ({"hub": replace(HUB, announced=("[2001:db8::1]:4433",))}, "no IP version in common"),
+        ({"network": replace(NETWORK, varies=True)}, "this network's NAT is symmetric"),
+        ({"network": replace(NETWORK, local_port=1)}, "changes ports"),
+        ({}, "the hub's NAT is probably symmetric"),
+    ],
+)
+def test_a_relayed_path_has_a_reason_and_advice(given, reason):
+    found, status = _diagnose(**given)
+    assert reason in found["path"].text
+    assert found["path"].advice
+    assert status == 0
+
+
+@pytest.mark.parametrize(
+    ("changes", "status", "text"),
+    [
+        ({"is_own_address": True}, "ok", "none"),
+        ({}, "ok", "keeps the local port"),
+        ({"local_port": 1}, "unknown", "second relay"),
+        ({"local_port": 1, "varies": False}, "ok", "the same address"),
+        ({"varies": True}, "warning", "symmetric"),
+    ],
+)
+def test_the_nat_is_only_judged_on_evidence(changes, status, text):
+    nat = _diagnose(replace(NETWORK, **changes))[0]["nat"]
+    assert nat.status == status
+    assert text in nat.text
+
+
+def test_a_wrong_clock_and_a_certificate_near_its_end_are_warnings():
+    found, status = _diagnose(relay=replace(RELAY, clock_error=-3 * 3_600, expires=NOW + 86_400))
+    assert found["clock"].text == "2027-01-15 08:00 UTC is 3 h behind the relay's clock"
+    assert (found["clock"].status, found["certificate"].status, status) == ("warning", "warning", 0)
+
+
+def test_the_exit_status_tells_a_fault_from_an_unusable_hub():
+    down = RelayTest(url=URL, cause="port_closed", fault="nothing listens")
+    assert _diagnose(relay=down, hub=replace(HUB, path="direct"))[1] == 1
+    assert _diagnose(relay=down, hub=HubTest(name="hub", outcome="unreachable"))[1] == 3
+    guest = replace(HUB, outcome="guest")
+    assert [_diagnose(hub=guest, is_invite=is_invite)[1] for is_invite in (True, False)] == [0, 3]
+
+
+@pytest.mark.parametrize(
+    ("message", "ending"),
+    [
+        ("nobody answered at 10.0.0.1:1 (no reply)", "running?"),
+        ("wss://hub.test/ws: no answer in time", "running?"),
+        ("nobody answered at 10.0.0.1:1 (no reply), [fd00::1]:1 (no route)", "running?"),
+        ("nobody answered at 10.0.0.1:1 (port closed); the relay U cannot be used: why", "running?"),
+        ("nobody answered at 10.0.0.1:1 (no route); the relay U works, but the peer is silent", "running?"),
+        ("nobody answered at 10.0.0.1:1 (no reply); the relay U refuses this NodeId: hub not connected: x", "running?"),
+        ("nobody answered at 10.0.0.1:1 (no reply); the relay U refuses this NodeId: banned: why", "why"),
+        ("nobody answered at 10.0.0.1:1 (rejected by a firewall)", "firewall)"),
+        ("the host name hub.test cannot be resolved: why", "why"),
+        ("nobody answered at 10.0.0.1:1 (no route), [fd00::1]:1 (no local socket)", "network up?"),
+    ],
+)
+def test_the_peer_is_suspected_only_if_nothing_else_explains_the_failure(message, ending):
+    assert with_advice(message, "running?").endswith(ending)
+
+
+def test_only_some_refusals_may_pass():
+    assert may_pass("the relay U refuses this NodeId: key in use: x")
+    assert not may_pass("the relay U refuses this NodeId: invite spent: x")
