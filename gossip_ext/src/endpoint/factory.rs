@@ -60,6 +60,7 @@ impl Settings {
         Needs {
             metered: self.metered,
             accepts: self.accept,
+            deferred: false,
         }
     }
 }
@@ -154,14 +155,14 @@ impl SocketFactory {
         for addr in &settings.advertise {
             builder = builder.external_addr(*addr);
         }
-        let on_demand = settings.report_needs().is_on_demand();
+        let needs = settings.report_needs();
         builder = match &self.relays {
             None => builder
                 .relay_mode(RelayMode::Disabled)
                 .net_report_config(NetReportConfig::minimal()),
             Some(relays) => proxy::configure(builder)
-                .relay_mode(RelayMode::Custom(relays.map(on_demand)))
-                .net_report_config(client::net_report_config(!on_demand))
+                .relay_mode(RelayMode::Custom(relays.map(needs.begins_paused())))
+                .net_report_config(client::net_report_config(!needs.is_on_demand()))
                 .ca_tls_config(retired::reject_when_retired(
                     retired.clone(),
                     settings.relay_ca.config(),

@@ -48,8 +48,8 @@ pub struct Relays {
     updates: tokio::sync::Mutex<()>,
     /// Whether iroh's network reports are paused (`reports.rs`).
     reports_paused: AtomicBool,
-    /// Whether the endpoint needs no home relay, so that a change of its relays does not call for a report.
-    reports_on_demand: AtomicBool,
+    /// Whether a pause of the reports outlasts a change of the relays, because the endpoint needs no home relay now.
+    pause_held: AtomicBool,
     /// The relays that were lost, until Python takes them.
     lost: Mutex<HashSet<RelayUrl>>,
     /// The result of the last socket replacement (the error, if any), until Python takes it.
@@ -98,7 +98,7 @@ impl Relays {
             trust_roots,
             updates: tokio::sync::Mutex::default(),
             reports_paused: AtomicBool::new(false),
-            reports_on_demand: AtomicBool::new(false),
+            pause_held: AtomicBool::new(false),
             lost: Mutex::default(),
             rebuild_result: Mutex::default(),
         }
@@ -142,13 +142,11 @@ impl Relays {
         enabled.map(|(url, _)| url.clone()).collect()
     }
 
-    /// Returns the enabled relays in the form that iroh's builder takes. With `reports_on_demand`, the new socket
+    /// Returns the enabled relays in the form that iroh's builder takes. With `pause_held`, the new socket
     /// begins with its network reports paused.
-    pub fn map(&self, reports_on_demand: bool) -> RelayMap {
-        self.reports_on_demand
-            .store(reports_on_demand, Ordering::Release);
-        self.reports_paused
-            .store(reports_on_demand, Ordering::Release);
+    pub fn map(&self, pause_held: bool) -> RelayMap {
+        self.pause_held.store(pause_held, Ordering::Release);
+        self.reports_paused.store(pause_held, Ordering::Release);
         let map = RelayMap::empty();
         for url in self.enabled() {
             let url = self.current(&url);
@@ -210,9 +208,14 @@ impl Relays {
         }
     }
 
+    /// Lets every later change of the relays resume the network reports.
+    pub fn follow_changes(&self) {
+        self.pause_held.store(false, Ordering::Release);
+    }
+
     /// Resumes the network reports before the relays change, so that iroh can choose another home relay.
     async fn prepare_change(&self, endpoint: &iroh::Endpoint) {
-        if !self.reports_on_demand.load(Ordering::Acquire) {
+        if !self.pause_held.load(Ordering::Acquire) {
             self.set_reports_paused(endpoint, false).await;
         }
     }

@@ -19,6 +19,9 @@ use crate::relay::client::{self, Relays};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
+/// The interval of the checks while a deferred first report is imminent. Hole punching waits for that report.
+const FIRST_CHECK_INTERVAL: Duration = Duration::from_millis(20);
+
 /// The time that one report may take. Reports run for at least this long.
 const REPORT_TIME: Duration = Duration::from_secs(6);
 
@@ -41,12 +44,19 @@ pub struct Needs {
     pub metered: bool,
     /// Whether peers dial the endpoint, which then needs a home relay and its public address at all times.
     pub accepts: bool,
+    /// Whether a socket needs no report before its first connection. On a slow link, a report would crowd out the dial.
+    pub deferred: bool,
 }
 
 impl Needs {
     /// Returns whether reports are needed only while a connection has no direct path.
     pub fn is_on_demand(self) -> bool {
         self.metered && !self.accepts
+    }
+
+    /// Returns whether a new socket begins with its reports paused.
+    pub fn begins_paused(self) -> bool {
+        self.deferred || self.is_on_demand()
     }
 }
 
@@ -88,15 +98,23 @@ struct Schedule {
 
 /// Pauses and resumes the reports until the endpoint closes. `advertised` are the configured addresses.
 pub async fn run(core: Weak<Core>, relays: Arc<Relays>, needs: Needs, advertised: Vec<SocketAddr>) {
-    let mut schedule = None;
+    let mut schedule: Option<Schedule> = None;
     loop {
-        sleep(CHECK_INTERVAL).await;
+        let dialling = schedule
+            .as_ref()
+            .is_none_or(Schedule::awaits_first_connection);
+        sleep(if dialling {
+            FIRST_CHECK_INTERVAL
+        } else {
+            CHECK_INTERVAL
+        })
+        .await;
         let _updates = relays.lock_updates().await;
         let Some(core) = core.upgrade() else { return };
         let Some(socket) = core.sockets.current() else {
             return;
         };
-        if let Some(mut old) = schedule.take_if(|old: &mut Schedule| old.socket != socket.number) {
+        if let Some(mut old) = schedule.take_if(|old| old.socket != socket.number) {
             let replaced = core
                 .sockets
                 .active()
@@ -116,12 +134,16 @@ impl Schedule {
         Self {
             socket,
             needs,
-            paused: needs.is_on_demand(),
+            paused: needs.begins_paused(),
             since: Instant::now(),
             seen: Signs::default(),
             udp_blocked: false,
             pinned: Vec::new(),
         }
+    }
+
+    fn awaits_first_connection(&self) -> bool {
+        self.needs.deferred && self.seen.connections == 0 && self.since.elapsed() < REPORT_TIME
     }
 
     async fn check(
@@ -136,6 +158,12 @@ impl Schedule {
             (self.paused, self.since) = (!self.paused, Instant::now());
         }
         let signs = Signs::count(core, socket);
+        if self.needs.deferred && signs.connections == 0 {
+            return;
+        }
+        if !self.needs.is_on_demand() {
+            relays.follow_changes();
+        }
         let paused = if self.needs.is_on_demand() && !has_relayed_link(core) {
             self.pin(socket, Vec::new()).await;
             true
