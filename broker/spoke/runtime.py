@@ -34,6 +34,7 @@ from broker.spoke.groups.memberships import Memberships
 from broker.spoke.groups.presence import PresenceAnnouncer
 from broker.spoke.link.link import Link
 from broker.spoke.link.network import Network
+from broker.spoke.link.resumption import ResumptionWatch
 from broker.spoke.link.silence import SilenceWatch
 from broker.spoke.link.stall import StallWatch
 from broker.spoke.options import SpokeOptions
@@ -102,9 +103,11 @@ class SpokeRuntime:
         self.subscriptions.observer = self.reporter
         self.presence = PresenceAnnouncer(link, self.calls, presence)
         stall = StallWatch(link, self.calls)
+        self._resumption = ResumptionWatch(link, self.calls)
         self.components: tuple[Component, ...] = (
             stall,
-            SilenceWatch(link, stall, on_silent=self.groups.on_hub_silent, has_swarm=self.swarms.needs_no_hub),
+            SilenceWatch(link, stall, on_silent=self._on_hub_silent, has_swarm=self.swarms.needs_no_hub),
+            self._resumption,
             self.groups,
             listeners,
             self.presence,
@@ -220,6 +223,10 @@ class SpokeRuntime:
     def on_hub_disconnected(self) -> None:
         for component in reversed(self.components):  # the publisher asks the swarms what works without a hub
             component.on_hub_disconnected()
+
+    def _on_hub_silent(self) -> None:
+        self.groups.on_hub_silent()
+        self._resumption.on_hub_silent()
 
     def on_endpoint_closing(self) -> None:
         self.swarms.leave_all()
