@@ -83,7 +83,10 @@ class ResumptionWatch(Component):
             if answer is not None and not answer.cancel() and not answer.cancelled():
                 answer.exception()  # an error is an answer too
         after = self._progress()
-        return after is None or after.read > before.read or after.acknowledged > before.acknowledged
+        if after is None or after.read > before.read:
+            return True
+        # Frames that arrive and cannot be read wait for data that the hub sent on a path which has died.
+        return after.acknowledged > before.acknowledged and after.stream_frames == before.stream_frames
 
     def _progress(self) -> Progress | None:
         link = self._link
