@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use iroh::EndpointAddr;
 use iroh::endpoint::{ConnectError, ConnectingError, ConnectionError};
+use n0_future::future::or;
 use n0_future::task::AbortOnDropHandle;
 use tokio::net::UdpSocket;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
@@ -20,7 +21,9 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use crate::endpoint::state::EndpointState;
 use crate::net::addresses::is_private;
 use crate::net::connection::Link;
+use crate::net::quic::Profile;
 use crate::net::stats::ConnectionSnapshot;
+use crate::relay::loss;
 use crate::wire::alpn::UNSERVED_ALPN;
 
 /// How often the hub links are checked. Silence is counted in checks, so a pause of this process does not add to it.
@@ -36,6 +39,9 @@ const RECOVERY_TIME: Duration = Duration::from_millis(1_500);
 
 /// How long one handshake is tried. QUIC repeats its first packet after 1, 3 and 6 s, and then ever more rarely.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// How long the peer has to answer through another relay, including the connection to that relay.
+const RELAY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The time for which handshakes follow each other without a pause. Later pauses grow with the silence.
 const EAGER_TIME: Duration = Duration::from_secs(30);
@@ -72,7 +78,7 @@ async fn investigate(state: Weak<EndpointState>, link: Arc<Link>) {
     let received = link.packets_received();
     let reason = tokio::select! {
         () = wait_for_closed_port(&link) => "idle timeout: the peer's port is closed",
-        () = wait_for_answer(&state, &link), if !link.incoming => {
+        () = or(wait_for_answer(&state, &link), wait_for_answer_elsewhere(&state, &link)), if !link.incoming => {
             allow_recovery(&link).await;
             "idle timeout: the peer answers new connections only, so it has restarted or moved"
         }
@@ -142,9 +148,31 @@ async fn wait_for_answer(state: &Weak<EndpointState>, link: &Link) {
     }
 }
 
+/// Returns when the peer answers through a relay that the silent connection does not use: it has left a dead relay, or
+/// the connection has no relay path to fall back to.
+async fn wait_for_answer_elsewhere(state: &Weak<EndpointState>, link: &Arc<Link>) {
+    let Some(relays) = state.upgrade().and_then(|state| state.relays.clone()) else {
+        return pending().await;
+    };
+    // Each question costs a relay handshake, so the pauses grow, and a metered link begins with a long one.
+    let mut pause = match link.profile {
+        Profile::MeteredHubLink => EAGER_TIME / 2,
+        _ => CHECK_INTERVAL / 4,
+    };
+    loop {
+        let mut others = relays.urls();
+        others.retain(|url| Some(url) != loss::current_relay(link).as_ref());
+        if !others.is_empty() && relays.reaches(link.peer, &others, RELAY_TIMEOUT).await {
+            return;
+        }
+        sleep(pause).await;
+        pause *= 2;
+    }
+}
+
 /// Returns whether a peer answers a handshake for a protocol that nobody serves. Its refusal is one packet, needs no
 /// signature, and is neither counted nor logged.
-pub async fn is_answered(socket: &iroh::Endpoint, peer: EndpointAddr) -> bool {
+async fn is_answered(socket: &iroh::Endpoint, peer: EndpointAddr) -> bool {
     let dial = timeout(HANDSHAKE_TIMEOUT, socket.connect(peer, UNSERVED_ALPN)).await;
     matches!(
         dial,
