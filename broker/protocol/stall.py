@@ -4,7 +4,8 @@ QUIC retransmits a lost packet only when a later packet on the same path is ackn
 Data that was sent on a path that has died therefore blocks the whole stream meanwhile, although another path is alive.
 
 Rules:
-1. A connection whose stream advances, because bytes arrive or are acknowledged, is never given up.
+1. A connection whose stream advances, because bytes arrive or are acknowledged, is never given up, as long as it has
+   a path to send on.
 2. There are three signs of stuck data: written bytes stay unacknowledged; stream frames arrive but cannot be read,
    because earlier ones are missing; or the path changes soon after a write that nothing has answered. Without a sign,
    nothing is sent.
@@ -57,7 +58,7 @@ class Progress(NamedTuple):
         stream_frames: The number of QUIC STREAM frames received, in any order.
         packets: The number of packets received on all paths.
         packet_acks: The number of QUIC ACK frames received on all paths.
-        path: A number that identifies the path in use.
+        path: A number that identifies the path in use; 0 if there is no path to send on.
         rtt: The round-trip time of that path in seconds.
     """
 
@@ -160,7 +161,7 @@ class StallDetector:
                 self._grace = max(self._grace, min(self.unheard, MAX_OUTAGE_GRACE))
             self._unheard = None
         elif self._unheard is not None:
-            self._unheard = 0.0 if progress.read > last.read else self._unheard + counted
+            self._unheard = 0.0 if progress.read > last.read and progress.path else self._unheard + counted
         elif progress.unanswered > last.unanswered:
             self._unheard = 0.0
 

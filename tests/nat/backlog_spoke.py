@@ -41,10 +41,9 @@ async def main() -> None:
     ):
         tasks.create_task(sink(spoke) if role == "sink" else source(spoke))
         while True:
-            began = time.monotonic()
             await spoke.call("hub.topics")
-            row = {"began": began, "ended": time.monotonic(), "received": received, "path": spoke.stats().path}
-            print(json.dumps(row | {"connects": spoke.counts()["connects"]}), flush=True)
+            row = {"ended": time.monotonic(), "received": received, "path": spoke.stats().path}
+            print(json.dumps(row | {"connects": spoke.counts()["connects"]}), flush=True)  # noqa: T201
             await asyncio.sleep(0.25)
 
 

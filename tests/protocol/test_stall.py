@@ -92,7 +92,8 @@ def test_total_silence_is_not_a_stall() -> None:
 def test_a_hub_whose_packets_arrive_but_acknowledge_nothing_is_left() -> None:
     assert Connection().run(600, packets=1) == {}
     assert Connection().run(600, packets=1, unanswered=100) == {13: "leave"}
-    assert Connection().run(600, packets=1, unanswered=100, read=100) == {}
+    assert Connection(path=1).run(600, packets=1, unanswered=100, read=100) == {}
+    assert Connection(path=0).run(600, packets=1, unanswered=100, read=100) == {13: "leave"}
 
 
 def test_an_outage_of_8_s_in_one_direction_is_not_a_stall() -> None:
