@@ -1,31 +1,74 @@
-"""Runs the ten commands in docs/relays.md that set up a hub behind NAT with a relay, unchanged, on emulated hosts."""
+"""Runs the five commands in docs/relays.md that set up a hub behind NAT with a relay, unchanged, on emulated hosts."""
 
 from __future__ import annotations
 
+import contextlib
+import os
+import pty
 import re
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from broker.lab.internet import Internet
 from broker.lab.network import check_privileges
-from tests.cli.processes import ROOT, environment
+from tests.cli.processes import ROOT, environment, rows
 from tests.faults.gossip_rig import until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
 
 TITLE = "## Run a hub at home behind NAT"
-LINE = re.compile(r"^(server|home|away)\$ +(.+?)( &)?$", re.MULTILINE)
+LINE = re.compile(r"^(server|home|away)\$ +(.+?)(?: &)?$", re.MULTILINE)
 WITHIN = 30.0
 
 
-def _lines() -> list[tuple[str, str, bool]]:
-    """Return (host, command, whether it runs in the background) for each documented command."""
+def _lines() -> list[tuple[str, str]]:
+    """Return the host and the text of each documented command."""
     section = (ROOT / "docs/relays.md").read_text().partition(f"{TITLE}\n")[2].partition("\n## ")[0]
-    return [(where, command, bool(in_background)) for where, command, in_background in LINE.findall(section)]
+    return LINE.findall(section)
+
+
+class Terminal:
+    """A command that runs on a terminal, as when a user types it. Some commands print secrets only there."""
+
+    def __init__(self, command: list[str], cwd: Path, variables: dict[str, str]) -> None:
+        self._screen, keyboard = pty.openpty()
+        os.set_blocking(self._screen, False)
+        self._output = b""
+        self.process = subprocess.Popen(
+            command, cwd=cwd, env=variables, stdin=subprocess.DEVNULL, stdout=keyboard, stderr=keyboard
+        )
+        os.close(keyboard)
+
+    def text(self) -> str:
+        """Return all that the command has printed, without colours."""
+        with contextlib.suppress(OSError):  # there is nothing new, or the command has ended
+            while chunk := os.read(self._screen, 65_536):
+                self._output += chunk
+        return re.sub(r"\x1b\[[0-9;?]*[a-zA-Z]", "", self._output.decode(errors="replace"))
+
+    def find(self, pattern: str) -> str:
+        """Wait until the command has printed a match of a regular expression, and return it."""
+        until(lambda: re.search(pattern, self.text()), WITHIN, self.text)
+        return str(re.findall(pattern, self.text())[0])
+
+    def result(self) -> str:
+        """Wait until the command has succeeded, and return what it printed."""
+        until(lambda: self.text() is not None and self.process.poll() is not None, WITHIN, self.text)
+        assert self.process.returncode == 0, self.text()
+        return self.text()
+
+    def stop(self) -> None:
+        self.process.terminate()
+        self.result()
+
+    def close(self) -> None:
+        self.process.kill()
+        self.process.wait()
+        os.close(self._screen)
 
 
 class Hosts:
@@ -33,97 +76,65 @@ class Hosts:
 
     def __init__(self, internet: Internet, folder: Path) -> None:
         self.internet, self.folder = internet, folder
-        self.background: list[subprocess.Popen[bytes]] = []
+        self.terminals: list[Terminal] = []
         internet.add("server")
         internet.add_lan("router1", "port-keeping", "home")
         internet.add_lan("router2", "port-keeping", "away")
-        for host in ("server", "home", "away"):
+        for host in ("server", "home", "away", "bin"):
             (folder / host).mkdir()
-        (folder / "bin").mkdir()
         (folder / "bin/broker").write_text(f'#!/bin/sh\nexec {sys.executable} -m broker "$@"\n')
         (folder / "bin/broker").chmod(0o755)
 
-    def file(self, host: str, name: str) -> Path:
-        return self.folder / host / name
-
-    def copy(self, name: str, start: str, *ends: str) -> None:
-        for end in ends:
-            self.file(end, name).write_bytes(self.file(start, name).read_bytes())
-
-    def run(self, host: str, command: str) -> str:
-        done = subprocess.run(
-            self._in(host, command), capture_output=True, text=True, cwd=self.folder / host, env=self._variables(),
-            timeout=WITHIN, check=False,
-        )  # fmt: skip
-        assert done.returncode == 0, f"{command}: {done.stderr}"
-        return done.stdout
-
-    def start(self, host: str, command: str) -> None:
-        with (self.folder / f"{len(self.background)}.log").open("wb") as log:
-            process = subprocess.Popen(
-                self._in(host, f"exec {command}"), cwd=self.folder / host, env=self._variables(), stdout=log, stderr=log
-            )
-        self.background.append(process)
-
-    def log(self, number: int) -> str:
-        return (self.folder / f"{number}.log").read_text()
-
-    def end(self) -> None:
-        for process in self.background:
-            process.kill()
-            process.wait()
-
-    def _in(self, host: str, command: str) -> list[str]:
-        return self.internet.command(host, "bash", "-c", command)
-
-    def _variables(self) -> dict[str, str]:
-        variables = environment()
-        return variables | {"PATH": f"{self.folder / 'bin'}:{variables['PATH']}"}
-
-
-def test_ten_lines_of_the_documentation_do_what_they_say(tmp_path: Path) -> None:
-    check_privileges()
-    internet = Internet()
-    hosts = None
-    try:
-        internet.up()
-        hosts = Hosts(internet, tmp_path)
-        _follow(hosts, *_lines())
-    finally:
-        if hosts is not None:
-            hosts.end()
-        internet.down()
-
-
-def _follow(hosts: Hosts, *lines: tuple[str, str, bool]) -> None:
-    hub_key, spoke_key, admit, certificate, relay, hub, invite, serve, call, ls = lines
-
-    def run(line: tuple[str, str, bool], **names: str) -> str:
-        where, command, in_background = line
-        for name, value in names.items():
+    def type(self, host: str, command: str, **pasted: str) -> Terminal:
+        """Start a command on a host, with the pasted strings in place of their names."""
+        for name, value in pasted.items():
+            assert name in command
             command = command.replace(name, value)
-        assert not in_background
-        return hosts.run(where, command)
-
-    def start(line: tuple[str, str, bool], ready: Callable[[], bool]) -> None:
-        where, command, in_background = line
-        assert in_background
-        hosts.start(where, command)
-        until(ready, WITHIN, lambda: hosts.log(len(hosts.background) - 1))
-
-    run(admit, HUB_NODE_ID=_node_id(run(hub_key)), SPOKE_NODE_ID=_node_id(run(spoke_key)))
-    run(certificate)
-    hosts.copy("relay.pem", "server", "home", "away")
-    start(relay, lambda: "https://203.0.113.2:3340" in hosts.log(0))
-    start(hub, lambda: hosts.file("home", "hub.ticket").exists())
-    run(invite)
-    hosts.copy("spoke.invite", "home", "away")
-    start(serve, lambda: "connected to hub" in hosts.log(2))
-    assert run(call).strip() == "18", "as JSON: with its quotes"
-    until(lambda: '"path":"direct"' in run((ls[0], f"{ls[1]} --json", False)), WITHIN)
+        variables = environment(COLUMNS="80", PATH=f"{self.folder / 'bin'}:{os.environ['PATH']}")
+        shell = self.internet.command(host, "bash", "-c", f"exec {command}")
+        self.terminals.append(Terminal(shell, self.folder / host, variables))
+        return self.terminals[-1]
 
 
-def _node_id(text: str) -> str:
-    found = re.search(r"[0-9a-f]{64}", text)
-    assert found, text
-    return found[0]
+@pytest.fixture
+def hosts(tmp_path: Path) -> Iterator[Hosts]:
+    check_privileges()
+    with contextlib.ExitStack() as stack:
+        internet = Internet()
+        stack.callback(internet.down)
+        internet.up()
+        made = Hosts(internet, tmp_path)
+        yield made
+        for terminal in made.terminals:
+            terminal.close()
+
+
+def test_five_commands_of_the_documentation_lead_to_a_first_call(hosts: Hosts) -> None:
+    start_relay, start_hub, make_invite, serve, call = _lines()
+
+    def start(invite: str | None) -> tuple[list[Terminal], str]:
+        relay = hosts.type(*start_relay)
+        hub = hosts.type(*start_hub, RELAY_TICKET=relay.find(r"(relay1[a-z2-7]{100,})\s"))
+        hub.find("accepts connections")
+        invite = invite or hosts.type(*make_invite).find(r"(hub1[a-z2-7]+)\s")
+        spoke = hosts.type(*serve, INVITE=invite)
+        spoke.find("connected to hub")
+        assert "18" in hosts.type(*call).result().splitlines(), "as JSON: with its quotes"
+        return [spoke, hub, relay], invite
+
+    def path_of_the_spoke() -> str:
+        listed = hosts.type("home", "broker ls @hub.ticket spokes --json --key hub-data/admin.key").result()
+        (path,) = [row["path"] for row in rows(listed)]
+        return str(path)
+
+    running, invite = start(None)
+    until(lambda: path_of_the_spoke() == "direct", WITHIN)  # so address discovery works with the pin
+
+    ticket = (hosts.folder / "home/hub.ticket").read_text().strip()
+    stranger = hosts.type("away", f"broker ls {ticket} --connect-timeout 8")
+    running[-1].find(r"refused [0-9a-f]{64}: \w")
+    stranger.process.kill()
+
+    for terminal in running:
+        terminal.stop()
+    start(invite)

@@ -18,12 +18,13 @@ import pytest
 
 from broker import Hub, connect, keys
 from broker import _gossip_ext as ext
-from broker.config import split_address
+from broker.config import relay_url, split_address
 from broker.errors import ConfigError, ConnectError, KeyFileError
 from broker.protocol.relay_ticket import without_pin
 from broker.protocol.ticket import Ticket
 from broker.relay_server import RelayConfig, RelayServer
 from broker.runtime.x509 import Party, certificate_pem, private_key_pem
+from tests.cli.processes import Running
 from tests.relay_server.rig import RelayRig, relay_only_ticket
 from tests.rig import FAST, TIMEOUT, MetricValues, Pkarr, a_hub, spokes, until
 
@@ -138,6 +139,27 @@ async def test_the_pin_admits_nobody(tmp_path: Path) -> None:
     async with own_key_relay(tmp_path, open=False) as relay, a_hub(relays=[relay.url]):
         await until(lambda: relay.relay.counters()["refused"] > 0)
         assert relay.relay.counters()["accepted"] == 0
+
+
+async def test_only_the_current_relay_ticket_admits_a_hub(tmp_path: Path) -> None:
+    async with own_key_relay(tmp_path, open=False) as relay, a_hub(relays=[relay.ticket]) as hub:
+        await until(lambda: MetricValues(hub)("relay_reachable") == 1)
+        address, leaked = relay.relay.address(), relay.ticket
+    (tmp_path / "hubs.key").unlink()
+    async with own_key_relay(tmp_path, open=False, bind=address) as relay, a_hub(relays=[leaked]):
+        await until(lambda: relay.relay.counters()["refused"] > 0)
+        assert relay.relay.counters()["accepted"] == 0
+
+
+def test_the_command_keeps_the_relay_ticket_out_of_logs(tmp_path: Path) -> None:
+    command = ("relay", "--data", tmp_path / "data", "--bind", "127.0.0.1:0", "--http", "off", "--json")
+    with Running(*command, errors=tmp_path / "err") as server:
+        ready = server.row()
+        ticket = Path(ready["ticket_file"]).read_text().strip()
+        assert relay_url(ticket) == ready["url"]
+        assert ticket not in f"{ready} {server.errors}"
+        assert ready["ticket_file"] in server.errors
+        assert "WARNING" not in server.errors
 
 
 async def test_two_relays_on_one_host_keep_their_pins(tmp_path: Path) -> None:
