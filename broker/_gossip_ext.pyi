@@ -216,6 +216,7 @@ class Endpoint:
         receive_limit: int | None = None,
         outage_timeout: float | None = None,
         metered: bool = False,
+        defer_reports: bool = False,
         relay_grounds: tuple[Sequence[str], str | None, Sequence[bytes]] | None = None,
     ) -> Endpoint:
         """Create an iroh endpoint with the secret key ``secret``, and bind its UDP socket. It contacts nobody unless
@@ -255,6 +256,8 @@ class Endpoint:
                 lower of the two ends' values applies. The link ends after about 6 s if the peer has restarted, or if
                 its port on a private network is closed.
             metered: Whether to send as little as possible while idle, at the cost of noticing failures later.
+            defer_reports: Whether to choose a home relay and discover the public address only after the first
+                connection, so that they do not compete with its dial on a slow link.
             relay_grounds: The grounds for being admitted at relays that do not list this NodeId
                 (:class:`broker.protocol.access.invites.RelayGrounds`).
 

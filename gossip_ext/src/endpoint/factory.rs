@@ -48,6 +48,8 @@ pub struct Settings {
     pub open: bool,
     /// Whether traffic is paid for, so that the endpoint sends as little as it can while idle.
     pub metered: bool,
+    /// Whether a socket chooses its home relay and discovers its public address only once it has a connection.
+    pub defer_reports: bool,
     /// The limits and timeouts of framed connections.
     pub options: Options,
     /// The size limit of a gossip message; `None` disables gossip.
@@ -60,7 +62,7 @@ impl Settings {
         Needs {
             metered: self.metered,
             accepts: self.accept,
-            deferred: false,
+            deferred: self.defer_reports,
         }
     }
 }
