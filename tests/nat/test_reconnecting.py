@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import signal
+import time
 from dataclasses import replace
 
 import pytest
@@ -104,3 +105,17 @@ def test_a_spoke_in_a_long_backoff_dials_when_its_interface_comes_up(tmp_path):
         ip(wan, "near", "link", "set", "eth0", "up")
         ip(wan, "near", "route", "add", "default", "via", f"{wan.lans['near'].subnet}.{GATEWAY}")
         device.wait(connects=1)
+
+
+def test_a_connection_that_does_not_resume_when_the_network_returns_is_replaced(tmp_path):
+    with nat_network(tmp_path) as wan:
+        device = Device(wan, ticket_of(wan))
+        device.wait(connects=1)
+        ip(wan, "near", "link", "set", "eth0", "down")
+        wan.hub_program.send(signal.SIGSTOP)
+        time.sleep(7.0)  # the outage
+        ip(wan, "near", "link", "set", "eth0", "up")
+        ip(wan, "near", "route", "add", "default", "via", f"{wan.lans['near'].subnet}.{GATEWAY}")
+        device.wait(trouble="the network is back")
+        wan.hub_program.send(signal.SIGCONT)
+        device.wait(connects=2)

@@ -22,6 +22,8 @@ RESUME_TIME: Final = 3.0
 """Seconds that a connection has to advance once there is a way to the hub, besides `RESUME_ROUND_TRIPS`."""
 RESUME_ROUND_TRIPS: Final = 8
 """The round trips that it takes to connect to a relay again and to hear from the hub through it."""
+MIN_BACKLOG_BYTES: Final = 16_384
+"""Bytes that the stream must carry in that time if the probe is not answered."""
 
 
 class ResumptionWatch(Component):
@@ -73,20 +75,20 @@ class ResumptionWatch(Component):
         return link.endpoint is not None and any(conn == link.conn for conn, _ in link.endpoint.silences())
 
     async def _advances(self) -> bool:
-        """Send the hub a probe, and return whether the stream advances in time. A hub that is busy acknowledges it."""
+        """Send the hub a probe, and return whether it is answered in time, or waits behind a backlog that is moving.
+
+        A few bytes prove nothing, because the rest may have been sent on a path that has died.
+        """
         if (before := self._progress()) is None:
             return True
         answer = self._calls.probe(PROBE_PADDING)
         try:
             await asyncio.sleep(RESUME_TIME + RESUME_ROUND_TRIPS * before.rtt)
         finally:
-            if answer is not None and not answer.cancel() and not answer.cancelled():
-                answer.exception()  # an error is an answer too
-        after = self._progress()
-        if after is None or after.read > before.read:
+            is_answered = answer is not None and not answer.cancel()
+        if is_answered or (after := self._progress()) is None:
             return True
-        # Frames that arrive and cannot be read wait for data that the hub sent on a path which has died.
-        return after.acknowledged > before.acknowledged and after.stream_frames == before.stream_frames
+        return after.read - before.read + after.acknowledged - before.acknowledged >= MIN_BACKLOG_BYTES
 
     def _progress(self) -> Progress | None:
         link = self._link
