@@ -57,7 +57,8 @@ class SpokeOptions:
         max_frame_bytes: The largest message that this spoke sends. Unless the program sets it, the spoke adopts the
             hub's ``limits.max_frame_bytes`` each time it connects, and uses 1 MiB before that. If the program sets it,
             the lower of the two applies, and subscriptions skip a larger event from the hub and report it as lost.
-        dial_timeout: Seconds after which one attempt to connect fails.
+        dial_timeout: Seconds after which one attempt to connect fails. For slow links, the second attempt and then
+            every eighth goes on beside the others for three times as long, and for at least 30 s.
         idle_timeout: Seconds of silence after which the spoke fails over to another hub, and after which a connection
             to another spoke counts as dead. Unless the program sets it, the connection to an only hub survives for as
             long as that hub allows: 30 s by default. If the program sets it, the lower of the two applies.
