@@ -90,6 +90,9 @@ class StallDetector:
         """Seconds for which there has been a sign of stuck data, or since the probe if one was sent."""
         self._at_probe: Progress | None = None
         self._unheard: float | None = None
+        self.unacknowledged = 0.0
+        """The seconds for which packets have arrived since a write without an acknowledgement, even if stream data
+        has. That proves no fault, because the acknowledgement may wait behind the data."""
 
     @property
     def unheard(self) -> float:
@@ -159,8 +162,9 @@ class StallDetector:
         if progress.packet_acks > last.packet_acks:
             if self.unheard >= MIN_OUTAGE:
                 self._grace = max(self._grace, min(self.unheard, MAX_OUTAGE_GRACE))
-            self._unheard = None
+            self._unheard, self.unacknowledged = None, 0.0
         elif self._unheard is not None:
+            self.unacknowledged += counted
             self._unheard = 0.0 if progress.read > last.read and progress.path else self._unheard + counted
         elif progress.unanswered > last.unanswered:
             self._unheard = 0.0

@@ -96,6 +96,14 @@ def test_a_hub_whose_packets_arrive_but_acknowledge_nothing_is_left() -> None:
     assert Connection(path=0).run(600, packets=1, unanswered=100, read=100) == {13: "leave"}
 
 
+def test_the_time_without_acknowledgements_is_reported_although_data_arrives() -> None:
+    connection = Connection(path=1)
+    connection.run(7, packets=1, unanswered=100, read=100)
+    assert (connection.detector.unacknowledged, connection.detector.unheard) == (6.0, 0.0)
+    connection.run(1, **ALIVE)
+    assert connection.detector.unacknowledged == 0.0
+
+
 def test_an_outage_of_8_s_in_one_direction_is_not_a_stall() -> None:
     connection = Connection(awaits_acknowledgement=True)
     assert connection.run(8, packets=1, unanswered=100) == {3: "ask"}

@@ -43,6 +43,11 @@ class StallWatch(Component):
         """The seconds for which the hub's packets have arrived while it has acknowledged none of this spoke's."""
         return self._detector.unheard
 
+    @property
+    def unacknowledged(self) -> float:
+        """The seconds since a write for which the hub has acknowledged no packet, even if its stream advances."""
+        return self._detector.unacknowledged
+
     def on_hub_connected(self, hub: ConnectedHub) -> None:
         """Start checking the new hub connection for stalls, if it uses QUIC."""
         self._detector, self._answer = StallDetector(self._link.options.idle_timeout), None
