@@ -206,7 +206,9 @@ impl Schedule {
         signs: Signs,
         advertised: &[SocketAddr],
     ) -> bool {
-        if std::mem::replace(&mut self.seen, signs).trouble != signs.trouble {
+        // Trouble stays unseen until the pause, which it then ends: the report may be older than the trouble.
+        self.seen.connections = signs.connections;
+        if self.seen.trouble != signs.trouble {
             self.udp_blocked = false;
         }
         let mut public = public_addresses(socket);
