@@ -29,6 +29,8 @@ ANSWERS: Final = "the hub answers"
 WRONG_NODE: Final = "another node answers"
 MAX_CLOCK_ERROR: Final = 60.0
 """Seconds by which this machine's clock may differ from a relay's without a warning."""
+SLOW_LATENCY: Final = 0.5
+"""The round trip to a relay, in seconds, from which iroh's address discovery and a dial may run out of time."""
 EXPIRY_WARNING: Final = 14 * 86_400
 """Seconds before a relay's certificate expires from which that is a warning."""
 PRIVATE_NETWORKS: Final = tuple(
@@ -91,6 +93,10 @@ class RelayTest:
         """The URL without its pin."""
         url = urlsplit(self.url)
         return f"{url.scheme}://{url.netloc.rpartition('@')[2]}"
+
+    @property
+    def is_slow(self) -> bool:
+        return self.latency is not None and self.latency >= SLOW_LATENCY
 
     @property
     def is_key_in_use(self) -> bool:
@@ -186,6 +192,8 @@ def _udp_state(seen: Observations, network: NetworkTest) -> Literal["works", "lo
         return "works"
     if any(relay.udp_port == "port closed" for relay in seen.relays):
         return "works"
+    if any(relay.is_slow for relay in seen.relays):
+        return "unknown"
     # A hub that is reached and has a public address has learned it by UDP, or was given it in order to answer there.
     reached = [hub for hub in seen.hubs if hub.path == "relay"]
     if any(_is_public(address) for hub in reached for address in hub.announced):
@@ -339,6 +347,8 @@ def _no_discovery(seen: Observations, network: NetworkTest, relay: RelayTest) ->
     state = _udp_state(seen, network)
     if state == "blocked":
         return "no address discovery, because UDP seems blocked here", ALLOW_UDP
+    if relay.is_slow and relay.udp_port == "no reply":
+        return "address discovery has not answered in time on this slow link", "a running spoke keeps trying"
     if relay.server:
         text = f"the relay behind {relay.server} offers no address discovery on {port}"
         return text, "run the relay with TLS on port 7842, open that port for UDP, and use a URL without a port"
@@ -377,6 +387,8 @@ def _admission(seen: Observations, hub: HubTest) -> Finding:
         return finding("failed", hub.reason)
     if any(relay.is_key_in_use for relay in seen.relays):
         return finding("unknown", "not reached, because another program with this key has the relay")
+    if "the link is slow" in hub.reason:
+        return finding("failed", "has not answered in time on this slow link", "give a longer --connect-timeout")
     if any(relay.cause is None for relay in seen.relays) and "works, but" in hub.reason:
         advice = "start the hub; if it runs, its log says why it cannot use the relay"
         return finding("failed", "is not connected to the relay, or is silent", advice)
@@ -410,6 +422,8 @@ def _why_relayed(seen: Observations, network: NetworkTest, hub: HubTest) -> tupl
         return "the hub and this machine have no IP version in common", "give one of them the other's"
     if network.varies:
         return "this network's NAT is symmetric", FORWARD_PORT
+    if hub.rtt >= SLOW_LATENCY:
+        return "hole punching has not finished in time on this slow link", "a running spoke keeps trying"
     if network.varies is None and not _keeps_port(network):
         return "this network's NAT changes ports, and is probably symmetric", FORWARD_PORT
     return "the hub's NAT is probably symmetric, or a firewall blocks UDP to the hub", FORWARD_PORT

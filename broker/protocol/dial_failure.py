@@ -14,7 +14,7 @@ __all__ = ["address_results", "may_pass", "names_a_cause", "with_advice"]
 
 _ADDRESS: Final = re.compile(r"(\S+:\d+) \((no reply|port closed|rejected by a firewall|no route|no local socket)\)")
 _FAILED_RELAY: Final = re.compile(r"the relay \S+ (?:cannot be used|refuses this NodeId): ")
-_SLOW_RELAY: Final = re.compile(r"the relay \S+ has not (?:answered|finished)")
+_SLOW_RELAY: Final = re.compile(r"the relay \S+ (?:has not answered|has not finished|took \d+ s)")
 _WORKING_RELAY: Final = re.compile(r"the relay \S+ works")
 _PASSING_REFUSAL: Final = re.compile(r"refuses this NodeId: (?:key in use|hub not connected|hub not admitted|busy):")
 _HUB_IS_AWAY: Final = "refuses this NodeId: hub not connected:"

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
 
 import pytest
 
 from broker import _gossip_ext as ext
-from broker import keys
+from broker import connect, keys
 from broker.protocol.ticket import Ticket
 from tests.cli.processes import Running, broker, rows
+from tests.relay_server.rig import RelayRig, relay_only_ticket
 
 
 @pytest.fixture
@@ -51,6 +53,24 @@ def test_it_does_not_spend_an_invite_and_notices_a_spent_one(hub, tmp_path):
     assert broker("call", f"@{invite}", "hub.topics", "--key", key).returncode != 3
     assert _doctor(0, f"@{invite}", "--key", key)["hub"]["text"] == "admits this key"
     assert "spent or expired" in _doctor(3, f"@{invite}")["hub"]["text"]
+
+
+async def test_it_reports_a_key_in_use_and_leaves_its_program_connected(tmp_path):
+    rig, key = RelayRig(tmp_path), tmp_path / "service.key"
+    secret = keys.load_or_create(key)
+    async with (
+        rig.relay() as relay,
+        rig.hub(relay.url) as hub,
+        connect(relay_only_ticket(hub), secret=secret, options=rig.relay_only_options) as service,
+    ):
+        options = ("--key", key, "--relay-ca", rig.ca, "--connect-timeout", 5)
+        doctor = asyncio.create_task(asyncio.to_thread(_doctor, 0, hub.ticket, *options))
+        while not doctor.done():
+            await service.call("hub.topics", timeout=5)
+            await asyncio.wait([doctor], timeout=0.1)
+        assert service.counts()["connects"] == 1
+    assert doctor.result()["admission"]["text"].startswith("key in use:")
+    assert doctor.result()["hub"]["text"] == "admits this key"
 
 
 def test_a_relay_url_with_a_path_is_refused_with_the_reason():

@@ -196,7 +196,7 @@ def test_a_dial_that_nobody_answers() -> None:
         s.endpoint.dial(5, ext.node_id(ext.generate_secret()), [address], timeout=0.3)
         kind, token, what, code, message = s.wait(ext.DIAL_FAILED)
         assert (kind, token, what, code) == (ext.DIAL_FAILED, 5, "unreachable", None)
-        assert message == f"nobody answered at {address} within 0.3 s"
+        assert message == f"nobody answered at {address} (no reply) within 0.3 s"
 
 
 def test_an_endpoint_that_accepts_no_connections_is_unreachable() -> None:

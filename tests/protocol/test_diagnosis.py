@@ -39,6 +39,7 @@ def _diagnose(network=NETWORK, relay=RELAY, hub=HUB, is_invite=False):
         ({"hub": replace(HUB, announced=("[2001:db8::1]:4433",))}, "no IP version in common"),
         ({"network": replace(NETWORK, varies=True)}, "this network's NAT is symmetric"),
         ({"network": replace(NETWORK, local_port=1)}, "changes ports"),
+        ({"network": UNDISCOVERED, "relay": replace(RELAY, latency=0.9)}, "slow link"),
         ({}, "the hub's NAT is probably symmetric"),
     ],
 )
@@ -90,6 +91,7 @@ def test_the_exit_status_tells_a_fault_from_an_unusable_hub():
         ("nobody answered at 10.0.0.1:1 (no reply); the relay U refuses this NodeId: hub not connected: x", "running?"),
         ("nobody answered at 10.0.0.1:1 (no reply); the relay U refuses this NodeId: banned: why", "why"),
         ("nobody answered at 10.0.0.1:1 (rejected by a firewall)", "firewall)"),
+        ("nobody answered at 10.0.0.1:1 (no reply); the relay U took 6 s to connect, so it is slow", "slow"),
         ("the host name hub.test cannot be resolved: why", "why"),
         ("nobody answered at 10.0.0.1:1 (no route), [fd00::1]:1 (no local socket)", "network up?"),
     ],

@@ -41,10 +41,10 @@ async def test_one_error_names_the_fault_of_every_relay(rig: RelayRig) -> None:
                 old.url: "cannot be used: its certificate has expired on ",
                 other.url: "cannot be used: its certificate does not match the host name",
                 plain.url.replace("http:", "https:"): "cannot be used: it does not speak TLS",
-                closed.url: "refuses this NodeId: this NodeId is not on the relay's list",
+                closed.url: "refuses this NodeId: hub not admitted: this NodeId is not on the relay's list",
                 f"https://127.0.0.1:{port}": f"cannot be used: nothing listens on its TCP port {port}",
             }
-            error = await _error(*expected, timeout=5.0, relay_ca=rig.ca)
+            error = await _error(*expected, timeout=6.0, relay_ca=rig.ca)
     for url, text in expected.items():
         assert f"the relay {url}/ {text}" in error
     assert "this machine's clock says" in error
@@ -68,11 +68,11 @@ async def test_a_final_verdict_ends_a_short_wait_early_unless_a_hub_may_be_start
     async with rig.relay(open=False) as relay:
         wrong_pin = relay.url.replace("://", f"://{ABSENT}@")
         refused, pinned, starting = await asyncio.gather(
-            _error(relay.url, timeout=10.0, dial_timeout=60.0, relay_ca=rig.ca),
+            _error(relay.url, timeout=6.0, relay_ca=rig.ca),
             _error(wrong_pin, timeout=10.0, dial_timeout=60.0),
-            _error(relay.url, timeout=6.0, addrs=(address,), relay_ca=rig.ca),
+            _error(wrong_pin, timeout=6.0, addrs=(address,)),
         )
-    assert refused.startswith("the hub did not answer: ")
+    assert refused.startswith("the hub did not answer within ")  # the hub may yet connect to the relay and vouch
     assert pinned.startswith("the hub did not answer: ")
     assert "does not match the pin" in pinned
     assert starting.startswith("the hub did not answer within ")

@@ -43,6 +43,8 @@ DIRECT_PATH_TIMEOUT: Final = 4.0
 """Seconds that a relayed connection has to find a direct path. A hub waits 10 s for a connection's first message."""
 REPORT_TIMEOUT: Final = 6.0
 """Seconds to wait for iroh's network report, which it ends after 5 s."""
+SLOW_LINK_FACTOR: Final = 3
+"""How much longer a second dial may take, after the first has shared a slow link with the tests of the relays."""
 CLOSE_TIMEOUT: Final = 0.3
 
 
@@ -59,8 +61,8 @@ async def examine(ticket: Ticket, secret: bytes | None, options: SpokeOptions) -
     with _open(key, options, ticket) as visitor:
         endpoint = visitor.bound.endpoint
         async with asyncio.TaskGroup() as group:
-            tests = [group.create_task(_test_hub(visitor, hub, key, options)) for hub in hubs]
             relays = [group.create_task(_test_relay(endpoint, url, options)) for url in urls if endpoint is not None]
+            tests = [group.create_task(_test_hub(visitor, hub, key, options, relays)) for hub in hubs]
             if endpoint is not None and urls:
                 await _until(ext.Diagnostics(endpoint).net_report, REPORT_TIMEOUT)
         return Observations(
@@ -151,11 +153,15 @@ def _open(secret: bytes, options: SpokeOptions, ticket: Ticket) -> Iterator[_Vis
         visitor.bound.close(CLOSE_TIMEOUT)
 
 
-async def _test_hub(visitor: _Visitor, hub: Ticket, secret: bytes, options: SpokeOptions) -> HubTest:
+async def _test_hub(
+    visitor: _Visitor, hub: Ticket, secret: bytes, options: SpokeOptions, relays: list[asyncio.Task[RelayTest]]
+) -> HubTest:
     # The addresses come second, so that their handshakes do not fill a slow link while the hub is dialled.
     test = await _visit_hub(visitor, hub, options)
     if hub.url:
         return test
+    if test.outcome == "unreachable" and any(one.is_slow and not one.cause for one in await asyncio.gather(*relays)):
+        test = await _visit_hub(visitor, hub, replace(options, dial_timeout=SLOW_LINK_FACTOR * options.dial_timeout))
     addresses = dict.fromkeys(hub.addrs, "")
     for host in hub.hosts:
         try:

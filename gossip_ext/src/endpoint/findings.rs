@@ -45,6 +45,9 @@ const MAX_CHECKED_RELAYS: usize = 64;
 /// A TCP handshake that takes longer shows a slow link, where iroh may fail only because the link is full.
 const FAST_CONNECT: Duration = Duration::from_millis(500);
 
+/// A relay that takes longer to connect shows a slow link, on which the peer's handshake takes several times as long.
+const SLOW_RELAY_CONNECT: Duration = Duration::from_secs(3);
+
 /// The failures of iroh during one dial after which a relay is checked on a slow link too.
 const SLOW_LINK_FAILURES: u64 = 3;
 
@@ -136,14 +139,21 @@ impl RelayTest {
         limit: Duration,
     ) -> Self {
         let mut test = Self::default();
-        let tcp = timeout(limit, async {
+        let tcp = async {
             let target = diagnosis::target(url)?;
             test.variable = proxy::variable_for(&target);
-            let routed = proxy::connect(&target).await?;
-            test.proxied = Some(routed.proxy.is_some());
-            test.pong = Some(diagnosis::ping(routed, &target, tls).await?);
-            relays.prober().verdict(url).await
-        });
+            let began = Instant::now();
+            let ping = timeout(limit, async {
+                let routed = proxy::connect(&target).await?;
+                test.proxied = Some(routed.proxy.is_some());
+                diagnosis::ping(routed, &target, tls).await
+            });
+            test.pong = Some(ping.await.map_err(|_| Fault::timeout(limit))??);
+            // The relay's handshake is longer than a ping, which matters on a slow link.
+            let limit = limit + Duration::from_secs(3 * began.elapsed().as_secs());
+            let verdict = timeout(limit, relays.prober().verdict(url)).await;
+            verdict.map_err(|_| Fault::timeout(limit))?
+        };
         let udp = async {
             let target = Target::of(url).filter(|target| target.tls)?;
             let ip = tunnel::resolve(&target.host).next().await?;
@@ -151,7 +161,7 @@ impl RelayTest {
             Some(test_address(SocketAddr::new(ip, port), bound).await)
         };
         let (result, udp_port) = tokio::join!(tcp, udp);
-        test.fault = result.unwrap_or_else(|_| Err(Fault::timeout(limit))).err();
+        test.fault = result.err();
         test.udp_port = udp_port;
         test
     }
@@ -176,9 +186,8 @@ enum RelayFinding {
 struct Findings {
     began: Instant,
     addresses: Vec<(SocketAddr, AddressFinding)>,
-    relays: Vec<(RelayUrl, RelayFinding)>,
-    /// The time that the last refusal took to arrive.
-    refused_after: Duration,
+    /// Each relay with its finding, and how long after the start of the dial that was made.
+    relays: Vec<(RelayUrl, RelayFinding, Duration)>,
 }
 
 impl Findings {
@@ -194,13 +203,18 @@ impl Findings {
             true => format!("nobody answered{within}, and no address is known"),
             false => format!("nobody answered at {}{within}", addresses.join(", ")),
         }];
-        parts.extend(self.relays.iter().map(|(url, finding)| {
+        parts.extend(self.relays.iter().map(|(url, finding, after)| {
+            let is_late = *after >= SLOW_RELAY_CONNECT && self.began.elapsed() < 4 * *after;
             let text = match finding {
                 RelayFinding::Failed(fault) => return diagnosis::describe(url, fault),
                 RelayFinding::Connecting => "has not answered yet",
                 RelayFinding::Handshaking => {
                     "has not finished its handshake yet (a slow link, or a relay that hangs)"
                 }
+                RelayFinding::Works if is_late => &format!(
+                    "took {} s to connect, so the link is slow and the peer may yet answer",
+                    after.as_secs()
+                ),
                 RelayFinding::Works => "works, but the peer is not connected to it, or is silent",
                 RelayFinding::Unused => "was not tried, because this endpoint has no relays",
             };
@@ -212,9 +226,10 @@ impl Findings {
     /// Returns whether only a change of settings can let the dial succeed: every relay has given its verdict, and no
     /// address shows a sign of a peer that is still starting.
     fn is_hopeless(&self) -> bool {
-        let waited = self.began.elapsed() >= DIRECT_GRACE.max(3 * self.refused_after);
+        let slowest = self.relays.iter().map(|(.., after)| 3 * *after).max();
+        let waited = self.began.elapsed() >= DIRECT_GRACE.max(slowest.unwrap_or_default());
         let is_dead = |(_, finding): &(_, AddressFinding)| *finding != AddressFinding::PortClosed;
-        let is_final = |(_, finding): &(_, RelayFinding)| {
+        let is_final = |(_, finding, _): &(_, RelayFinding, _)| {
             matches!(finding, RelayFinding::Failed(fault)
                 if matches!(fault.cause, Cause::Refused | Cause::Certificate))
         };
@@ -246,8 +261,9 @@ impl Dials {
         let findings = Arc::new(Mutex::new(Findings {
             began: Instant::now(),
             addresses: addresses.collect(),
-            relays: relays.map(|url| (url, RelayFinding::Connecting)).collect(),
-            refused_after: Duration::ZERO,
+            relays: relays
+                .map(|url| (url, RelayFinding::Connecting, Duration::ZERO))
+                .collect(),
         }));
         lock(&self.running).push((addr.id, findings.clone()));
         Watch {
@@ -313,7 +329,7 @@ impl Watch<'_> {
             lock(&self.findings).addresses[index].1 = finding;
         });
         let urls = urls.into_iter().enumerate();
-        let urls = urls.map(|(index, (url, _))| async move {
+        let urls = urls.map(|(index, (url, ..))| async move {
             match relays {
                 None => self.set(index, RelayFinding::Unused),
                 Some(relays) => tokio::select! {
@@ -330,9 +346,7 @@ impl Watch<'_> {
     fn set(&self, index: usize, finding: RelayFinding) {
         let mut findings = lock(&self.findings);
         if findings.relays[index].1 != finding {
-            if matches!(finding, RelayFinding::Failed(_)) {
-                findings.refused_after = findings.began.elapsed();
-            }
+            findings.relays[index].2 = findings.began.elapsed();
             findings.relays[index].1 = finding;
         }
     }
