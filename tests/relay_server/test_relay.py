@@ -106,7 +106,7 @@ async def test_only_listed_node_ids_are_admitted_and_removed_ones_are_disconnect
             admitted.write_text(f"{names[0]}\n")
             await until(lambda: relay.relay.counters()["cut"] == 1)
             await until(lambda: not spoke.connected)
-        await until(lambda: relay.relay.counters()["clients"] <= 2)  # the hub and its prober
+        await until(lambda: relay.relay.counters()["clients"] <= 3)  # the hub, its prober and its voucher
 
 
 async def _refused(ticket: str, options: SpokeOptions) -> None:
