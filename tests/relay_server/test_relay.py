@@ -96,8 +96,9 @@ async def test_only_listed_node_ids_are_admitted_and_removed_ones_are_disconnect
         rig.relay(open=False, allow_file=admitted) as relay,
         rig.hub(relay.url, key=key) as hub,
     ):
+        impatient = replace(rig.relay_only_options, idle_timeout=4.0)
         async with connect(
-            relay_only_ticket(hub), secret=spoke_secret, options=rig.relay_only_options, timeout=CALL_TIMEOUT
+            relay_only_ticket(hub), secret=spoke_secret, options=impatient, timeout=CALL_TIMEOUT
         ) as spoke:
             assert await spoke.call("hub.topics", timeout=CALL_TIMEOUT) == []
             with pytest.raises(ConnectError, match="refuses this NodeId: this NodeId is not on the relay's list"):

@@ -30,8 +30,12 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long it may take to reply when the hub's own relay connection has just changed.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The silence after which the relay is pinged. It sends its own ping after at most 20 s.
-const MAX_SILENCE: Duration = Duration::from_secs(22);
+/// How often an idle connection sends a frame that needs no reply. Otherwise the relay sends a ping after 16 to 20 s,
+/// which with its reply costs twice as much.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
+
+/// The relay's silence after which the next keep-alive is a ping.
+const MAX_SILENCE: Duration = Duration::from_secs(50);
 
 /// The pause between attempts to connect is a quarter of the time without a connection, within these limits.
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -141,6 +145,7 @@ struct Session {
     confirm_by: Option<Instant>,
     pong_by: Option<Instant>,
     heard_at: Instant,
+    sent_at: Instant,
 }
 
 fn unix_time() -> f64 {
@@ -160,6 +165,7 @@ impl Session {
             confirm_by: None,
             pong_by: None,
             heard_at: Instant::now(),
+            sent_at: Instant::now(),
         }
     }
 
@@ -170,7 +176,7 @@ impl Session {
         membership: &mut watch::Receiver<Membership>,
         home_changed: &mut watch::Receiver<()>,
     ) -> Option<()> {
-        self.greet().await?;
+        self.keep_alive().await?;
         let mut expiry = tokio::time::interval(POLL_INTERVAL);
         expiry.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
@@ -187,9 +193,9 @@ impl Session {
                     self.changes.extend(self.vouched.changed_holders(&membership.borrow(), unix_time()));
                 }
                 Ok(()) = home_changed.changed(), if self.pong_by.is_none() => self.ping(CHECK_TIMEOUT).await?,
-                () = sleep_until(deadline.unwrap_or(self.heard_at + MAX_SILENCE)) => match deadline {
+                () = sleep_until(deadline.unwrap_or(self.sent_at + KEEP_ALIVE_INTERVAL)) => match deadline {
                     Some(_) => return None,
-                    None => self.ping(REPLY_TIMEOUT).await?,
+                    None => self.keep_alive().await?,
                 },
             }
             self.send_changes().await?;
@@ -203,10 +209,7 @@ impl Session {
     ) -> Option<()> {
         (self.heard_at, self.pong_by) = (Instant::now(), None);
         let datagram = match frame {
-            RelayToClientMsg::Ping(data) => {
-                self.write(ClientToRelayMsg::Pong(data)).await?;
-                return self.greet().await;
-            }
+            RelayToClientMsg::Ping(data) => return self.write(ClientToRelayMsg::Pong(data)).await,
             RelayToClientMsg::Datagrams {
                 remote_endpoint_id,
                 datagrams,
@@ -235,12 +238,15 @@ impl Session {
         Some(())
     }
 
-    async fn greet(&mut self) -> Option<()> {
+    async fn keep_alive(&mut self) -> Option<()> {
         if self.hellos_left > 0 {
             self.hellos_left -= 1;
-            self.send(&Message::Hello).await?;
+            self.send(&Message::Hello).await
+        } else if self.heard_at.elapsed() > MAX_SILENCE {
+            self.ping(REPLY_TIMEOUT).await
+        } else {
+            self.write(ClientToRelayMsg::Pong([0; 8])).await
         }
-        Some(())
     }
 
     async fn ping(&mut self, limit: Duration) -> Option<()> {
@@ -267,6 +273,7 @@ impl Session {
     }
 
     async fn write(&mut self, frame: ClientToRelayMsg) -> Option<()> {
+        self.sent_at = Instant::now();
         timeout(REPLY_TIMEOUT, self.client.send(frame))
             .await
             .ok()?
