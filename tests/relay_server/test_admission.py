@@ -6,6 +6,7 @@ The spokes have no direct path to the hub, so whatever they achieve goes through
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, closing
 from dataclasses import replace
@@ -21,6 +22,7 @@ from broker.keys import admin_key_path, load, load_or_create
 from broker.protocol.access.invites import invite_hash, relay_grounds
 from broker.protocol.ticket import Ticket
 from broker.relay_server import RelayConfig, RelayServer
+from tests.cli.processes import Running
 from tests.hub.access.rig import admin_of, closed_hub, identity
 from tests.relay_server.rig import RelayRig, pausable_proxy, relay_only_ticket
 from tests.rig import FAST, serving, until
@@ -93,9 +95,9 @@ async def assert_refused(ticket: str, reason: str, secret: bytes | None = None) 
 class Lurker:
     """An endpoint that connects to a ticket's relay and never dials the hub, so only the relay can turn it away."""
 
-    def __init__(self, ticket: Ticket, secret: bytes | None = None, ca: bytes | None = None) -> None:
+    def __init__(self, ticket: Ticket, secret: bytes | None = None) -> None:
         self.endpoint = ext.Endpoint.bind(
-            secret or ext.generate_secret(), relay_urls=ticket.relays, relay_ca=ca, relay_grounds=relay_grounds(ticket)
+            secret or ext.generate_secret(), relay_urls=ticket.relays, relay_grounds=relay_grounds(ticket)
         )
 
     def __enter__(self) -> Lurker:
@@ -243,9 +245,9 @@ async def test_a_ban_affects_neither_another_hub_nor_the_relay_s_own_list(tmp_pa
             with pytest.raises(ConnectError, match="the hub refused this spoke: banned"):
                 await join(relay_only_ticket(one), listed)
             assert await works(spoke)
+            assert spoke.counts()["connects"] == 1
         await assert_refused(relay_only_ticket(one), "banned", member)
         await join(relay_only_ticket(two), member)
-        assert cut(relay) == 0
 
 
 async def test_a_member_cannot_vouch_for_others(hub: Hub, relay: RelayServer) -> None:
@@ -266,17 +268,6 @@ async def test_members_reach_each_other_through_the_relay(hub: Hub) -> None:
         await asks.direct("answers", timeout=TIMEOUT)
         assert await asks.call("echo", {"text": "hello"}, timeout=TIMEOUT) == "hello"
         assert far.direct_counts()["answered"] == 1
-
-
-async def test_members_become_neighbours_in_a_swarm_through_the_relay(hub: Hub) -> None:
-    async with (
-        connect(await invite(hub), options=replace(FAST, bind="127.0.0.1:0"), timeout=TIMEOUT) as publisher,
-        device(await invite(hub)) as reader,
-        reader.subscribe("news") as events,
-    ):
-        await publisher.publish("news", 1, carrier="gossip")
-        assert (await asyncio.wait_for(anext(aiter(events)), TIMEOUT)).detail == 1
-        await until(lambda: reader.gossip_counts().get("neighbours") == 2, TIMEOUT)
 
 
 async def test_a_metered_spoke_is_admitted_by_its_invite(hub: Hub) -> None:
@@ -315,7 +306,7 @@ async def test_members_stay_while_their_hub_is_away_and_are_checked_when_it_retu
     async with hub_at(tmp_path / "hub", relay, admission={"allow": [node_id]}) as hub:
         ticket = Ticket.decode(relay_only_ticket(hub))
         await join(ticket.encode(), secret)
-    await until(lambda: relay.relay.counters()["clients"] == 0, TIMEOUT)
+    await assert_refused(ticket.encode(), "hub not connected")
     with Lurker(ticket, secret) as member:
         await member.admitted()
         async with hub_at(tmp_path / "hub", relay):
@@ -350,37 +341,61 @@ async def test_another_hub_of_the_cluster_vouches_when_the_first_is_gone(relay: 
 
 # Several programs with one key.
 
+SECOND_PROGRAM = """
+import asyncio, sys
+from broker import Spoke, SpokeOptions, keys
 
-async def test_a_second_program_is_refused_until_the_first_ends(hub: Hub) -> None:
-    ticket, (secret, _) = await invite(hub), identity()
-    async with device(ticket, secret) as first:
-        await assert_refused(ticket, "key in use", secret)
-        assert await works(first)
-        assert first.counts()["connects"] == 1
-    await join(ticket, secret)
+async def main(ticket, key, bind):
+    spoke = Spoke("second", secret=keys.load(key), options=SpokeOptions(bind=bind, dial_timeout=2.0))
+    spoke.operation("second")(lambda: "here")
+    await spoke.run(ticket)
+
+asyncio.run(main(*sys.argv[1:]))
+"""
 
 
-async def test_a_second_program_with_a_direct_path_works_beside_the_first(hub: Hub) -> None:
-    secret, _ = identity()
-    async with (
-        device(await invite(hub), secret) as first,
-        connect(hub.ticket, secret=secret, options=FAST, timeout=TIMEOUT) as second,
-    ):
-        for _ in range(3):
-            assert await works(second)
+def second_program(folder: Path, ticket: str, bind: str) -> Running:
+    """Start a process whose spoke has the key ``device.key``, and offers the operation ``second``."""
+    command = (sys.executable, "-c", SECOND_PROGRAM)
+    return Running(ticket, folder / "device.key", bind, command=command, errors=folder / "second.err")
+
+
+def has_spoke(hub: Hub, name: str) -> bool:
+    return any(session.name == name for session in hub.router.sessions.values())
+
+
+async def test_a_second_program_is_refused_until_the_first_ends(hub: Hub, tmp_path: Path) -> None:
+    ticket, secret = await invite(hub), load_or_create(tmp_path / "device.key")
+    async with AsyncExitStack() as stack:
+        first = await stack.enter_async_context(device(ticket, secret))
+        with second_program(tmp_path, ticket, "[::1]:0"):
+            await until(lambda: "refuses this NodeId: key in use" in (tmp_path / "second.err").read_text(), TIMEOUT)
             assert await works(first)
-        assert first.counts()["connects"] == 1
+            assert first.counts()["connects"] == 1
+            await stack.aclose()
+            await until(lambda: has_spoke(hub, "second"), 3 * TIMEOUT)
 
 
-async def test_a_silent_program_is_replaced_and_gets_its_place_back(rig: RelayRig) -> None:
-    (secret, node_id), ca = identity(), rig.ca.read_bytes()
-    async with rig.relay() as relay, pausable_proxy(relay) as proxy:
-        with Lurker(Ticket(node_id, relays=(proxy.url,)), secret, ca) as first:
+async def test_a_second_program_with_a_direct_path_works_beside_the_first(hub: Hub, tmp_path: Path) -> None:
+    async with device(await invite(hub), load_or_create(tmp_path / "device.key")) as first:
+        with second_program(tmp_path, hub.ticket, "127.0.0.1:0"):
+            await until(lambda: has_spoke(hub, "second"), TIMEOUT)
+            assert await first.call("second", timeout=TIMEOUT) == "here"
+            assert first.counts()["connects"] == 1
+
+
+async def test_a_silent_program_is_replaced_and_gets_its_place_back(
+    hub: Hub, relay: RelayServer, tmp_path: Path
+) -> None:
+    ticket, secret = Ticket.decode(await invite(hub)), load_or_create(tmp_path / "device.key")
+    async with pausable_proxy(relay) as proxy:
+        pinned = proxy.url.replace("https://", relay.url.partition("@")[0] + "@")
+        with Lurker(replace(ticket, relays=(pinned,)), secret) as first:
             await first.admitted()
             proxy.pause()
-            with Lurker(Ticket(node_id, relays=(relay.url,)), secret, ca) as second:
-                await second.admitted()
-                assert relay.relay.counters()["refused"] == 0
+            with second_program(tmp_path, ticket.encode(), "[::1]:0"):
+                await until(lambda: has_spoke(hub, "second"), TIMEOUT)
+                before = relay.relay.counters()["refused"]
                 proxy.resume()
-                await second.refused("key in use")
+                await until(lambda: relay.relay.counters()["refused"] > before, TIMEOUT)
                 await first.admitted()

@@ -18,6 +18,20 @@ pub struct Grounds {
     pub relay_secrets: Vec<SecretKey>,
 }
 
+/// Returns the instance of this process. Its endpoints share it, because a closed one may stay connected to its relay
+/// for a while, and must not keep its successor out. A forked child has its own.
+fn process_instance() -> Instance {
+    static INSTANCE: Mutex<Option<(u32, Instance)>> = Mutex::new(None);
+    let mut known = INSTANCE.lock().unwrap_or_else(PoisonError::into_inner);
+    known.take_if(|(pid, _)| *pid != std::process::id());
+    let (_, instance) = known.get_or_insert_with(|| {
+        let started = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        let instance = (started.as_micros() << 64) | u128::from(rand::random::<u64>());
+        (std::process::id(), Instance(instance.to_be_bytes()))
+    });
+    *instance
+}
+
 /// The claim of one endpoint.
 #[derive(Debug)]
 pub struct Credentials {
@@ -29,11 +43,9 @@ pub struct Credentials {
 impl Credentials {
     /// Creates the credentials of a new endpoint, which has no grounds yet.
     pub fn new(owner: PublicKey) -> Self {
-        let started = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-        let instance = started.as_micros() << 64 | u128::from(rand::random::<u64>());
         let credentials = Self {
             owner,
-            instance: Instance(instance.to_be_bytes()),
+            instance: process_instance(),
             token: Mutex::default(),
         };
         credentials.replace(&Grounds::default());

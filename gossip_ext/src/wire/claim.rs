@@ -26,7 +26,7 @@ pub type InviteHash = [u8; 32];
 /// Evidence that one NodeId holds an invite. It reveals neither the secret nor its hash.
 pub type Proof = [u8; 32];
 
-/// Tells apart the programs that use one key. It starts with the time of binding, so an older program sorts first.
+/// Tells apart the processes that use one key. It starts with the time of the first bind, so an older one sorts first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Instance(pub [u8; 16]);
 
