@@ -91,6 +91,7 @@ def bind_iroh(
         idle_timeout=options.idle_timeout,
         outage_timeout=outage_timeout(options),
         metered=options.metered,
+        defer_reports=ticket is not None and not options.accept,
         gossip_message_bytes=options.message_bytes(ticket) if options.gossip else 0,
     )
     endpoint = bind_exactly(create, options.bind) if options.bind else create(bind=address)
