@@ -1,6 +1,6 @@
-//! Tests whether this endpoint is reachable through a relay. A second client of the relay, the prober, sends it a packet
-//! and waits for the reply (`echo.rs`). The prober never shares the relay connection under test, so it sees what a peer
-//! would see. Python decides what to do with the result.
+//! Tests whether this endpoint is reachable through a relay. A second client of the relay, the prober, sends it a
+//! packet and waits for the reply (`echo.rs`). The prober never shares the relay connection under test, so it sees what
+//! a peer would see. Python decides what to do with the result.
 //!
 //! The prober's key is derived from its owner's. A relay with an allow list admits the prober if it presents a token
 //! signed by the owner (`access.rs`).
@@ -223,7 +223,7 @@ impl Prober {
             .unwrap_or(false)
     }
 
-    /// Returns whether a relay admits the owner, without disturbing the owner's connection. The caller sets the deadline.
+    /// Returns whether a relay admits the owner, without disturbing the owner's connection. It has no deadline.
     pub async fn verdict(&self, url: &RelayUrl) -> Result<(), Fault> {
         self.log_in(url).await.map(drop)
     }
