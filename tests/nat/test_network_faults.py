@@ -22,7 +22,7 @@ system = pytest.mark.system
 SOON = 20.0
 """Seconds allowed for finding a path. `broker lab nat` measures how long it takes on an idle machine."""
 NEW_ADDRESS_TIMEOUT = 60.0
-"""Seconds allowed for a direct path after a public address has changed. iroh checks its own every 20 to 26 s."""
+"""Seconds allowed for a direct path after a public address has changed. A lost direct path starts a network report."""
 RESTART = 10.0
 """Seconds allowed for recovery after a hub restart or a failover to another relay."""
 BEYOND_PENDING_LIMIT = 1_200
