@@ -13,7 +13,8 @@ import pytest
 
 from broker.lab.access_link import AccessLink
 from broker.lab.authority import Authority
-from tests.faults.gossip_rig import START_TIMEOUT, Program, until
+from broker.lab.internet import Internet
+from tests.faults.gossip_rig import START_TIMEOUT, ProcessLauncher, Program, until
 from tests.nat.rig import NatNetwork, nat_network
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
@@ -39,9 +40,20 @@ def wan(tmp_path: Path) -> Iterator[NatNetwork]:
         yield network
 
 
-def start_public_hub(wan: NatNetwork) -> tuple[str, str, Path]:
+@pytest.fixture
+def without_relay(tmp_path: Path) -> Iterator[ProcessLauncher]:
+    internet = Internet()
+    try:
+        internet.up()
+        with ProcessLauncher(tmp_path, internet) as launcher:
+            yield launcher
+    finally:
+        internet.down()
+
+
+def start_public_hub(wan: ProcessLauncher) -> tuple[str, str, Path]:
     """Start a hub without a relay on the host ``office``. Return its ticket, its WebSocket URL and its authority."""
-    address, authority = wan.internet.add("office"), Authority(wan.folder / "web")
+    address, authority = wan.network.add("office"), Authority(wan.folder / "web")
     issued, ticket = authority.issue("office", [address]), wan.folder / "public.ticket"
     wan.start(
         "office", "hub", "--open", "--bind", f"{address}:4433", "--http", f"{address}:8443", "--ticket-file", ticket,
@@ -116,11 +128,16 @@ def test_an_outage_of_8_s_fails_no_call_and_loses_no_event(wan: NatNetwork) -> N
         return found
 
     until(lambda: not faults(), RECOVERY, lambda: "\n".join(faults()))
+    log = wan.hub_program.errors
+    assert log.count("has sent nothing") == 2, f"a connection fell silent again after the outage: {log}"
 
 
-def test_calls_avoid_a_dead_device_and_its_will_is_published_while_it_is_still_connected(wan: NatNetwork) -> None:
+def test_calls_avoid_a_dead_device_and_its_will_is_published_before_it_times_out(
+    without_relay: ProcessLauncher,
+) -> None:
+    wan = without_relay
     public, _, _ = start_public_hub(wan)
-    wan.internet.add_lan("nat-device", "port-keeping", "device", link=(link := AccessLink(rtt=0.08)))
+    wan.network.add_lan("nat-device", "port-keeping", "device", link=(link := AccessLink(rtt=0.08)))
     provider = (
         "import sys, broker\n"
         "app = broker.Spoke(sys.argv[2], will=broker.Will('wills', sys.argv[2], after=0))\n"
