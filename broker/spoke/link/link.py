@@ -286,7 +286,10 @@ class Link:
             self._bound = self.transport = self.endpoint = self.upkeep = None
             bound.detach()
             # QUIC would use the whole timeout waiting for a peer that never answered.
-            unanswered = self.peer_connections.has_unanswered_dials or self._dialler.has_unanswered_dials
+            # Only the full wait frees a fixed port for the next start.
+            unanswered = self.peer_connections.has_unanswered_dials or (
+                self._dialler.has_unanswered_dials and not self.options.bind
+            )
             bound.close(2.0 if self.connects and not unanswered else QUICK_CLOSE_TIMEOUT)
             self._reset_connection()
 

@@ -63,6 +63,7 @@ async def test_a_relay_that_the_hub_announces_leads_to_it_after_a_move_and_after
             await hub.__aexit__(None, None, None)
             await until(lambda: spoke.counts()["connects"] == 2)
             assert bind in (None, *sockets_of(spoke.endpoint))
+        options = replace(options, bind=None)  # an unanswered dial may still hold the port
         async with lab.hub(relay.url, key=key, bind="[::1]:0"), connect(ticket, options=options, timeout=TIMEOUT):
             pass
 
