@@ -63,14 +63,13 @@ async def examine(ticket: Ticket, secret: bytes | None, options: SpokeOptions) -
         async with asyncio.TaskGroup() as group:
             relays = [group.create_task(_test_relay(endpoint, url, options)) for url in urls if endpoint is not None]
             tests = [group.create_task(_test_hub(visitor, hub, key, options, relays)) for hub in hubs]
-            if endpoint is not None and urls:
-                await _until(ext.Diagnostics(endpoint).net_report, REPORT_TIMEOUT)
+            network = None if endpoint is None else await _test_network(endpoint, urls, [*relays, *tests])
         return Observations(
             now=time.time(),
             node_id=ext.node_id(key),
             has_key=secret is not None,
             is_invite=ticket.secret is not None,
-            network=None if endpoint is None else _read_network(endpoint),
+            network=network,
             relays=tuple(one.result() for one in relays),
             hubs=tuple(one.result() for one in tests),
         )
@@ -224,6 +223,19 @@ async def _test_relay(endpoint: ext.Endpoint, url: str, options: SpokeOptions) -
     with contextlib.suppress(ValueError, IndexError):
         found["expires"] = not_after(certificate) if certificate else None
     return RelayTest(url=url, **found)
+
+
+async def _test_network(endpoint: ext.Endpoint, urls: list[str], others: list[asyncio.Task[Any]]) -> NetworkTest:
+    """Return the fullest of the network reports that iroh makes while the other tests run. A spoke's reports begin
+    late and are paused soon, and a paused one is empty."""
+    for url in urls:
+        with contextlib.suppress(ValueError):  # the relay's own test reports that
+            endpoint.insert_relay(url)  # this starts a report
+    best, deadline = _read_network(endpoint), time.monotonic() + REPORT_TIMEOUT
+    while not all(one.done() for one in others) or (len(best.discovering) < len(urls) and time.monotonic() < deadline):
+        await asyncio.sleep(POLL_INTERVAL)
+        best = max(best, _read_network(endpoint), key=lambda one: (len(one.discovering), one.public_v6 is not None))
+    return best
 
 
 def _read_network(endpoint: ext.Endpoint) -> NetworkTest:
