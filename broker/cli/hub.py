@@ -18,6 +18,7 @@ from broker.cli.running import INTERRUPTED, run, stop_signal, wait_for_either
 from broker.config import ENVIRONMENT_PREFIX, HubConfig
 from broker.config.loading import load_with_defaults
 from broker.errors import ExecutionFailed
+from broker.runtime.binding import join_flags
 from broker.runtime.container import no_health_endpoint
 
 if TYPE_CHECKING:
@@ -131,7 +132,7 @@ def hub(
         overrides={
             "data": data,
             "key": key,
-            "bind": ",".join(bind) if bind else None,
+            "bind": join_flags(bind) if bind else None,
             "advertise": advertise,
             "http": http,
             "relays": relay,

@@ -40,6 +40,7 @@ from broker.cli.spoke_http import HttpOption, http_address, spoke_http
 from broker.errors import ConfigError, ConnectError, UsageError
 from broker.protocol.address import bind_addresses
 from broker.protocol.url import is_url
+from broker.runtime.binding import join_flags
 
 if TYPE_CHECKING:
     from broker import Spoke
@@ -199,7 +200,7 @@ def _addresses(bind: list[str] | None, advertise: list[str] | None) -> dict[str,
     from broker.spoke.listening import advertised
     from broker.spoke.options import SpokeOptions
 
-    local, public = ",".join(split_commas(bind)), tuple(split_commas(advertise))
+    local, public = join_flags(bind or ()), tuple(split_commas(advertise))
     try:
         advertised(SpokeOptions(advertise=public))
     except ValueError as error:

@@ -6,6 +6,7 @@ They are ordinary operations that only an administrator's NodeId may call: ``hub
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import re
 from collections.abc import Callable
@@ -106,7 +107,13 @@ def add_admin_operations(
     def resolve_target(input: Any) -> Ticket:
         try:
             return dialling.resolve(*_parse_dial_target(input))
-        except (TicketError, Unreachable) as error:
+        except (TicketError, Unreachable, ValidationFailed) as error:
+            given = input if isinstance(input, dict) else {}
+            # Released hubs ignored `addrs` and `relays`, so a request that works without them is not refused.
+            with contextlib.suppress(TicketError, Unreachable, ValidationFailed):
+                target = dialling.resolve(*_parse_dial_target(given | {"addrs": None, "relays": None}))
+                log.warning("hub.dial: addrs and relays are ignored: %s", error)
+                return target
             raise ValidationFailed(str(error)) from None
 
     def dial(target: Ticket, _: str) -> dict[str, Any]:
