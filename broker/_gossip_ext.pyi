@@ -448,13 +448,6 @@ class Endpoint:
     def stats(self, conn: int) -> ConnectionStats | None:
         """Return a snapshot of a connection's statistics, or None if the connection has ended."""
 
-    def paths(self, conn: int) -> list[tuple[str, bool, int]]:
-        """Return each open path of a connection: its QUIC id, whether it is relayed, and its received datagrams.
-
-        A working path receives a datagram at least every third of ``idle_timeout``. The list is empty if the connection
-        has ended.
-        """
-
     def set_peer_addresses(self, conn: int, addrs: Sequence[str]) -> None:
         """Record the ``ip:port`` addresses that a connection's peer lists as its own. Malformed ones are ignored.
 

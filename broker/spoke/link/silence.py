@@ -75,6 +75,13 @@ class SilenceWatch(Component):
                 received = self._direct_bytes_received()
                 self._on_silent()
             if not self._is_silent():
+                # A hub that has moved can still deliver its retransmissions.
+                if self._is_unacknowledged():
+                    address = self._address() or first_address
+                    if await self._has_moved(address, ticket, answers) and self._is_unacknowledged():
+                        link.disconnect("idle timeout: the hub receives nothing, and has another address now")
+                        return
+                    await asyncio.sleep(LOOKUP_INTERVAL - POLL_INTERVAL)
                 continue
             # Later, a packet from another peer would more likely mean that this spoke's own outage is ending.
             is_early = received is not None and seconds <= link.options.idle_timeout + MEASURING_DELAY
@@ -104,6 +111,9 @@ class SilenceWatch(Component):
         # A hub that has moved may still be heard, although it receives nothing.
         unheard = self._stall.unheard >= max(limit, MEASURING_DELAY)
         return unheard or (seconds > 0 and seconds >= limit)
+
+    def _is_unacknowledged(self) -> bool:
+        return self._stall.unacknowledged >= max(self._link.options.idle_timeout - MEASURING_DELAY, MEASURING_DELAY)
 
     def _address(self) -> str:
         """Return the hub's address on the path in use; empty if QUIC has abandoned all paths."""

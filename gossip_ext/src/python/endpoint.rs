@@ -427,21 +427,6 @@ impl Endpoint {
             .map(|link| ConnectionStats::read(&link))
     }
 
-    fn paths(&self, conn: u64) -> Vec<(String, bool, u64)> {
-        let Some(link) = self.core.link(conn) else {
-            return Vec::new();
-        };
-        let paths = link.quic.paths();
-        let rows = paths.iter().map(|path| {
-            (
-                path.id().to_string(),
-                path.is_relay(),
-                path.stats().udp_rx.datagrams,
-            )
-        });
-        rows.collect()
-    }
-
     fn set_peer_addresses(&self, conn: u64, addrs: Vec<String>) {
         if let Some(link) = self.core.link(conn) {
             link.set_peer_addresses(addrs.iter().filter_map(|addr| addr.parse().ok()).collect());
