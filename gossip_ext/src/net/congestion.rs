@@ -6,9 +6,15 @@
 //! - It spreads each congestion window over a round trip.
 //! - An end whose window is full sends no acknowledgements either. If both are full, they wait for a probe timeout,
 //!   which is longer than a round trip.
+//!
+//! A direct path that opens before the relay has recovered does more harm. QUIC resends what was lost on the previous
+//! direct path three probe timeouts after the peer's PATH_ABANDON frame, which is waiting in the relay's TCP. On the
+//! new path, an acknowledgement for the old one overtakes that frame and inflates the timeout: the stream then stands
+//! still for over three times the outage. So the dialler sends nothing on such a path until an older one works again.
 
 use std::any::Any;
-use std::sync::Arc;
+use std::ops::Range;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use iroh::endpoint::{Controller, ControllerFactory, ControllerMetrics, RttEstimator};
@@ -19,14 +25,57 @@ use noq_proto::congestion::CubicConfig;
 const INFLATED_RTT_FACTOR: u32 = 4;
 const MIN_INFLATED_RTT: Duration = Duration::from_secs(1);
 
-/// Creates the congestion controller of each path.
+/// The times since a connection's last acknowledgement in which a new path is held back. Before them nothing is
+/// inflated by much, and after them the relay is presumed dead.
+const HOLD_AFTER: Range<Duration> = Duration::from_secs(3)..Duration::from_secs(20);
+
+/// The acknowledgements that one connection has received on all its paths.
 #[derive(Debug, Default)]
-pub struct RecoveringCubic(Arc<CubicConfig>);
+struct Acks {
+    last: Option<Instant>,
+    /// The number of paths that have had one. With fewer than two, no path can have been abandoned for a relay.
+    paths: usize,
+}
+
+#[derive(Debug, Default, Clone)]
+struct SharedAcks(Arc<Mutex<Acks>>);
+
+impl SharedAcks {
+    fn lock(&self) -> MutexGuard<'_, Acks> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Creates the congestion controller of each path. The default may serve any number of connections.
+#[derive(Debug, Default)]
+pub struct RecoveringCubic {
+    config: Arc<CubicConfig>,
+    acks: Option<SharedAcks>,
+}
+
+impl RecoveringCubic {
+    /// Returns a factory for one dialled connection, which also holds back the paths that open during an outage.
+    pub fn holding_new_paths() -> Self {
+        Self {
+            config: Arc::default(),
+            acks: Some(SharedAcks::default()),
+        }
+    }
+}
 
 impl ControllerFactory for RecoveringCubic {
     fn build(self: Arc<Self>, now: Instant, current_mtu: u16) -> Box<dyn Controller> {
+        let held_since = self.acks.as_ref().and_then(|acks| {
+            let acks = acks.lock();
+            let is_outage =
+                |last: &Instant| HOLD_AFTER.contains(&now.saturating_duration_since(*last));
+            acks.last.filter(|last| acks.paths > 1 && is_outage(last))
+        });
         Box::new(Recovering {
-            inner: self.0.clone().build(now, current_mtu),
+            inner: self.config.clone().build(now, current_mtu),
+            acks: self.acks.clone(),
+            has_ack: false,
+            held_since,
             mtu: current_mtu,
             period: None,
             is_ack_late: false,
@@ -47,6 +96,21 @@ struct Recovering {
     /// end's acknowledgements, and takes the place of at least one that has left the network.
     min_window: u64,
     mtu: u16,
+    acks: Option<SharedAcks>,
+    has_ack: bool,
+    /// For a path that opened during an outage, the time of the connection's last acknowledgement before it.
+    held_since: Option<Instant>,
+}
+
+impl Recovering {
+    fn is_held(&self) -> bool {
+        match (self.held_since, &self.acks) {
+            (Some(since), Some(acks)) => {
+                acks.lock().last == Some(since) && since.elapsed() < HOLD_AFTER.end
+            }
+            _ => false,
+        }
+    }
 }
 
 impl Controller for Recovering {
@@ -94,6 +158,12 @@ impl Controller for Recovering {
         app_limited: bool,
         largest_acked: Option<u64>,
     ) {
+        if let Some(acks) = &self.acks {
+            let mut acks = acks.lock();
+            acks.last = Some(now);
+            acks.paths += usize::from(!self.has_ack);
+            (self.has_ack, self.held_since) = (true, None);
+        }
         self.min_window = match self.is_ack_late {
             true => in_flight + u64::from(self.mtu),
             false => 0,
@@ -133,7 +203,10 @@ impl Controller for Recovering {
     }
 
     fn window(&self) -> u64 {
-        self.inner.window().max(self.min_window)
+        match self.is_held() {
+            true => 1, // less than a packet
+            false => self.inner.window().max(self.min_window),
+        }
     }
 
     fn initial_window(&self) -> u64 {
@@ -143,6 +216,7 @@ impl Controller for Recovering {
     fn clone_box(&self) -> Box<dyn Controller> {
         Box::new(Self {
             inner: self.inner.clone_box(),
+            acks: self.acks.clone(),
             ..*self
         })
     }

@@ -133,6 +133,10 @@ impl Timeouts {
             }
             _ => (idle.min(MAX_PATH_IDLE), keep_alive),
         };
+        let congestion = match (profile, side) {
+            (Profile::HubLink, Side::Client) if self.relays => RecoveringCubic::holding_new_paths(),
+            _ => RecoveringCubic::default(),
+        };
         // Do not set ack_frequency_config: noq-proto 1.4.0 writes that frame past the end of packets that are too short
         // for it, so a peer that falls silent after its handshake crashes the process (docs/decisions/0005,
         // tests/faults/test_silent_peers.py).
@@ -141,7 +145,7 @@ impl Timeouts {
             .keep_alive_interval(keep_alive)
             .default_path_max_idle_timeout(path_idle)
             .default_path_keep_alive_interval(path_keep_alive)
-            .congestion_controller_factory(Arc::new(RecoveringCubic::default()))
+            .congestion_controller_factory(Arc::new(congestion))
             .stream_receive_window(STREAM_WINDOW.into())
             .receive_window(RECEIVE_WINDOW.into())
             .send_window(SEND_BUFFER_BYTES as u64)
