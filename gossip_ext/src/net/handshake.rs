@@ -77,7 +77,11 @@ impl Handshake<'_> {
             took = self.wait_for_relay() => took,
         };
         let Some(took) = took else {
-            return self.widen(first, Duration::ZERO, DEFAULT_RTT).await;
+            let wait = match likely.ip_addrs().next() {
+                Some(_) => 3 * DEFAULT_RTT,
+                None => Duration::ZERO,
+            };
+            return self.widen(first, wait, DEFAULT_RTT).await;
         };
         let rtt = (took / RELAY_ROUND_TRIPS).clamp(DEFAULT_RTT, PATIENT_RTT);
         let wait = RELAY_ROUND_TRIPS * rtt;
@@ -142,7 +146,8 @@ impl Handshake<'_> {
         if peer.ip_addrs().next().is_some() {
             let relays = peer.addrs.iter().filter(|addr| addr.is_relay()).cloned();
             let nobody = EndpointAddr::from_parts(SecretKey::generate().public(), relays);
-            let _ = timeout(RELAY_HEAD_START, self.socket.connect(nobody, FRAMED_ALPN)).await;
+            // An abandoned handshake delays closing the socket by nine of its assumed round trips.
+            let _ = timeout(RELAY_HEAD_START, self.attempt(&nobody, RELAY_HEAD_START)).await;
         }
     }
 
