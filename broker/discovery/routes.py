@@ -86,8 +86,8 @@ def _default_routes() -> Iterator[str]:
         if flags and struct.unpack_from("H", flags)[0] & IFF_RUNNING:
             running.add(interface)
             yield f"{interface} via {gateway}"
-            if address := _ask_interface(interface, SIOCGIFADDR):
-                yield f"{interface} has {address[4:8].hex()}"
+            if sockaddr := _ask_interface(interface, SIOCGIFADDR):
+                yield f"{interface} has {sockaddr[4:8].hex()}"
     for address, _, _, scope, state, interface, *_ in _table("if_inet6", 6):
         if interface in running and scope == "00" and not int(state, 16) & IFA_F_TENTATIVE:
             yield f"{interface} has {address}"

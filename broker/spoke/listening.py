@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from typing import Final
+from typing import Final, cast
 
 from broker import _gossip_ext as ext
 from broker.discovery.relays import all_on_loopback
@@ -22,7 +22,8 @@ MAX_ADVERTISED: Final = MAX_HOSTS
 
 def advertised(options: SpokeOptions) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Return the IP addresses and the host names of ``options.advertise``. Raise ValueError if it is malformed."""
-    entries = (options.advertise,) if isinstance(options.advertise, str) else options.advertise
+    given = cast("str | tuple[str, ...]", options.advertise)  # one address, without a tuple
+    entries = (given,) if isinstance(given, str) else given
     try:
         if len(entries) > MAX_ADVERTISED:
             raise ValueError(f"{len(entries)} addresses are given, and the limit is {MAX_ADVERTISED}")

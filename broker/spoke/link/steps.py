@@ -22,6 +22,7 @@ def extended_by_steps(limit: asyncio.Timeout, seconds: float | None, steps_done:
         yield
         return
     loop, most = asyncio.get_running_loop(), 0
+    timer: asyncio.TimerHandle
 
     def poll() -> None:
         nonlocal most, timer
