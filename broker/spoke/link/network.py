@@ -70,7 +70,13 @@ def bind_for_ticket(
 
 
 def bind_iroh(
-    secret: bytes, options: SpokeOptions, ticket: Ticket | None, handler: Handler, swarms: SwarmHandler
+    secret: bytes,
+    options: SpokeOptions,
+    ticket: Ticket | None,
+    handler: Handler,
+    swarms: SwarmHandler,
+    *,
+    defer_reports: bool = True,
 ) -> BoundTransport:
     """Open an iroh endpoint for a spoke and attach the handlers to it. Raises BindError or ConfigError."""
     address, relays = plan_endpoint(ticket, options.relays)
@@ -91,7 +97,7 @@ def bind_iroh(
         idle_timeout=options.idle_timeout,
         outage_timeout=outage_timeout(options),
         metered=options.metered,
-        defer_reports=ticket is not None and not options.accept,
+        defer_reports=defer_reports and ticket is not None and not options.accept,
         gossip_message_bytes=options.message_bytes(ticket) if options.gossip else 0,
     )
     endpoint = bind_exactly(create, options.bind) if options.bind else create(bind=address)
