@@ -105,6 +105,9 @@ def test_the_doctor_says_why_a_path_stays_relayed_and_contacts_only_what_the_tic
     run_command(*wan.internet.command("near", "nft", "; ".join(WATCH_DESTINATIONS)))
     near, far, office = (wan.spoke(host, "doctor", "--json") for host in ("near", "far", "office"))
 
+    absent = replace(_ticket(wan), node_id=ext.node_id(bytes(32)), addrs=()).encode()
+    lonely = wan.start("hub", "doctor", absent, "--json", "--relay-ca", wan.folder / "ca.pem", "--connect-timeout", 5)
+
     found = _findings(near, 0)
     assert found["public address"]["text"].startswith(f"{wan.internet.address('nat-near')}:")
     assert found["path"]["text"].startswith(f"direct to {wan.internet.address('nat-hub')}:")
@@ -122,6 +125,9 @@ def test_the_doctor_says_why_a_path_stays_relayed_and_contacts_only_what_the_tic
     found = _findings(office, 0)
     assert found["udp"]["status"] == "warning"
     assert "UDP seems blocked" in found["path"]["text"]
+
+    found = _findings(lonely, 3)
+    assert (found["discovery"]["status"], found["hub"]["status"]) == ("ok", "failed")
 
 
 def test_relays_are_reached_through_the_proxy_or_else_directly(wan):

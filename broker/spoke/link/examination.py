@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from email.utils import parsedate_to_datetime
+from functools import partial
 from typing import Any, Final, cast
 
 from broker import _gossip_ext as ext
@@ -30,7 +31,7 @@ from broker.protocol.wire import CloseCode
 from broker.runtime.clock import SystemClock
 from broker.runtime.ffi import SwarmHandler, is_wrong_node
 from broker.spoke.link.failures import refusal_error
-from broker.spoke.link.network import BoundTransport, bind_for_ticket
+from broker.spoke.link.network import BoundTransport, bind_for_ticket, bind_iroh
 from broker.spoke.options import SpokeOptions
 from broker.transport import CALLS
 
@@ -97,7 +98,8 @@ class _Visitor:
     def __init__(self, secret: bytes, options: SpokeOptions, ticket: Ticket) -> None:
         self._visits: list[_Visit] = []
         # Without gossip there are no swarm events.
-        self.bound: BoundTransport = bind_for_ticket(secret, options, ticket, self, cast("SwarmHandler", None))
+        bind = bind_for_ticket if ticket.url else partial(bind_iroh, defer_reports=False)
+        self.bound: BoundTransport = bind(secret, options, ticket, self, cast("SwarmHandler", None))
         self.connector = Connector(self.bound.transport, self.bound.endpoint, SystemClock(), self._on_failed)
 
     async def dial(self, ticket: Ticket, timeout: float, *, search: bool) -> _Visit:
@@ -226,11 +228,8 @@ async def _test_relay(endpoint: ext.Endpoint, url: str, options: SpokeOptions) -
 
 
 async def _test_network(endpoint: ext.Endpoint, urls: list[str], others: list[asyncio.Task[Any]]) -> NetworkTest:
-    """Return the fullest of the network reports that iroh makes while the other tests run. A spoke's reports begin
-    late and are paused soon, and a paused one is empty."""
-    for url in urls:
-        with contextlib.suppress(ValueError):  # the relay's own test reports that
-            endpoint.insert_relay(url)  # this starts a report
+    """Return the fullest of the network reports that iroh makes while the other tests run. Reports are paused
+    after a few seconds, and a paused one is empty."""
     best, deadline = _read_network(endpoint), time.monotonic() + REPORT_TIMEOUT
     while not all(one.done() for one in others) or (len(best.discovering) < len(urls) and time.monotonic() < deadline):
         await asyncio.sleep(POLL_INTERVAL)
