@@ -14,6 +14,7 @@ from broker.discovery.routes import POLL_INTERVAL, NetworkWatch
 from broker.protocol.stall import PROBE_PADDING, Progress
 from broker.spoke.component import Component
 from broker.spoke.link.link import Link
+from broker.spoke.link.silence import hub_silence
 from broker.spoke.link.stall import Prober
 
 __all__ = ["ResumptionWatch"]
@@ -59,20 +60,17 @@ class ResumptionWatch(Component):
         try:
             is_silent = True
             while is_silent:
-                is_silent = self._is_silent()  # one more round, since packets may arrive before the change is noticed
+                # One more round follows the silence, since packets may arrive before the change is noticed.
+                is_silent = hub_silence(link) > 0
                 await asyncio.sleep(2 * POLL_INTERVAL)
                 if changed.is_set():
                     return "the network is back"
-                if trial.done() and trial.result() and self._is_silent():
+                if trial.done() and trial.result() and hub_silence(link):
                     return "the hub answers elsewhere"
             return None
         finally:
             network.stop()
             trial.cancel()
-
-    def _is_silent(self) -> bool:
-        link = self._link
-        return link.endpoint is not None and any(conn == link.conn for conn, _ in link.endpoint.silences())
 
     async def _advances(self) -> bool:
         """Send the hub a probe, and return whether it is answered in time, or waits behind a backlog that is moving.

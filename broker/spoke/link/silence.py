@@ -1,8 +1,7 @@
 """Gives up a silent connection to the hub early if the spoke has somewhere else to go.
 
-The connection to an only hub survives a long silence, so that calls outlast an outage. Waiting is pointless if the
-spoke knows other hubs, or if its ticket file or a host name says that the hub has moved. The extension itself ends the
-connection if the hub has restarted at the same address (gossip_ext/src/endpoint/liveness.rs).
+protocol/silence.py decides when that is the case. The extension itself ends the connection if the hub has restarted at
+the same address (gossip_ext/src/endpoint/liveness.rs).
 """
 
 from __future__ import annotations
@@ -10,23 +9,22 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable
-from typing import Final
 
 from broker.discovery.resolver import ResolveError, last_answer, resolve
 from broker.errors import TicketError
+from broker.protocol.silence import POLL_INTERVAL, Disconnect, LookUpHub, Reading, ReportSilence, SilencePolicy
 from broker.protocol.ticket import Ticket
 from broker.spoke.component import Component, ConnectedHub
 from broker.spoke.link.link import Link
 from broker.spoke.link.stall import StallWatch
 
-__all__ = ["SilenceWatch"]
+__all__ = ["SilenceWatch", "hub_silence"]
 
-POLL_INTERVAL: Final = 0.5
-"""Seconds between two checks of whether the hub is silent."""
-MEASURING_DELAY: Final = 1.0
-"""Seconds by which the silence that the extension reports is shorter than the real one, at most."""
-LOOKUP_INTERVAL: Final = 2.0
-"""Seconds between two lookups of where a silent hub is."""
+
+def hub_silence(link: Link) -> float:
+    """Return the seconds for which the hub has sent nothing, or 0 if no keep-alive is overdue."""
+    silences = link.endpoint.silences() if link.endpoint is not None else ()
+    return next((seconds for conn, seconds in silences if conn == link.conn), 0.0)
 
 
 class SilenceWatch(Component):
@@ -66,54 +64,29 @@ class SilenceWatch(Component):
         """Check the connection until it is given up. ``ticket`` and the host names' ``answers`` are those with which it
         was made."""
         link, first_address = self._link, self._address()
-        received: int | None = None  # from all peers, when the current silence was noticed
+        policy = SilencePolicy(link.options.idle_timeout)
         while True:
             await asyncio.sleep(POLL_INTERVAL)
-            if not (seconds := self._silence()):
-                received = None
-            elif received is None:
-                received = self._direct_bytes_received()
-                self._on_silent()
-            if not self._is_silent():
-                # A hub that has moved can still deliver its retransmissions.
-                if self._is_unacknowledged():
-                    address = self._address() or first_address
-                    if await self._has_moved(address, ticket, answers) and self._is_unacknowledged():
-                        link.disconnect("idle timeout: the hub receives nothing, and has another address now")
+            for effect in policy.poll(link.clock.monotonic(), self._read()):
+                match effect:
+                    case ReportSilence():
+                        self._on_silent()
+                    case LookUpHub():
+                        has_moved = await self._has_moved(self._address() or first_address, ticket, answers)
+                        if verdict := policy.on_lookup(link.clock.monotonic(), self._read(), has_moved=has_moved):
+                            link.disconnect(verdict.reason)
+                            return
+                    case Disconnect(reason):
+                        link.disconnect(reason)
                         return
-                    await asyncio.sleep(LOOKUP_INTERVAL - POLL_INTERVAL)
-                continue
-            # Later, a packet from another peer would more likely mean that this spoke's own outage is ending.
-            is_early = received is not None and seconds <= link.options.idle_timeout + MEASURING_DELAY
-            if is_early and self._has_swarm() and self._direct_bytes_received() != received:
-                link.disconnect("idle timeout: the hub is silent, and a swarm can go on without it")
-                return
-            if len(link.hubs) > 1:
-                link.disconnect("idle timeout: the hub is silent, and there are others")
-                return
-            if await self._has_moved(self._address() or first_address, ticket, answers) and self._is_silent():
-                link.disconnect("idle timeout: the hub is silent, and has another address now")
-                return
-            await asyncio.sleep(LOOKUP_INTERVAL - POLL_INTERVAL)
 
-    def _silence(self) -> float:
-        """Return the seconds for which the hub has sent nothing, or 0 if no keep-alive is overdue."""
-        link = self._link
-        silences = link.endpoint.silences() if link.endpoint is not None else ()
-        return next((seconds for conn, seconds in silences if conn == link.conn), 0.0)
-
-    def _direct_bytes_received(self) -> int:
-        return 0 if self._link.endpoint is None else self._link.endpoint.counters()["direct_bytes_in"]
-
-    def _is_silent(self) -> bool:
-        link, seconds = self._link, self._silence()
-        limit = link.options.idle_timeout - MEASURING_DELAY
-        # A hub that has moved may still be heard, although it receives nothing.
-        unheard = self._stall.unheard >= max(limit, MEASURING_DELAY)
-        return unheard or (seconds > 0 and seconds >= limit)
-
-    def _is_unacknowledged(self) -> bool:
-        return self._stall.unacknowledged >= max(self._link.options.idle_timeout - MEASURING_DELAY, MEASURING_DELAY)
+    def _read(self) -> Reading:
+        link, stall = self._link, self._stall
+        reading = Reading(unheard=stall.unheard, unacknowledged=stall.unacknowledged, has_other_hubs=len(link.hubs) > 1)
+        if link.endpoint is None or not (silence := hub_silence(link)):
+            return reading
+        direct_bytes = link.endpoint.counters()["direct_bytes_in"]
+        return reading._replace(silence=silence, direct_bytes=direct_bytes, has_swarm=self._has_swarm())
 
     def _address(self) -> str:
         """Return the hub's address on the path in use; empty if QUIC has abandoned all paths."""
