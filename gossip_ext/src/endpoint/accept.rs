@@ -52,7 +52,7 @@ pub fn start(core: &Arc<Core>, socket: &Socket, accept: bool, others: Handlers) 
             configs,
         })
     });
-    Router::spawn(socket.iroh.clone(), run(socket.iroh.clone(), routes))
+    Router::spawn(socket.clone(), run(socket.iroh.clone(), routes))
 }
 
 async fn run(socket: iroh::Endpoint, routes: Option<Arc<Routes>>) {

@@ -36,6 +36,7 @@ pub async fn dial(
     let connected = tokio::time::timeout(limit, async {
         let handshake = Handshake {
             socket: &socket.iroh,
+            drain: &socket.drain,
             peer: addr,
             timeouts: core.options.timeouts,
             profile,
@@ -46,11 +47,11 @@ pub async fn dial(
     });
     let connected = tokio::select! {
         biased;
-        connected = connected => connected,
+        connected = socket.drain.until_released(connected) => connected,
         never = watch.run(&socket.iroh, state.relays.as_deref()) => never,
     };
     let (kind, code, message) = match connected {
-        Ok(Ok((quic, send, recv))) => {
+        Some(Ok(Ok((quic, send, recv)))) => {
             let decoder = Decoder::new(core.options.bounds.frame);
             let number = socket.number;
             let opened = Opened {
@@ -67,8 +68,9 @@ pub async fn dial(
             quic.close(close.code.into(), close.reason.as_bytes());
             ("closed", None, "this endpoint is closed".to_owned())
         }
-        Ok(Err(error)) => dial_error(&error, &target, &watch),
-        Err(_) => ("unreachable", None, watch.describe(Some(limit))),
+        Some(Ok(Err(error))) => dial_error(&error, &target, &watch),
+        Some(Err(_)) => ("unreachable", None, watch.describe(Some(limit))),
+        None => ("closed", None, "this endpoint is closed".to_owned()),
     };
     core.inbox.push(Item::DialFailed {
         token,

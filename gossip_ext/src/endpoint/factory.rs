@@ -191,6 +191,7 @@ impl SocketFactory {
             number,
             iroh,
             retired,
+            drain: Arc::default(),
         })
     }
 }

@@ -126,6 +126,8 @@ pub async fn close(state: Arc<EndpointState>) {
     }
     let _ = leaving.await;
     state.release_gossip();
+    // A socket that is dropped closes no connections by itself.
+    (core.admission.peers).disconnect_denied(|_| Some(close::going_away()));
     // The sockets are closed concurrently: a new replacement socket waits for unanswered dials, and must not delay
     // freeing the first socket's port, which a restarting hub needs.
     let ends = core.sockets.served().into_iter();

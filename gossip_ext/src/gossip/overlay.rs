@@ -202,7 +202,8 @@ impl Gossip {
     async fn dial_once(self: &Arc<Self>, peer: PublicKey) -> bool {
         let connecting = async {
             let socket = self.sockets.current()?;
-            let connection = socket.iroh.connect(self.address(peer), GOSSIP_ALPN).await;
+            let connecting = socket.iroh.connect(self.address(peer), GOSSIP_ALPN);
+            let connection = socket.drain.until_released(connecting).await?;
             connection.ok().inspect(heartbeat::start)
         };
         if let Ok(Some(connection)) = timeout(DIAL_TIMEOUT, connecting).await

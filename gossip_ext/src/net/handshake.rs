@@ -13,6 +13,7 @@ use iroh::{Endpoint, EndpointAddr, SecretKey, TransportAddr};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::net::addresses::{self, LocalNetworks};
+use crate::net::drain::Drain;
 use crate::net::quic::{Profile, Timeouts};
 use crate::wire::alpn::FRAMED_ALPN;
 
@@ -46,6 +47,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub struct Handshake<'a> {
     /// The socket that dials.
     pub socket: &'a Endpoint,
+    /// The socket's record of handshakes that would delay its close.
+    pub drain: &'a Drain,
     /// The peer, with all its addresses and relays.
     pub peer: EndpointAddr,
     /// The endpoint's timeouts.
@@ -115,7 +118,12 @@ impl Handshake<'_> {
                 .with_transport_config(transport.initial_rtt(rtt).build())
                 .with_additional_alpns(marker.collect());
             let connecting = (self.socket).connect_with_opts(to.clone(), FRAMED_ALPN, options);
-            match connecting.await?.await {
+            let connecting = connecting.await?;
+            let result = match rtt > DEFAULT_RTT {
+                true => self.drain.track(rtt, connecting).await,
+                false => connecting.await,
+            };
+            match result {
                 Err(ConnectingError::ConnectionError {
                     source: ConnectionError::TimedOut,
                     ..

@@ -1,26 +1,36 @@
 //! The handle of the task that accepts one socket's connections (`endpoint/accept.rs`).
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use n0_future::task::AbortOnDropHandle;
+
+use crate::net::sockets::Socket;
+
+/// The time that a socket has to send its last packets before it is dropped.
+const SEND_TIME: Duration = Duration::from_millis(200);
 
 /// A socket's accepting task. It ends when the last clone is dropped.
 #[derive(Debug, Clone)]
 pub struct Router {
-    socket: iroh::Endpoint,
+    socket: Socket,
     task: Arc<AbortOnDropHandle<()>>,
 }
 
 impl Router {
     /// Starts the task that accepts the socket's connections.
-    pub fn spawn(socket: iroh::Endpoint, task: impl Future<Output = ()> + Send + 'static) -> Self {
+    pub fn spawn(socket: Socket, task: impl Future<Output = ()> + Send + 'static) -> Self {
         let task = Arc::new(AbortOnDropHandle::new(tokio::spawn(task)));
         Self { socket, task }
     }
 
-    /// Stops accepting connections, and closes the socket.
+    /// Stops accepting connections, and closes the socket. If that would take long (`drain.rs`), the socket ends only
+    /// when the caller removes it from its table.
     pub async fn shutdown(self) {
         self.task.abort();
-        self.socket.close().await;
+        match self.socket.drain.is_slow() {
+            true => tokio::time::sleep(SEND_TIME).await,
+            false => self.socket.iroh.close().await,
+        }
     }
 }

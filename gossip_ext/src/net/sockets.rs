@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use iroh::metrics::SocketMetrics;
 
+use crate::net::drain::Drain;
 use crate::net::router::Router;
 
 /// The number of the first socket.
@@ -23,6 +24,8 @@ pub struct Socket {
     pub iroh: iroh::Endpoint,
     /// Whether another socket has taken over the relays.
     pub retired: Arc<AtomicBool>,
+    /// Decides how the socket is closed, and ends the dials that hold it.
+    pub drain: Arc<Drain>,
 }
 
 impl Socket {
@@ -68,6 +71,12 @@ struct ServedSocket {
     socket: Socket,
     /// `None` until the socket is served. Until then it accepts no connections.
     router: Option<Router>,
+}
+
+impl Drop for ServedSocket {
+    fn drop(&mut self) {
+        self.socket.drain.release();
+    }
 }
 
 /// The sockets of an endpoint. Closing empties the table, because a UDP socket closes only when the last clone of its
