@@ -5,7 +5,7 @@ Data that was sent on a path that has died therefore blocks the whole stream mea
 
 Rules:
 1. A connection whose stream advances, because bytes arrive or are acknowledged, is never given up, as long as it has
-   a path to send on.
+   a path to send on. Rule 6 has the one exception.
 2. There are three signs of stuck data: written bytes stay unacknowledged; stream frames arrive but cannot be read,
    because earlier ones are missing; or the path changes soon after a write that nothing has answered. Without a sign,
    nothing is sent.
@@ -15,6 +15,10 @@ Rules:
    acknowledges none. That may be an outage, so it is given twice the timeout.
 5. Time counts only while packets arrive. After an outage, QUIC and the relay's TCP may take as long again to
    retransmit, so that time does not count either.
+6. If the outage made QUIC abandon a direct path, what was lost there may be resent only after 3.4 times the outage's
+   length (gossip_ext/src/net/congestion.rs). After a short outage that is waited for, because calls can still succeed.
+   After a long one they would time out first, so once a direct path works again, the check resumes early. It
+   then sends a probe in any case, and counts only acknowledged bytes as progress, since one direction may be stuck.
 
 Times are seconds on a monotonic clock; spoke/link/stall.py carries out the effects.
 """
@@ -34,6 +38,13 @@ MIN_OUTAGE: Final = 3.0
 """Seconds without a packet that count as an outage. A healthy connection receives one about every 2 s."""
 MAX_OUTAGE_GRACE: Final = 30.0
 """Maximum seconds after an outage in which a connection is not checked for a stall."""
+MAX_SHORT_OUTAGE: Final = 7.0
+"""Seconds of outage, rounded up to polls, after which QUIC's slowest retransmission still precedes the default timeout
+of a call."""
+SHORT_OUTAGE_GRACE_FACTOR: Final = 3
+"""The grace period after a short outage that cost a direct path, in lengths of the outage."""
+DIRECT_PATH_GRACE: Final = 3.0
+"""Maximum seconds of the grace period after a long outage that are spent on a new direct path."""
 RECENT_WRITE: Final = 10.0
 """Seconds after an unanswered write in which a change of the network path suggests that the write is stuck."""
 ROUND_TRIPS: Final = 3
@@ -84,6 +95,13 @@ class StallDetector:
         self._half_timeout = timeout / 2
         self._last: tuple[float, Progress] | None = None
         self._silence = self._grace = 0.0
+        self._was_direct = False
+        self._lost_direct_path = False
+        """Whether the current silence has cost a direct path."""
+        self._awaits_direct_path = False
+        """Whether a direct path will shorten the current grace period."""
+        self._doubts_sending = False
+        """Whether written bytes may still be stuck on a direct path that an outage has cost."""
         self._write_age = RECENT_WRITE
         self._unreadable = self._moved = False
         self._waited = 0.0
@@ -99,22 +117,27 @@ class StallDetector:
         """The seconds for which packets have arrived since a write, without an acknowledgement or stream data."""
         return self._unheard or 0.0
 
-    def poll(self, now: float, progress: Progress) -> Effect | None:
+    def poll(self, now: float, progress: Progress, *, is_direct: bool = False) -> Effect | None:
         """Check the connection for a stall, and return ``"ask"`` to send a probe, ``"leave"`` to disconnect, or None.
 
-        Call this every POLL_INTERVAL seconds until it returns ``"leave"``.
+        Call this every POLL_INTERVAL seconds until it returns ``"leave"``. ``is_direct`` says whether the path in use
+        bypasses relays.
         """
         (then, last), self._last = self._last or (now, progress), (now, progress)
         flowing = progress.packets > last.packets
+        if self._was_direct and progress.path != last.path and (self._silence or not flowing):
+            self._lost_direct_path = True
+        self._was_direct = is_direct
         counted = self._count_time(min(now - then, MAX_COUNTED_INTERVAL), flowing)
+        if self._awaits_direct_path and is_direct:
+            self._grace, self._awaits_direct_path = min(self._grace, DIRECT_PATH_GRACE), False
         self._note_signs(last, progress, counted)
         self._note_acks(last, progress, counted)
         wait = max(self._half_timeout, ROUND_TRIPS * progress.rtt)
         if flowing and self.unheard >= 4 * wait:
             return "leave"
-        if self._has_advanced(last, progress) or not (
-            progress.awaits_acknowledgement or self._unreadable or self._moved or self._at_probe
-        ):
+        has_sign = progress.awaits_acknowledgement or self._unreadable or self._moved or self._at_probe
+        if not self._doubts_sending and (self._has_advanced(last, progress) or not has_sign):
             self._waited, self._at_probe = 0.0, None
             return None
         self._waited += counted
@@ -134,10 +157,8 @@ class StallDetector:
         """Return the part of ``passed`` seconds that lies neither in an outage nor in the grace period after one."""
         if not flowing:
             self._silence += passed
-        elif self._silence >= MIN_OUTAGE:
-            self._grace = min(self._grace + self._silence + passed, MAX_OUTAGE_GRACE)
-            self._silence, self._waited, self._at_probe = 0.0, 0.0, None
-            self._unheard = None if self._unheard is None else 0.0
+        elif self._silence >= MIN_OUTAGE or self._lost_direct_path:
+            self._end_outage(self._silence + passed)
             return 0.0
         else:
             self._silence = 0.0
@@ -147,11 +168,23 @@ class StallDetector:
         self._grace -= excused
         return passed - excused
 
+    def _end_outage(self, seconds: float) -> None:
+        is_short = seconds <= MAX_SHORT_OUTAGE
+        factor = SHORT_OUTAGE_GRACE_FACTOR if self._lost_direct_path and is_short else 1
+        self._grace = min(self._grace + factor * seconds, MAX_OUTAGE_GRACE)
+        self._doubts_sending |= self._lost_direct_path
+        self._awaits_direct_path, self._lost_direct_path = self._lost_direct_path and not is_short, False
+        self._silence, self._waited, self._at_probe = 0.0, 0.0, None
+        self._unheard = None if self._unheard is None else 0.0
+
     def _note_signs(self, last: Progress, progress: Progress, counted: float) -> None:
         if progress.read > last.read:
             self._unreadable = self._moved = False
         elif progress.stream_frames > last.stream_frames:
             self._unreadable = True
+        is_probe_through = self._at_probe is not None and not progress.awaits_acknowledgement
+        if is_probe_through or (progress.acknowledged > last.acknowledged and not self._grace):
+            self._doubts_sending = False
         self._write_age = 0.0 if progress.unanswered != last.unanswered else self._write_age + counted
         if progress.unanswered <= progress.acknowledged:
             self._moved = False

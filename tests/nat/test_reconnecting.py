@@ -11,6 +11,7 @@ import pytest
 
 from broker.lab.network import GATEWAY, TABLE, run_command
 from broker.protocol.ticket import Ticket
+from broker.spoke.link.resumption import MAX_AWAITED_OUTAGE
 from tests.faults.gossip_rig import START_TIMEOUT, until
 from tests.nat.rig import nat_network
 
@@ -113,7 +114,7 @@ def test_a_connection_that_does_not_resume_when_the_network_returns_is_replaced(
         device.wait(connects=1)
         ip(wan, "near", "link", "set", "eth0", "down")
         wan.hub_program.send(signal.SIGSTOP)
-        time.sleep(7.0)  # the outage
+        time.sleep(MAX_AWAITED_OUTAGE + 4)  # the outage
         ip(wan, "near", "link", "set", "eth0", "up")
         ip(wan, "near", "route", "add", "default", "via", f"{wan.lans['near'].subnet}.{GATEWAY}")
         device.wait(trouble="the network is back")

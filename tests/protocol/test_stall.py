@@ -11,8 +11,9 @@ ALIVE = {"packets": 1, "packet_acks": 1}
 
 
 class Connection:
-    def __init__(self, **progress) -> None:
+    def __init__(self, *, is_direct: bool = False, **progress) -> None:
         self.detector, self.now, self.progress = StallDetector(STALL_TIMEOUT), 100.0, Progress(**progress)
+        self.is_direct = is_direct
         assert self.run(1) == {}
 
     def set(self, **progress) -> None:
@@ -25,7 +26,7 @@ class Connection:
             self.now += interval
             if number % every == 0:
                 self.set(**{name: getattr(self.progress, name) + step for name, step in growth.items()})
-            if effect := self.detector.poll(self.now, self.progress):
+            if effect := self.detector.poll(self.now, self.progress, is_direct=self.is_direct):
                 effects[number] = effect
             if effect == "leave":
                 break
@@ -116,6 +117,43 @@ def test_retransmission_may_take_as_long_as_the_outage(before: int) -> None:
     connection.run(before, **ALIVE)
     assert connection.run(8) == {}
     assert connection.run(60, **ALIVE) == {13: "ask", 16: "leave"}
+
+
+def stall_after_outage(silent_polls: int, *, from_direct: bool, to_direct: bool) -> int:
+    """Return the seconds from the end of an outage that changes the path until a stuck connection is given up."""
+    connection = Connection(is_direct=from_direct, awaits_acknowledgement=True, path=1)
+    connection.run(1, read=1, **ALIVE)
+    connection.is_direct = False
+    connection.set(path=2)
+    assert connection.run(silent_polls) == {}
+    connection.is_direct = to_direct
+    effects = connection.run(60, **ALIVE)
+    assert effects[max(effects)] == "leave"
+    return max(effects)
+
+
+@pytest.mark.parametrize("silent_polls", [2, 4, 6])
+def test_data_that_a_short_outage_left_on_a_direct_path_is_waited_for(silent_polls: int) -> None:
+    assert stall_after_outage(silent_polls, from_direct=True, to_direct=True) > 3.4 * (silent_polls + 1)
+
+
+def test_a_dead_relay_is_not_waited_for() -> None:
+    assert stall_after_outage(2, from_direct=False, to_direct=True) <= STALL_TIMEOUT
+
+
+def test_a_stall_after_a_long_outage_ends_early_unless_tcp_may_be_the_cause() -> None:
+    assert stall_after_outage(15, from_direct=True, to_direct=True) <= 10
+    assert stall_after_outage(15, from_direct=True, to_direct=False) > 15
+
+
+@pytest.mark.parametrize("is_stuck", [True, False])
+def test_sending_is_checked_after_an_outage_although_data_arrives(is_stuck: bool) -> None:
+    connection = Connection(is_direct=True, path=1)
+    connection.set(path=2)
+    connection.run(10)
+    assert connection.run(7, read=100, **ALIVE) == {7: "ask"}
+    connection.set(awaits_acknowledgement=is_stuck, acknowledged=0 if is_stuck else 1_600)
+    assert connection.run(60, read=100, **ALIVE) == ({3: "leave"} if is_stuck else {})
 
 
 def test_a_long_round_trip_extends_both_waits() -> None:

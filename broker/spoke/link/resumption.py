@@ -3,6 +3,8 @@
 TCP, QUIC and iroh's relay client each back off during an outage, and none can be told to try now. A connection may
 therefore stand still for 20 s after the machine's network is back, where a new one takes a second. And a hub that has
 moved may be reachable only by a relay or address that it announced after the endpoint was bound.
+
+Reconnecting fails the calls in flight, so a short outage that ends on the same network is left to run its course.
 """
 
 from __future__ import annotations
@@ -12,13 +14,15 @@ from typing import Final
 
 from broker.discovery.routes import POLL_INTERVAL, NetworkWatch
 from broker.protocol.stall import PROBE_PADDING, Progress
-from broker.spoke.component import Component
+from broker.spoke.component import Component, ConnectedHub
 from broker.spoke.link.link import Link
 from broker.spoke.link.silence import hub_silence
 from broker.spoke.link.stall import Prober
 
 __all__ = ["ResumptionWatch"]
 
+MAX_AWAITED_OUTAGE: Final = 10.0
+"""Seconds of silence up to which the backoffs are short enough to wait for."""
 RESUME_TIME: Final = 3.0
 """Seconds that a connection has to advance once there is a way to the hub, besides `RESUME_ROUND_TRIPS`."""
 RESUME_ROUND_TRIPS: Final = 8
@@ -33,6 +37,12 @@ class ResumptionWatch(Component):
     def __init__(self, link: Link, calls: Prober) -> None:
         self._link, self._calls = link, calls
         self._task: asyncio.Task[None] | None = None
+        self._routes: frozenset[str] = frozenset()
+        """The machine's routes and addresses when the connection was made."""
+
+    def on_hub_connected(self, hub: ConnectedHub) -> None:
+        if self._link.upkeep is not None and (read := self._link.network_reader()) is not None:
+            self._routes = read().routes
 
     def on_hub_silent(self) -> None:
         if self._task is None or self._task.done():
@@ -55,13 +65,19 @@ class ResumptionWatch(Component):
         link, changed = self._link, asyncio.Event()
         if link.upkeep is None or (read := link.network_reader()) is None:
             return None
-        network = NetworkWatch(read, link.clock, lambda _slept: changed.set())
+
+        def on_change(slept: bool) -> None:
+            if slept or longest > MAX_AWAITED_OUTAGE or read().routes - self._routes:
+                changed.set()
+
+        network, longest = NetworkWatch(read, link.clock, on_change), 0.0
         trial = asyncio.create_task(link.upkeep.finds_hub_elsewhere(), name="broker-trial")
         try:
             is_silent = True
             while is_silent:
                 # One more round follows the silence, since packets may arrive before the change is noticed.
-                is_silent = hub_silence(link) > 0
+                seconds = hub_silence(link)
+                is_silent, longest = seconds > 0, max(longest, seconds)
                 await asyncio.sleep(2 * POLL_INTERVAL)
                 if changed.is_set():
                     return "the network is back"

@@ -66,7 +66,8 @@ class StallWatch(Component):
         link, conn = self._link, self._link.conn
         if conn is None or link.endpoint is None or (reading := link.endpoint.progress(conn)) is None:
             return
-        match self._detector.poll(now, Progress(*reading)):
+        is_direct = (stats := link.stats()) is not None and stats.path == "direct"
+        match self._detector.poll(now, Progress(*reading), is_direct=is_direct):
             case "ask":
                 log.debug("the stream to the hub does not advance; sending a probe")
                 if self._answer is not None:
