@@ -660,6 +660,10 @@ class Voucher:
     ) -> None:
         """Replace the lists. The relays disconnect the NodeIds for which the hub no longer vouches."""
 
+    def take_refused(self) -> list[tuple[str, int]]:
+        """Return and clear up to 64 NodeIds for which the hub has declined to vouch, each with its answer's code
+        (gossip_ext/src/wire/vouch.rs)."""
+
     def close(self) -> None:
         """Disconnect from the relays. They go on admitting the members that they know for an hour."""
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from rich.text import Text
 
-from broker import keys
 from broker.cli.options import (
     ConnectTimeout,
     Json,
@@ -14,6 +13,7 @@ from broker.cli.options import (
     RelayCaOption,
     RelaysOption,
     TicketArgument,
+    load_key,
     relay_urls,
 )
 from broker.cli.output import LineWriter, start_logging
@@ -50,7 +50,7 @@ def doctor(
     from broker.spoke.options import SpokeOptions
 
     start_logging(log_level or "warning", log_format or "text")
-    hub, secret = Ticket.read(read_ticket(ticket)), keys.load(key) if key is not None else None
+    hub, secret = Ticket.read(read_ticket(ticket)), load_key(key, ticket)
     options = SpokeOptions(relays=relay_urls(relay), relay_ca=relay_ca, dial_timeout=connect_timeout)
 
     async def report() -> int:

@@ -76,7 +76,13 @@ def hub(
         ),
     ] = None,
     relay: Annotated[
-        list[str] | None, _flag("--relay", "URL", "Relay through which the hub can be reached. Repeatable.", "relays")
+        list[str] | None,
+        _flag(
+            "--relay",
+            "URL",
+            "URL or ticket of a relay through which the hub can be reached, or @FILE with one. Repeatable.",
+            "relays",
+        ),
     ] = None,
     relay_ca: Annotated[
         Path | None, _flag("--relay-ca", "F", "PEM file of the CAs to trust for relays; the public web's if not given.")

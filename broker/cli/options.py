@@ -281,10 +281,10 @@ def split_commas(values: list[str] | None) -> list[str]:
 
 def relay_urls(options: list[str] | None) -> tuple[str, ...]:
     """Return the normalised URLs of ``--relay``; each value may be a comma-separated list. Raises UsageError."""
-    from broker.config import relay_url
+    from broker.config.values import relay_setting
 
     try:
-        return tuple(map(relay_url, split_commas(options)))
+        return tuple(map(relay_setting, split_commas(options)))
     except ValueError as error:
         raise UsageError(f"--relay: {error}") from None
 

@@ -176,8 +176,4 @@ def _announce_stop(server: RelayServer) -> None:
     """
     server.draining = True
     clients = server.relay.counters()["clients"]
-    note(
-        f"stopping; disconnecting {clients} clients, which continue over a direct path or another relay"
-        if clients
-        else "stopping"
-    )
+    note(f"stopping; disconnecting {clients} clients" if clients else "stopping")

@@ -358,7 +358,8 @@ class HubConfig(Table):
     http: HttpAddress = "127.0.0.1:9464"
     """TCP address for metrics, health checks, the console and WebSocket clients. ``""`` or ``"off"`` disables HTTP."""
     relays: Annotated[tuple[RelayUrl, ...], Field(max_length=MAX_RELAYS)] = ()
-    """URLs of relays through which the hub can be reached. They are included in the ticket."""
+    """Relays through which the hub can be reached: each a URL, a relay ticket (``relay1...``), or ``@FILE`` with one of
+    those. The hub's ticket includes their URLs, and never a relay ticket's secret."""
     relay_ca: Path | None = None
     """PEM file of the certificate authorities to trust for relays. If unset, those that browsers trust are used."""
     relay_quic_port: Annotated[int, Field(ge=0, le=65_535)] = 0

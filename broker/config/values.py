@@ -44,6 +44,7 @@ __all__ = [
     "TopicPatterns",
     "UdpAddress",
     "join_address",
+    "relay_setting",
     "relay_url",
     "scope_name",
     "split_address",
@@ -60,6 +61,10 @@ def _http_address(text: str) -> str:
         return ""
     split_address(text)
     return text
+
+
+MAX_RELAY_FILE: Final = 4_096
+"""The characters that are read of a file with a relay ticket."""
 
 
 def relay_url(text: str) -> str:
@@ -84,6 +89,24 @@ def relay_url(text: str) -> str:
     return _normalize_relay_url(text.strip())
 
 
+def relay_setting(text: str) -> str:
+    """Return `relay_url` of an option or a config value, which may also be ``@FILE``. Never use it for a peer's input.
+
+    Raises:
+        ValueError: The file cannot be read, or the text is not a relay's URL or a relay ticket.
+    """
+    if not text.startswith("@"):
+        return relay_url(text)
+    try:
+        with open(text[1:], encoding="utf-8", errors="replace") as file:
+            content = file.read(MAX_RELAY_FILE).strip()
+    except OSError as error:
+        raise ValueError(f"the file {text[1:]} cannot be read: {error.strerror}") from None
+    if not is_relay_ticket(content) and not re.fullmatch(r"https?://\S+", content, re.IGNORECASE):
+        raise ValueError(f"the file {text[1:]} holds neither a relay ticket nor a relay's URL")
+    return relay_url(content)
+
+
 def _normalize_relay_url(text: str) -> str:
     match = re.fullmatch(r"(https?)://(?:([^/\s?#@]*)@)?([^/\s?#@]+?)/?", text, re.IGNORECASE)
     if match is None and (server := re.fullmatch(r"(https?://[^/\s?#]+)/[^\s?#]+", text, re.IGNORECASE)):
@@ -106,7 +129,12 @@ def _normalize_relay_url(text: str) -> str:
     host = host if host.isascii() else host.encode("idna").decode()
     if pin is None:
         return f"{scheme}://{host}"
-    if not NODE_ID.fullmatch(pin) or not ext.is_node_id(pin.lower()):
+    if NODE_ID.fullmatch(pin) and not ext.is_node_id(pin.lower()):
+        raise ValueError(
+            f"the pin of the relay {host} is mistyped: its 64 hex digits are not a valid public key; "
+            "copy the URL again from where `broker relay` printed it"
+        )
+    if not NODE_ID.fullmatch(pin):
         raise ValueError(
             f"the pin of the relay {host}, before the @ of its URL, must be the relay's public key of 64 hex digits; "
             "copy the URL again from where `broker relay` printed it"
@@ -118,7 +146,7 @@ def _normalize_relay_url(text: str) -> str:
 
 def _relay(value: object, validate_string: ValidatorFunctionWrapHandler) -> str:
     """Validate a relay in a config. Pydantic's own validation would drop the secret of an already decoded ticket."""
-    return value if isinstance(value, UrlWithSecret) else relay_url(validate_string(value))
+    return value if isinstance(value, UrlWithSecret) else relay_setting(validate_string(value))
 
 
 def _node_id(text: str) -> str:

@@ -330,10 +330,10 @@ class Hub:
         self._stack.push_async_callback(self._send_final_watermark)
         lag = asyncio.create_task(watch_loop_lag(metrics.record_loop_lag), name="broker-loop-lag")
         self._stack.push_async_callback(_cancel_and_wait, lag)
-        refusals = asyncio.create_task(self._log_refusals(), name="broker-refusals")
+        voucher = self._stack.enter_context(vouching(endpoint, router.admission)) if config.relays else None
+        refusals = asyncio.create_task(self._log_refusals(voucher), name="broker-refusals")
         self._stack.push_async_callback(_cancel_and_wait, refusals)
         if config.relays:
-            self._stack.enter_context(vouching(endpoint, router.admission))
             watch = self._relay_watch = RelayWatch(
                 endpoint, config.relays, self._on_addresses_changed, metered=config.metered
             )
@@ -394,11 +394,13 @@ class Hub:
             await asyncio.sleep(FILE_POLL_INTERVAL)
             dial_list.reload(self.router.dialling)
 
-    async def _log_refusals(self) -> None:
+    async def _log_refusals(self, voucher: ext.Voucher | None) -> None:
         while True:
             await asyncio.sleep(REFUSAL_POLL_INTERVAL)
             for node_id, code in (*self.router.endpoint.take_refused(), *self.web.transport.take_refused()):
                 self.router.gate.refusals.add(node_id, code)
+            for node_id, answer in voucher.take_refused() if voucher is not None else ():
+                self.router.gate.refusals.add_at_relay(node_id, answer)
 
     async def _load_or_join_cluster(
         self, endpoint: ext.Endpoint, ticket: Ticket | None, *, has_local_groups: bool

@@ -130,7 +130,7 @@ class RelayWatch(Collector):
             self._apply_effect(effect)
         self._log_changes()
         if (addrs := self._endpoint.addrs()) != self._addrs:
-            log.info("the hub's addresses changed to %s (were %s)", ", ".join(addrs), ", ".join(self._addrs))
+            log.debug("the hub's addresses changed to %s (were %s)", ", ".join(addrs), ", ".join(self._addrs))
             self._addrs = addrs
             self._on_addresses()
 
@@ -144,7 +144,9 @@ class RelayWatch(Collector):
             case RestoreRelay(url):
                 self._endpoint.insert_relay(url)
             case ReconnectRelay(url):
-                log.warning("reconnecting to the relay %s", without_pin(url))
+                # While a relay is known to fail, that has been logged, and this repeats every few seconds.
+                level = logging.DEBUG if self._logged_reachability.get(url) is False else logging.WARNING
+                log.log(level, "reconnecting to the relay %s", without_pin(url))
                 self._endpoint.renew_relay(url)
             case RebuildEndpoint():
                 log.warning("replacing the socket for relay traffic: %s", self._describe_failures())

@@ -38,7 +38,7 @@ PRIVATE_NETWORKS: Final = tuple(
 )
 RELAY_ADVICE: Final = {
     "unresolved": "check the name, and this machine's DNS servers",
-    "no_route": "connect this machine to a network; if it needs a proxy, set https_proxy",
+    "no_route": "connect this machine to a network with the relay's IP version; if it needs a proxy, set https_proxy",
     "port_closed": "start the relay, or correct the port in its URL",
     "no_reply": "check that the relay runs and that its TCP port is open; behind a proxy, set https_proxy",
     "proxy": "correct the proxy's URL, or have the proxy allow CONNECT to the relay's port",

@@ -10,14 +10,15 @@ from __future__ import annotations
 import re
 from typing import Final
 
-__all__ = ["address_results", "may_pass", "names_a_cause", "with_advice"]
+__all__ = ["address_results", "may_pass", "names_a_cause", "unanswered", "with_advice"]
 
 _ADDRESS: Final = re.compile(r"(\S+:\d+) \((no reply|port closed|rejected by a firewall|no route|no local socket)\)")
 _FAILED_RELAY: Final = re.compile(r"the relay \S+ (?:cannot be used|refuses this NodeId): ")
 _SLOW_RELAY: Final = re.compile(r"the relay \S+ (?:has not answered|has not finished|took \d+ s)")
 _WORKING_RELAY: Final = re.compile(r"the relay \S+ works")
 _PASSING_REFUSAL: Final = re.compile(r"refuses this NodeId: (?:key in use|hub not connected|hub not admitted|busy):")
-_HUB_IS_AWAY: Final = "refuses this NodeId: hub not connected:"
+_HUB_IS_AWAY: Final = re.compile(r"refuses this NodeId: hub not (?:connected|admitted):")
+_REFUSAL_SECOND: Final = re.compile(r"(nobody answered[^;]*); (the relay \S+ refuses this NodeId: .*)", re.DOTALL)
 
 
 def address_results(message: str) -> dict[str, str]:
@@ -40,13 +41,23 @@ def may_pass(message: str) -> bool:
     return bool(_PASSING_REFUSAL.search(message))
 
 
+def unanswered(message: str, within: str = "") -> str:
+    """Return the error for a hub that a dial has not reached. A relay's refusal comes first, because the silence of a
+    hub behind NAT follows from it."""
+    if (refused := _REFUSAL_SECOND.fullmatch(message)) and not _WORKING_RELAY.search(message):
+        return f"the hub was not reached{within}: {refused[2]} ({refused[1]})"
+    return f"the hub did not answer{within}: {message}" if message else f"the hub did not answer{within}"
+
+
 def with_advice(message: str, question: str) -> str:
     """Append to a message what the user should check. ``question`` asks whether the peer is running, and is appended
     only if no finding explains the failure."""
     results = set(address_results(message).values())
     if _has_no_route(message):
         return f"{message}; is this machine's network up?"
-    if "port closed" in results or _WORKING_RELAY.search(message) or _HUB_IS_AWAY in message:
+    if _HUB_IS_AWAY.search(message):
+        return message  # the relay's reason asks the question
+    if "port closed" in results or _WORKING_RELAY.search(message):
         return f"{message}; {question}"
     if names_a_cause(message) or _SLOW_RELAY.search(message) or (results and "no reply" not in results):
         return message

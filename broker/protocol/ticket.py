@@ -27,6 +27,7 @@ import orjson
 
 from broker.errors import TicketError
 from broker.protocol.address import dial_address
+from broker.protocol.relay_ticket import is_relay_ticket
 from broker.protocol.url import HubUrl, is_url
 
 __all__ = ["ANYBODY", "MAX_ADDRS", "MAX_RELAYS", "MAX_TICKET", "MESSAGE_BYTES", "REALM_BYTES", "Ticket"]
@@ -61,6 +62,9 @@ _NODE_ID: Final = re.compile(r"[0-9a-f]{64}")
 _ENCODED: Final = re.compile(r"hub1[a-z2-7]{60}", re.IGNORECASE)
 """The start of an encoded ticket. It is longer than a label of a host name can be."""
 _HOST: Final = re.compile(r"(?=.{1,253}:)([A-Za-z0-9_-]{1,63}(?:\.[A-Za-z0-9_-]{1,63})*\.?):0*([1-9][0-9]{0,4})")
+_FOR_RELAY_OPTION: Final = (
+    f"which belongs after `--relay`. This needs a hub's ticket or an invite, which start with {PREFIX!r}."
+)
 _ADVICE: Final = "Copy the whole ticket again from where the hub printed it, or give @FILE of its --ticket-file."
 
 
@@ -120,6 +124,8 @@ class Ticket:
         """
         if is_short_form(text) or not is_url(text):
             return Ticket.decode(text)
+        if re.match(r"\s*https://[0-9a-f]{64}@", text, re.IGNORECASE):
+            raise TicketError(f"this is a relay's URL, {_FOR_RELAY_OPTION}")
         try:
             url = HubUrl.parse(text)
         except ValueError as error:
@@ -301,6 +307,8 @@ def _describe_wrong_prefix(text: str) -> str:
             f"this ticket starts with {text[:4]!r}, but this program reads only {PREFIX!r}. "
             "Upgrade the program, or make a new ticket."
         )
+    if is_relay_ticket(text):
+        return f"this is a relay ticket, {_FOR_RELAY_OPTION}"
     if is_url(text):
         return f"this is a URL, but only iroh tickets work here: a ticket starts with {PREFIX!r}. {_ADVICE}"
     if _NODE_ID.fullmatch(text):

@@ -48,8 +48,8 @@ def test_it_tells_an_admitted_key_from_a_stranger_and_from_another_node(hub, tmp
 def test_it_does_not_spend_an_invite_and_notices_a_spent_one(hub, tmp_path):
     invite, key = tmp_path / "invite", tmp_path / "me.key"
     invite.write_text(broker("invite", hub.ticket, "--key", tmp_path / "data/admin.key").stdout)
-    assert "not spent" in _doctor(0, f"@{invite}")["hub"]["text"]
-    keys.load_or_create(key)
+    assert "not spent" in _doctor(0, f"@{invite}", "--key", key)["hub"]["text"]
+    assert key.exists()
     assert broker("call", f"@{invite}", "hub.topics", "--key", key).returncode != 3
     assert _doctor(0, f"@{invite}", "--key", key)["hub"]["text"] == "admits this key"
     assert "spent or expired" in _doctor(3, f"@{invite}")["hub"]["text"]

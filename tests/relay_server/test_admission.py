@@ -130,16 +130,20 @@ async def test_an_invite_admits_one_node_id_which_may_go_on_using_it(hub: Hub) -
     await join(relay_only_ticket(hub), secret)
 
 
-async def test_the_pin_admits_nobody(hub: Hub) -> None:
+async def test_the_pin_admits_nobody(hub: Hub, caplog: pytest.LogCaptureFixture) -> None:
     await invite(hub)  # the hub itself lets strangers shake hands while an invite is unspent
     await assert_refused(relay_only_ticket(hub), "this NodeId is not on the relay's list or the hub's")
+    await until(lambda: "at a relay: it is not admitted" in caplog.text)
 
 
-async def test_an_expired_invite_is_refused_also_after_the_hub_has_cleared_it_away(hub: Hub) -> None:
+async def test_an_expired_invite_is_refused_also_after_the_hub_has_cleared_it_away(
+    hub: Hub, caplog: pytest.LogCaptureFixture
+) -> None:
     ticket = await invite(hub, ttl=0.001)
     await assert_refused(ticket, "invite expired")
     await invite(hub)
     await assert_refused(ticket, "invite expired")
+    await until(lambda: "at a relay: its invite has expired" in caplog.text)
 
 
 async def test_an_invite_of_another_hub_is_refused(hub: Hub, relay: RelayServer, tmp_path: Path) -> None:
@@ -153,7 +157,7 @@ async def test_an_invite_of_another_hub_is_refused(hub: Hub, relay: RelayServer,
 async def test_the_holder_of_an_invite_is_disconnected_when_the_invite_ends(
     hub: Hub, relay: RelayServer, end: str
 ) -> None:
-    ticket = Ticket.decode(await invite(hub, ttl=4.0 if end == "expires" else 600.0))
+    ticket = Ticket.decode(await invite(hub, ttl=3.0 if end == "expires" else 600.0))
     with Lurker(ticket) as holder:
         await holder.admitted()
         if end == "is redeemed":

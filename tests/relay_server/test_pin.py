@@ -135,14 +135,14 @@ async def test_a_hub_logs_a_wrong_pin(tmp_path: Path, caplog: pytest.LogCaptureF
         assert relay.relay.counters()["accepted"] == 0
 
 
-async def test_the_pin_admits_nobody(tmp_path: Path) -> None:
+async def test_the_pin_admits_nobody(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async with own_key_relay(tmp_path, open=False) as relay, a_hub(relays=[relay.url]):
-        await until(lambda: relay.relay.counters()["refused"] > 0)
+        await until(lambda: any("not reachable" in one and "current relay ticket" in one for one in caplog.messages))
         assert relay.relay.counters()["accepted"] == 0
 
 
 async def test_only_the_current_relay_ticket_admits_a_hub(tmp_path: Path) -> None:
-    async with own_key_relay(tmp_path, open=False) as relay, a_hub(relays=[relay.ticket]) as hub:
+    async with own_key_relay(tmp_path, open=False) as relay, a_hub(relays=[f"@{relay.ticket_file}"]) as hub:
         await until(lambda: MetricValues(hub)("relay_reachable") == 1)
         address, leaked = relay.relay.address(), relay.ticket
     (tmp_path / "hubs.key").unlink()

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import copy
 import textwrap
+from pathlib import Path
 
 import pytest
 
 from broker import HubConfig
 from broker import _gossip_ext as ext
 from broker.config import load_config, relay_url
-from broker.errors import ConfigError
+from broker.errors import ConfigError, TicketError
 from broker.protocol.relay_ticket import encode_relay_ticket, relay_secrets
+from broker.protocol.ticket import Ticket
 from tests.rig import INVALID_NODE_ID
 
 SECRET = bytes(range(32))
@@ -68,3 +70,23 @@ def test_the_error_names_the_damage(text: str, problem: str) -> None:
 def test_a_pinned_url_has_one_spelling() -> None:
     assert relay_url(f" {URL.upper()}/\n") == URL
     assert relay_url(f"https://{PIN}@relay.example:443") == f"https://{PIN}@relay.example"
+
+
+def test_a_setting_may_name_a_file_but_a_peers_url_may_not(tmp_path: Path) -> None:
+    file = tmp_path / "relay.ticket"
+    with pytest.raises(ConfigError, match="cannot be read"):
+        load_config(None, {"BROKER_RELAYS": f"@{file}"})
+    file.write_text(f"{TICKET}\n")
+    assert relay_secrets(load_config(None, {"BROKER_RELAYS": f"@{file}"}).relays) == {URL: SECRET}
+    with pytest.raises(ValueError, match="is not a relay's URL"):
+        relay_url(f"@{file}")
+    file.write_text("a password")
+    with pytest.raises(ConfigError, match="holds neither") as caught:
+        load_config(None, {"BROKER_RELAYS": f"@{file}"})
+    assert "a password" not in str(caught.value)
+
+
+def test_a_relays_strings_are_recognised_in_place_of_a_hubs_ticket() -> None:
+    for text, name in ((TICKET, "a relay ticket"), (URL, "a relay's URL")):
+        with pytest.raises(TicketError, match=f"this is {name}, which belongs after `--relay`"):
+            Ticket.read(text)

@@ -16,6 +16,14 @@ REASONS: Final[dict[int, str]] = {
 }
 """The log text that explains a refused connection, by close code. Other refusals, such as those of a draining hub, say
 nothing about the peer and are not logged."""
+RELAY_REASONS: Final = {
+    2: REASONS[CloseCode.BANNED],
+    3: "another NodeId has redeemed its invite",
+    4: "its invite has expired",
+    6: REASONS[CloseCode.NOT_ADMITTED],
+}
+"""The log text for a NodeId that the hub has turned away at a relay, by the code of its answer. An unknown invite is
+not logged, because in a cluster it is usually another hub's."""
 
 
 class RefusalLog:
@@ -35,3 +43,8 @@ class RefusalLog:
         self._log.warn(
             self._clock.monotonic(), node_id, "refused a connection from %s: %s", node_id, reason or REASONS[code]
         )
+
+    def add_at_relay(self, node_id: str, answer: int) -> None:
+        """Log that the hub has declined to vouch for a NodeId at a relay, unless the rate limit forbids it."""
+        if (reason := RELAY_REASONS.get(answer)) is not None:
+            self._log.warn(self._clock.monotonic(), node_id, "did not vouch for %s at a relay: %s", node_id, reason)

@@ -20,12 +20,12 @@ def hub_grounds(config: HubConfig) -> RelayGrounds:
 
 
 @contextmanager
-def vouching(endpoint: ext.Endpoint, admission: Admission) -> Iterator[None]:
+def vouching(endpoint: ext.Endpoint, admission: Admission) -> Iterator[ext.Voucher]:
     """Vouch at the endpoint's relays for those whom ``admission`` admits by name or by invite, and follow its
     changes."""
     voucher = ext.Voucher(endpoint, *admission.membership())
     admission.on_membership_change = lambda: voucher.update(*admission.membership())
     try:
-        yield
+        yield voucher
     finally:
         voucher.close()

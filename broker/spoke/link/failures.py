@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from broker.errors import ConnectError, Refused, Unreachable
-from broker.protocol.dial_failure import may_pass, names_a_cause, with_advice
+from broker.protocol.dial_failure import may_pass, names_a_cause, unanswered, with_advice
 from broker.protocol.wire import CloseCode
 from broker.runtime.ffi import explain
 
@@ -48,9 +48,8 @@ class DialProgress:
 
     def error(self, timeout: float | None = None) -> Unreachable:
         """Build the error for a caller that stops waiting, after ``timeout`` seconds if that is the reason."""
-        within = "" if timeout is None else f" within {round(timeout, 2):g} s"
-        findings = f": {self._message}" if self._message else ""
-        return Unreachable(with_advice(f"the hub did not answer{within}{findings}", QUESTION))
+        within = "" if timeout is None else f" within {round(timeout, 1) or round(timeout, 2):g} s"
+        return Unreachable(with_advice(unanswered(self._message, within), QUESTION))
 
     def cause(self) -> str | None:
         """Return one line on why the dial is failing, or None if it may only be slow."""
@@ -79,7 +78,7 @@ def dial_error(kind: str, code: int | None, message: str, node_id: str) -> Conne
     message = explain(message)
     if kind == "refused":
         return refusal_error(code, message, node_id)
-    return Unreachable(with_advice(f"the hub did not answer: {message}", QUESTION))
+    return Unreachable(with_advice(unanswered(message), QUESTION))
 
 
 def is_refusal(code: int | None, *, registered: bool) -> bool:

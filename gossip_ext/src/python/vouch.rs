@@ -1,10 +1,10 @@
 //! The Python side of admission at relays: an endpoint's grounds for being admitted, and a hub's voucher.
 
 use std::collections::HashSet;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use pyo3::prelude::*;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::task::AbortHandle;
 
 use crate::python::endpoint::Endpoint;
@@ -12,7 +12,11 @@ use crate::python::grounds::{self, GroundsArgument, bytes_32};
 use crate::relay::voucher;
 use crate::runtime::error::Result;
 use crate::runtime::executor;
-use crate::wire::vouch::Membership;
+use crate::wire::token::encode_hex;
+use crate::wire::vouch::{Answer, Membership, Node};
+
+/// The most refusals that wait for Python.
+const MAX_REFUSALS: usize = 64;
 
 fn node_set(ids: &[String]) -> Result<HashSet<[u8; 32]>> {
     ids.iter().map(|id| bytes_32(id)).collect()
@@ -22,6 +26,7 @@ fn node_set(ids: &[String]) -> Result<HashSet<[u8; 32]>> {
 #[pyclass(frozen, module = "broker._gossip_ext")]
 pub struct Voucher {
     membership: watch::Sender<Membership>,
+    refusals: Mutex<mpsc::Receiver<(Node, Answer)>>,
     task: AbortHandle,
 }
 
@@ -50,20 +55,34 @@ impl Voucher {
         let (state, relays) = (endpoint.state(), endpoint.relays()?);
         let settings = &state.factory.settings;
         let (membership, receiver) = watch::channel(membership(&members, &banned, &invites)?);
+        let (refused, refusals) = mpsc::channel(MAX_REFUSALS);
         let voucher = voucher::Voucher::new(
             &settings.secret,
             relays.prober().credentials().clone(),
             settings.relay_ca.clone(),
+            refused,
         );
         let running = voucher.run(Arc::downgrade(&state.core), relays.urls(), receiver);
         let task = executor::runtime()?.spawn(running).abort_handle();
-        Ok(Self { membership, task })
+        Ok(Self {
+            membership,
+            refusals: Mutex::new(refusals),
+            task,
+        })
     }
 
     fn update(&self, members: Vec<String>, banned: Vec<String>, invites: Invites) -> Result<()> {
         self.membership
             .send_replace(membership(&members, &banned, &invites)?);
         Ok(())
+    }
+
+    fn take_refused(&self) -> Vec<(String, u8)> {
+        let mut refusals = self.refusals.lock().unwrap_or_else(PoisonError::into_inner);
+        let refusals = std::iter::from_fn(|| refusals.try_recv().ok()).take(MAX_REFUSALS);
+        refusals
+            .map(|(node, answer)| (encode_hex(&node), answer as u8))
+            .collect()
     }
 
     fn close(&self) {

@@ -210,6 +210,10 @@ impl AccessControl for Gate {
             self.accepted.inc();
             return Access::Allow;
         };
+        let refusal = match (refusal, self.hub_key) {
+            (Refusal::NotListed, Some(_)) => Refusal::NoTicket,
+            _ => refusal,
+        };
         self.refused.inc();
         self.update(|state, _| {
             let entry = (owner, refusal);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use rustls::CertificateError;
 use rustls::pki_types::UnixTime;
 
-const UNTRUSTED: &str = "its certificate is not signed by a trusted authority; give the authority's PEM file as relay_ca (--relay-ca)";
+const UNTRUSTED: &str = "its certificate is not signed by a trusted authority; give the authority's PEM file as relay_ca (--relay-ca), or, for a relay with --data, use its URL with the pin";
 
 /// The class of a fault. `broker/protocol/diagnosis.py` gives advice for each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -7,6 +7,8 @@ use crate::wire::vouch::Answer;
 pub enum Refusal {
     /// The NodeId is not listed and names no hub.
     NotListed,
+    /// The same, at a relay that admits hubs by its ticket.
+    NoTicket,
     /// The hub has answered that it does not vouch for the NodeId.
     ByHub(Answer),
     /// None of the named hubs is known to be admitted.
@@ -28,6 +30,10 @@ impl Refusal {
             Self::NotListed => {
                 "this NodeId is not on the relay's list; whoever runs the relay can admit it"
             }
+            Self::NoTicket => {
+                "this NodeId is not on the relay's list; give a hub the current relay ticket (relay1..., in the file \
+                 relay.ticket of the relay's --data) in place of the relay's URL, or list the NodeId with --allow"
+            }
             Self::ByHub(Answer::Banned) => "banned: the hub has banned this NodeId",
             Self::ByHub(Answer::InviteSpent) => {
                 "invite spent: another NodeId has redeemed this invite; use that key (--key), or ask for a new invite"
@@ -42,19 +48,19 @@ impl Refusal {
                 "this NodeId is not on the relay's list or the hub's, and has no invite; ask for one (`broker invite`)"
             }
             Self::HubNotAdmitted => {
-                "hub not admitted: this NodeId is not on the relay's list, and the ticket's hub is not admitted at this \
-                 relay or has not connected to it yet"
+                "hub not admitted: this NodeId is not on the relay's list, and the ticket's hub has not come to vouch \
+                 for it; is the hub running? If so, its log says why it cannot use the relay"
             }
             Self::HubNotConnected => {
-                "hub not connected: this NodeId is not on the relay's list, and the ticket's hub is not there to vouch \
-                 for it; is the hub running, and as new as the relay?"
+                "hub not connected: the ticket's hub is not at the relay to vouch for this NodeId; is the hub running, \
+                 and as new as the relay?"
             }
             Self::HubSilent => {
                 "hub not connected: the ticket's hub does not answer the relay; is it online?"
             }
             Self::KeyInUse => {
                 "key in use: this key is in use by another program, and a relay delivers to only one; stop that \
-                 program, or give this one its own key"
+                 program, or give this one its own key and invite"
             }
             Self::Busy => "busy: too many connections are waiting to be admitted; try again",
         }

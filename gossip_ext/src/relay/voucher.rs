@@ -10,7 +10,7 @@ use iroh::{RelayUrl, SecretKey, Watcher};
 use iroh_relay::client::Client;
 use iroh_relay::protos::relay::{ClientToRelayMsg, RelayToClientMsg};
 use n0_future::{SinkExt, StreamExt};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -54,17 +54,27 @@ pub struct Voucher {
     token: String,
     credentials: Arc<Credentials>,
     trust_roots: TrustRoots,
+    refusals: Refusals,
 }
+
+/// Receives the answers that refuse a NodeId, for the hub's log. Those that do not fit are dropped; the relay counts them.
+pub type Refusals = mpsc::Sender<(Node, Answer)>;
 
 impl Voucher {
     /// Creates the voucher of the hub with this key.
-    pub fn new(hub: &SecretKey, credentials: Arc<Credentials>, trust_roots: TrustRoots) -> Self {
+    pub fn new(
+        hub: &SecretKey,
+        credentials: Arc<Credentials>,
+        trust_roots: TrustRoots,
+        refusals: Refusals,
+    ) -> Self {
         let secret = token::voucher(hub);
         Self {
             token: token::vouch(hub, &secret.public()),
             secret,
             credentials,
             trust_roots,
+            refusals,
         }
     }
 
@@ -118,7 +128,7 @@ impl Voucher {
             // The hub's probes report why a relay cannot be used.
             if let Ok(Ok(client)) = timeout(CONNECT_TIMEOUT, connecting).await {
                 let connected_at = Instant::now();
-                Session::new(client)
+                Session::new(client, self.refusals.clone())
                     .run(&mut membership, &mut home_changed)
                     .await;
                 if connected_at.elapsed() > POLL_INTERVAL {
@@ -137,6 +147,7 @@ impl Voucher {
 /// One connection to a relay. Its methods return `None` when the connection has failed.
 struct Session {
     client: Client,
+    refusals: Refusals,
     vouched: Vouched,
     /// How often `Hello` may still be sent; 0 once the relay has confirmed it.
     hellos_left: u8,
@@ -156,9 +167,10 @@ fn unix_time() -> f64 {
 }
 
 impl Session {
-    fn new(client: Client) -> Self {
+    fn new(client: Client, refusals: Refusals) -> Self {
         Self {
             client,
+            refusals,
             vouched: Vouched::default(),
             hellos_left: MAX_HELLOS,
             changes: Vec::new(),
@@ -229,7 +241,10 @@ impl Session {
                             .answer(&membership.borrow(), question, unix_time()),
                     )
                 };
-                let answers = questions.into_iter().map(answer).collect();
+                let answers: Vec<_> = questions.into_iter().map(answer).collect();
+                for refusal in answers.iter().filter(|(_, answer)| !answer.admits()) {
+                    let _ = self.refusals.try_send(*refusal);
+                }
                 self.send(&Message::Answers(answers)).await?;
             }
             _ if datagram == vouch::LIVENESS_CHECK => self.send(&Message::Alive).await?,
