@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Any
 
 from broker import _gossip_ext as ext
-from broker.config import HubConfig
+from broker.config import HubConfig, relay_url
 from broker.hub.access.admission import Admission
 from broker.hub.access.limits import NodeLimits
 from broker.hub.component import Component
@@ -95,6 +95,7 @@ class Registrations(Component):
         self._limits, self._dialler, self._swarms, self._transport = limits, dialler, swarms, transport
         self._name, self._accept_hub, self._on_registered = config.name or UNNAMED, accept_hub, on_registered
         self._addrs, self._hosts = addrs, tuple(dict.fromkeys(filter(is_host, config.advertise)))
+        self._relays = config.relays
         self._max_block = min(config.topics.max_block, MAX_BLOCK_SECONDS)
         self.controls = {"hub.register": self.on_register, "hub.error": _on_peer_error, "hub.ping": self._on_ping}
 
@@ -146,7 +147,9 @@ class Registrations(Component):
                 self._send_registration(session, None)
 
     def _send_registration(self, session: Session, invite: str | None) -> None:
-        endpoint = self._endpoint
+        # The home relay comes first. The others are where the hub goes if that fails, and a ticket may lack them.
+        home = self._endpoint.relay_urls()
+        others = [url for url in self._relays if url not in map(relay_url, home)]
         registration = Registration(
             operations=self._calls.operations_of(HUB),
             name=self._name,
@@ -156,7 +159,7 @@ class Registrations(Component):
             max_block=self._max_block,
             addrs=tuple(self._addrs())[:MAX_ADDRS],
             hosts=self._hosts,
-            relays=tuple(endpoint.relay_urls())[:MAX_RELAYS],
+            relays=(*home, *map(str, others))[:MAX_RELAYS],
             **self._swarms.registration(),
         )
         detail = to_detail(registration)

@@ -48,6 +48,16 @@ def free_address():
         return "{}:{}".format(*udp.getsockname())
 
 
+async def test_a_spoke_follows_its_hub_to_a_relay_that_its_ticket_lacks(lab):
+    async with lab.relay() as one, lab.relay() as two, lab.hub(one.url, two.url) as hub:
+        await until(lambda: (home := hub.router.endpoint.home_relay()) is not None and home[1])
+        home = one if hub.router.endpoint.home_relay()[0].startswith(one.url) else two
+        ticket = Ticket(hub.node_id, relays=(home.url,)).encode()
+        async with spokes(ticket, "old", options=lab.relay_only_options) as (spoke,):
+            await home.__aexit__(None, None, None)
+            await until(lambda: spoke.counts()["connects"] == 2)
+
+
 @pytest.mark.parametrize("fixed_port", [False, True])
 async def test_a_relay_that_the_hub_announces_leads_to_it_after_a_move_and_after_a_restart(
     lab, key, tmp_path, fixed_port
