@@ -117,6 +117,24 @@ async def test_a_spoke_that_moved_to_another_hub_leaves_no_will(tmp_path):
         assert details(await take(events, 1)) == ["at two"]
 
 
+@pytest.mark.parametrize("has_moved", [True, False])
+async def test_a_hub_that_was_cut_off_asks_the_others_before_it_publishes_a_will(tmp_path, has_moved):
+    secret = ext.generate_secret()
+    async with (
+        two_hubs(tmp_path) as (one, two),
+        watching(one) as events,
+        crashing_peer(two, after=600, secret=secret if has_moved else ext.generate_secret()),
+        crashing_peer(one, secret=secret),
+    ):
+        router = one.router
+        for conn in [router.sessions.hubs()[0].peer, *router.sessions.by_node[ext.node_id(secret)]]:
+            router.closed(conn, None, "idle timeout", False)
+            router.endpoint.close_connection(conn, 0, "")
+        expected = [True, False] if has_moved else [True, "gone", False]
+        taken = details(await take(events, len(expected)))
+        assert [one["online"] if isinstance(one, dict) else one for one in taken] == expected
+
+
 async def test_presence_is_bounded_and_evicts_no_user_topic(monkeypatch):
     monkeypatch.setattr("broker.hub.groups.presence.MAX_PRESENT", 1)
     async with a_hub(topics={"max_topics": 2}) as hub:

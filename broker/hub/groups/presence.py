@@ -8,6 +8,9 @@ pause, the hub waits at least until every live spoke has had time to reconnect.
 No will is published for a spoke that has moved to another hub of the cluster, so those hubs are asked first. Nor is one
 published for a program that was restarted under a new NodeId (restarts.py). ``since="last"`` leaves out the presence of
 such a program's past runs.
+
+A hub that loses a spoke and all other hubs at the same time may itself be cut off, while the spoke has moved. It holds
+the will until it can ask.
 """
 
 from __future__ import annotations
@@ -50,6 +53,12 @@ MAX_PRESENT: Final = 20_000
 connections."""
 CLUSTER_QUERY_TIMEOUT: Final = 1.0
 """Seconds for other hubs to answer that a missing spoke is connected to them."""
+QUERIES_AFTER_OUTAGE: Final = 5
+"""How often other hubs are asked about a spoke whose will was held, since their links take a moment to settle."""
+SAME_OUTAGE: Final = 10.0
+"""Seconds within which the timeouts of a spoke and of another hub count as one outage."""
+MAX_WILL_HOLD: Final = 120.0
+"""Seconds for which a hub that is cut off from the other hubs holds a will, if it still hears any spoke."""
 CHECK_INTERVAL: Final = 0.1
 """Seconds between checks for traffic from a spoke that may be dead, because the same program has connected under a new
 NodeId."""
@@ -81,7 +90,9 @@ class _PresenceState:
     will: str | None
     identity: str | None
     connections: set[int] = field(default_factory=set)
-    asked_other_hubs: bool = False
+    timed_out_at: float | None = None
+    queries_left: int = 1
+    """How many more times the other hubs are asked whether the spoke has moved."""
 
 
 class PresenceTracker(Component):
@@ -105,6 +116,7 @@ class PresenceTracker(Component):
         self._disconnected: dict[str, float] = {}
         """The time at which each disconnected spoke will be declared offline."""
         self._pauses, self._no_expiry_until = PauseDetector(), -math.inf
+        self._hub_timed_out_at = -math.inf
         self._restarts = RestartDetector()
         self._watched: dict[str, list[tuple[int, float]]] = {}
         """The connected spokes that may be dead, because the same program has connected again under a new NodeId.
@@ -218,7 +230,10 @@ class PresenceTracker(Component):
 
     def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
         self._announced.pop(session.peer, None)
-        self._on_lost(session, timed_out=code is None and reason.startswith(TIMED_OUT))
+        timed_out = code is None and reason.startswith(TIMED_OUT)
+        if timed_out and session.is_hub:
+            self._hub_timed_out_at = self._clock.monotonic()
+        self._on_lost(session, timed_out=timed_out)
 
     def _on_lost(self, session: Session, *, timed_out: bool) -> None:
         """Start the grace period of a spoke whose last connection has ended or become absent."""
@@ -226,7 +241,9 @@ class PresenceTracker(Component):
             return
         node_id = session.node_id
         self._watched.pop(node_id, None)
-        if not timed_out:
+        if timed_out:
+            self._present[node_id].timed_out_at = self._clock.monotonic()
+        else:
             self._on_alive(node_id)  # a connection that did not time out was alive at its end
         if self._has_successor(node_id):
             self._set_offline(node_id, will=False)
@@ -247,14 +264,28 @@ class PresenceTracker(Component):
                 self._on_alive(node_id)
         self._check_pause(now)
         overdue = [node_id for node_id, due in self._disconnected.items() if max(due, self._no_expiry_until) <= now]
-        hubs = self._sessions.hubs() if overdue else []
+        if not overdue:
+            return
+        hubs = self._sessions.hubs()
+        may_be_cut_off = not hubs and (now < self._hub_timed_out_at + MAX_WILL_HOLD or not self._hears_anyone())
         for node_id in overdue:
-            if not hubs or self._present[node_id].asked_other_hubs:
+            state = self._present[node_id]
+            if may_be_cut_off and self._was_lost_with_hubs(state):
+                state.queries_left = QUERIES_AFTER_OUTAGE
+            elif hubs and state.queries_left:
+                state.queries_left -= 1
+                for hub in hubs:
+                    self._sessions.send(hub.peer, "hub.presence", {"missed": node_id})
+            else:
                 self._set_offline(node_id, will=True)
                 continue
-            self._present[node_id].asked_other_hubs, self._disconnected[node_id] = True, now + CLUSTER_QUERY_TIMEOUT
-            for hub in hubs:
-                self._sessions.send(hub.peer, "hub.presence", {"missed": node_id})
+            self._disconnected[node_id] = now + CLUSTER_QUERY_TIMEOUT
+
+    def _hears_anyone(self) -> bool:
+        return any(one.registered and one.liveness is Liveness.RESPONSIVE for one in self._sessions.values())
+
+    def _was_lost_with_hubs(self, state: _PresenceState) -> bool:
+        return state.timed_out_at is not None and abs(state.timed_out_at - self._hub_timed_out_at) <= SAME_OUTAGE
 
     def flush(self, now: float) -> float | None:
         self._check_pause(now)
