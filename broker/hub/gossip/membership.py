@@ -307,7 +307,8 @@ class SwarmMembership:
         """Return the id of a publisher's connection, or None. If its NodeId has several, prefer one that was invited to
         this gossip swarm."""
         sessions = self._context.sessions.by_node.get(node_id, {})
-        return max(reversed(sessions), key=self.overlay.__contains__, default=None)
+        spokes = (peer for peer in reversed(sessions) if not sessions[peer].is_hub)  # a hub takes no acknowledgements
+        return max(spokes, key=self.overlay.__contains__, default=None)
 
     def on_publisher(self, peer: int, publisher: str, now: float) -> None:
         """Handle a connection's first publish on a gossip topic: add it to the swarm's allowed publishers, and invite
