@@ -33,7 +33,10 @@ from broker.protocol.topics.verdict import Verdict, combined_status
 __all__ = ["CONFIRMED", "UNKNOWN_HISTORY_REASONS", "Handshake", "HubWatermark", "Phase", "ReplyOutcome"]
 
 UNKNOWN_HISTORY_REASONS: Final = {
-    "life": "the hub was killed or replaced, so a publisher that was active only in between may have gone unnoticed",
+    "life": (
+        "the hub was killed or replaced, or the spoke has moved to another hub, so a publisher that was active only in "
+        "between may have gone unnoticed"
+    ),
     "forgot": "the hub lacks part of its history: it was restarted or restored, or had too many publishers or topics",
     "refused": "the hub has refused a pattern",
     "no_gossip": "the hubs of this cluster do not exchange events: gossip is disabled at one, or set up differently",
