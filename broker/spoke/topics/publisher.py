@@ -55,6 +55,8 @@ may keep rejecting them."""
 MAX_LISTED_TOPICS = 5
 """The most topics that are named in a closing spoke's warning about unacknowledged events. The rest are
 only counted."""
+BACKLOG_NOTICE_DELAY = 0.25
+"""Seconds that a closing spoke waits for acknowledgements before it announces the events that are still to come."""
 RECHECK_TIMEOUT = 5.0
 """Seconds that ``publish`` waits for the hub to answer whether it still refuses events on a topic. Without an answer
 the refusal stands."""
@@ -219,8 +221,20 @@ class Publisher(Component):
     async def finish(self) -> None:
         """Stop accepting events, and wait until the hub has acknowledged all earlier ones."""
         self._leaving = True
-        if not self._closed:
+        if self._closed:
+            return
+        timer = self._clock.call_later(BACKLOG_NOTICE_DELAY, self._announce_backlog)
+        try:
             await self._boxes.wait_acknowledged(None)
+        finally:
+            timer.cancel()
+
+    def _announce_backlog(self) -> None:
+        """Send the hub the newest sequence numbers ahead of the events that are still queued, so that subscribers
+        report those as lost if the spoke closes first."""
+        for box in self._boxes.unacked:
+            if box.live and box.refused is None and not box.by_swarm and self.hub_acknowledges:
+                self._send_head(box)
 
     def _timeout_error(self, message: str) -> CallTimeout:
         if self._store_failure is not None:

@@ -121,6 +121,11 @@ async fn read(
                 let deadline = (began + earned).min(Instant::now()) + core.options.frame_timeout;
                 match tokio::time::timeout_at(deadline, read_into(&mut recv, &mut decoder)).await {
                     Ok(read) => read,
+                    Err(_) if link.silence().is_some() => {
+                        let reason = "idle timeout: the peer fell silent in the middle of a frame";
+                        link.give_up(reason);
+                        return CloseInfo::given_up(reason);
+                    }
                     Err(_) => {
                         core.counters.frame_timeouts.inc();
                         let (held, announced) = (decoder.buffered(), decoder.announced_length());

@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use iroh::{EndpointAddr, RelayUrl, TransportAddr};
+use n0_future::task::AbortOnDropHandle;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PyList};
 
@@ -579,6 +580,14 @@ impl Endpoint {
             let state = self.state.clone();
             py.detach(|| {
                 executor::block_on(async {
+                    // A link that cannot flush in time must still have the time to tell its peer.
+                    let links = state.core.links();
+                    let _cutoff = AbortOnDropHandle::new(tokio::spawn(async move {
+                        tokio::time::sleep(limit / 2).await;
+                        for link in links {
+                            link.abort(close::going_away());
+                        }
+                    }));
                     // A timeout is harmless: dropping the routers ends whatever is left.
                     let _ = tokio::time::timeout(limit, lifecycle::close(state.clone())).await;
                     state.release();
