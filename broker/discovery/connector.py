@@ -177,10 +177,13 @@ class Connector:
             dial.lookups[host] = asyncio.create_task(self._resolve(dial, host), name="broker-resolve")
 
     def lookup_problems(self, token: int) -> list[str]:
-        """Describe the host names that a dial in progress has not resolved, for a caller that stops waiting for it."""
+        """Describe the host names that a dial in progress has not resolved and the addresses that it has ruled out, for
+        a caller that stops waiting for it."""
         if (dial := self._dials.get(token)) is None:
             return []
+        wrong = self._ruled_out(dial)
         return [
+            *([f"another node answers at {', '.join(wrong)}"] if wrong else ()),
             *dial.problems,
             *(f"the host name {host.rpartition(':')[0]} is not resolved yet" for host in dial.lookups),
         ]

@@ -17,6 +17,8 @@ _FAILED_RELAY: Final = re.compile(r"the relay \S+ (?:cannot be used|refuses this
 _SLOW_RELAY: Final = re.compile(r"the relay \S+ (?:has not answered|has not finished|took \d+ s)")
 _WORKING_RELAY: Final = re.compile(r"the relay \S+ works")
 _PASSING_REFUSAL: Final = re.compile(r"refuses this NodeId: (?:key in use|hub not connected|hub not admitted|busy):")
+_ANOTHER_NODE: Final = "another node answers"
+_NETWORK_QUESTION: Final = "is this machine's network up?"
 _HUB_IS_AWAY: Final = re.compile(r"refuses this NodeId: hub not (?:connected|admitted):")
 _REFUSAL_SECOND: Final = re.compile(r"(nobody answered[^;]*); (the relay \S+ refuses this NodeId: .*)", re.DOTALL)
 
@@ -54,7 +56,7 @@ def with_advice(message: str, question: str) -> str:
     only if no finding explains the failure."""
     results = set(address_results(message).values())
     if _has_no_route(message):
-        return f"{message}; is this machine's network up?"
+        return f"{message}; {question if _ANOTHER_NODE in message else _NETWORK_QUESTION}"
     if _HUB_IS_AWAY.search(message):
         return message  # the relay's reason asks the question
     if "port closed" in results or _WORKING_RELAY.search(message):

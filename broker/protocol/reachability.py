@@ -195,6 +195,8 @@ class RelayMonitor:
             if relay.excluded_until is not None and now >= relay.excluded_until:
                 relay.excluded_until = None
                 effects.append(RestoreRelay(url))
+            if relay.reachable is False and relay.excluded_until is None and self._is_home_reachable():
+                relay.reachable, relay.message = None, ""  # only the home relay is probed, so this one may be back
         if self._probing is not None and now - self._probing[1] >= PROBE_STEPS * self._probing[0].timeout:
             effects += self.on_probe_result(now, "unreachable", "the probe did not end")
         if self._probing is None and now >= self._next_probe_at and (target := self._probe_target()) is not None:
@@ -256,6 +258,9 @@ class RelayMonitor:
 
     def _is_eligible(self, url: str) -> bool:
         return self._relays[url].excluded_until is None
+
+    def _is_home_reachable(self) -> bool:
+        return self.home is not None and self._relays[self.home].reachable is True
 
     def _probe_target(self) -> str | None:
         if self.home is not None and self._is_eligible(self.home):

@@ -165,6 +165,17 @@ def test_a_dead_connection_is_reopened_and_the_relay_kept() -> None:
     assert (relays.home, relays.watch.moves, relays.watch.renewals) == (A, 0, 1)
 
 
+def test_a_relay_that_is_no_longer_probed_is_not_reported_as_down_for_ever() -> None:
+    relays = started(A, B)
+    relays.state[A] = "down"
+    relays.after(RemoveRelay(A), NOTICED)
+    relays.run(5)
+    assert relays.watch.relays() == {A: (False, "refused"), B: (True, "")}
+    relays.state[A] = "up"
+    relays.run(60)
+    assert relays.watch.relays() == {A: (None, ""), B: (True, "")}
+
+
 def test_the_only_relay_is_retried_and_reconnected_when_it_returns() -> None:
     relays = started(A)
     relays.state[A] = "down"
