@@ -41,7 +41,7 @@ MAX_OUTAGE_GRACE: Final = 30.0
 MAX_SHORT_OUTAGE: Final = 7.0
 """Seconds of outage, rounded up to polls, after which QUIC's slowest retransmission still precedes the default timeout
 of a call."""
-SHORT_OUTAGE_GRACE_FACTOR: Final = 3
+SHORT_OUTAGE_GRACE_FACTOR: Final = 4
 """The grace period after a short outage that cost a direct path, in lengths of the outage."""
 DIRECT_PATH_GRACE: Final = 3.0
 """Maximum seconds of the grace period after a long outage that are spent on a new direct path."""

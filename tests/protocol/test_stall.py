@@ -134,7 +134,7 @@ def stall_after_outage(silent_polls: int, *, from_direct: bool, to_direct: bool)
 
 @pytest.mark.parametrize("silent_polls", [2, 4, 6])
 def test_data_that_a_short_outage_left_on_a_direct_path_is_waited_for(silent_polls: int) -> None:
-    assert stall_after_outage(silent_polls, from_direct=True, to_direct=True) > 3.4 * (silent_polls + 1)
+    assert stall_after_outage(silent_polls, from_direct=True, to_direct=True) > 4.4 * (silent_polls + 1)
 
 
 def test_a_dead_relay_is_not_waited_for() -> None:
