@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import signal
 import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated, Any
@@ -23,6 +24,7 @@ from broker.cli.output import LineWriter
 from broker.cli.pub_receipts import ReceiptWait, print_receipts
 from broker.cli.running import INTERRUPTED, run, stop_signal, wait_for_either
 from broker.errors import CallTimeout, ConnectionLost, EventTooLarge, UsageError
+from broker.protocol.progress_timeout import ProgressTimeout
 from broker.protocol.topics.retention import event_options
 
 if TYPE_CHECKING:
@@ -32,6 +34,13 @@ __all__ = ["pub"]
 
 DATAGRAMS_PER_YIELD = 64
 """Number of datagrams to send before yielding to the event loop. It is far below what QUIC can buffer."""
+ACK_TIMEOUT = ProgressTimeout(60.0)
+
+
+def _keep_default_timeout(context: typer.Context, value: float) -> float:
+    """Return `ACK_TIMEOUT` itself if that default applies, since parsing has made it an ordinary number."""
+    source = context.get_parameter_source("timeout")
+    return ACK_TIMEOUT if source is not None and source.name == "DEFAULT" else value
 
 
 @client_command
@@ -70,8 +79,15 @@ def pub(
         float | None, typer.Option(metavar="S", help="Seconds after which the stored event expires.")
     ] = None,
     timeout: Annotated[
-        float, typer.Option("--timeout", metavar="S", min=0.001, help="Seconds to wait for the hub's acknowledgement.")
-    ] = 60.0,
+        float,
+        typer.Option(
+            "--timeout",
+            metavar="S",
+            min=0.001,
+            callback=_keep_default_timeout,
+            help="Seconds to wait for the hub's acknowledgement. The default counts only time without progress.",
+        ),
+    ] = ACK_TIMEOUT,
     receipts: Annotated[
         float | None,
         typer.Option(
@@ -228,18 +244,23 @@ async def _publish(
         except (UsageError, EventTooLarge):
             # The lines before the bad one were published, so flush and report them first.
             if publishing.count:
-                await _finish(common, writer, spoke, publishing, publishing.timeout, started)
+                await _flush_until_signal(spoke, publishing.timeout, stop)
+                await _finish(common, writer, spoke, publishing, drain_timeout, started)
             raise
         finally:
             work.cancel()
         if interrupted is None:
-            flushing = asyncio.create_task(spoke.flush(publishing.timeout))
-            try:
-                await wait_for_either(flushing, stop)  # a signal shortens this wait to drain_timeout
-            finally:
-                flushing.cancel()
+            await _flush_until_signal(spoke, publishing.timeout, stop)  # which leaves only drain_timeout
         await _finish(common, writer, spoke, publishing, drain_timeout, started)
     return 0 if interrupted is None else INTERRUPTED
+
+
+async def _flush_until_signal(spoke: Spoke, timeout: float, stop: asyncio.Future[signal.Signals]) -> None:
+    flushing = asyncio.create_task(spoke.flush(timeout))
+    try:
+        await wait_for_either(flushing, stop)
+    finally:
+        flushing.cancel()
 
 
 async def _finish(

@@ -54,11 +54,11 @@ async def drain(link: Link, calls: CallClient, answers: CallServer, directs: Dir
 async def flush_before_close(
     link: Link, calls: CallClient, publisher: Publisher, datagrams: SpokeDatagrams, timeout: float
 ) -> bool:
-    """Wait until the hub has everything that was published. Return False if that takes more than
-    ``timeout`` seconds."""
+    """Wait until the hub has everything that was published. Return False if that takes more than ``timeout`` seconds,
+    of which a `ProgressTimeout` counts only those without progress."""
     try:
-        async with asyncio.timeout(max(timeout - QUICK_CLOSE_TIMEOUT, 0)):
-            await publisher.finish()
+        async with asyncio.timeout(max(timeout - QUICK_CLOSE_TIMEOUT, 0)) as limit:
+            await publisher.finish(limit, timeout)
             if link.up and (datagrams.sent or not publisher.hub_acknowledges):
                 while link.transport is not None and link.conn in dict(link.transport.queued()):  # noqa: ASYNC110
                     await asyncio.sleep(POLL_INTERVAL)

@@ -23,6 +23,7 @@ from broker.errors import Closed, Unreachable
 from broker.protocol.codec import encode
 from broker.protocol.connect_timeout import CONNECT_TIMEOUT, StepTimeout
 from broker.protocol.groups.messages import Presence
+from broker.protocol.progress_timeout import ProgressTimeout
 from broker.protocol.registration import MAX_OPERATIONS, check_size
 from broker.protocol.ticket import Ticket
 from broker.protocol.topics.patterns import check_pattern
@@ -45,6 +46,7 @@ from broker.spoke.reports.receipts import Receipts, fetch_receipts
 from broker.spoke.runtime import SpokeRuntime
 from broker.spoke.topics.foreign_subscription import ForeignSubscription
 from broker.spoke.topics.listeners import Listener, TopicListeners
+from broker.spoke.topics.progress import hard_if_cancelled
 from broker.spoke.topics.publisher import Published, check_carrier
 from broker.spoke.topics.subscription import Policy, Since, Subscription
 from broker.transport import Stats
@@ -59,6 +61,8 @@ __all__ = ["Spoke", "connect"]
 log = logging.getLogger("broker.spoke")
 
 DEFAULT_TIMEOUT = 30.0
+DEFAULT_FLUSH_TIMEOUT = ProgressTimeout(DEFAULT_TIMEOUT)
+DEFAULT_LEAVE_TIMEOUT = ProgressTimeout(LEAVE_TIMEOUT)
 START_POLL = 0.005
 """Seconds between checks whether a spoke has started, which it may do in any thread."""
 
@@ -399,14 +403,15 @@ class Spoke(Offering):
             return await self._owner.run(partial(self.drain, timeout))
         return await self._runtime.drain(timeout)
 
-    async def close(self, timeout: float = LEAVE_TIMEOUT) -> None:
+    async def close(self, timeout: float = DEFAULT_LEAVE_TIMEOUT) -> None:
         """Send the remaining published events, cancel running handlers, and disconnect. Cancelling this disconnects
         immediately.
 
         Args:
-            timeout: Seconds for the hub to acknowledge the published events. Those that remain are logged.
+            timeout: Seconds for the hub to acknowledge the published events. Those that remain are logged. The
+                default, 3 s, counts only while they do not advance, unless the calling task has been cancelled.
         """
-        runtime = self._runtime
+        runtime, timeout = self._runtime, hard_if_cancelled(timeout)
         if not runtime.owner.is_foreign():
             return await runtime.close(timeout)
         try:
@@ -601,20 +606,22 @@ class Spoke(Offering):
             topic, detail, timeout=timeout, stream_only=carrier == "stream", id=id, extra_meta=extra_meta
         )
 
-    async def flush(self, timeout: float | None = DEFAULT_TIMEOUT) -> None:
+    async def flush(self, timeout: float | None = DEFAULT_FLUSH_TIMEOUT) -> None:
         """Wait until the hub has acknowledged or refused every event published so far.
 
         A refusal is raised once, to the task or thread that published the event. If that one has ended, or if the
         caller has never published, it is raised here. The refused events are not sent again.
 
         Args:
-            timeout: Seconds to wait; None waits indefinitely.
+            timeout: Seconds to wait; None waits indefinitely. The default, 30 s, counts only while the events do not
+                advance, unless the calling task has been cancelled.
         Raises:
             AccessDenied: The hub refused events.
             EventTooLarge: Queued events exceed the limit of a hub that the spoke connected to later.
             CallTimeout: Events are still unacknowledged. The spoke goes on sending them.
             Closed: The spoke was closed first.
         """
+        timeout = hard_if_cancelled(timeout)
         if self._owner.is_foreign():
             return await self._owner.run_anywhere(partial(self.flush, timeout), may_wait=False)
         await self._runtime.deferred.wait(timeout)
@@ -910,7 +917,7 @@ async def connect(
     secret: bytes | None = None,
     timeout: float | None = CONNECT_TIMEOUT,
     options: SpokeOptions | None = None,
-    leave_timeout: float = LEAVE_TIMEOUT,
+    leave_timeout: float = DEFAULT_LEAVE_TIMEOUT,
     direct: bool | None = None,
     presence: bool = False,
     will: Will | None = None,
@@ -931,7 +938,8 @@ async def connect(
         timeout: Seconds to wait for the connection; None waits indefinitely. The default, 10 s, starts again when a
             relay answers and when the hub does, so a slow link has up to 30 s.
         options: Connection and buffer settings.
-        leave_timeout: Seconds for the hub to acknowledge the published events when the block ends.
+        leave_timeout: Seconds for the hub to acknowledge the published events when the block ends. The default,
+            3 s, counts only while they do not advance, unless the block ends with an exception or is cancelled.
         direct: Overrides `SpokeOptions.direct`. False keeps all calls at the hub.
         presence: Have the hub publish on ``hub.presence.NODEID`` whether this spoke is online.
         will: An event for the hub to publish if this spoke crashes or disappears. Implies ``presence``.
@@ -963,6 +971,7 @@ async def connect(
         succeeded = isinstance(error, SystemExit) and not error.code
         raise
     finally:
-        await spoke.close(leave_timeout)
+        is_hard = not succeeded and isinstance(leave_timeout, ProgressTimeout)
+        await spoke.close(float(leave_timeout) if is_hard else leave_timeout)
         if succeeded:
             spoke._publisher.raise_unreported()

@@ -33,6 +33,7 @@ class Outbox:
 
     __slots__ = (
         "acked_at",
+        "acked_bytes",
         "by_swarm",
         "counted_bytes",
         "gossiped",
@@ -79,6 +80,8 @@ class Outbox:
         self.stream_only = False
         """Whether the program's latest publish on this topic asked to send only to the hub, never by gossip
         (``carrier="stream"``)."""
+        self.acked_bytes = 0
+        """The total bytes of this topic's events that no longer wait for an acknowledgement."""
         self.acked_at = self.swarm_barred_until = 0.0
         self.held_from: int | None = None
         """The sequence number from which events are held back while the topic switches to gossip; None at other times.
@@ -203,12 +206,13 @@ class Outboxes(dict[str, Outbox]):
         self.unacked_bytes += size - box.counted_bytes
         if size < box.counted_bytes and not self.full:
             wake_all(self.waiters)
+        box.acked_bytes += max(box.counted_bytes - size, 0)
         box.counted_bytes = size
 
-    async def wait_acknowledged(self, timeout: float | None) -> bool:
+    async def wait_acknowledged(self) -> bool:
         """Wait until the hub has acknowledged or refused every event published so far.
 
-        Returns False if the publisher was closed first. Raises TimeoutError.
+        Returns False if the publisher was closed first.
         """
         wanted = {box: box.publication.next_seq - 1 for box in self.unacked if box.refused is None}
         if not wanted:
@@ -216,8 +220,7 @@ class Outboxes(dict[str, Outbox]):
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._flushes[done] = wanted
         try:
-            async with asyncio.timeout(timeout):
-                await done
+            await done
         finally:
             del self._flushes[done]
         return not wanted

@@ -33,6 +33,7 @@ from broker.runtime.owner_loop import Caller
 from broker.spoke.component import Component, ConnectedHub, HubRefusal
 from broker.spoke.link.link import Link
 from broker.spoke.topics.outbox import Outbox, Outboxes, wake_all
+from broker.spoke.topics.progress import extended_by_progress
 from broker.spoke.topics.refusals import Refusal, Refusals, Share, error_for
 
 __all__ = ["Published", "Publisher", "SwarmSender", "check_carrier"]
@@ -194,7 +195,9 @@ class Publisher(Component):
         """Wait until the hub has acknowledged or refused everything published so far. See `Spoke.flush`."""
         settled: bool | None = None
         with self._refusals.flushing() as reported_meanwhile, suppress(TimeoutError):
-            settled = await self._boxes.wait_acknowledged(timeout)
+            async with asyncio.timeout(timeout) as limit:
+                with extended_by_progress(limit, timeout, self._link, self._boxes):
+                    settled = await self._boxes.wait_acknowledged()
         if refused := self._take_refusals() + reported_meanwhile:
             raise error_for(refused)
         if settled is None:
@@ -218,14 +221,18 @@ class Publisher(Component):
         if refused := self._refusals.unreported():
             raise error_for(refused)
 
-    async def finish(self) -> None:
-        """Stop accepting events, and wait until the hub has acknowledged all earlier ones."""
+    async def finish(self, limit: asyncio.Timeout, timeout: float) -> None:
+        """Stop accepting events, and wait until the hub has acknowledged all earlier ones.
+
+        ``limit`` is the caller's deadline for ``timeout``. It is postponed if that is a `ProgressTimeout`.
+        """
         self._leaving = True
         if self._closed:
             return
         timer = self._clock.call_later(BACKLOG_NOTICE_DELAY, self._announce_backlog)
         try:
-            await self._boxes.wait_acknowledged(None)
+            with extended_by_progress(limit, timeout, self._link, self._boxes, closing=True):
+                await self._boxes.wait_acknowledged()
         finally:
             timer.cancel()
 
@@ -567,10 +574,11 @@ class Publisher(Component):
         if is_over():
             return
         try:
-            async with asyncio.timeout(timeout):
-                while not is_over():
-                    waiters.append(waiter := asyncio.get_running_loop().create_future())
-                    await waiter
+            async with asyncio.timeout(timeout) as limit:
+                with extended_by_progress(limit, timeout, self._link, self._boxes):
+                    while not is_over():
+                        waiters.append(waiter := asyncio.get_running_loop().create_future())
+                        await waiter
         except TimeoutError:
             raise self._timeout_error(
                 f"the send buffer has no capacity for another {what} within {timeout} s: "

@@ -1,0 +1,101 @@
+"""Extends a wait for the hub's acknowledgements while the published events advance, so that a slow link loses none.
+
+There are two measures of progress, each with its own deadline, and the later one applies: the bytes of events that the
+hub has acknowledged, and the bytes of the stream that its QUIC has. Only the second shows progress within a large
+event, and only the first exists for gossip and WebSocket.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final, TypeVar
+
+from broker.protocol.progress_timeout import ProgressDeadline, ProgressTimeout
+from broker.protocol.stall import Progress
+from broker.spoke.link.link import Link
+from broker.spoke.topics.outbox import Outboxes
+
+__all__ = ["extended_by_progress", "hard_if_cancelled"]
+
+POLL_INTERVAL: Final = 0.25
+"""Seconds between checks for progress."""
+STREAM_FACTOR: Final = 2
+"""The stream bytes that count as progress, in multiples of the backlog. The excess allows for calls, and for events
+that are sent again after a reconnect."""
+ROUND_TRIPS: Final = 3
+"""The round trips for which a stream may additionally stand still: enough to resend a lost packet twice."""
+MAX_GRACE: Final = 15.0
+"""The most seconds that are allowed for those round trips."""
+
+Seconds = TypeVar("Seconds", float, float | None)
+
+
+def hard_if_cancelled(timeout: Seconds) -> Seconds:
+    """Return ``timeout`` as a limit for the whole wait if the current task is cleaning up after a cancellation."""
+    task = asyncio.current_task()
+    if isinstance(timeout, ProgressTimeout) and task is not None and task.cancelling():
+        return float(timeout)
+    return timeout
+
+
+class _Backlog:
+    """Follows the events that are unacknowledged now on their way to the hub."""
+
+    def __init__(self, link: Link, boxes: Outboxes, start: float, seconds: float, *, closing: bool) -> None:
+        self._link, self._closing = link, closing
+        self._left = {box: (box.acked_bytes, box.acked_bytes + box.counted_bytes) for box in boxes.unacked}
+        """For each topic, its acknowledged bytes at the last poll, and at the end of the backlog."""
+        self._by_acks = ProgressDeadline(start, seconds, boxes.unacked_bytes)
+        self._by_stream = ProgressDeadline(start, seconds, STREAM_FACTOR * boxes.unacked_bytes)
+        self._conn, self._offset = link.conn, (self._read_stream() or Progress()).acknowledged
+
+    def poll(self, now: float) -> float:
+        """Return the deadline, given the progress until ``now``."""
+        if (stream := self._read_stream()) is not None:
+            before = self._offset if self._link.conn == self._conn else 0
+            self._conn, self._offset = self._link.conn, stream.acknowledged
+            self._by_stream.on_delivered(now, self._offset - before, min(ROUND_TRIPS * stream.rtt, MAX_GRACE))
+        for box, (before, end) in self._left.items():
+            acked = min(box.acked_bytes, end)
+            self._left[box] = acked, end
+            # Acknowledgements that lag behind the stream follow a slow subscriber's pace. The hub has those events.
+            if not self._closing or box.by_swarm or self._link.endpoint is None:
+                self._by_acks.on_delivered(now, acked - before)
+        return max(self._by_acks.when, self._by_stream.when)
+
+    def _read_stream(self) -> Progress | None:
+        link = self._link
+        reading = None if link.endpoint is None or link.conn is None else link.endpoint.progress(link.conn)
+        return None if reading is None else Progress(*reading)
+
+
+@contextmanager
+def extended_by_progress(
+    limit: asyncio.Timeout, timeout: float | None, link: Link, boxes: Outboxes, *, closing: bool = False
+) -> Iterator[None]:
+    """Postpone ``limit`` while the events in ``boxes`` advance, if it was set for a `ProgressTimeout`.
+
+    A spoke that is ``closing`` gets no more time for events that the hub has, and is only slow to acknowledge.
+    """
+    if not isinstance(timeout, ProgressTimeout) or (when := limit.when()) is None:
+        yield
+        return
+    loop = asyncio.get_running_loop()
+    start = loop.time()
+
+    def poll(backlog: _Backlog | None) -> None:
+        nonlocal timer
+        if limit.expired():
+            return
+        # Most waits end before the first poll, and so never pay for a look at every topic.
+        backlog = backlog or _Backlog(link, boxes, start, when - start, closing=closing)
+        limit.reschedule(backlog.poll(loop.time()))
+        timer = loop.call_later(POLL_INTERVAL, poll, backlog)
+
+    timer: asyncio.TimerHandle = loop.call_later(POLL_INTERVAL, poll, None)
+    try:
+        yield
+    finally:
+        timer.cancel()
