@@ -80,7 +80,7 @@ async fn investigate(state: Weak<EndpointState>, link: Arc<Link>) {
         () = wait_for_closed_port(&link) => "idle timeout: the peer's port is closed",
         () = or(wait_for_answer(&state, &link), wait_for_answer_elsewhere(&state, &link)), if !link.incoming => {
             allow_recovery(&link).await;
-            "idle timeout: the peer answers new connections only, so it has restarted or moved"
+            "idle timeout: the peer answers new connections only, so it has restarted or moved, or this one is stuck"
         }
     };
     if link.packets_received() == received {

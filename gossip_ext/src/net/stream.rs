@@ -27,7 +27,7 @@ const MAX_CHUNKS_PER_READ: usize = 128;
 const CLOSE_GRACE: Duration = Duration::from_secs(1);
 
 /// The minimum average rate of a frame in bytes per second, after an initial `frame_timeout`. It limits how long a
-/// trickling peer can hold a buffer, and is below the rate of any link that can complete QUIC's handshake in time.
+/// trickling peer can hold a buffer.
 const MIN_FRAME_RATE: u64 = 1_000;
 
 /// Runs a connection until it ends, and then puts `CLOSED` into the inbox.
