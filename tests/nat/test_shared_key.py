@@ -19,22 +19,24 @@ def test_a_key_is_refused_while_it_is_in_use_and_free_after_a_power_cut(tmp_path
     load_or_create(key)
     with nat_network(tmp_path, hub="symmetric", spokes="symmetric") as wan:
 
+        def serve(host, operation, expected):
+            program = wan.spoke(host, "serve", "--key", key, "--exec", f"{operation}=wc -c")
+            until(lambda: expected in program.errors, START_TIMEOUT, lambda: program.errors)
+            return program
+
         def call(operation):
-            caller = wan.spoke("hub", "call", operation, '"abc"', "--timeout", "2")
-            return caller.status(START_TIMEOUT) == 0
+            caller = wan.spoke("hub", "call", operation, '"abc"')
+            assert caller.status(START_TIMEOUT) == 0, caller.errors
 
-        service = wan.spoke("far", "serve", "--key", key, "--exec", "first=wc -c")
-        until(lambda: call("first"), START_TIMEOUT, lambda: service.errors)
-
-        second = wan.spoke("near", "serve", "--key", key, "--exec", "second=wc -c")
-        until(lambda: "key in use" in second.errors, START_TIMEOUT, lambda: second.errors)
-        assert call("first")
+        service = serve("far", "first", "connected to hub")
+        second = serve("near", "second", "key in use")
+        call("first")
         assert "connecting again" not in service.errors
         second.send(signal.SIGKILL)
 
         # With the link down, the relay is not told that the service's connection has ended.
         run_command(*wan.internet.command("far", "ip", "link", "set", "eth0", "down"))
         service.send(signal.SIGKILL)
-        restarted = wan.spoke("near", "serve", "--key", key, "--exec", "third=wc -c")
-        until(lambda: call("third"), START_TIMEOUT, lambda: restarted.errors)
+        restarted = serve("near", "third", "connected to hub")
+        call("third")
         assert "key in use" not in restarted.errors

@@ -121,7 +121,7 @@ class KnownHubs:
         return [address for turn in range(len(self)) for address in self.nth(turn).addrs[:LIKELY_ADDRESSES]]
 
     def _with_address_book(self, given: Ticket) -> Ticket:
-        # A hub of an earlier release announces only its home relay. If that fails, it moves to another relay of its ticket.
+        # An older hub announces only its home relay. If that fails, it moves to another relay of its ticket.
         return combine(Ticket(given.node_id), self._book.find(given.node_id), given)
 
     def on_cluster_update(self, hubs: Sequence[Any]) -> None:
