@@ -242,6 +242,12 @@ def _warn_of_mistakes(config: RelayConfig) -> None:
             "address, without a port",
             host,
         )
+    elif config.name is None and "." not in host and host != split_address(config.bind)[0]:
+        log.warning(
+            "the relay's URL names this machine as %r, which other networks cannot resolve; give its public address or "
+            "DNS name as --name",
+            host,
+        )
     if not (config.open or config.allow or config.allow_file or config.data):
         log.warning("nobody is admitted yet: pass --data DIR, --allow NODE_ID, --allow-file FILE or --open")
 

@@ -19,6 +19,7 @@ _WORKING_RELAY: Final = re.compile(r"the relay \S+ works")
 _PASSING_REFUSAL: Final = re.compile(r"refuses this NodeId: (?:key in use|hub not connected|hub not admitted|busy):")
 _ANOTHER_NODE: Final = "another node answers"
 _NETWORK_QUESTION: Final = "is this machine's network up?"
+_HUB_REFUSES: Final = re.compile(r"refuses this NodeId: (?:invite \w+|banned):")
 _HUB_IS_AWAY: Final = re.compile(r"refuses this NodeId: hub not (?:connected|admitted):")
 _REFUSAL_SECOND: Final = re.compile(r"(nobody answered[^;]*); (the relay \S+ refuses this NodeId: .*)", re.DOTALL)
 
@@ -57,8 +58,8 @@ def with_advice(message: str, question: str) -> str:
     results = set(address_results(message).values())
     if _has_no_route(message):
         return f"{message}; {question if _ANOTHER_NODE in message else _NETWORK_QUESTION}"
-    if _HUB_IS_AWAY.search(message):
-        return message  # the relay's reason asks the question
+    if _HUB_IS_AWAY.search(message) or _HUB_REFUSES.search(message):
+        return message  # the relay's reason asks the question, or shows that the hub is running
     if "port closed" in results or _WORKING_RELAY.search(message):
         return f"{message}; {question}"
     if names_a_cause(message) or _SLOW_RELAY.search(message) or (results and "no reply" not in results):

@@ -91,6 +91,7 @@ def test_the_exit_status_tells_a_fault_from_an_unusable_hub():
         ("nobody answered at 10.0.0.1:1 (no reply); the relay U refuses this NodeId: hub not connected: x?", "x?"),
         ("nobody answered at 10.0.0.1:1 (no reply); the relay U refuses this NodeId: banned: why", "why"),
         ("another node answers at 10.0.0.1:1; nobody answered at [fd00::1]:1 (no route)", "running?"),
+        ("the relay U works, but the peer is silent; the relay V refuses this NodeId: invite spent: why", "why"),
         ("nobody answered at 10.0.0.1:1 (rejected by a firewall)", "firewall)"),
         ("nobody answered at 10.0.0.1:1 (no reply); the relay U took 6 s to connect, so it is slow", "slow"),
         ("the host name hub.test cannot be resolved: why", "why"),

@@ -87,6 +87,16 @@ async def test_the_keys_are_private_and_outlast_a_restart(tmp_path: Path) -> Non
         assert rotated.ticket != ticket
 
 
+@pytest.mark.parametrize(("host", "warns"), [("vm", True), ("relay.example.org", False)])
+async def test_a_bare_host_name_in_the_url_is_a_warning(
+    tmp_path: Path, host: str, warns: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("socket.gethostname", lambda: host)
+    async with own_key_relay(tmp_path, bind="0.0.0.0:0", open=False) as relay:
+        assert f"@{host}:" in relay.url
+    assert ("as --name" in caplog.text) == warns
+
+
 async def test_a_damaged_key_is_reported_and_not_replaced(tmp_path: Path) -> None:
     keys.create(tmp_path / "pin.key")
     (tmp_path / "pin.key").write_text("abc")
