@@ -197,6 +197,7 @@ class ClientOptions:
     def connect(self, ticket: str, name: str) -> AbstractAsyncContextManager[Spoke]:
         """Return a context manager that connects a spoke called ``name`` to the ticket's hub."""
         from broker import connect
+        from broker.spoke.draining import LEAVE_TIMEOUT
         from broker.spoke.options import SpokeOptions
 
         log.info("connecting")
@@ -205,6 +206,7 @@ class ClientOptions:
             name=name,
             secret=load_key(self.key, ticket),
             timeout=self.connect_timeout,
+            leave_timeout=LEAVE_TIMEOUT,  # not extended, because a command leaves the block normally after a signal
             options=SpokeOptions(relays=self.relays, relay_ca=self.relay_ca, gossip=self.gossip, metered=self.metered),
         )
 
