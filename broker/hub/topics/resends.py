@@ -2,8 +2,8 @@
 subscribers' requests for them.
 
 A subscriber gives up a gap that the hub does not answer for. So the hub answers ``topic.pending`` while the publisher
-is sending the events, and ``topic.lost`` if the publisher no longer has them. lagging.py and backlog.py answer for the
-events that the hub has received.
+is sending the events or may return from an outage to do so, and ``topic.lost`` if the publisher no longer has them.
+lagging.py and backlog.py answer for the events that the hub has received.
 """
 
 from __future__ import annotations
@@ -17,13 +17,21 @@ from broker.hub.topics.state import Resend, TopicState, begin_frame, lost_frame
 from broker.protocol.messages import PendingMessage, ProgressMessage
 from broker.protocol.topics.positions import SequenceStart
 from broker.protocol.topics.verdict import Repair
+from broker.protocol.wire import CloseCode
 from broker.runtime.clock import Clock
 
-__all__ = ["RESEND_TIMEOUT", "Resends"]
+__all__ = ["RESEND_TIMEOUT", "RETURN_TIMEOUT", "Resends"]
 
 RESEND_TIMEOUT: Final = 3_600.0
 """Seconds for which the hub waits for the next event that a reconnected publisher has announced it will resend: enough
 for 16 MiB at 40 kbit/s."""
+RETURN_TIMEOUT: Final = 900.0
+"""Seconds for which announced events stay pending after their publisher's connection has failed. A subscriber that has
+given them up does not deliver them when they arrive."""
+MAX_INTERRUPTED: Final = 20_000
+"""The most failed connections that are remembered: as many as a hub can have."""
+LEAVING_REASONS: Final = ("closed by the spoke", "the spoke is stopping")
+"""The reasons with which a spoke closes its connection for good. With any other, it is about to reconnect."""
 
 
 class Resends:
@@ -32,6 +40,15 @@ class Resends:
 
     def __init__(self, registry: TopicRegistry, lagging: LaggingSubscribers, sessions: Sessions, clock: Clock) -> None:
         self._registry, self._lagging, self._sessions, self._clock = registry, lagging, sessions, clock
+        self._interrupted: dict[int, float] = {}
+        """The time at which each of the latest failed connections ended."""
+
+    def on_disconnected(self, peer: int, code: int | None, reason: str) -> None:
+        """Remember a connection whose spoke is likely to return."""
+        if code in (None, CloseCode.FRAME_TOO_SLOW) or (code == CloseCode.NORMAL and reason not in LEAVING_REASONS):
+            if len(self._interrupted) >= MAX_INTERRUPTED:
+                del self._interrupted[next(iter(self._interrupted))]
+            self._interrupted[peer] = self._clock.monotonic()
 
     def record(
         self, state: TopicState, peer: int, publisher: str, head: ProgressMessage, acked: int, *, only_source: bool
@@ -84,12 +101,11 @@ class Resends:
             self._lagging.send_now(peer, [PendingMessage(topic, publisher, epoch, first, last).frame()])
 
     def _is_sending(self, topic: str, resend: Resend) -> bool:
-        session = self._sessions.get(resend.peer)
-        return (
-            session is not None
-            and session.permissions.may("publish", topic)
-            and self._clock.monotonic() < resend.deadline
-        )
+        now = self._clock.monotonic()
+        if (session := self._sessions.get(resend.peer)) is not None:
+            return session.permissions.may("publish", topic) and now < resend.deadline
+        ended = self._interrupted.get(resend.peer)
+        return ended is not None and now < min(ended + RETURN_TIMEOUT, resend.deadline)
 
     def _report_lost(self, state: TopicState, peer: int, gap: Repair, resend: Resend) -> None:
         frames = [lost_frame(*gap)]

@@ -668,6 +668,7 @@ class Topics(Component, StoreListener):
         self._pauses.remove_peer(peer)
         self._warned.discard(peer)
         self.lagging.on_disconnected(peer)
+        self.resends.on_disconnected(peer, code, reason)
         self.watermarks.on_disconnected(peer)
 
     def tick(self, now: float) -> None:

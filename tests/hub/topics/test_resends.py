@@ -8,11 +8,11 @@ import pytest
 
 from broker.config import HubConfig
 from broker.events import Event
-from broker.hub.topics.resends import RESEND_TIMEOUT
+from broker.hub.topics.resends import RESEND_TIMEOUT, RETURN_TIMEOUT
 from broker.protocol.codec import decode, encode
 from broker.protocol.registration import Registration
 from broker.protocol.topics.publication import Publication
-from broker.protocol.wire import BEGIN, PENDING, SYNC
+from broker.protocol.wire import BEGIN, PENDING, SYNC, CloseCode
 from broker.spoke.component import ConnectedHub
 from broker.spoke.runtime import CAPABILITIES
 from broker.spoke.topics.manager import SubscriptionManager
@@ -63,9 +63,9 @@ class Scene:
         self.send(PUBLISHER, event(AUTHOR, seq))
         self.run(2)
 
-    def disconnect_publisher(self) -> None:
+    def disconnect_publisher(self, code: int | None = CloseCode.NORMAL, reason: str = "closed by the spoke") -> None:
         self.endpoint.disconnect(PUBLISHER)
-        self.router.closed(PUBLISHER, None, "idle timeout", False)
+        self.router.closed(PUBLISHER, code, reason, False)
         self.router.batch_done(1)
 
     def run(self, seconds: float) -> None:
@@ -107,6 +107,22 @@ async def test_an_announced_event_is_lost_soon_after_its_publisher_has_gone() ->
     assert events.verdict == "pending"
     scene.run(10)
     assert events.verdict == "lost([1, 1])"
+
+
+@pytest.mark.parametrize("returns", [True, False])
+@pytest.mark.parametrize(("code", "reason"), [(None, "idle timeout"), (CloseCode.NORMAL, "the connection stalled")])
+async def test_announced_events_wait_for_a_publisher_in_an_outage(returns: bool, code: int | None, reason: str) -> None:
+    scene = Scene()
+    events = scene.subscribe()
+    scene.announce(seq=1)
+    scene.disconnect_publisher(code, reason)
+    scene.run(RETURN_TIMEOUT - 10)
+    assert events.verdict == "pending"
+    if returns:
+        scene.connect(3, AUTHOR, [])
+        scene.send(3, event(AUTHOR, 1))
+    scene.run(60)
+    assert (events.summary.received, events.summary.lost) == ((1, 0) if returns else (0, 1))
 
 
 async def test_a_connected_publisher_has_a_deadline_for_each_announced_event() -> None:
