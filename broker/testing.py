@@ -37,6 +37,9 @@ class _StubEndpoint(NamedTuple):
     def relay_urls(self) -> list[str]:
         return []
 
+    def set_peer_addresses(self, conn: int, addrs: object) -> None:
+        pass
+
 
 @asynccontextmanager
 async def in_memory(*services: Spoke) -> AsyncIterator[Spoke]:

@@ -134,7 +134,8 @@ def test_an_error_has_three_lines_at_most() -> None:
     assert error_lines("gone", "TIMEOUT") == ["error: TIMEOUT: gone"]
     assert error_lines("a\n\nb\nc") == ["error: a", "b", "c"]
     assert error_lines("a\nb\nc\nd") == ["error: a", "b", "c …"]
-    assert len(error_lines("x" * 10_000)[0]) < 600
+    assert len(error_lines("x" * 10_000, "EXECUTION_ERROR")[0]) < 600
+    assert len(error_lines("x" * 10_000)[0]) < 2_100  # a local error, which may list many addresses
 
 
 def test_a_peer_cannot_write_to_the_terminal() -> None:

@@ -65,7 +65,7 @@ def test_an_invite_without_a_key_is_refused_on_a_terminal() -> None:
     finally:
         os.close(here)
         os.close(there)
-    assert (done.returncode, "then give --key me.key" in said) == (2, True), said
+    assert (done.returncode, "give --key me.key" in said) == (2, True), said
 
 
 @pytest.mark.parametrize("command", ["demo", "serve", "call", "pub", "sub", "ls", "bench", "check", "invite"])
@@ -123,7 +123,7 @@ def test_the_commands_are_listed(capfd: pytest.CaptureFixture[str]) -> None:
         ("serve --listen x mod:app", "--listen takes no ticket"),
         ("hub --bind nowhere", "bind: 'nowhere' is not HOST:PORT"),
         ("hub --http nowhere", "http: 'nowhere' is not HOST:PORT"),
-        ("hub --relay ftp://x", "is not a relay's URL, such as https://relay.example.org (from --relay)"),
+        ("hub --relay ftp://x", "which starts with 'relay1' (from --relay)"),
         ("hub --join hub1x --http off", "join"),
         (
             "hub --config nowhere.toml",

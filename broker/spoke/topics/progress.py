@@ -84,6 +84,7 @@ def extended_by_progress(
         return
     loop = asyncio.get_running_loop()
     start = loop.time()
+    timer: asyncio.TimerHandle
 
     def poll(backlog: _Backlog | None) -> None:
         nonlocal timer
@@ -94,7 +95,7 @@ def extended_by_progress(
         limit.reschedule(backlog.poll(loop.time()))
         timer = loop.call_later(POLL_INTERVAL, poll, backlog)
 
-    timer: asyncio.TimerHandle = loop.call_later(POLL_INTERVAL, poll, None)
+    timer = loop.call_later(POLL_INTERVAL, poll, None)
     try:
         yield
     finally:
