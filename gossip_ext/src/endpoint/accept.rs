@@ -52,7 +52,8 @@ pub fn start(core: &Arc<Core>, socket: &Socket, accept: bool, others: Handlers) 
             configs,
         })
     });
-    Router::spawn(socket.clone(), run(socket.iroh.clone(), routes))
+    let task = run(socket.iroh.clone(), routes);
+    Router::spawn(socket.iroh.clone(), socket.drain.clone(), task)
 }
 
 async fn run(socket: iroh::Endpoint, routes: Option<Arc<Routes>>) {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use n0_future::task::AbortOnDropHandle;
 
-use crate::net::sockets::Socket;
+use crate::net::drain::Drain;
 
 /// The time that a socket has to send its last packets before it is dropped.
 const SEND_TIME: Duration = Duration::from_millis(200);
@@ -13,24 +13,33 @@ const SEND_TIME: Duration = Duration::from_millis(200);
 /// A socket's accepting task. It ends when the last clone is dropped.
 #[derive(Debug, Clone)]
 pub struct Router {
-    socket: Socket,
+    socket: iroh::Endpoint,
+    drain: Arc<Drain>,
     task: Arc<AbortOnDropHandle<()>>,
 }
 
 impl Router {
     /// Starts the task that accepts the socket's connections.
-    pub fn spawn(socket: Socket, task: impl Future<Output = ()> + Send + 'static) -> Self {
+    pub fn spawn(
+        socket: iroh::Endpoint,
+        drain: Arc<Drain>,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) -> Self {
         let task = Arc::new(AbortOnDropHandle::new(tokio::spawn(task)));
-        Self { socket, task }
+        Self {
+            socket,
+            drain,
+            task,
+        }
     }
 
     /// Stops accepting connections, and closes the socket. If that would take long (`drain.rs`), the socket ends only
     /// when the caller removes it from its table.
     pub async fn shutdown(self) {
         self.task.abort();
-        match self.socket.drain.is_slow() {
+        match self.drain.is_slow() {
             true => tokio::time::sleep(SEND_TIME).await,
-            false => self.socket.iroh.close().await,
+            false => self.socket.close().await,
         }
     }
 }
