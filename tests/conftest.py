@@ -6,6 +6,7 @@ failed. On a developer's machine, skips work as usual.
 
 from __future__ import annotations
 
+import logging
 import os
 import signal
 from collections.abc import Generator
@@ -28,6 +29,15 @@ settings.register_profile(
     "fuzz", deadline=None, max_examples=20_000, print_blob=True, suppress_health_check=[HealthCheck.too_slow]
 )
 settings.load_profile("ci" if IN_CI else "dev")
+
+
+@pytest.fixture(autouse=True)
+def _restore_log_level() -> Generator[None]:
+    """Undo the log level that a command sets when it runs in this process, or later tests would capture its records."""
+    logger = logging.getLogger("broker")
+    level = logger.level
+    yield
+    logger.setLevel(level)
 
 
 class ByFolder(LoadScopeScheduling):
