@@ -29,7 +29,7 @@ def connection_paths(endpoint: ext.Endpoint, ignored: int | None = None) -> set[
 
 
 class RelayRenewal:
-    """Decides when one endpoint with relays connects to them anew, and does it."""
+    """Decides when one endpoint with relays reconnects to them, and does it."""
 
     def __init__(self, endpoint: ext.Endpoint) -> None:
         self._endpoint = endpoint
@@ -57,7 +57,7 @@ class RelayRenewal:
         return stuck and connection_paths(self._endpoint, former_hub) <= {"direct"}
 
     async def renew(self, former_hub: int | None) -> None:
-        """Connect to the relays anew. Dials in progress may be lost."""
+        """Reconnect to the relays. Dials in progress may be lost."""
         endpoint = self._endpoint
         self._excused = endpoint.counters()["relay_connects_failed"]
         # A new socket also gets rid of the packets that wait for the old relay connection and block all others. But it

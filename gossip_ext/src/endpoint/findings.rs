@@ -244,11 +244,14 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// When a relay was last checked, and the result.
+type Check = (Instant, Result<(), Fault>);
+
 /// The dials of one endpoint that are in progress, and its last costly check of each relay.
 #[derive(Debug, Default)]
 pub struct Dials {
     running: Mutex<Vec<(PublicKey, Arc<Mutex<Findings>>)>>,
-    checked: Mutex<HashMap<RelayUrl, (Instant, Result<(), Fault>)>>,
+    checked: Mutex<HashMap<RelayUrl, Check>>,
     /// The relays that are being checked, so that the dials of many peers share one check.
     checking: Mutex<HashMap<RelayUrl, Weak<()>>>,
 }
