@@ -4,8 +4,8 @@ use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::os::fd::RawFd;
 use std::str::FromStr;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use iroh::{EndpointAddr, RelayUrl, TransportAddr};
@@ -580,11 +580,12 @@ impl Endpoint {
             let state = self.state.clone();
             py.detach(|| {
                 executor::block_on(async {
-                    // A link that cannot flush in time must still have the time to tell its peer.
-                    let links = state.core.links();
+                    // A link that cannot flush in time must still have the time to tell its peer. Strong
+                    // references would keep the port open.
+                    let links: Vec<_> = state.core.links().iter().map(Arc::downgrade).collect();
                     let _cutoff = AbortOnDropHandle::new(tokio::spawn(async move {
                         tokio::time::sleep(limit / 2).await;
-                        for link in links {
+                        for link in links.iter().filter_map(Weak::upgrade) {
                             link.abort(close::going_away());
                         }
                     }));
