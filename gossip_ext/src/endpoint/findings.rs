@@ -6,7 +6,7 @@
 
 use std::collections::HashMap;
 use std::io::{self, ErrorKind};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
@@ -15,10 +15,9 @@ use iroh_relay::defaults::DEFAULT_RELAY_QUIC_PORT;
 use n0_future::StreamExt;
 use rustls::ClientConfig;
 use tokio::io::Interest;
-use tokio::net::UdpSocket;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::net::addresses::without_fragment;
+use crate::net::addresses::{connect_udp, without_fragment};
 use crate::relay::client::{Relays, home_status};
 use crate::relay::diagnosis::{self, Pong};
 use crate::relay::fault::{Cause, Fault};
@@ -87,12 +86,7 @@ impl AddressFinding {
 async fn test_address(address: SocketAddr, bound: &[SocketAddr]) -> AddressFinding {
     let address = SocketAddr::new(address.ip().to_canonical(), address.port());
     let test = async {
-        let any: IpAddr = match address {
-            SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-            SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-        };
-        let socket = UdpSocket::bind((any, 0)).await?;
-        socket.connect(address).await?;
+        let socket = connect_udp(address).await?;
         let reaches = |own: &SocketAddr| {
             own.is_ipv4() == address.is_ipv4()
                 && (address.ip().is_loopback() || !own.ip().is_loopback())

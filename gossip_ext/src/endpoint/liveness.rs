@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 use std::future::pending;
 use std::io::ErrorKind;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -15,11 +15,10 @@ use iroh::EndpointAddr;
 use iroh::endpoint::{ConnectError, ConnectingError, ConnectionError};
 use n0_future::future::or;
 use n0_future::task::AbortOnDropHandle;
-use tokio::net::UdpSocket;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 use crate::endpoint::state::EndpointState;
-use crate::net::addresses::is_private;
+use crate::net::addresses::{connect_udp, is_private};
 use crate::net::connection::Link;
 use crate::net::quic::Profile;
 use crate::net::stats::ConnectionSnapshot;
@@ -115,12 +114,7 @@ async fn wait_for_closed_port(link: &Link) {
 
 /// Sends the address one byte, which QUIC ignores, and returns the error that the network reports for it, if any.
 async fn test_port(address: SocketAddr) -> std::io::Result<()> {
-    let any: IpAddr = match address {
-        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-    };
-    let socket = UdpSocket::bind((any, 0)).await?;
-    socket.connect(address).await?;
+    let socket = connect_udp(address).await?;
     socket.send(&[0]).await?;
     sleep(CHECK_INTERVAL / 4).await;
     socket.take_error()?.map_or(Ok(()), Err)

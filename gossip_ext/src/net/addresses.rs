@@ -2,11 +2,12 @@
 //! `sockets.rs` finds the candidates.
 
 use std::collections::HashMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 use std::sync::{Mutex, OnceLock, PoisonError};
 
 use iroh::{RelayUrl, TransportAddr};
+use tokio::net::UdpSocket;
 
 /// The most addresses that every reader of a registration accepts.
 const MAX_ADDRESSES: usize = 16;
@@ -112,6 +113,17 @@ pub fn is_private(ip: IpAddr) -> bool {
         IpAddr::V4(ip) => ip.is_loopback() || ip.is_private() || ip.is_link_local(),
         IpAddr::V6(ip) => ip.is_loopback() || ip.is_unique_local() || ip.is_unicast_link_local(),
     }
+}
+
+/// Opens a UDP socket that is connected to an address, so that it receives the network's errors for that address.
+pub async fn connect_udp(address: SocketAddr) -> std::io::Result<UdpSocket> {
+    let any: IpAddr = match address {
+        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    };
+    let socket = UdpSocket::bind((any, 0)).await?;
+    socket.connect(address).await?;
+    Ok(socket)
 }
 
 /// The networks that this machine's interfaces are on. They are queried on first use.

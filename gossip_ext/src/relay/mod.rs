@@ -18,4 +18,5 @@ pub mod roster;
 pub mod server;
 pub mod tls;
 pub mod tunnel;
+pub mod verifier;
 pub mod voucher;

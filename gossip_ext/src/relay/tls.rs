@@ -7,13 +7,13 @@ use iroh::tls::CaTlsConfig;
 use iroh::{PublicKey, RelayUrl, TransportAddr};
 use n0_future::StreamExt;
 use n0_future::boxed::BoxStream;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::danger::ServerCertVerified;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::server::ParsedCertificate;
-use rustls::{DigitallySignedStruct, SignatureScheme};
 
 use crate::net::addresses::without_fragment;
+use crate::relay::verifier::{Precheck, PrecheckingVerifier, Verdict};
 use crate::runtime::error::{Error, Result};
 use crate::wire::pins::Pins;
 
@@ -96,9 +96,9 @@ impl TrustRoots {
                 true => CaTlsConfig::custom_roots(roots.authorities.to_vec()),
                 false => roots.lookup_config(),
             };
-            Ok(Arc::new(PinVerifier {
-                roots: roots.clone(),
-                authorities: authorities.server_cert_verifier(provider)?,
+            Ok(Arc::new(PrecheckingVerifier {
+                precheck: roots.clone(),
+                verifier: authorities.server_cert_verifier(provider)?,
             }))
         }))
     }
@@ -150,14 +150,6 @@ impl<L: AddressLookup> AddressLookup for HearingLookup<L> {
     }
 }
 
-/// A certificate verifier that accepts a pinned key whatever its certificate's names and dates are. The handshake's
-/// signature, which proves that the relay has that key, is verified as for any certificate.
-#[derive(Debug)]
-struct PinVerifier {
-    roots: TrustRoots,
-    authorities: Arc<dyn ServerCertVerifier>,
-}
-
 /// Returns whether a certificate is for one of these keys.
 fn has_any_key(certificate: &CertificateDer<'_>, keys: &[PublicKey]) -> bool {
     ParsedCertificate::try_from(certificate).is_ok_and(|parsed| {
@@ -167,50 +159,13 @@ fn has_any_key(certificate: &CertificateDer<'_>, keys: &[PublicKey]) -> bool {
     })
 }
 
-impl ServerCertVerifier for PinVerifier {
-    fn verify_server_cert(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        server_name: &ServerName<'_>,
-        ocsp_response: &[u8],
-        now: UnixTime,
-    ) -> std::result::Result<ServerCertVerified, rustls::Error> {
-        let accepted = self.roots.pins().accepted(&server_name.to_str());
-        if has_any_key(end_entity, &accepted.pins) {
-            return Ok(ServerCertVerified::assertion());
+/// Accepts a pinned key whatever its certificate's names and dates are, and leaves other hosts to the authorities.
+impl Precheck for TrustRoots {
+    fn decide(&self, certificate: &CertificateDer<'_>, host: &ServerName<'_>) -> Option<Verdict> {
+        let accepted = self.pins().accepted(&host.to_str());
+        if has_any_key(certificate, &accepted.pins) {
+            return Some(Ok(ServerCertVerified::assertion()));
         }
-        if !accepted.authorities {
-            return Err(rustls::Error::General(WRONG_PIN.to_owned()));
-        }
-        self.authorities.verify_server_cert(
-            end_entity,
-            intermediates,
-            server_name,
-            ocsp_response,
-            now,
-        )
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> std::result::Result<HandshakeSignatureValid, rustls::Error> {
-        self.authorities.verify_tls12_signature(message, cert, dss)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> std::result::Result<HandshakeSignatureValid, rustls::Error> {
-        self.authorities.verify_tls13_signature(message, cert, dss)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.authorities.supported_verify_schemes()
+        (!accepted.authorities).then(|| Err(rustls::Error::General(WRONG_PIN.to_owned())))
     }
 }
