@@ -27,7 +27,7 @@ class RefusalLog:
 
     def update(self, now: float, refusals: Iterable[tuple[str, str]], total: int) -> None:
         """Log the refusals since the last call. ``total`` is the relay's count of all refusals, which includes those
-        that it had no room to report."""
+        that did not fit into its bounded report."""
         for refusal in refusals:
             if refusal not in self._logged and len(self._logged) < MAX_LINES:
                 if not self._logged:

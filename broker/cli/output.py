@@ -46,7 +46,7 @@ MAX_ERROR_LINES: Final = 3
 MAX_ERROR_LINE_CHARACTERS: Final = 500
 """Maximum length of one line of an error message. A remote error can be longer; the rest is in the remote log."""
 MAX_LOCAL_ERROR_LINE_CHARACTERS: Final = 2_000
-"""The same for an error that no peer has sent. That of a failed dial has a result for each address and relay."""
+"""Maximum characters in one line of an error that no peer has sent. A failed dial lists every address and relay."""
 PIPE_SAFE_BYTES: Final = select.PIPE_BUF
 """The number of bytes that a pipe accepts without blocking once poll reports it as writable."""
 UNWRAPPED_WIDTH: Final = 10_000

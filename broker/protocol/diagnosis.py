@@ -43,7 +43,7 @@ RELAY_ADVICE: Final = {
     "no_reply": "check that the relay runs and that its TCP port is open; behind a proxy, set https_proxy",
     "proxy": "correct the proxy's URL, or have the proxy allow CONNECT to the relay's port",
 }
-"""What to do about a relay's fault, by its cause. The texts of the other causes say it themselves."""
+"""The advice for a relay's fault, by its cause. The messages of the other causes include their own advice."""
 ADDRESS_ADVICE: Final = {
     "port closed": "start the hub, or get its current ticket",
     "rejected by a firewall": "allow UDP to this address",
@@ -80,7 +80,7 @@ class RelayTest:
     server: str | None = None
     """The name of the web server in front of the relay, if it gives one."""
     udp_port: str | None = None
-    """What the network reports for the port of the relay's address discovery, in the words for an address."""
+    """The result of testing the UDP port of the relay's address discovery, such as ``port closed``."""
     proxy_variable: str | None = None
     proxy: str | None = None
     """The proxy that the variable names, without its credentials."""
@@ -105,7 +105,7 @@ class RelayTest:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NetworkTest:
-    """What the relays' address discovery has seen of this machine."""
+    """The results of the relays' address discovery for this machine."""
 
     public_v4: str | None = None
     public_v6: str | None = None

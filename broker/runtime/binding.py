@@ -71,7 +71,7 @@ def bind_exactly(
 def join_flags(values: Sequence[str]) -> str:
     """Join the values of a repeated ``--bind`` flag into one setting.
 
-    Only the last one used to count, so an earlier one that cannot be bound is left out with a warning.
+    An earlier value that cannot be bound is left out with a warning, because released versions ignore it.
     """
     kept = []
     for value in values[:-1]:

@@ -34,7 +34,7 @@ MAX_LOGGED_FAILURES: Final = 8
 
 
 class DialProgress:
-    """What is known about a spoke's dial that has neither succeeded nor failed yet.
+    """The findings so far of a spoke's dial that has neither succeeded nor failed yet.
 
     Args:
         dials: For each hub that the spoke knows, the result of `ext.Diagnostics.dial_progress`.
