@@ -1,0 +1,146 @@
+"""The methods of `Spoke` that publish events."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from broker.protocol.progress_timeout import ProgressTimeout
+from broker.protocol.topics.retention import event_options
+from broker.spoke.api.state import SpokeState
+from broker.spoke.gossip.swarms import JOIN_TIMEOUT
+from broker.spoke.misuse import WrongTypeError
+from broker.spoke.reports.receipts import Receipts, fetch_receipts
+from broker.spoke.topics.progress import hard_if_cancelled
+from broker.spoke.topics.publisher import Published, check_carrier
+
+if TYPE_CHECKING:
+    pass
+
+__all__ = ["Publishing"]
+
+DEFAULT_FLUSH_TIMEOUT = ProgressTimeout(30.0)
+
+
+class Publishing(SpokeState):
+    async def publish(
+        self,
+        topic: str,
+        detail: Any = None,
+        *,
+        carrier: str = "auto",
+        timeout: float | None = None,
+        id: str | None = None,
+        key: str | None = None,
+        ttl: float | None = None,
+    ) -> Published:
+        """Queue an event for sending. Call :meth:`flush` to wait for the hub's acknowledgement.
+
+        Args:
+            topic: Topic name, without wildcards.
+            detail: Payload; must be serialisable as JSON.
+            carrier: Delivery mode. "auto" lets the hub choose, "stream" sends to the hub only, "gossip" joins the
+                topic's swarm first, "datagram" sends once, unacknowledged, and never waits.
+            timeout: Seconds to wait while the send buffer is full; None waits indefinitely.
+            id: Copied to ``meta["id"]``. Ignored for datagrams.
+            key: Ordering key. A consumer group processes events with the same key in order.
+            ttl: Seconds from arrival at the hub until the stored event expires.
+        Returns:
+            The event's epoch and sequence number; ``("", 0)`` for a datagram, and for an event that another thread
+            publishes while the spoke's loop is blocked.
+        Raises:
+            CallTimeout: The send buffer stayed full.
+            EventTooLarge: The event exceeds the frame or datagram limit.
+            TopicError: The topic is invalid, or the hub does not support the gossip or ttl asked for.
+            AccessDenied: The hub refused an earlier event on this topic and, asked again, still refuses the topic.
+            ValueError: An argument is invalid, such as key or ttl with a datagram.
+            Closed: The spoke is closed.
+        """
+        self._check_open()
+        check_carrier(carrier)
+        extra_meta = None if key is None and ttl is None else event_options(key, ttl, carrier)
+        deferred = self._runtime.deferred
+        if self._owner.is_foreign():
+            return await deferred.hand_over(
+                topic, detail, partial(self._publish, topic, carrier, id, extra_meta), timeout
+            )
+        if deferred.queue:
+            await deferred.wait(timeout)
+        return await self._publish(topic, carrier, id, extra_meta, detail, timeout)
+
+    async def _publish(
+        self,
+        topic: str,
+        carrier: str,
+        id: str | None,
+        extra_meta: dict[str, Any] | None,
+        detail: Any,
+        timeout: float | None,
+    ) -> Published:
+        if carrier == "datagram":
+            return self._datagrams.publish(topic, detail)
+        if carrier == "gossip" and not self._swarms.join_finished(topic):
+            await self._swarms.join(topic, JOIN_TIMEOUT if timeout is None else min(timeout, JOIN_TIMEOUT))
+        return await self._publisher.publish(
+            topic, detail, timeout=timeout, stream_only=carrier == "stream", id=id, extra_meta=extra_meta
+        )
+
+    async def flush(self, timeout: float | None = DEFAULT_FLUSH_TIMEOUT) -> None:
+        """Wait until the hub has acknowledged or refused every event published so far.
+
+        A refusal is raised once, to the task or thread that published the event. If that one has ended, or if the
+        caller has never published, it is raised here. The refused events are not sent again.
+
+        Args:
+            timeout: Seconds to wait; None waits indefinitely. The default, 30 s, counts only while the events do not
+                advance, unless the calling task has been cancelled.
+        Raises:
+            AccessDenied: The hub refused events.
+            EventTooLarge: Queued events exceed the limit of a hub that the spoke connected to later.
+            CallTimeout: Events are still unacknowledged. The spoke goes on sending them.
+            Closed: The spoke was closed first.
+        """
+        timeout = hard_if_cancelled(timeout)
+        if self._owner.is_foreign():
+            return await self._owner.run_anywhere(partial(self.flush, timeout), may_wait=False)
+        await self._runtime.deferred.wait(timeout)
+        await self._publisher.flush(timeout)
+
+    async def receipts(
+        self,
+        topic: str,
+        event: Published,
+        last: Published | None = None,
+        *,
+        timeout: float = 0.0,
+        max_offline: float | None = None,
+    ) -> Receipts:
+        """Ask the hub which subscribers have received an event that this spoke published.
+
+        A receipt means that the event reached the subscribing spoke, not that its program has processed it.
+
+        Args:
+            topic: The event's topic.
+            event: What :meth:`publish` returned.
+            last: A later event on the topic. A subscriber then needs all events from ``event`` to ``last``.
+            timeout: Seconds to wait for subscribers that are behind or offline, or for a first subscriber.
+                With 0 the current state is returned.
+            max_offline: Leave out subscribers that have been offline for this many seconds or longer.
+        Returns:
+            The state of each subscriber, also after the timeout. Check ``complete``.
+        Raises:
+            AccessDenied: This spoke may not publish to the topic.
+            OperationNotFound: The hub is too old to support receipts.
+            HubAway: There was no connection to the hub when the timeout passed.
+            ValueError: The event is a datagram, or ``last`` does not follow it.
+        """
+        if self._owner.is_foreign():
+            ask = partial(self.receipts, topic, event, last, timeout=timeout, max_offline=max_offline)
+            return await self._owner.run(ask)
+        self._check_open()
+        for argument, value in (("event", event), ("last", last or event)):
+            if not hasattr(value, "seq"):
+                raise WrongTypeError(f"{argument} must be the Published that publish() returned; got {value!r:.80}")
+        return await fetch_receipts(
+            self._calls, self._runtime.reporter, topic, event, last or event, timeout=timeout, max_offline=max_offline
+        )

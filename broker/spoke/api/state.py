@@ -1,0 +1,71 @@
+"""The state that the public methods of `Spoke` share."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import TYPE_CHECKING
+
+from broker.errors import Closed
+from broker.protocol.groups.messages import Presence
+from broker.runtime.clock import Clock
+from broker.spoke.calls.operations import Offer
+from broker.spoke.calls.server import CallEndedListener
+from broker.spoke.link.network import Network
+from broker.spoke.options import SpokeOptions
+from broker.spoke.runtime import SpokeRuntime
+from broker.spoke.topics.listeners import TopicListeners
+
+if TYPE_CHECKING:
+    from broker.spoke.metrics import MetricsExporter
+
+__all__ = ["SpokeState"]
+
+
+class SpokeState:
+    """The attributes that `Spoke` sets, and the runtime that is built from them for each run."""
+
+    name: str | None
+    options: SpokeOptions
+    network: Network
+    _clock: Clock
+    _rng: Random
+    _secret: bytes
+    _presence: Presence | None
+    _offers: dict[str, Offer]
+    _listeners: TopicListeners
+    _call_observers: list[CallEndedListener]
+    _call_listener: CallEndedListener | None
+    _exporter: MetricsExporter | None
+
+    def _build_runtime(self) -> None:
+        self._runtime = runtime = SpokeRuntime(
+            secret=self._secret,
+            options=self.options,
+            name=lambda: self.name,
+            offers=self._offers,
+            listeners=self._listeners,
+            call_observers=self._call_observers,
+            presence=self._presence,
+            network=lambda *args: self.network(*args),
+            clock=self._clock,
+            rng=self._rng,
+        )
+        self._link, self._calls, self._answers, self._directs = (
+            runtime.link,
+            runtime.calls,
+            runtime.answers,
+            runtime.directs,
+        )
+        self._publisher, self._subscriptions, self._datagrams = (
+            runtime.publisher,
+            runtime.subscriptions,
+            runtime.datagrams,
+        )
+        self._swarms, self._repairs = runtime.swarms, runtime.repairs
+        self._owner = runtime.owner
+        if self._exporter is not None:
+            self._exporter.follow(runtime)
+
+    def _check_open(self) -> None:
+        if self._runtime.closed.is_set():
+            raise Closed("the spoke was closed")
