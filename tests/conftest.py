@@ -40,6 +40,10 @@ def _restore_log_level() -> Generator[None]:
     logger.setLevel(level)
 
 
+LONGEST_FOLDERS = ("tests/testbed", "tests/nat")
+"""The folders whose system tests take longest, longest first. The whole run waits for them, so they start first."""
+
+
 class ByFolder(LoadScopeScheduling):
     """An xdist scheduler that runs the tests of one folder sequentially.
 
@@ -49,6 +53,11 @@ class ByFolder(LoadScopeScheduling):
 
     def _split_scope(self, nodeid: str) -> str:
         return nodeid.partition("::")[0].rpartition("/")[0]
+
+    def _assign_work_unit(self, node: Any) -> None:
+        if longest := [folder for folder in LONGEST_FOLDERS if folder in self.workqueue]:
+            self.workqueue.move_to_end(longest[0], last=False)
+        super()._assign_work_unit(node)
 
 
 @pytest.hookimpl(optionalhook=True)
