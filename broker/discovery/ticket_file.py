@@ -8,17 +8,20 @@ import logging
 import os
 import re
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, TypeVar
 
 from broker import _gossip_ext as ext
 from broker.errors import TicketError
 from broker.protocol.ticket import Ticket, is_short_form
 from broker.protocol.values import as_utf8
 
-__all__ = ["POLL_INTERVAL", "TicketFile", "TicketNotWritten", "is_ticket_pending", "read_ticket"]
+__all__ = ["POLL_INTERVAL", "TicketFile", "TicketNotWritten", "default_ticket", "is_ticket_pending", "read_ticket"]
 
 log = logging.getLogger("broker.spoke")
 
+T = TypeVar("T")
+
+TICKET_VARIABLE: Final = "BROKER_TICKET"
 MAX_FILE_BYTES: Final = 65_536
 """Maximum size of a ticket file in bytes, so that a wrong path to a large file is detected without reading
 all of it."""
@@ -28,6 +31,15 @@ POLL_INTERVAL: Final = 0.25
 
 class TicketNotWritten(TicketError):
     """The ticket file is missing or empty. A hub may still write it."""
+
+
+def default_ticket(ticket: T | None = None) -> T | str:
+    """Return ``ticket``, or for None the hub's address in ``BROKER_TICKET``. Raise TicketError if that is not set."""
+    if ticket is not None:
+        return ticket
+    if address := os.environ.get(TICKET_VARIABLE, "").strip():
+        return address
+    raise TicketError(f"no hub is given: pass its ticket, or set {TICKET_VARIABLE} to a ticket, a URL or @FILE")
 
 
 def read_ticket(argument: str) -> str:

@@ -6,11 +6,11 @@ The methods are in api/, and the components that do the work are built in runtim
 from __future__ import annotations
 
 import time
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Iterable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import replace
 from random import Random, SystemRandom
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from broker import _gossip_ext as ext
 from broker.discovery.ticket_file import TicketFile
@@ -52,6 +52,9 @@ class Spoke(Declaring, Calling, Publishing, Subscribing, Statistics, Lifecycle):
         name: A label for listings, logs and :meth:`direct`.
         secret: The 32-byte secret key from which the spoke's NodeId is derived. None generates a new identity.
         options: Connection and buffer settings.
+        lifespan: A function that takes the spoke and returns an async context manager, for resources such as a database
+            pool. :meth:`run` and :meth:`running` enter it before connecting, and leave it after the spoke has closed.
+        middleware: Async functions ``(message, call_next)`` that surround every handler; the first is the outermost.
         presence: Have the hub publish on ``hub.presence.NODEID`` whether this spoke is online.
         will: An event for the hub to publish if this spoke disappears without being closed. Implies ``presence``.
         network: Opens the transport; for tests.
@@ -65,6 +68,8 @@ class Spoke(Declaring, Calling, Publishing, Subscribing, Statistics, Lifecycle):
         *,
         secret: bytes | None = None,
         options: SpokeOptions | None = None,
+        lifespan: Callable[[Spoke], AbstractAsyncContextManager[object]] | None = None,
+        middleware: Iterable[Any] = (),
         presence: bool = False,
         will: Will | None = None,
         network: Network = bind_for_ticket,
@@ -77,6 +82,9 @@ class Spoke(Declaring, Calling, Publishing, Subscribing, Statistics, Lifecycle):
         self.network, self._clock, self._rng = network, clock or SystemClock(), chance or SystemRandom()
         self.name = name
         self.options = options or SpokeOptions()
+        self._lifespan = lifespan
+        self._middleware = tuple(middleware)
+        self._on_handler_error: Callable[[BaseException], None] | None = None
         self._secret = secret or ext.generate_secret()
         self._presence = will.presence() if will else Presence() if presence else None
         self._listeners = TopicListeners(self.subscribe, self._count_listener_error)
@@ -99,6 +107,7 @@ async def connect(
     options: SpokeOptions | None = None,
     leave_timeout: float = DEFAULT_LEAVE_TIMEOUT,
     direct: bool | None = None,
+    middleware: Iterable[Any] = (),
     presence: bool = False,
     will: Will | None = None,
     network: Network = bind_for_ticket,
@@ -121,6 +130,7 @@ async def connect(
         leave_timeout: Seconds for the hub to acknowledge the published events when the block ends. The default,
             3 s, counts only while they do not advance, unless the block ends with an exception or is cancelled.
         direct: Overrides `SpokeOptions.direct`. False keeps all calls at the hub.
+        middleware: Middleware of the spoke, as for `Spoke`.
         presence: Have the hub publish on ``hub.presence.NODEID`` whether this spoke is online.
         will: An event for the hub to publish if this spoke crashes or disappears. Implies ``presence``.
         network: Opens the transport; for tests.
@@ -136,7 +146,9 @@ async def connect(
     """
     if direct is not None:
         options = replace(options or SpokeOptions(), direct=direct)
-    spoke = Spoke(name, secret=secret, options=options, presence=presence, will=will, network=network)
+    spoke = Spoke(
+        name, secret=secret, options=options, middleware=middleware, presence=presence, will=will, network=network
+    )
     succeeded = True
     try:
         begun = time.monotonic()
