@@ -15,7 +15,8 @@ from typing import TYPE_CHECKING, Any
 
 import orjson
 
-from broker.cli.output import dumps, read_chunks, start_logging
+from broker.cli.logs import start_logging
+from broker.cli.output import dumps, read_chunks
 from broker.errors import BrokerError
 
 if TYPE_CHECKING:

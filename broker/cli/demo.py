@@ -19,8 +19,9 @@ import typer
 
 from broker.cli.demo_broadcast import broadcast
 from broker.cli.demo_view import View, make_view
+from broker.cli.logs import start_logging
 from broker.cli.options import Json, LogFormatOption, LogLevelOption
-from broker.cli.output import LineWriter, start_logging
+from broker.cli.output import LineWriter
 from broker.cli.running import INTERRUPTED, run, stop_signal, wait_for_either
 from broker.config import HubConfig
 from broker.errors import BindError, CallError

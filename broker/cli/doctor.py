@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from rich.text import Text
 
+from broker.cli.logs import start_logging
 from broker.cli.options import (
     ConnectTimeout,
     Json,
@@ -16,7 +17,7 @@ from broker.cli.options import (
     load_key,
     relay_urls,
 )
-from broker.cli.output import LineWriter, start_logging
+from broker.cli.output import LineWriter
 from broker.cli.running import run
 from broker.discovery.ticket_file import read_ticket
 from broker.protocol.diagnosis import Finding, diagnose, exit_status

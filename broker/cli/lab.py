@@ -10,8 +10,9 @@ import typer
 
 from broker.cli import lab_chaos, lab_nat, lab_node, lab_run
 from broker.cli.lab_chaos import DIRECTORY, Directory, columns
+from broker.cli.logs import start_logging
 from broker.cli.options import Json, TicketArgument
-from broker.cli.output import LineWriter, note, start_logging, table
+from broker.cli.output import LineWriter, note, table
 from broker.cli.running import run, stop_signal, wait_for_either
 from broker.discovery.ticket_file import read_ticket
 from broker.errors import UsageError

@@ -22,6 +22,7 @@ import typer
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 
+from broker.cli.logs import start_logging
 from broker.cli.options import (
     ConnectTimeout,
     Json,
@@ -30,7 +31,7 @@ from broker.cli.options import (
     RelayCaOption,
     TicketArgument,
 )
-from broker.cli.output import LineWriter, dumps, note, start_logging, table
+from broker.cli.output import LineWriter, dumps, note, table
 from broker.cli.running import INTERRUPTED, in_thread, run, stop_signal, wait_for_either
 from broker.discovery.ticket_file import read_ticket
 

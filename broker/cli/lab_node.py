@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from broker import keys
+from broker.cli.logs import start_logging
 from broker.cli.options import (
     Json,
     KeyFile,
@@ -22,7 +23,7 @@ from broker.cli.options import (
     SpokeName,
     TicketArgument,
 )
-from broker.cli.output import LineWriter, note, start_logging
+from broker.cli.output import LineWriter, note
 from broker.cli.running import INTERRUPTED, run, stop_signal, wait_for_either
 
 if TYPE_CHECKING:

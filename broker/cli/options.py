@@ -17,7 +17,8 @@ import typer
 from typer.core import TyperCommand
 
 from broker import keys
-from broker.cli.output import LineWriter, LogFormat, LogLevel, note, start_logging
+from broker.cli.logs import LogFormat, LogLevel, start_logging
+from broker.cli.output import LineWriter, note
 from broker.discovery.ticket_file import is_ticket_pending, read_ticket
 from broker.errors import TicketError, UsageError
 from broker.protocol.connect_timeout import CONNECT_TIMEOUT

@@ -1,4 +1,4 @@
-"""Output of the commands: JSON lines and tables on stdout; notes, errors and logs on stderr.
+"""Output of the commands: JSON lines and tables on stdout; notes and errors on stderr.
 
 Stdout may be a pipe that nobody reads, and a blocking write would stall the event loop and with it the connection. So
 writes wait asynchronously until the pipe has space. Control characters in text from peers are escaped before they reach
@@ -14,7 +14,7 @@ import os
 import select
 import sys
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
-from typing import Any, Final, Literal
+from typing import Any, Final
 
 import orjson
 from rich.console import Console, ConsoleOptions
@@ -22,6 +22,7 @@ from rich.segment import Segment
 from rich.table import Table
 from rich.text import Text
 
+from broker.cli.logs import JsonFormatter, LogFormat, LogLevel, start_logging
 from broker.protocol.text import escape_unprintable
 
 __all__ = [
@@ -36,11 +37,9 @@ __all__ = [
     "note",
     "print_stderr",
     "read_chunks",
+    "start_logging",
     "table",
 ]
-
-LogLevel = Literal["debug", "info", "warning", "error"]
-LogFormat = Literal["text", "json"]
 
 MAX_ERROR_LINES: Final = 3
 MAX_ERROR_LINE_CHARACTERS: Final = 500
@@ -217,59 +216,3 @@ def error_lines(message: str, code: str | None = None) -> list[str]:
 
 def _truncate(line: str, limit: int) -> str:
     return line if len(line) <= limit else line[:limit] + "…"
-
-
-class TextFormatter(logging.Formatter):
-    """Formats each log record as one line of text, with control characters escaped. Traceback lines are indented."""
-
-    def __init__(self) -> None:
-        super().__init__("%(asctime)s %(levelname)-7s %(name)s: %(message)s")
-
-    def formatMessage(self, record: logging.LogRecord) -> str:
-        return escape_unprintable(super().formatMessage(record))
-
-    def format(self, record: logging.LogRecord) -> str:
-        return "\n    ".join(escape_unprintable(line, "\t") for line in super().format(record).split("\n"))
-
-
-class JsonFormatter(logging.Formatter):
-    """Formats each log record as one line of JSON."""
-
-    def format(self, record: logging.LogRecord) -> str:
-        entry = {
-            "ts": round(record.created, 3),
-            "level": record.levelname.lower(),
-            "logger": record.name,
-            "message": _message(record),
-        }
-        if record.exc_info:
-            entry["traceback"] = self.formatException(record.exc_info)
-        texts = {key: _escape_surrogates(value) if isinstance(value, str) else value for key, value in entry.items()}
-        return orjson.dumps(texts).decode()
-
-
-def _message(record: logging.LogRecord) -> str:
-    """Return a log record's message. If its arguments do not fit, show them raw and avoid logging's multi-line
-    traceback."""
-    try:
-        return record.getMessage()
-    except Exception:
-        return f"{record.msg} {record.args!r}"
-
-
-def _escape_surrogates(text: str) -> str:
-    """Escape lone surrogates, which come from file names that are not valid UTF-8 and which JSON cannot hold."""
-    return text.encode(errors="backslashreplace").decode()
-
-
-def start_logging(level: LogLevel, format: LogFormat) -> None:
-    """Send this package's log from ``level`` up, and other libraries' warnings, to stderr."""
-    handler = logging.StreamHandler()
-    handler.setFormatter(JsonFormatter() if format == "json" else TextFormatter())
-    root = logging.getLogger()
-    root.handlers[:] = [handler]
-    root.setLevel(logging.WARNING)
-    logging.captureWarnings(True)
-    logging.getLogger("broker").setLevel(level.upper())
-    if level == "debug":
-        logging.getLogger("asyncio").setLevel(logging.INFO)

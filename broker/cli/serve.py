@@ -18,6 +18,7 @@ import typer
 
 from broker import keys
 from broker.cli.execute import offer_commands
+from broker.cli.logs import start_logging
 from broker.cli.options import (
     DrainTimeout,
     Json,
@@ -34,7 +35,7 @@ from broker.cli.options import (
     relay_urls,
     split_commas,
 )
-from broker.cli.output import LineWriter, note, start_logging
+from broker.cli.output import LineWriter, note
 from broker.cli.running import INTERRUPTED, run, stop_signal, wait_for_either
 from broker.cli.spoke_http import HttpOption, http_address, spoke_http
 from broker.errors import ConfigError, ConnectError, UsageError

@@ -18,18 +18,9 @@ from rich.json import JSON
 from rich.text import Text
 
 from broker import Hub, HubConfig
+from broker.cli.logs import LogFormat, start_logging
 from broker.cli.ndjson import ProgressBar, json_lines
-from broker.cli.output import (
-    LineWriter,
-    LogFormat,
-    dumps,
-    error_lines,
-    note,
-    print_stderr,
-    read_chunks,
-    start_logging,
-    table,
-)
+from broker.cli.output import LineWriter, dumps, error_lines, note, print_stderr, read_chunks, table
 from broker.errors import UsageError
 from broker.relay_server import RelayConfig, RelayServer
 from tests.cli.rig import announce_hub, announce_relay
