@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from broker.protocol.codec import Message
 from broker.protocol.groups.messages import key_of
+from broker.protocol.headers import event_headers
 from broker.protocol.values import convert_to
 
 __all__ = ["Event"]
@@ -61,6 +63,13 @@ class Event(Message):
         return id if isinstance(id, str) else None
 
     @property
+    def headers(self) -> Mapping[str, str]:
+        """The headers given to ``publish(headers=...)`` or added by the publisher's middleware; empty if none.
+
+        Names are case-sensitive. Each access returns a new copy."""
+        return event_headers(self.meta)
+
+    @property
     def timestamp(self) -> float | None:
         """The time of publication by the publisher's clock, in seconds since 1970 like `time.time`.
 
@@ -85,6 +94,11 @@ class Event(Message):
         return "seq" in self.meta
 
     # Consumer groups override the following. Other subscriptions neither acknowledge nor redeliver events.
+
+    @property
+    def group(self) -> str | None:
+        """The name of the consumer group that delivered this event; None outside a consumer group."""
+        return None
 
     @property
     def redelivered(self) -> bool:

@@ -46,6 +46,8 @@ DIRECT: Final = "direct/1"
 """The capability of a spoke that accepts direct connections from other spokes, and of a hub that introduces them."""
 DIRECT_STREAMS: Final = "direct.streams/1"
 """The capability of a spoke that can resume a streaming call through the hub after its direct connection has failed."""
+CALL_HEADERS: Final = "call.headers"
+"""The capability of a hub that forwards the ``headers`` of a call to its provider."""
 CLUSTER_SCOPE: Final = "realm"
 """The scope of an invite that admits another hub to the cluster."""
 

@@ -21,6 +21,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 from broker.protocol.calls.caller import MAX_TIMEOUT, MAX_WINDOW, Send
 from broker.protocol.codec import new_tuple, request_id_of
+from broker.protocol.headers import check_headers
 
 __all__ = [
     "ERROR_CODES",
@@ -33,6 +34,7 @@ __all__ = [
     "StartCall",
     "error_detail",
     "parse_credit",
+    "parse_headers",
     "parse_request",
     "parse_timeout",
 ]
@@ -74,6 +76,8 @@ class StartCall(NamedTuple):
     resume: dict[str, Any] | None = None
     """Identifies the original call, if the caller is resuming it through the hub after their direct connection was lost
     (see docs/protocol.md)."""
+    headers: dict[str, str] | None = None
+    """The caller's headers; None if it sent none."""
 
 
 class CancelCall(NamedTuple):
@@ -128,6 +132,7 @@ class IncomingCalls:
             operation, _, stream, again = parse_request(detail)
             timeout = parse_timeout(detail, None, MAX_TIMEOUT)
             credit = parse_credit(detail) if "credit" in detail else None
+            headers = parse_headers(detail) if "headers" in detail else None
             if len(self._credit) >= self._max_running:
                 message = f"busy: {self._max_running} calls are running, which is the limit"
                 raise CallRefused("EXECUTION_ERROR", message, {"retryable": True})
@@ -136,7 +141,8 @@ class IncomingCalls:
         window = self._credit[request_id] = DEFAULT_WINDOW if credit is None else min(credit, MAX_WINDOW)
         identity = detail.get("identity")
         known = identity if type(identity) is dict else None
-        return new_tuple(StartCall, (request_id, operation, detail.get("input"), known, timeout, window, stream, again))
+        input = detail.get("input")
+        return new_tuple(StartCall, (request_id, operation, input, known, timeout, window, stream, again, headers))
 
     def on_message(self, type: str, detail: Any, now: float) -> list[Effect]:
         """Handle a ``call.requested``, ``call.aborted`` or ``call.credit``. Raise FrameError if it has no valid request
@@ -266,6 +272,16 @@ def parse_credit(detail: dict[str, Any]) -> int | None:
     if credit is None or (type(credit) is int and credit >= 0):
         return credit
     raise CallRefused("VALIDATION_ERROR", "credit must be an integer of at least 0")
+
+
+def parse_headers(detail: dict[str, Any]) -> dict[str, str] | None:
+    """Return the ``headers`` of a ``call.requested``, or None if it has none. Raise CallRefused if they are invalid."""
+    if (headers := detail.get("headers")) is None:
+        return None
+    try:
+        return check_headers(headers) or None
+    except (TypeError, ValueError) as error:
+        raise CallRefused("VALIDATION_ERROR", str(error)) from None
 
 
 def _parse_resume(detail: dict[str, Any]) -> dict[str, Any] | None:

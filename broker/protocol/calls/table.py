@@ -22,9 +22,9 @@ Invariants:
    the caller's bounded send queue is the limit (see ``on_undeliverable``).
 8. A call waits for a silent provider, which may have run it. A scatter-gather call lists an absent one as missing.
 
-This project extends ``call.requested`` with ``timeoutMs``, ``all``, ``credit``, ``again`` and ``stream`` (true: items
-until ``call.completed``, even from a query; false: only the first response, even from a subscription; absent: the
-operation's kind decides).
+This project extends ``call.requested`` with ``timeoutMs``, ``all``, ``credit``, ``again``, ``headers`` and ``stream``
+(true: items until ``call.completed``, even from a query; false: only the first response, even from a subscription;
+absent: the operation's kind decides).
 """
 
 from __future__ import annotations
@@ -39,6 +39,7 @@ from broker.protocol.calls.answering import (
     CallRefused,
     error_detail,
     parse_credit,
+    parse_headers,
     parse_request,
     parse_timeout,
 )
@@ -562,6 +563,8 @@ class CallTable:
             window = request["credit"] = self._initial_window(call, detail)
         if again is not None:
             request["again"] = again
+        if "headers" in detail and (headers := parse_headers(detail)):
+            request["headers"] = headers
         timeout = parse_timeout(detail, now_ms, self.limits.max_timeout)
         if timeout is None and not call.streaming:
             timeout = self.limits.default_timeout

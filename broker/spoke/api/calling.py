@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+import logging
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from contextlib import AsyncExitStack, aclosing, contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar, overload
+from typing import Any, TypeVar, overload
 
 from broker.spoke.api.state import SpokeState
 from broker.spoke.calls.client import Answer, RollCall
 from broker.spoke.calls.server import parent_call
 from broker.spoke.direct.manager import Neighbour
-
-if TYPE_CHECKING:
-    pass
+from broker.spoke.outgoing import OutgoingKind, copy_headers, sending
 
 __all__ = ["Calling"]
+
+log = logging.getLogger("broker.spoke")
 
 DEFAULT_TIMEOUT = 30.0
 
@@ -22,16 +24,37 @@ T = TypeVar("T")
 
 
 class Calling(SpokeState):
-    @overload
-    async def call(self, operation: str, input: Any = None, *, timeout: float = DEFAULT_TIMEOUT) -> Any: ...
+    _warned_of_dropped_headers = False
 
     @overload
     async def call(
-        self, operation: str, input: Any = None, *, timeout: float = DEFAULT_TIMEOUT, result: type[T]
+        self,
+        operation: str,
+        input: Any = None,
+        *,
+        timeout: float = DEFAULT_TIMEOUT,
+        headers: Mapping[str, str] | None = None,
+    ) -> Any: ...
+
+    @overload
+    async def call(
+        self,
+        operation: str,
+        input: Any = None,
+        *,
+        timeout: float = DEFAULT_TIMEOUT,
+        result: type[T],
+        headers: Mapping[str, str] | None = None,
     ) -> T: ...
 
     async def call(
-        self, operation: str, input: Any = None, *, timeout: float = DEFAULT_TIMEOUT, result: Any = None
+        self,
+        operation: str,
+        input: Any = None,
+        *,
+        timeout: float = DEFAULT_TIMEOUT,
+        result: Any = None,
+        headers: Mapping[str, str] | None = None,
     ) -> Any:
         """Call an operation and return its output (RPC, request/reply). The call runs at most once.
 
@@ -40,6 +63,7 @@ class Calling(SpokeState):
             input: The input; must be serialisable as JSON. For a typed operation, a dict of its arguments.
             timeout: Seconds to wait for the response.
             result: A type to convert the output to: a pydantic model, a dataclass, or any type built from JSON.
+            headers: Strings to send with the call, which the handler reads as ``call.headers``; at most 8 KiB.
         Returns:
             The output, as an instance of ``result`` if that is given.
         Raises:
@@ -48,16 +72,51 @@ class Calling(SpokeState):
             CallTimeout: No response arrived in time.
             HubAway: There is no connection to the hub.
             CallError: The call failed otherwise; ``code`` says how. This is the base class of the errors above.
+            TypeError: A header's name or value is not a string.
+            ValueError: The headers are too large.
         """
-        if self._owner.is_foreign():
-            return await self._owner.run(partial(self.call, operation, input, timeout=timeout, result=result))
+        if headers is None and not self._middleware and not self._owner.is_foreign():
+            return await self._call(operation, input, timeout, result, None)
+        with self._sending_call("call", operation, copy_headers(headers)) as sent:
+            return await self._owner.run(partial(self._call, operation, input, timeout, result, sent))
+
+    def _call(
+        self, operation: str, input: Any, timeout: float, result: Any, headers: dict[str, str] | None
+    ) -> Awaitable[Any]:
         route = self._runtime.shortcuts.find_route(operation)
-        return await self._calls.call(
-            operation, input, timeout=timeout, parent=parent_call(), route=route, result=result
+        return self._calls.call(
+            operation, input, timeout=timeout, parent=parent_call(), route=route, result=result, headers=headers
         )
 
+    @contextmanager
+    def _sending_call(self, kind: OutgoingKind, operation: str, given: dict[str, str]) -> Iterator[dict[str, str]]:
+        """Run the middleware's ``outgoing`` hooks around a call, and yield the headers to send.
+
+        If the hub cannot carry headers and only the middleware has set some, they are dropped with a warning, so that
+        tracing does not stop every call until the hub is upgraded.
+        """
+        with sending(self._middleware, kind, operation, given) as headers:
+            if headers and not given and not self._calls.hub_carries_headers:
+                if not self._warned_of_dropped_headers:
+                    self._warned_of_dropped_headers = True
+                    log.warning(
+                        "this hub cannot carry the headers of calls, so calls are sent without those that middleware "
+                        "adds (%s); upgrade the hub",
+                        ", ".join(headers),
+                    )
+                yield {}
+            else:
+                yield headers
+
     def stream(
-        self, operation: str, input: Any = None, *, timeout: float | None = None, window: int = 256, result: Any = None
+        self,
+        operation: str,
+        input: Any = None,
+        *,
+        timeout: float | None = None,
+        window: int = 256,
+        result: Any = None,
+        headers: Mapping[str, str] | None = None,
     ) -> AsyncIterator[Any]:
         """Call a streaming operation and iterate over its outputs with ``async for``.
 
@@ -67,24 +126,56 @@ class Calling(SpokeState):
             timeout: Seconds for the whole stream. With None it lasts as long as both ends stay connected.
             window: The most outputs that are sent ahead of the reader.
             result: A type to convert each output to, as for :meth:`call`.
+            headers: Strings to send with the call, which the handler reads as ``call.headers``; at most 8 KiB.
         Returns:
             An async iterator of the outputs. It raises the same errors as :meth:`call`.
         Raises:
+            TypeError: A header's name or value is not a string.
+            ValueError: The headers are too large.
             Closed: The spoke is closed.
         """
         self._check_open()
         find_route = partial(self._directs.find_route, operation, stream=True)
-        options = {
-            "timeout": timeout,
-            "window": window,
-            "parent": parent_call(),
-            "find_route": find_route,
-            "result": result,
-        }
-        return self._calls.stream(operation, input, **options)
+        start = partial(
+            self._calls.stream,
+            operation,
+            input,
+            timeout=timeout,
+            window=window,
+            parent=parent_call(),
+            find_route=find_route,
+            result=result,
+        )
+        given = copy_headers(headers)
+        return self._stream_with_hooks(operation, given, start) if self._middleware else start(headers=given)
+
+    async def _stream_with_hooks(
+        self, operation: str, given: dict[str, str], start: Callable[..., AsyncGenerator[Any, None]]
+    ) -> AsyncGenerator[Any, None]:
+        """Yield a stream's outputs, with the middleware's ``outgoing`` hooks around the wait for the first one.
+
+        The hooks end before anything is yielded. Otherwise the context variables that they set would leak into the
+        reader's code, and would have to be reset in whichever task closes the stream.
+        """
+        async with AsyncExitStack() as stack:
+            with self._sending_call("stream", operation, given) as sent:
+                outputs = await stack.enter_async_context(aclosing(start(headers=sent)))
+                try:
+                    first = await anext(outputs)
+                except StopAsyncIteration:
+                    return
+            yield first
+            async for output in outputs:
+                yield output
 
     async def roll_call(
-        self, operation: str, input: Any = None, *, timeout: float = 1.0, result: Any = None
+        self,
+        operation: str,
+        input: Any = None,
+        *,
+        timeout: float = 1.0,
+        result: Any = None,
+        headers: Mapping[str, str] | None = None,
     ) -> RollCall:
         """Call an operation on every spoke that offers it, and collect the answers (scatter-gather).
 
@@ -95,19 +186,31 @@ class Calling(SpokeState):
             input: The input; must be serialisable as JSON.
             timeout: Seconds to wait for answers.
             result: A type to convert each output to, as for :meth:`call`.
+            headers: Strings to send with the call, which the handler reads as ``call.headers``; at most 8 KiB.
         Returns:
             Each spoke's output or error, and the spokes that did not answer in time.
         Raises:
             CallError: The call as a whole failed, for example with AccessDenied or HubAway.
+            TypeError: A header's name or value is not a string.
+            ValueError: The headers are too large.
             Closed: The spoke is closed.
         """
-        if self._owner.is_foreign():
-            return await self._owner.run(partial(self.roll_call, operation, input, timeout=timeout, result=result))
+        with self._sending_call("roll_call", operation, copy_headers(headers)) as sent:
+            return await self._owner.run(partial(self._roll_call, operation, input, timeout, result, sent))
+
+    async def _roll_call(
+        self, operation: str, input: Any, timeout: float, result: Any, headers: dict[str, str]
+    ) -> RollCall:
         self._check_open()
+        parent = parent_call()
         if not self._calls.hub_supports_roll_call:
-            output = await self._calls.call(operation, input, timeout=timeout, parent=parent_call(), result=result)
+            output = await self._calls.call(
+                operation, input, timeout=timeout, parent=parent, result=result, headers=headers
+            )
             return RollCall([Answer(self._link.hub_node_id, None, output)])
-        return await self._calls.roll_call(operation, input, timeout=timeout, parent=parent_call(), result=result)
+        return await self._calls.roll_call(
+            operation, input, timeout=timeout, parent=parent, result=result, headers=headers
+        )
 
     async def direct(self, spoke: str, *, timeout: float = 10.0) -> Neighbour:
         """Open a direct connection to another spoke, and keep it up as far as the hub and the network allow.

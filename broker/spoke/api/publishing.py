@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from broker.protocol.progress_timeout import ProgressTimeout
 from broker.protocol.topics.retention import event_options
 from broker.spoke.api.state import SpokeState
 from broker.spoke.gossip.swarms import JOIN_TIMEOUT
 from broker.spoke.misuse import WrongTypeError
+from broker.spoke.outgoing import copy_headers, sending
 from broker.spoke.reports.receipts import Receipts, fetch_receipts
 from broker.spoke.topics.progress import hard_if_cancelled
 from broker.spoke.topics.publisher import Published, check_carrier
-
-if TYPE_CHECKING:
-    pass
 
 __all__ = ["Publishing"]
 
@@ -33,6 +32,7 @@ class Publishing(SpokeState):
         id: str | None = None,
         key: str | None = None,
         ttl: float | None = None,
+        headers: Mapping[str, str] | None = None,
     ) -> Published:
         """Queue an event for sending. Call :meth:`flush` to wait for the hub's acknowledgement.
 
@@ -45,6 +45,7 @@ class Publishing(SpokeState):
             id: Copied to ``meta["id"]``. Ignored for datagrams.
             key: Ordering key. A consumer group processes events with the same key in order.
             ttl: Seconds from arrival at the hub until the stored event expires.
+            headers: Strings to send with the event, which subscribers read as ``event.headers``; at most 8 KiB.
         Returns:
             The event's epoch and sequence number; ``("", 0)`` for a datagram, and for an event that another thread
             publishes while the spoke's loop is blocked.
@@ -53,20 +54,42 @@ class Publishing(SpokeState):
             EventTooLarge: The event exceeds the frame or datagram limit.
             TopicError: The topic is invalid, or the hub does not support the gossip or ttl asked for.
             AccessDenied: The hub refused an earlier event on this topic and, asked again, still refuses the topic.
-            ValueError: An argument is invalid, such as key or ttl with a datagram.
+            ValueError: An argument is invalid, such as key or ttl with a datagram, or headers that are too large.
+            TypeError: A header's name or value is not a string.
             Closed: The spoke is closed.
         """
         self._check_open()
         check_carrier(carrier)
         extra_meta = None if key is None and ttl is None else event_options(key, ttl, carrier)
+        if headers is None and not self._middleware:
+            return await self._submit(topic, carrier, id, extra_meta, detail, timeout)
+        with sending(self._middleware, "publish", topic, copy_headers(headers)) as sent:
+            if sent:
+                extra_meta = {**(extra_meta or {}), "headers": sent}
+            return await self._submit(topic, carrier, id, extra_meta, detail, timeout)
+
+    def _submit(
+        self,
+        topic: str,
+        carrier: str,
+        id: str | None,
+        extra_meta: dict[str, Any] | None,
+        detail: Any,
+        timeout: float | None,
+    ) -> Awaitable[Published]:
+        """Publish an event from any thread, after those that other threads have queued."""
         deferred = self._runtime.deferred
         if self._owner.is_foreign():
-            return await deferred.hand_over(
-                topic, detail, partial(self._publish, topic, carrier, id, extra_meta), timeout
-            )
+            return deferred.hand_over(topic, detail, partial(self._publish, topic, carrier, id, extra_meta), timeout)
         if deferred.queue:
-            await deferred.wait(timeout)
-        return await self._publish(topic, carrier, id, extra_meta, detail, timeout)
+            return self._publish_after_deferred(partial(self._publish, topic, carrier, id, extra_meta, detail), timeout)
+        return self._publish(topic, carrier, id, extra_meta, detail, timeout)
+
+    async def _publish_after_deferred(
+        self, publish: Callable[[float | None], Awaitable[Published]], timeout: float | None
+    ) -> Published:
+        await self._runtime.deferred.wait(timeout)
+        return await publish(timeout)
 
     async def _publish(
         self,
@@ -78,7 +101,7 @@ class Publishing(SpokeState):
         timeout: float | None,
     ) -> Published:
         if carrier == "datagram":
-            return self._datagrams.publish(topic, detail)
+            return self._datagrams.publish(topic, detail, extra_meta)
         if carrier == "gossip" and not self._swarms.join_finished(topic):
             await self._swarms.join(topic, JOIN_TIMEOUT if timeout is None else min(timeout, JOIN_TIMEOUT))
         return await self._publisher.publish(

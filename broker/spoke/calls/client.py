@@ -29,7 +29,7 @@ from broker.errors import (
 from broker.protocol.calls import caller
 from broker.protocol.codec import request_id_of
 from broker.protocol.values import convert_to
-from broker.protocol.wire import PROBE_REQUEST
+from broker.protocol.wire import CALL_HEADERS, PROBE_REQUEST
 from broker.runtime.clock import Alarm
 from broker.runtime.loop import push
 from broker.runtime.owner_loop import OwnerLoop
@@ -155,12 +155,16 @@ class CallClient(Component):
         design, so that the hub's TIMEOUT error normally arrives first."""
         self.hub_supports_roll_call = True
         """Whether the connected hub supports scatter-gather calls."""
+        self.hub_carries_headers = True
+        """Whether the hub that is connected, or was last, forwards the headers of calls. If not, calls with headers are
+        refused on direct connections too, because any call may have to be resumed through the hub."""
         self.direct_count = self.resumed_count = 0
         """The number of calls sent on direct connections, bypassing the hub. ``resumed_count`` counts those that were
         then resumed through the hub."""
 
     def on_hub_connected(self, hub: ConnectedHub) -> None:
         self.hub_supports_roll_call = "call.all" in hub.registration.capabilities
+        self.hub_carries_headers = CALL_HEADERS in hub.registration.capabilities
         self._loop = asyncio.get_running_loop()
 
     async def call(
@@ -172,11 +176,12 @@ class CallClient(Component):
         parent: RunningHandler | None,
         route: DirectRoute | None = None,
         result: Any = None,
+        headers: dict[str, str] | None = None,
     ) -> Any:
         """Call an operation, over the direct connection ``route`` if given, and return its output, converted to the
         type ``result`` unless that is None."""
         request_id = next(self._ids)
-        self._start(request_id, operation, input, timeout, parent=parent, route=route)
+        self._start(request_id, operation, input, timeout, parent=parent, route=route, headers=headers)
         future: asyncio.Future[Any] = asyncio.Future(loop=self._loop)
         self._results[request_id] = future
         try:
@@ -200,6 +205,7 @@ class CallClient(Component):
         parent: RunningHandler | None,
         find_route: Callable[[], DirectRoute | None],
         result: Any = None,
+        headers: dict[str, str] | None = None,
     ) -> AsyncGenerator[Any, None]:
         """Call a streaming operation and yield its outputs.
 
@@ -208,7 +214,14 @@ class CallClient(Component):
         """
         if self._owner.is_foreign():
             same = self.stream(
-                operation, input, timeout=timeout, window=window, parent=parent, find_route=find_route, result=result
+                operation,
+                input,
+                timeout=timeout,
+                window=window,
+                parent=parent,
+                find_route=find_route,
+                result=result,
+                headers=headers,
             )
             async with aclosing(self._owner.iterate(same)) as outputs:
                 async for output in outputs:
@@ -216,17 +229,24 @@ class CallClient(Component):
             return
         route = find_route()
         async with aclosing(
-            self._items(operation, input, timeout, window, parent, scatter=False, route=route)
+            self._items(operation, input, timeout, window, parent, scatter=False, route=route, headers=headers)
         ) as items:
             async for item in items:
                 if isinstance(item, caller.StreamItem):
                     yield _convert_output(operation, item.output, result)
 
     async def roll_call(
-        self, operation: str, input: Any, *, timeout: float, parent: RunningHandler | None, result: Any = None
+        self,
+        operation: str,
+        input: Any,
+        *,
+        timeout: float,
+        parent: RunningHandler | None,
+        result: Any = None,
+        headers: dict[str, str] | None = None,
     ) -> RollCall:
         roll = RollCall()
-        async with aclosing(self._items(operation, input, timeout, 1, parent, scatter=True)) as items:
+        async with aclosing(self._items(operation, input, timeout, 1, parent, scatter=True, headers=headers)) as items:
             async for item in items:
                 if isinstance(item, caller.StreamItem):
                     roll.answers.append(_to_answer(operation, item, result))
@@ -244,6 +264,7 @@ class CallClient(Component):
         *,
         scatter: bool,
         route: DirectRoute | None = None,
+        headers: dict[str, str] | None = None,
     ) -> AsyncGenerator[caller.StreamItem | caller.StreamFinished, None]:
         request_id = next(self._ids)
         stream = self._streams[request_id] = _StreamBuffer()
@@ -258,6 +279,7 @@ class CallClient(Component):
                 stream=not scatter,
                 window=window,
                 route=route,
+                headers=headers,
             )
             while True:
                 while stream.items:
@@ -357,6 +379,10 @@ class CallClient(Component):
             if again is None or left < 1 or (stream and not route.resumes_streams):
                 self._apply(self._outgoing.fail(request_id, "the direct connection to the spoke that answers was lost"))
                 continue
+            if "headers" in detail and not self.hub_carries_headers:
+                reason = "the direct connection was lost, and this hub cannot carry the headers of calls"
+                self._apply(self._outgoing.fail(request_id, reason))
+                continue
             self.resumed_count += 1
             detail = {**detail, "again": {**again, "requestId": request_id}}
             if left < inf:
@@ -395,7 +421,13 @@ class CallClient(Component):
         stream: bool = False,
         window: int = 256,
         route: DirectRoute | None = None,
+        headers: dict[str, str] | None = None,
     ) -> None:
+        if headers and not self.hub_carries_headers:
+            raise ExecutionFailed(
+                f"{operation} was not sent: this hub cannot carry the headers of calls; "
+                "upgrade the hub, or omit headers"
+            )
         now = self._clock.monotonic()
         detail = self._outgoing.start(
             request_id,
@@ -409,6 +441,8 @@ class CallClient(Component):
             window=window,
             exact_deadline=route is not None and route.report is not None,
         )
+        if headers:
+            detail["headers"] = headers
         self.started_count += 1
         sent = False
         try:

@@ -28,13 +28,15 @@ class SpokeDatagrams:
         self._link, self._subscriptions = link, subscriptions
         self.sent = self.unsent = self.received = self.bad = 0
 
-    def publish(self, topic: str, detail: Any) -> Published:
+    def publish(self, topic: str, detail: Any, extra_meta: dict[str, Any] | None = None) -> Published:
         """Send an event as a datagram. It is dropped if the hub is disconnected or the QUIC send buffer is full.
 
         Raises EventTooLarge, with the limit of the network path, if it does not fit.
         """
         check_topic(topic)
         meta = {"author": self._link.node_id, "ts": int(self._link.clock.time() * 1000)}
+        if extra_meta:
+            meta |= extra_meta
         if self._link.send_datagram(encode(topic, detail, meta)):
             self.sent += 1
         else:
