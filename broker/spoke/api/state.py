@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from random import Random
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from broker.errors import Closed
 from broker.protocol.groups.messages import Presence
 from broker.runtime.clock import Clock
 from broker.spoke.calls.operations import Offer
 from broker.spoke.calls.server import CallEndedListener
+from broker.spoke.handlers.pipeline import Pipeline
 from broker.spoke.link.network import Network
 from broker.spoke.options import SpokeOptions
 from broker.spoke.runtime import SpokeRuntime
@@ -32,10 +34,21 @@ class SpokeState:
     _secret: bytes
     _presence: Presence | None
     _offers: dict[str, Offer]
-    _listeners: TopicListeners
+    _middleware: tuple[Any, ...]
+    _on_handler_error: Callable[[BaseException], None] | None
     _call_observers: list[CallEndedListener]
     _call_listener: CallEndedListener | None
     _exporter: MetricsExporter | None
+
+    def _build_handlers(self) -> None:
+        """Create the parts that run the program's handlers. They outlive each run."""
+        self._pipeline = Pipeline(self._middleware, self._pass_on_handler_error)
+        self._listeners = TopicListeners(self.subscribe, lambda: self._pipeline.errors.update(["listener"]))
+        self._listeners.pipeline = self._pipeline
+
+    def _pass_on_handler_error(self, error: BaseException) -> None:
+        if self._on_handler_error is not None:
+            self._on_handler_error(error)
 
     def _build_runtime(self) -> None:
         self._runtime = runtime = SpokeRuntime(

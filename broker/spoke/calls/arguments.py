@@ -18,8 +18,8 @@ from typing_extensions import TypedDict
 
 from broker.errors import ValidationFailed
 from broker.protocol.values import describe_validation_error, validate_value
-from broker.spoke.calls.handlers import HandlerFunction
 from broker.spoke.calls.outputs import OutputWriter
+from broker.spoke.handlers.function import HandlerFunction
 
 __all__ = ["Arguments", "build_output_writer"]
 

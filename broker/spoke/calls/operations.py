@@ -22,7 +22,8 @@ from broker.protocol.registration import (
     registration_problem,
 )
 from broker.spoke.calls.arguments import Arguments, build_output_writer
-from broker.spoke.calls.handlers import HandlerFunction, run_without_waiting
+from broker.spoke.handlers.call import Call, DirectCall
+from broker.spoke.handlers.function import HandlerFunction, run_without_waiting
 
 __all__ = [
     "Call",
@@ -39,27 +40,6 @@ __all__ = [
 log = logging.getLogger("broker.spoke")
 
 Kind = Literal["query", "mutation", "subscription"]
-
-
-@dataclass(frozen=True, slots=True)
-class Call:
-    """The context of the call that a handler is serving: its ``request_id``, its ``operation`` id and the caller's
-    ``identity``.
-
-    A handler receives it through a parameter that is named ``call`` or annotated with this class.
-    """
-
-    request_id: str
-    operation: str
-    identity: dict[str, Any]
-    """The caller's identity as verified by the hub: ``id`` (its NodeId), ``scopes`` and ``resources``."""
-
-
-class DirectCall(Call):
-    """The context of a call that arrived on a direct connection from another spoke. Its ``identity`` comes from the
-    connection's NodeId and the hub's signed permission (grant)."""
-
-    __slots__ = ()
 
 
 Handler = Callable[[Any, Call], Any]

@@ -20,6 +20,7 @@ from broker.protocol.groups.messages import (
 from broker.protocol.wire import GROUPS_CAPABILITY
 from broker.spoke.component import Component, ConnectedHub
 from broker.spoke.groups.subscription import GroupSubscription
+from broker.spoke.handlers.pipeline import Pipeline
 from broker.spoke.link.link import Link
 
 __all__ = ["Memberships"]
@@ -35,8 +36,8 @@ class Memberships(Component):
     ``received`` counts the events delivered to them, and ``handler_errors`` the failures of their handlers.
     """
 
-    def __init__(self, link: Link) -> None:
-        self._link = link
+    def __init__(self, link: Link, pipeline: Pipeline | None = None) -> None:
+        self._link, self.pipeline = link, pipeline or Pipeline()
         self._hub: ConnectedHub | None = None
         self._subscriptions: dict[str, GroupSubscription] = {}
         self._closed = False
@@ -78,6 +79,7 @@ class Memberships(Component):
 
     def count_handler_error(self) -> None:
         self.handler_errors += 1
+        self.pipeline.errors["group"] += 1
 
     # Messages to and from the hub.
 

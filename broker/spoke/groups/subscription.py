@@ -25,8 +25,8 @@ from broker.protocol.text import format_count
 from broker.runtime.clock import Alarm, Clock, Timer
 from broker.runtime.owner_loop import OwnerLoop
 from broker.runtime.signals import Stopped
-from broker.spoke.groups.executor_work import ExecutorWork
 from broker.spoke.groups.exits import exit_in_progress
+from broker.spoke.handlers.executor_work import ExecutorWork
 
 __all__ = ["GroupSubscription", "NamedSubscription", "check_handler"]
 

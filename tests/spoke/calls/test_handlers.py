@@ -23,7 +23,7 @@ from pydantic import BaseModel, Field
 from broker import Spoke
 from broker.errors import ExecutionFailed, ValidationFailed
 from broker.spoke.calls.operations import typed_offer
-from broker.spoke.calls.threads import MAX_THREADS, in_thread
+from broker.spoke.handlers.threads import MAX_THREADS, in_thread
 from tests.rig import TIMEOUT, a_hub, serving, spokes, take, until
 
 queue: asyncio.Queue[int] = asyncio.Queue()
@@ -413,7 +413,7 @@ def test_the_threads_of_a_loop_end_with_it() -> None:
 def test_a_function_that_never_returns_does_not_hold_up_the_end_of_a_program() -> None:
     program = (
         "import asyncio, threading\n"
-        "from broker.spoke.calls.threads import in_thread\n"
+        "from broker.spoke.handlers.threads import in_thread\n"
         "async def main():\n"
         "    begun = threading.Event()\n"
         "    task = asyncio.create_task(in_thread(lambda: (begun.set(), threading.Event().wait())))\n"

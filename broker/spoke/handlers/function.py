@@ -16,7 +16,7 @@ from threading import Lock
 from types import CoroutineType, FunctionType, ModuleType
 from typing import Any, Final
 
-from broker.spoke.calls.threads import in_thread
+from broker.spoke.handlers.threads import in_thread
 
 __all__ = ["HandlerFunction", "run_without_waiting"]
 

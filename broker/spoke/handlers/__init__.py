@@ -1,0 +1,1 @@
+"""The pipeline that every handler goes through, whether it serves calls, events or a consumer group."""

@@ -1,0 +1,73 @@
+"""`Pipeline`: the middleware that surrounds all handlers of a spoke, and the reporting of their failures."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
+from typing import Any, Literal
+
+from broker.spoke.misuse import WrongTypeError
+
+__all__ = ["InvalidPayload", "Middleware", "Next", "Pipeline"]
+
+log = logging.getLogger("broker.spoke")
+
+Next = Callable[[Any], Awaitable[Any]]
+"""The rest of a pipeline, as a function of an `Event` or a `Call`."""
+Middleware = Callable[[Any, Next], Awaitable[Any]]
+"""An async function ``(message, call_next)`` that surrounds a handler."""
+
+
+class InvalidPayload(ValueError):
+    """An event's payload does not match the type that its handler declares."""
+
+
+class Pipeline:
+    """The steps that all handlers of one spoke share.
+
+    Args:
+        middleware: The first is the outermost. An object that only has the method ``outgoing`` is skipped.
+        on_error: Called with each exception that is reported.
+    Raises:
+        TypeError: An item of ``middleware`` is not a middleware.
+    """
+
+    def __init__(
+        self, middleware: Iterable[Any] = (), on_error: Callable[[BaseException], None] = lambda _error: None
+    ) -> None:
+        self.middleware: tuple[Middleware, ...] = tuple(filter(_surrounds_handlers, middleware))
+        self.errors: Counter[Literal["listener", "group"]] = Counter()
+        """The failures of event handlers since the spoke was last started. Calls are counted by their result code."""
+        self._on_error = on_error
+
+    def wrap(self, handler: Next) -> Next:
+        """Return ``handler`` inside the middleware, or ``handler`` itself if there is none."""
+        for middleware in reversed(self.middleware):
+            handler = partial(_run_layer, middleware, handler)
+        return handler
+
+    def report(self, error: BaseException, message: str, *args: object) -> None:
+        """Log an exception that a handler or its middleware raised, under a ``%`` format, and pass it to
+        ``on_error``."""
+        if isinstance(error, InvalidPayload):  # the program's code has not run, so a traceback would show nothing
+            log.error(f"{message}: %s", *args, error)  # noqa: G004
+        else:
+            log.error(message, *args, exc_info=error)
+        self._on_error(error)
+
+
+async def _run_layer(middleware: Middleware, call_next: Next, message: Any) -> Any:
+    work = middleware(message, call_next)
+    if not hasattr(work, "__await__"):  # otherwise a consumer group would acknowledge an event that nothing handled
+        raise TypeError(f"a middleware must be an async function, and {middleware!r:.80} returned {work!r:.40}")
+    return await work
+
+
+def _surrounds_handlers(middleware: object) -> bool:
+    if isinstance(middleware, type):
+        raise WrongTypeError(f"middleware must be an instance, not a class: pass {middleware.__name__}()")
+    if not (callable(middleware) or hasattr(middleware, "outgoing")):
+        raise WrongTypeError(f"middleware must be an async function (message, call_next); got {middleware!r:.80}")
+    return callable(middleware)
