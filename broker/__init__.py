@@ -6,10 +6,11 @@ The main names are::
     Spoke, SpokeOptions    a client: serves and makes calls, publishes and subscribes
     connect                a connected spoke for the duration of an ``async with`` block
     Event, Verdict         what a subscriber receives, and whether it missed anything
+    Call                   the context of the call that an operation is serving
     Retry, Will            retry a consumer group's event later; an event for when a spoke dies
     run                    like asyncio.run, but runs the network on the same thread
 
-Exceptions are in ``broker.errors``.
+Exceptions are in ``broker.errors``, and the types that a spoke returns, such as `Subscription`, in ``broker.spoke``.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from broker.errors import Retry
 from broker.events import Event
 from broker.protocol.topics.sequence import Verdict
 from broker.runtime.loop import run
-from broker.spoke import Published, Spoke, SpokeOptions, Will, connect
+from broker.spoke import Call, Published, Spoke, SpokeOptions, Will, connect
 from broker.version import VERSION as __version__
 
 if TYPE_CHECKING:
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
     from broker.hub import Hub
 
 __all__ = [
+    "Call",
     "Event",
     "Hub",
     "HubConfig",
@@ -48,7 +50,7 @@ _LAZY_NAMES = {"Hub": "broker.hub", "HubConfig": "broker.config"}
 half the time."""
 
 
-def __getattr__(name: str) -> Any:
+def _import_on_first_use(name: str) -> Any:
     from importlib import import_module
 
     if name in _LAZY_NAMES:
@@ -56,3 +58,7 @@ def __getattr__(name: str) -> Any:
     if f"broker.{name}" in _LAZY_NAMES.values():
         return import_module(f"broker.{name}")
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+
+if not TYPE_CHECKING:  # a type checker that sees a module's __getattr__ accepts every name, misspelt ones too
+    __getattr__ = _import_on_first_use

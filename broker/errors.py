@@ -25,10 +25,12 @@
     └── Closed                an object was used after it was closed
 
 The Rust extension raises these classes too. Misuse of the API raises Python's own exceptions, such as TypeError.
+All of them can be pickled and copied, with their attributes.
 """
 
 from __future__ import annotations
 
+from functools import cached_property
 from typing import Any, ClassVar
 
 __all__ = [
@@ -76,6 +78,17 @@ class BrokerError(Exception):
     code: str = "UNKNOWN_ERROR"
     retryable: bool = False
     exit_status: ClassVar[int] = 1
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # The default calls the class with ``args``, which fails if the constructor takes anything else.
+        return _restore, (type(self), self.args), self.__dict__
+
+
+def _restore(cls: type[BrokerError], args: tuple[Any, ...]) -> BrokerError:
+    """Create a pickled or copied exception without calling its constructor."""
+    error = cls.__new__(cls, *args)
+    error.args = args
+    return error
 
 
 class UsageError(BrokerError):
@@ -204,6 +217,16 @@ class CallError(BrokerError):
             details = {**(details or {}), "retryable": True}
         self.message, self.details = message, details
 
+    @cached_property
+    def original_code(self) -> str:
+        """The error code that the handler raised. It equals ``code``, except that an application's own code arrives as
+        an `UnknownFailure`, whose ``code`` is ``UNKNOWN_ERROR``."""
+        code, details = self.code, self.details
+        # Each service that passes the error on wraps its details once more.
+        while code == UnknownFailure.code and isinstance(details, dict) and details.keys() >= {"code", "details"}:
+            code, details = str(details["code"]), details["details"]
+        return code
+
 
 class OperationNotFound(CallError):
     """No connected spoke offers the operation."""
@@ -250,8 +273,10 @@ class HubAway(ExecutionFailed, ConnectError):
 
 
 class UnknownFailure(CallError):
-    """A call failed with an error code that this version does not know. ``details`` holds the original code and
-    details."""
+    """A call failed with an error code that this version does not know, such as an application's own.
+
+    ``original_code`` is that code, and ``details`` is ``{"code": ..., "details": ...}`` with what the handler sent.
+    """
 
     code = "UNKNOWN_ERROR"
 

@@ -1,11 +1,12 @@
-"""Converts Python values to JSON and back without changing them.
+"""Converts Python values to JSON and back.
 
-A value that JSON would change is refused, with an error that gives its path and what to send instead. Anything that
-pydantic can serialize is accepted, such as models, dataclasses, dates and decimals.
+A value that JSON cannot carry is refused, with an error that gives its path and what to send instead. Anything that
+pydantic can serialize is accepted, such as models, dataclasses, dates and decimals. docs/payloads.md has the rules.
 """
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import re
 from codecs import BOM_UTF8, BOM_UTF16_BE, BOM_UTF16_LE
@@ -28,6 +29,7 @@ __all__ = [
     "convert_to",
     "describe_validation_error",
     "dumps",
+    "find_faulty_field",
     "loads",
     "type_adapter",
     "validate_value",
@@ -44,6 +46,9 @@ MIN_INT, MAX_INT = -(2**63), 2**64 - 1
 DIGIT_MASK: Final = bytes(48 if chr(byte).isdecimal() and byte < 128 else 32 for byte in range(256))
 """A table for `bytes.translate` that maps digits to ``0`` and other bytes to spaces, to find long numbers quickly."""
 SEND_AS_STRING: Final = "send it as a string"
+BINARY_ADVICE: Final = (
+    'send them as a base64 string, or give the model ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")'
+)
 LONG_NUMBER: Final = b"0" * len(str(2**63))
 REJECTED_TYPES: Final[dict[type, str]] = {
     **dict.fromkeys((bytes, bytearray, memoryview), "send a string, such as their base64 encoding"),
@@ -217,8 +222,12 @@ def _members(value: Any) -> Iterable[Any]:
         return value
     if isinstance(value, dict):
         return (*value, *value.values())
-    fields = getattr(type(value), "__dataclass_fields__", ()) or getattr(type(value), "__pydantic_fields__", ())
-    return [getattr(value, name, None) for name in fields]
+    return [getattr(value, name, None) for name in _fields(value)]
+
+
+def _fields(value: Any) -> Iterable[str]:
+    """Return the field names of a dataclass or model, and nothing for any other value."""
+    return getattr(type(value), "__dataclass_fields__", ()) or getattr(type(value), "__pydantic_fields__", ())
 
 
 def _find_unserializable(value: Any) -> str | None:
@@ -255,13 +264,55 @@ def _find_unserializable(value: Any) -> str | None:
                 pass
             case _ if instead := REJECTED_TYPES.get(type(item)):
                 return f"{where} is of the type {type(item).__name__}: {instead}"
+            case _ if "__dataclass_fields__" in vars(type(item)):  # orjson writes these itself, not through pydantic
+                names = [one.name for one in dataclasses.fields(item) if not one.name.startswith("_")]
+                todo.append((path, {name: getattr(item, name, None) for name in names}, level))
             case _:
                 try:
                     todo.append((path, to_jsonable_python(item), level))
-                except (PydanticSerializationError, ValueError, TypeError, RecursionError):
-                    kind = type(item).__name__
-                    return f"{where} is of the type {kind}: send JSON, a pydantic model or a dataclass"
+                except (PydanticSerializationError, ValueError, TypeError, RecursionError) as error:
+                    return _describe_refused_object(item, where, error)
     return None
+
+
+def _describe_refused_object(value: Any, where: str, error: Exception) -> str:
+    """Describe why pydantic cannot serialize an object. For a model, name the field at fault."""
+    kind = type(value).__name__
+    if not _fields(value):
+        return f"{where} is of the type {kind}: send JSON, a pydantic model or a dataclass"
+    return find_faulty_field(value, where) or f"{where} is a {kind} that pydantic cannot serialize: {error!s:.200}"
+
+
+def find_faulty_field(value: Any, where: str) -> str | None:
+    """Describe the part of a value at which pydantic's serialization fails, with its path below ``where`` and an
+    alternative. Return None if no single part is at fault, as when a model's own serializer raises."""
+    if not _fails(value):
+        return None
+    for _ in range(MAX_NESTING):
+        if isinstance(value, bytes | bytearray):
+            return f"{where} has bytes that are not UTF-8 text: {BINARY_ADVICE}"
+        if isinstance(value, dict):
+            parts = [(f".{key}", part) for key, part in value.items()]
+        elif isinstance(value, list | tuple | set | frozenset):
+            parts = [(f"[{at}]", part) for at, part in enumerate(value)]
+        elif fields := _fields(value):
+            parts = [(f".{name}", getattr(value, name, None)) for name in fields if _fails(value, only=name)]
+        else:
+            return f"{where} is of the type {type(value).__name__}: send JSON, a pydantic model or a dataclass"
+        step, value = next((one for one in parts if _fails(one[1])), ("", None))
+        if not step:
+            break
+        where += step
+    return None
+
+
+def _fails(value: Any, only: str | None = None) -> bool:
+    """Return whether pydantic cannot serialize a value, or with ``only`` that one field of a model or dataclass."""
+    try:
+        to_jsonable_python(value, include=None if only is None else {only})
+    except (PydanticSerializationError, ValueError, TypeError, RecursionError):
+        return True
+    return False
 
 
 def _is_valid_unicode(text: str) -> bool:

@@ -25,8 +25,10 @@ from operator import is_
 from typing import Any, Final, NamedTuple, TypeVar, cast, get_args, get_type_hints
 
 from pydantic import BaseModel, SecretStr, SerializeAsAny, TypeAdapter
-from pydantic_core import SchemaSerializer, to_jsonable_python
+from pydantic_core import PydanticSerializationError, SchemaSerializer, to_jsonable_python
 
+from broker.errors import NotJson
+from broker.protocol.values import find_faulty_field
 from broker.spoke.calls.serializers import CoreSchema, has_custom, is_custom, is_secret, with_any_base_model
 
 __all__ = ["OutputWriter"]
@@ -77,7 +79,12 @@ class OutputWriter:
         before = None
         if type(result) not in self._unwritten.accepts:
             result = self._unwritten.filter(result, "the result", before := _Findings({}))
-        value = self._dump(result, mode="json", by_alias=True, warnings=False)
+        try:
+            value = self._dump(result, mode="json", by_alias=True, warnings=False)
+        except (PydanticSerializationError, UnicodeDecodeError) as error:
+            if (fault := find_faulty_field(result, "result")) is None:
+                raise
+            raise NotJson(fault) from error
         if before is not None and before.problems:
             self._log(problem for problem, is_final in before.problems.items() if is_final)
         if type(value) in self._root.accepts:
