@@ -7,6 +7,7 @@ The main names are::
     connect                a connected spoke for the duration of an ``async with`` block
     Event, Verdict         what a subscriber receives, and whether it missed anything
     Call                   the context of the call that an operation is serving
+    Outgoing               what a middleware sees of an event or call that is being sent
     Retry, Will            retry a consumer group's event later; an event for when a spoke dies
     run                    like asyncio.run, but runs the network on the same thread
 
@@ -22,7 +23,7 @@ from broker.errors import Retry
 from broker.events import Event
 from broker.protocol.topics.sequence import Verdict
 from broker.runtime.loop import run
-from broker.spoke import Call, Published, Spoke, SpokeOptions, Will, connect
+from broker.spoke import Call, Outgoing, Published, Spoke, SpokeOptions, Will, connect
 from broker.version import VERSION as __version__
 
 if TYPE_CHECKING:
@@ -34,6 +35,7 @@ __all__ = [
     "Event",
     "Hub",
     "HubConfig",
+    "Outgoing",
     "Published",
     "Retry",
     "Spoke",

@@ -280,7 +280,9 @@ def _describe_refused_object(value: Any, where: str, error: Exception) -> str:
     kind = type(value).__name__
     if not _fields(value):
         return f"{where} is of the type {kind}: send JSON, a pydantic model or a dataclass"
-    return find_faulty_field(value, where) or f"{where} is a {kind} that pydantic cannot serialize: {error!s:.200}"
+    if (fault := find_faulty_field(value, where)) is not None:
+        return fault.removeprefix("detail.")
+    return f"{where} is of the type {kind}, which pydantic cannot serialize: {error!s:.200}"
 
 
 def find_faulty_field(value: Any, where: str) -> str | None:

@@ -7,6 +7,7 @@ from broker.spoke.direct.manager import Neighbour
 from broker.spoke.groups.presence import Will
 from broker.spoke.groups.subscription import GroupSubscription, NamedSubscription
 from broker.spoke.options import SpokeOptions
+from broker.spoke.outgoing import Outgoing
 from broker.spoke.reports.receipts import Receipt, Receipts
 from broker.spoke.spoke import Spoke, connect
 from broker.spoke.topics.publisher import Published
@@ -19,6 +20,7 @@ __all__ = [
     "Missing",
     "NamedSubscription",
     "Neighbour",
+    "Outgoing",
     "Published",
     "Receipt",
     "Receipts",
