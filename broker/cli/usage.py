@@ -6,12 +6,16 @@ import difflib
 import os
 import re
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 import typer
 from pydantic import ValidationError
 
-__all__ = ["describe_usage_error"]
+__all__ = ["ParserError", "describe_usage_error"]
+
+ParserError: Any = next(base for base in typer.BadParameter.__mro__ if Exception in base.__bases__)
+"""The base class of typer's usage errors. Older versions of typer do not export it."""
 
 NOUNS = {int: "a whole number", float: "a number", bool: "true or false"}
 """How an error message names the values of each type of option."""
@@ -24,7 +28,8 @@ def describe_usage_error(error: Any, args: Sequence[str]) -> str:
     if command is None:
         return message
     if isinstance(error, typer.BadParameter) and isinstance(error.__cause__, ValidationError):
-        return _describe_bad_value(error, error.__cause__.errors()[0], args)
+        with suppress(AttributeError):  # typer's description of a parameter's type is not a public interface
+            return _describe_bad_value(error, error.__cause__.errors()[0], args)
     if type(error).__name__ == "NoSuchOption":
         flags = {flag: flag for one in command.get_params(error.ctx) for flag in (*one.opts, *one.secondary_opts)}
         flags |= {old: one.opts[0] for one in command.params if isinstance(one.envvar, list) for old in one.opts}

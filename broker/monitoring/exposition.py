@@ -11,12 +11,13 @@ from abc import abstractmethod
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
+from inspect import signature
 from itertools import accumulate
 from typing import Final
 
 from prometheus_client import CollectorRegistry
 from prometheus_client.core import Exemplar, Metric
-from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4, generate_latest
+from prometheus_client.exposition import generate_latest
 from prometheus_client.openmetrics import exposition as openmetrics_exposition
 from prometheus_client.registry import Collector
 from prometheus_client.samples import Sample
@@ -42,8 +43,9 @@ TRACE_LABEL: Final = "trace_id"
 MAX_TRACE_ID: Final = 120
 """The longest trace id, in characters, that is exported as a histogram exemplar. OpenMetrics allows 128 for the label's
 name and value."""
-NO_ESCAPING: Final = "allow-utf-8"
-"""The escaping scheme that makes prometheus_client leave names unchanged.
+PLAIN_CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
+NO_ESCAPING: Final = {"escaping": "allow-utf-8"} if "escaping" in signature(generate_latest).parameters else {}
+"""The arguments that make prometheus_client leave names unchanged. Its versions before 0.23 have none.
 
 With any other scheme it inspects every character of every name, which takes most of its time.
 """
@@ -236,7 +238,7 @@ class _Collected(Collector):
 
 
 def content_type(openmetrics: bool) -> str:
-    return openmetrics_exposition.CONTENT_TYPE_LATEST if openmetrics else CONTENT_TYPE_PLAIN_0_0_4
+    return openmetrics_exposition.CONTENT_TYPE_LATEST if openmetrics else PLAIN_CONTENT_TYPE
 
 
 def encode(registry: CollectorRegistry, *, openmetrics: bool) -> bytes:
@@ -246,7 +248,7 @@ def encode(registry: CollectorRegistry, *, openmetrics: bool) -> bytes:
     small = _Collected([family for family in families if not isinstance(family, FastFamily)])
     rest: bytes
     if openmetrics:
-        rest = openmetrics_exposition.generate_latest(small, NO_ESCAPING)  # type: ignore[no-untyped-call]
+        rest = openmetrics_exposition.generate_latest(small, **NO_ESCAPING)  # type: ignore[no-untyped-call]
     else:
-        rest = generate_latest(small, NO_ESCAPING)
+        rest = generate_latest(small, **NO_ESCAPING)
     return "".join(lines).encode() + rest
