@@ -138,12 +138,11 @@ class WebSocketClient(WebSocketTransport):
     async def _connect(self, connection: _ClientConnection, url: HubUrl, timeout: float) -> None:
         if url.secure and self._tls is None:  # loading the system's certificates takes tens of milliseconds
             self._tls = await asyncio.to_thread(ssl.create_default_context)
-        direct = all_on_loopback((), [url.websocket_url]) or proxy_bypass(url.host)
         await ws_connect(
             lambda: connection,
             url.websocket_url,
             ssl_context=self._tls,
-            proxy=None if direct else getproxies().get("https" if url.secure else "http"),
+            proxy=_proxy_for(url),
             extra_headers={"Sec-WebSocket-Protocol": SUBPROTOCOL},
             websocket_handshake_timeout=timeout,
             max_frame_size=self.max_frame_bytes,
@@ -169,3 +168,12 @@ def _classify_error(error: Exception) -> tuple[str, str]:
         reason = f"HTTP {status:d}, {body if body and body.isprintable() else status.phrase}"
         return "refused" if status in (401, 403) else "unreachable", reason
     return "unreachable", "no answer in time" if isinstance(error, TimeoutError) else str(error)
+
+
+def _proxy_for(url: HubUrl) -> str | None:
+    """Return the URL of the proxy that the environment names for a hub, or None to connect directly. A bare
+    ``HOST:PORT`` is an HTTP proxy, as it is for curl and urllib."""
+    if all_on_loopback((), [url.websocket_url]) or proxy_bypass(url.host):
+        return None
+    proxy = getproxies().get("https" if url.secure else "http")
+    return f"http://{proxy}" if proxy and "://" not in proxy else proxy

@@ -151,7 +151,8 @@ async def test_the_certificate_is_verified_and_reloaded_when_both_files_have_cha
         await a_hub(http=HTTP, web={"cert": old.file, "key": used.key}).__aenter__()
 
 
-async def test_the_client_uses_the_proxy_from_the_environment(tmp_path, monkeypatch):
+@pytest.mark.parametrize("scheme", ["http://", ""])
+async def test_the_client_uses_the_proxy_from_the_environment(scheme, tmp_path, monkeypatch):
     authority, requests, finished = Authority(tmp_path), [], asyncio.Event()
     files = authority.issue("hub", ["127.0.0.1"])
 
@@ -169,7 +170,7 @@ async def test_the_client_uses_the_proxy_from_the_environment(tmp_path, monkeypa
 
     web = {"cert": files.cert, "key": files.key}
     async with a_hub(http=HTTP, web=web) as hub, await asyncio.start_server(tunnel, "127.0.0.1", 0) as proxy:
-        monkeypatch.setenv("https_proxy", f"http://127.0.0.1:{proxy.sockets[0].getsockname()[1]}")
+        monkeypatch.setenv("https_proxy", f"{scheme}127.0.0.1:{proxy.sockets[0].getsockname()[1]}")
         monkeypatch.setenv("no_proxy", "")
         monkeypatch.setattr("broker.transport.websocket.client.all_on_loopback", lambda *_: False)
         assert await names(hub.url, options=replace(FAST, hub_ca=authority.file)) == ["me"]
