@@ -12,6 +12,7 @@ import contextlib
 import logging
 import os
 import select
+import stat
 import sys
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from typing import Any, Final
@@ -50,6 +51,8 @@ PIPE_SAFE_BYTES: Final = select.PIPE_BUF
 """The number of bytes that a pipe accepts without blocking once poll reports it as writable."""
 UNWRAPPED_WIDTH: Final = 10_000
 """The line width used when stdout is not a terminal, where rich would otherwise wrap and cut at 80 columns."""
+READER_CHECK_INTERVAL: Final = 0.2
+"""Seconds between two checks that stdout still has a reader. An event loop has no portable way to wait for that."""
 FILE_BYTES: Final = 1 << 20
 READ_BYTES: Final = 1 << 18
 JSON_OPTIONS: Final = orjson.OPT_NON_STR_KEYS
@@ -67,9 +70,8 @@ class LineWriter:
         self._fd = sys.stdout.fileno() if fd is None else fd
         self.terminal = os.isatty(self._fd)
         self._poll: select.poll | None = None
-        # Regular files and /dev/null cannot be waited for, and do not block.
-        with contextlib.suppress(PermissionError):
-            select.epoll().register(self._fd, select.EPOLLOUT)
+        mode = os.fstat(self._fd).st_mode
+        if self.terminal or stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode):  # files and /dev/null do not block
             self._poll = select.poll()
             self._poll.register(self._fd, select.POLLOUT)
 
@@ -108,8 +110,7 @@ class LineWriter:
 
     @contextlib.asynccontextmanager
     async def watch_reader(self) -> AsyncIterator[None]:
-        """Raise BrokenPipeError from the block as soon as stdout's reader closes it, without waiting for the next
-        write."""
+        """Raise BrokenPipeError from the block when stdout's reader closes it, without waiting for the next write."""
         async with asyncio.TaskGroup() as group:
             watching = group.create_task(self._raise_when_reader_closes())
             try:
@@ -120,20 +121,20 @@ class LineWriter:
     async def _raise_when_reader_closes(self) -> None:
         if self._poll is None:
             return
-        with select.epoll() as epoll:
-            epoll.register(self._fd, 0)  # no events requested: epoll always reports a closed reader
-            await _ready(epoll.fileno(), write=False)
-        raise BrokenPipeError
+        while True:
+            await asyncio.sleep(READER_CHECK_INTERVAL)
+            if any(events & (select.POLLERR | select.POLLHUP) for _, events in self._poll.poll(0)):
+                raise BrokenPipeError
 
 
 async def read_chunks(fd: int) -> AsyncIterator[bytes]:
     """Yield the bytes from a file descriptor as they arrive, without blocking the event loop."""
-    waits = True
+    waits = not stat.S_ISREG(os.fstat(fd).st_mode)  # kqueue accepts a regular file, and would wait at its end
     while True:
         if waits:
             try:
                 await _ready(fd, write=False)
-            except PermissionError:  # a regular file: always ready
+            except OSError:  # a device that cannot be waited for, such as /dev/null
                 waits = False
         chunk = os.read(fd, READ_BYTES)
         if not chunk:

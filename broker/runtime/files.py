@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import fcntl
 import os
 import secrets
 import stat
@@ -12,7 +13,15 @@ from typing import IO, Final
 
 from broker.protocol.wire import MAX_HUB_FRAME_BYTES
 
-__all__ = ["MAX_FILE_BYTES", "FileWatcher", "describe_error", "read_whole", "sync_directory", "write_atomically"]
+__all__ = [
+    "MAX_FILE_BYTES",
+    "FileWatcher",
+    "describe_error",
+    "read_whole",
+    "sync_directory",
+    "sync_file",
+    "write_atomically",
+]
 
 MAX_FILE_BYTES: Final = 2 * MAX_HUB_FRAME_BYTES
 """Maximum size in bytes of an input file that is read whole, such as a config file or a JSON argument.
@@ -83,6 +92,15 @@ def write_atomically(path: Path, content: bytes, *, mode: int = 0o644, overwrite
             temporary.unlink()
 
 
+def sync_file(fd: int) -> None:
+    """Flush an open file to disk. On macOS, where fsync leaves the data in the drive's cache, flush that cache too."""
+    if (full_sync := getattr(fcntl, "F_FULLFSYNC", None)) is not None:
+        with contextlib.suppress(OSError):  # some file systems do not support it
+            fcntl.fcntl(fd, full_sync)
+            return
+    os.fsync(fd)
+
+
 def sync_directory(directory: Path) -> None:
     """Flush a directory to disk, so that files created or renamed in it survive a power cut.
 
@@ -90,7 +108,7 @@ def sync_directory(directory: Path) -> None:
     """
     fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        os.fsync(fd)
+        sync_file(fd)
     except OSError as error:
         if error.errno != errno.EINVAL:
             raise
@@ -102,7 +120,7 @@ def _write_through(fd: int, content: bytes) -> None:
     rest = memoryview(content)
     while rest:
         rest = rest[os.write(fd, rest) :]
-    os.fsync(fd)
+    sync_file(fd)
 
 
 class FileWatcher:

@@ -2,7 +2,8 @@
 
 In a loop created here, the selector waits for asyncio's sockets and the extension's in one call, so a frame reaches
 Python without a switch between threads (measured in docs/decisions/0002). With any other loop, the extension
-automatically runs its runtime on a thread of its own.
+automatically runs its runtime on a thread of its own. The shared wait needs epoll, so systems other than Linux always
+use that thread.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import selectors
+import sys
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Coroutine, Mapping
@@ -27,7 +29,7 @@ __all__ = ["new_event_loop", "push", "run", "run_network", "watch"]
 
 T = TypeVar("T")
 
-DEFAULT_GC_THRESHOLD = 700
+DEFAULT_GC_THRESHOLD = 2_000 if sys.version_info >= (3, 13) else 700
 GC_THRESHOLD = 50_000
 """The garbage collector's first threshold, which `run` raises to this value so that collections are less frequent.
 
@@ -43,6 +45,8 @@ With many spokes in a process, the events decoded for the first would otherwise 
 time the last is done.
 """
 
+_EpollSelector: Any = getattr(selectors, "EpollSelector", None)
+
 _driver_lock = threading.Lock()
 """A lock that lets only one event loop in the process run the Rust extension's network runtime. That loop's selector
 holds it until it is closed."""
@@ -51,12 +55,14 @@ holds it until it is closed."""
 class DrivingSelector(selectors.BaseSelector):
     """An asyncio selector, based on epoll, that runs the Rust extension's network runtime while it waits for I/O.
 
-    It also polls each endpoint's queue of received input directly, which saves the three system calls of an eventfd for
-    each arrival.
+    It also polls each endpoint's queue of received input directly, which saves the three system calls of a wake-up pipe
+    for each arrival.
     """
 
     def __init__(self) -> None:
-        self._inner = selectors.EpollSelector()
+        epoll = _EpollSelector()
+        self._inner: selectors.BaseSelector = epoll
+        self._fd: int = epoll.fileno()
         self.drives = _driver_lock.acquire(blocking=False)
         """Whether this selector is the one that runs the Rust extension's network runtime. Only one selector in a
         process can."""
@@ -90,7 +96,7 @@ class DrivingSelector(selectors.BaseSelector):
 
         A ready descriptor that nobody reads is reported again by the next call.
         """
-        readable = ext.drive(self._inner.fileno(), timeout, True)
+        readable = ext.drive(self._fd, timeout, True)
         arrived = ext.arrived(self.inboxes)
         if arrived and not self._arrived:
             self.call_soon(self._dispatch_inboxes)  # from `select` it runs in this turn, like a descriptor's callback
@@ -113,7 +119,7 @@ class DrivingSelector(selectors.BaseSelector):
                 self.call_soon(self._dispatch_inboxes)
 
     def close(self) -> None:
-        ext.forget(self._inner.fileno())
+        ext.forget(self._fd)
         self._inner.close()
         if self.drives:
             _driver_lock.release()
@@ -171,8 +177,11 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
     """Create an asyncio event loop that also runs the Rust extension's network I/O, so that no background thread is
     needed.
 
-    Only one loop can do that at a time. While another such loop is open, this returns a plain asyncio loop.
+    Only one loop can do that at a time. While another such loop is open, and on systems other than Linux, this returns
+    a plain asyncio loop.
     """
+    if _EpollSelector is None:
+        return asyncio.SelectorEventLoop()
     loop = DrivingLoop()
     if loop.driving.drives:
         return loop

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import os
 import shutil
 import sqlite3
 from collections.abc import Callable, Iterable, Iterator
@@ -21,7 +20,7 @@ import orjson
 from broker.hub.store import SequenceRow, StoredRun, StoreError, StoreState, TopicRow, WriteBatch, pack, unpack
 from broker.hub.store.damage import copy_intact_rows, intact_runs, is_corrupt, is_damage
 from broker.hub.store.memory import take_bytes
-from broker.runtime.files import sync_directory
+from broker.runtime.files import sync_directory, sync_file
 
 __all__ = ["FILE", "FORMAT", "SqliteStore"]
 
@@ -258,7 +257,7 @@ class SqliteStore:
                 other.executescript("PRAGMA journal_mode = MEMORY; PRAGMA synchronous = OFF")
                 copy_intact_rows(path, other)
             with new.open("r+b") as file:
-                os.fsync(file.fileno())
+                sync_file(file.fileno())
             self.close()
             with contextlib.suppress(OSError):  # some file systems have no hard links
                 self._damaged.unlink(missing_ok=True)
