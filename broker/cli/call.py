@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, cast
 import typer
 from rich.text import Text
 
+from broker.cli.headers import HeaderOption, parse_headers
 from broker.cli.options import (
     ClientOptions,
     TicketArgument,
@@ -29,6 +30,8 @@ __all__ = ["call"]
 
 ROLL_CALL_TIMEOUT = 1.0
 CALL_TIMEOUT = 30.0
+
+Headers = dict[str, str] | None
 
 
 @client_command
@@ -61,18 +64,20 @@ def call(
     stream: Annotated[
         bool, typer.Option("--stream", help="Call a streaming operation, and print each item as it arrives.")
     ] = False,
+    header: HeaderOption = None,
     *,
     common: ClientOptions,
 ) -> int:
     """Call an operation (RPC) and print its output as JSON."""
     if all and stream:
         raise UsageError("--all and --stream cannot be combined; choose one")
+    headers = parse_headers(header)
     value = read_json(input, "INPUT")
     if all:
-        return run(_roll_call(common, ticket, operation, value, timeout or ROLL_CALL_TIMEOUT))
+        return run(_roll_call(common, ticket, operation, value, headers, timeout or ROLL_CALL_TIMEOUT))
     if stream:
-        return run(_stream(common, ticket, operation, value, timeout))
-    return run(_call(common, ticket, operation, value, timeout or CALL_TIMEOUT))
+        return run(_stream(common, ticket, operation, value, headers, timeout))
+    return run(_call(common, ticket, operation, value, headers, timeout or CALL_TIMEOUT))
 
 
 @asynccontextmanager
@@ -87,7 +92,9 @@ async def _connect_for_call(common: ClientOptions, ticket: str, operation: str) 
             ) from None
 
 
-async def _call(common: ClientOptions, ticket: str, operation: str, value: Any, seconds: float) -> int:
+async def _call(
+    common: ClientOptions, ticket: str, operation: str, value: Any, headers: Headers, seconds: float
+) -> int:
     writer = LineWriter()
     # If the ticket file does not exist yet, the provider is probably starting with the hub, so wait for it too.
     provider_wait = common.connect_timeout if is_ticket_pending(ticket) else 0.0
@@ -95,7 +102,7 @@ async def _call(common: ClientOptions, ticket: str, operation: str, value: Any, 
         until = time.monotonic() + provider_wait
         while True:
             try:
-                output = await spoke.call(operation, value, timeout=seconds)
+                output = await spoke.call(operation, value, timeout=seconds, headers=headers)
             except OperationNotFound:
                 if time.monotonic() >= until:
                     raise
@@ -105,13 +112,17 @@ async def _call(common: ClientOptions, ticket: str, operation: str, value: Any, 
                 return 0
 
 
-async def _stream(common: ClientOptions, ticket: str, operation: str, value: Any, seconds: float | None) -> int:
+async def _stream(
+    common: ClientOptions, ticket: str, operation: str, value: Any, headers: Headers, seconds: float | None
+) -> int:
     writer = LineWriter()
     async with (
         writer.watch_reader(),
         _connect_for_call(common, ticket, operation) as spoke,
         # Closing the generator cancels the call if this command ends first.
-        aclosing(cast("AsyncGenerator[Any]", spoke.stream(operation, value, timeout=seconds))) as items,
+        aclosing(
+            cast("AsyncGenerator[Any]", spoke.stream(operation, value, timeout=seconds, headers=headers))
+        ) as items,
     ):
         async for item in items:
             await _show(common, writer, item)
@@ -127,10 +138,12 @@ async def _show(common: ClientOptions, writer: LineWriter, value: Any) -> None:
         await writer.text(JSON.from_data(value))
 
 
-async def _roll_call(common: ClientOptions, ticket: str, operation: str, value: Any, seconds: float) -> int:
+async def _roll_call(
+    common: ClientOptions, ticket: str, operation: str, value: Any, headers: Headers, seconds: float
+) -> int:
     writer = LineWriter()
     async with _connect_for_call(common, ticket, operation) as spoke:
-        result = await spoke.roll_call(operation, value, timeout=seconds)
+        result = await spoke.roll_call(operation, value, timeout=seconds, headers=headers)
     rows = [_row(answer.node_id, answer.name, answer.output, answer.error) for answer in result.answers]
     missing = [{"node_id": one.node_id, "name": one.name} for one in result.missing]
     if common.plain(writer):

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from broker.cli.headers import HeaderOption, parse_headers
 from broker.cli.ndjson import EARLIER_LINES_PUBLISHED, Lines, ProgressBar, json_lines, stdin_is_redirected
 from broker.cli.options import (
     Carrier,
@@ -78,6 +79,7 @@ def pub(
     ttl: Annotated[
         float | None, typer.Option(metavar="S", help="Seconds after which the stored event expires.")
     ] = None,
+    header: HeaderOption = None,
     timeout: Annotated[
         float,
         typer.Option(
@@ -117,7 +119,7 @@ def pub(
         raise UsageError("--max-offline needs --receipts")
     common.check_carrier(carrier)
     try:
-        options = event_options(event_key, ttl, carrier)
+        options = event_options(event_key, ttl, carrier) | {"headers": parse_headers(header)}
     except ValueError as error:
         raise UsageError(str(error)) from None
     if data is None and file is None and stdin_is_redirected():

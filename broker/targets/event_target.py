@@ -15,11 +15,12 @@ They are not named ``error`` and ``close``, because any peer may use those names
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import lru_cache
 from typing import Any, Final, NamedTuple, Protocol
 
 from broker.errors import BrokerError, Closed, ConnectionLost, EventTooLarge
+from broker.protocol.headers import event_headers
 from broker.protocol.topics.patterns import check_pattern, check_topic, matches
 from broker.protocol.wire import RESERVED_PREFIXES
 
@@ -67,6 +68,11 @@ class Event:
 
     def __init__(self, type: str, detail: Any = None, meta: dict[str, Any] | None = None) -> None:
         self.type, self.detail, self.meta = type, detail, meta
+
+    @property
+    def headers(self) -> Mapping[str, str]:
+        """The headers in the event's ``meta``; empty if it has none."""
+        return event_headers(self.meta)
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, Event):

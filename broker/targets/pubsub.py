@@ -16,11 +16,12 @@ import inspect
 import threading
 import weakref
 from collections import deque
-from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Mapping
 from types import TracebackType
 from typing import Any, Generic, Self, TypeVar
 
 from broker.errors import BrokerError, SlowConsumer
+from broker.protocol.headers import check_headers
 from broker.runtime.owner_loop import OwnerLoop
 from broker.targets.event_target import CLOSE, Event, EventTarget
 
@@ -171,23 +172,28 @@ class PubSub:
     def __init__(self, event_target: EventTarget) -> None:
         self.event_target = event_target
 
-    def publish(self, type: str, detail: Any = None, *, reliable: bool = True) -> bool:
+    def publish(
+        self, type: str, detail: Any = None, *, reliable: bool = True, headers: Mapping[str, str] | None = None
+    ) -> bool:
         """Publish an event without waiting for its delivery.
 
         Args:
             type: The topic.
             detail: The payload.
             reliable: If False, the event may be lost or reordered.
+            headers: Strings to send with the event, which receivers read as ``event.headers``; at most 8 KiB.
         Returns:
             False if the send queue is full and the event was not sent. Try again after the target's ``DRAIN`` event.
         Raises:
             TopicError: The topic is invalid.
             EventTooLarge: The encoded event exceeds the frame or datagram limit.
-            ValueError: The payload cannot be serialised as JSON.
+            ValueError: The payload cannot be serialised as JSON, or the headers are too large.
+            TypeError: A header's name or value is not a string.
             Closed: The target is closed.
             ConnectionLost: The target has lost its connection.
         """
-        return self.event_target.dispatch_event(Event(type, detail), reliable=reliable)
+        meta = {"headers": checked} if headers is not None and (checked := check_headers(headers)) else None
+        return self.event_target.dispatch_event(Event(type, detail, meta), reliable=reliable)
 
     def subscribe(self, type: str, *, limit: int = SUBSCRIPTION_EVENTS) -> TargetSubscription[Any]:
         """Subscribe to the payloads of a topic's events.

@@ -26,11 +26,13 @@ import orjson
 
 from broker.errors import CallTimeout, Closed, EventTooLarge, FrameError, NotJson, TopicError
 from broker.protocol.codec import encode
+from broker.protocol.headers import check_headers
 from broker.protocol.topics.patterns import matches
 from broker.redis.channels import RedisChannels
 from broker.redis.lease import FENCE, Lease
 from broker.redis.server import Argument, Missed, RedisFails, Server, pauses, script, unwrap_group
 from broker.redis.stream import END, KEY, PAGE_BYTES, PAGE_EVENTS, StreamPosition, read
+from broker.targets.event_target import Event
 from broker.targets.redis import event_of
 
 if TYPE_CHECKING:
@@ -313,12 +315,22 @@ class RedisBridge:
         try:
             event = event_of(data, channel)
             if self._matches_inbound(event.type) and "author" not in (event.meta or ()):
-                await self._spoke.publish(event.type, event.detail, id=self._id_prefix + id)
+                await self._spoke.publish(
+                    event.type, event.detail, id=self._id_prefix + id, headers=self._headers_of(event)
+                )
                 self.counts["in"] += 1
         except (FrameError, TopicError, EventTooLarge, NotJson) as error:
             self.counts["bad"] += 1
             where = f"the entry {id}" if channel is None else f"a message on {channel[:80]!r}"
             self._warn("bad", f"{where} was skipped ({self.counts['bad']} so far): {error}")
+
+    def _headers_of(self, event: Event) -> dict[str, str] | None:
+        """Return the headers to publish an inbound event with. Invalid ones are dropped, so that the event is not."""
+        try:
+            return check_headers(headers) if (headers := event.headers) else None
+        except ValueError as error:
+            self._warn("headers", f"an event of {event.type} is forwarded without its headers: {error}")
+            return None
 
     def _record_loss(self, missed: Missed) -> None:
         self.counts.update({"gaps": 1} if missed.count is None else {"lost": missed.count})

@@ -13,6 +13,7 @@ from pydantic import FailFast, Field, StrictInt
 from broker.errors import TopicError
 from broker.protocol.chunks import MORE, split_message
 from broker.protocol.codec import Message, compact, decode, encode
+from broker.protocol.headers import event_headers
 from broker.protocol.messages import Schema
 from broker.protocol.text import format_count
 from broker.protocol.topics.retention import MAX_KEY_CHARS
@@ -277,8 +278,8 @@ def dead_letter(
     """Encode an event that a consumer group has given up on as a dead letter for the topic ``hub.dead.NAME``. ``own``
     holds the hub's author, epoch and seq for it.
 
-    The payload is left out if the result would exceed ``max_bytes``. Returns None for another group's dead letter,
-    which two groups would otherwise pass back and forth.
+    The payload is left out if the result would exceed ``max_bytes``, and then the headers if it still would. Returns
+    None for another group's dead letter, which two groups would otherwise pass back and forth.
     """
     topic, detail, meta = unwrap_dead_letter(name, decode(frame))
     if topic.startswith(DEAD_LETTER_PREFIX):
@@ -286,11 +287,10 @@ def dead_letter(
     rest = {key: value for key, value in (meta or {}).items() if key != "ttl"}
     dead = {"topic": topic, **{key: rest.get(key) for key in own}, "tries": attempts, "why": reason}
     letter = encode(DEAD_LETTER_PREFIX + name, detail, {**rest, **own, "dead": dead})
-    return (
-        letter
-        if len(letter) <= max_bytes
-        else encode(DEAD_LETTER_PREFIX + name, None, {**own, "dead": {**dead, "cut": True}})
-    )
+    cut = {**own, "dead": {**dead, "cut": True}}
+    if len(letter) > max_bytes and (headers := event_headers(rest)):
+        letter = encode(DEAD_LETTER_PREFIX + name, None, {**cut, "headers": headers})
+    return letter if len(letter) <= max_bytes else encode(DEAD_LETTER_PREFIX + name, None, cut)
 
 
 def unwrap_dead_letter(name: str, event: Message) -> Message:

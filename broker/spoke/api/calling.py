@@ -2,30 +2,25 @@
 
 from __future__ import annotations
 
-import logging
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Mapping
-from contextlib import AsyncExitStack, aclosing, contextmanager
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import AsyncExitStack, aclosing
 from functools import partial
 from typing import Any, TypeVar, overload
 
-from broker.spoke.api.state import SpokeState
+from broker.spoke.api.sending import Sending
 from broker.spoke.calls.client import Answer, RollCall
 from broker.spoke.calls.server import parent_call
 from broker.spoke.direct.manager import Neighbour
-from broker.spoke.outgoing import OutgoingKind, copy_headers, sending
+from broker.spoke.outgoing import copy_headers
 
 __all__ = ["Calling"]
-
-log = logging.getLogger("broker.spoke")
 
 DEFAULT_TIMEOUT = 30.0
 
 T = TypeVar("T")
 
 
-class Calling(SpokeState):
-    _warned_of_dropped_headers = False
-
+class Calling(Sending):
     @overload
     async def call(
         self,
@@ -46,6 +41,17 @@ class Calling(SpokeState):
         result: type[T],
         headers: Mapping[str, str] | None = None,
     ) -> T: ...
+
+    @overload
+    async def call(
+        self,
+        operation: str,
+        input: Any = None,
+        *,
+        timeout: float = DEFAULT_TIMEOUT,
+        result: object,
+        headers: Mapping[str, str] | None = None,
+    ) -> Any: ...
 
     async def call(
         self,
@@ -75,9 +81,11 @@ class Calling(SpokeState):
             TypeError: A header's name or value is not a string.
             ValueError: The headers are too large.
         """
+        if timeout is not DEFAULT_TIMEOUT:
+            self._warn_if_negative(timeout)
         if headers is None and not self._middleware and not self._owner.is_foreign():
             return await self._call(operation, input, timeout, result, None)
-        with self._sending_call("call", operation, copy_headers(headers)) as sent:
+        with self._sending("call", operation, copy_headers(headers)) as sent:
             return await self._owner.run(partial(self._call, operation, input, timeout, result, sent))
 
     def _call(
@@ -88,25 +96,29 @@ class Calling(SpokeState):
             operation, input, timeout=timeout, parent=parent_call(), route=route, result=result, headers=headers
         )
 
-    @contextmanager
-    def _sending_call(self, kind: OutgoingKind, operation: str, given: dict[str, str]) -> Iterator[dict[str, str]]:
-        """Run the middleware's ``outgoing`` hooks around a call, and yield the headers to send.
+    @overload
+    def stream(
+        self,
+        operation: str,
+        input: Any = None,
+        *,
+        timeout: float | None = None,
+        window: int = 256,
+        result: type[T],
+        headers: Mapping[str, str] | None = None,
+    ) -> AsyncIterator[T]: ...
 
-        If the hub cannot carry headers and only the middleware has set some, they are dropped with a warning, so that
-        tracing does not stop every call until the hub is upgraded.
-        """
-        with sending(self._middleware, kind, operation, given) as headers:
-            if headers and not given and not self._calls.hub_carries_headers:
-                if not self._warned_of_dropped_headers:
-                    self._warned_of_dropped_headers = True
-                    log.warning(
-                        "this hub cannot carry the headers of calls, so calls are sent without those that middleware "
-                        "adds (%s); upgrade the hub",
-                        ", ".join(headers),
-                    )
-                yield {}
-            else:
-                yield headers
+    @overload
+    def stream(
+        self,
+        operation: str,
+        input: Any = None,
+        *,
+        timeout: float | None = None,
+        window: int = 256,
+        result: object = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> AsyncIterator[Any]: ...
 
     def stream(
         self,
@@ -135,6 +147,7 @@ class Calling(SpokeState):
             Closed: The spoke is closed.
         """
         self._check_open()
+        self._warn_if_negative(timeout)
         find_route = partial(self._directs.find_route, operation, stream=True)
         start = partial(
             self._calls.stream,
@@ -158,7 +171,7 @@ class Calling(SpokeState):
         reader's code, and would have to be reset in whichever task closes the stream.
         """
         async with AsyncExitStack() as stack:
-            with self._sending_call("stream", operation, given) as sent:
+            with self._sending("stream", operation, given) as sent:
                 outputs = await stack.enter_async_context(aclosing(start(headers=sent)))
                 try:
                     first = await anext(outputs)
@@ -195,7 +208,8 @@ class Calling(SpokeState):
             ValueError: The headers are too large.
             Closed: The spoke is closed.
         """
-        with self._sending_call("roll_call", operation, copy_headers(headers)) as sent:
+        self._warn_if_negative(timeout)
+        with self._sending("roll_call", operation, copy_headers(headers)) as sent:
             return await self._owner.run(partial(self._roll_call, operation, input, timeout, result, sent))
 
     async def _roll_call(

@@ -6,12 +6,13 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any
 
+from broker.errors import TopicError
 from broker.protocol.progress_timeout import ProgressTimeout
 from broker.protocol.topics.retention import event_options
-from broker.spoke.api.state import SpokeState
+from broker.spoke.api.sending import Sending
 from broker.spoke.gossip.swarms import JOIN_TIMEOUT
 from broker.spoke.misuse import WrongTypeError
-from broker.spoke.outgoing import copy_headers, sending
+from broker.spoke.outgoing import copy_headers
 from broker.spoke.reports.receipts import Receipts, fetch_receipts
 from broker.spoke.topics.progress import hard_if_cancelled
 from broker.spoke.topics.publisher import Published, check_carrier
@@ -21,7 +22,10 @@ __all__ = ["Publishing"]
 DEFAULT_FLUSH_TIMEOUT = ProgressTimeout(30.0)
 
 
-class Publishing(SpokeState):
+class Publishing(Sending):
+    _queued_with_headers = False
+    """Whether the program has published an event with headers, since the last flush, while no hub was connected."""
+
     async def publish(
         self,
         topic: str,
@@ -52,7 +56,7 @@ class Publishing(SpokeState):
         Raises:
             CallTimeout: The send buffer stayed full.
             EventTooLarge: The event exceeds the frame or datagram limit.
-            TopicError: The topic is invalid, or the hub does not support the gossip or ttl asked for.
+            TopicError: The topic is invalid, or the hub does not support the gossip, ttl or headers asked for.
             AccessDenied: The hub refused an earlier event on this topic and, asked again, still refuses the topic.
             ValueError: An argument is invalid, such as key or ttl with a datagram, or headers that are too large.
             TypeError: A header's name or value is not a string.
@@ -61,9 +65,21 @@ class Publishing(SpokeState):
         self._check_open()
         check_carrier(carrier)
         extra_meta = None if key is None and ttl is None else event_options(key, ttl, carrier)
+        if id is not None and not isinstance(id, str):
+            self._warn_once("publish(id=%.60r): event.id is None unless the id is a string; use str(id)", id)
+        if timeout is not None:
+            self._warn_if_negative(timeout)
         if headers is None and not self._middleware:
             return await self._submit(topic, carrier, id, extra_meta, detail, timeout)
-        with sending(self._middleware, "publish", topic, copy_headers(headers)) as sent:
+        if given := copy_headers(headers):
+            if not self._publisher.hub_acknowledges:
+                raise TopicError(
+                    f"{topic}: this hub cannot carry the headers of events; upgrade the hub, or omit headers",
+                    code="NO_HEADERS",
+                )
+            if not self._link.up:
+                self._queued_with_headers = True
+        with self._sending("publish", topic, given) as sent:
             if sent:
                 extra_meta = {**(extra_meta or {}), "headers": sent}
             return await self._submit(topic, carrier, id, extra_meta, detail, timeout)
@@ -121,13 +137,22 @@ class Publishing(SpokeState):
             AccessDenied: The hub refused events.
             EventTooLarge: Queued events exceed the limit of a hub that the spoke connected to later.
             CallTimeout: Events are still unacknowledged. The spoke goes on sending them.
+            TopicError: Events with headers were queued, and then sent to a hub that cannot carry headers.
             Closed: The spoke was closed first.
         """
+        self._warn_if_negative(timeout)
         timeout = hard_if_cancelled(timeout)
         if self._owner.is_foreign():
             return await self._owner.run_anywhere(partial(self.flush, timeout), may_wait=False)
         await self._runtime.deferred.wait(timeout)
         await self._publisher.flush(timeout)
+        queued_with_headers, self._queued_with_headers = self._queued_with_headers, False
+        if queued_with_headers and not self._publisher.hub_acknowledges:
+            raise TopicError(
+                "events with headers were queued before the spoke connected to this hub, which cannot carry headers; "
+                "they were sent, but may arrive without them. Upgrade the hub, or omit headers",
+                code="NO_HEADERS",
+            )
 
     async def receipts(
         self,

@@ -8,6 +8,7 @@ const MAX_LOST_RANGES = 1024; // per sequence
 const MAX_OUTBOXES = 1024; // topics with an outbox
 const MAX_UNACKED = 1024; // unacknowledged events per topic
 const MAX_SEND_BUFFER = 8 << 20; // bytes in the socket's send buffer above which calls are rejected
+const MAX_HEADERS_BYTES = 8192; // for all headers of a message, as JSON
 const REPAIR_SCHEDULE = [1, 2, 4, 8, 16, 30]; // ages of a gap, in seconds, at which a repair is requested
 const REPAIR_TIMEOUT = 32; // age of a gap, in seconds, at which its events are reported as lost
 const PING_TIMEOUT = 10e3; // idle milliseconds before a ping, and the time allowed for the reply
@@ -22,6 +23,26 @@ const failure = (code, message, details) => Object.assign(new Error(message), { 
 const retryable = message => failure("EXECUTION_ERROR", message, { retryable: true });
 function check(name, form, code) {
   if (typeof name !== "string" || name.length > 255 || !form.test(name)) throw failure(code, `invalid topic, pattern or operation name: ${name}`);
+}
+// Validate the headers to send, given as an object, a Map or a Headers. Return a plain object, or undefined if empty.
+function checkHeaders(given) {
+  if (given == null) return;
+  const invalid = message => failure("VALIDATION_ERROR", message);
+  if (typeof given !== "object" || Array.isArray(given)) throw invalid("headers must be an object whose values are strings");
+  const entries = Symbol.iterator in given ? [...given] : Object.entries(given);
+  for (const [name, value] of entries) {
+    if (typeof name !== "string" || !name) throw invalid("a header name must be a string that is not empty");
+    if (typeof value !== "string") throw invalid(`the header ${name} must be a string, not ${typeof value}`);
+  }
+  const headers = Object.fromEntries(entries), size = utf8(JSON.stringify(headers)).length;
+  if (size > MAX_HEADERS_BYTES) throw invalid(`the headers have ${size} bytes as JSON, and the limit is ${MAX_HEADERS_BYTES}`);
+  return entries.length ? headers : undefined;
+}
+// Give a received event its `headers`. The hub does not check those of events, so only strings are taken.
+function withHeaders(event) {
+  const { headers, traceparent } = event.meta ?? {}, sent = headers instanceof Object && !Array.isArray(headers) ? headers : {};
+  const entries = [["traceparent", traceparent], ...Object.entries(sent)];
+  return { ...event, headers: Object.fromEntries(entries.filter(([, value]) => typeof value === "string")) };
 }
 
 /**
@@ -173,7 +194,7 @@ class Subscription {
     this.#deliver(one);
   }
   #deliver(one) {
-    for (; one.held[0]?.meta.seq < one.next; this.#held--) this.#queue.push(one.held.shift());
+    for (; one.held[0]?.meta.seq < one.next; this.#held--) this.#queue.push(withHeaders(one.held.shift()));
     if (one.gaps.length) this.#withGaps.add(one);
     else { this.#withGaps.delete(one); one.waited = 0; }
     if (this.paused || this.#queue.items.length < MAX_UNREAD) return;
@@ -196,7 +217,7 @@ class Subscription {
   }
   _onDatagram(event) {
     if (!this.#match.test(event.type)) return;
-    if (this.#queue.items.length < MAX_UNREAD) this.#queue.push(event);
+    if (this.#queue.items.length < MAX_UNREAD) this.#queue.push(withHeaders(event));
     else this.datagramsDropped++;
   }
   _onLost(what) {
@@ -260,7 +281,7 @@ class Hub extends EventTarget {
   state = "connecting";
   #calls = new Map(); #runningHandlers = new Map(); #operations = new Map(); #outboxes = new Map(); #listeners = new Map();
   #subscriptions = new Set(); #lifetime = new AbortController();
-  #failedAttempts = 0; #url; #options; #key; #socket; #lastReceivedAt; #waitingSince; #retryTimer; #maxFrameBytes;
+  #failedAttempts = 0; #url; #options; #key; #socket; #lastReceivedAt; #waitingSince; #retryTimer; #maxFrameBytes; #hubCarriesHeaders;
   #link = {
     live: () => this.state === "open" && Date.now() - this.#lastReceivedAt < TIMEOUT,
     send: (type, detail) => this.#send(type, detail),
@@ -289,18 +310,20 @@ class Hub extends EventTarget {
 
   /**
    * Call an operation and return its result.
-   * @param {{timeout?: number, signal?: AbortSignal}} [options] `timeout` is in milliseconds.
+   * @param {{timeout?: number, signal?: AbortSignal, headers?: Record<string, string>}} [options] `timeout` is in milliseconds.
    */
   async call(id, input, options) {
     for await (const output of this.stream(id, input, { timeout: TIMEOUT, ...options, stream: false })) return output;
   }
   /** Call a streaming operation and yield its items. Leaving the loop cancels the call. */
-  async *stream(operationId, input, { timeout, signal, credit = CREDIT, stream = true } = {}) {
+  async *stream(operationId, input, { timeout, signal, headers, credit = CREDIT, stream = true } = {}) {
     signal?.throwIfAborted();
+    headers = checkHeaders(headers);
     if (this.state !== "open") throw this.error;
+    if (headers && !this.#hubCarriesHeaders) throw failure("EXECUTION_ERROR", "this hub cannot carry the headers of calls; upgrade the hub, or omit headers");
     if (this.#socket.bufferedAmount > MAX_SEND_BUFFER) throw retryable("the send buffer is full; retry later");
     const requestId = random(), queue = new Queue(), abort = () => queue.end(signal.reason);
-    this.#send("call.requested", { requestId, operationId, input, stream, timeoutMs: timeout, credit });
+    this.#send("call.requested", { requestId, operationId, input, stream, timeoutMs: timeout, credit, headers });
     this.#calls.set(requestId, queue);
     const timer = timeout && setTimeout(() => queue.end(failure("TIMEOUT", `no response from ${operationId} within ${timeout} ms`)), timeout + 500);
     signal?.addEventListener("abort", abort);
@@ -319,20 +342,20 @@ class Hub extends EventTarget {
     }
   }
 
-  /** Provide an operation that runs `handler(input, {identity, signal})`. A generator function provides a stream. */
+  /** Provide an operation that runs `handler(input, {identity, headers, signal})`. A generator function provides a stream. */
   operation(id, handler, about) {
     check(id, TOPIC, "VALIDATION_ERROR");
     const kind = /Generator/.test(handler.constructor.name) ? "subscription" : "mutation";
     this.#operations.set(id, { kind, ...about, id, handler });
     this.#send("hub.register", this.#registration());
   }
-  async #runHandler({ requestId, operationId, input, identity, credit = CREDIT }) {
+  async #runHandler({ requestId, operationId, input, identity, headers = {}, credit = CREDIT }) {
     const answer = Object.assign(new AbortController(), { credit }), { signal } = answer;
     const send = (type, detail) => signal.aborted || this.#send(type, { requestId, ...detail });
     this.#runningHandlers.set(requestId, answer);
     signal.addEventListener("abort", () => answer.wake?.());
     try {
-      const { kind, handler } = this.#operations.get(operationId), result = await handler(input, { identity, signal });
+      const { kind, handler } = this.#operations.get(operationId), result = await handler(input, { identity, headers, signal });
       if (kind !== "subscription") return send("call.responded", { output: result });
       for await (const output of result) {
         if (--answer.credit < 0 && !signal.aborted) await new Promise(wake => (answer.wake = wake));
@@ -359,7 +382,7 @@ class Hub extends EventTarget {
   }
 
   /** Publish an event. Resolves when the hub has acknowledged it. */
-  async publish(topic, detail, { key } = {}) {
+  async publish(topic, detail, { key, headers } = {}) {
     if (this.state === "closed") throw this.error;
     check(topic, TOPIC, "BAD_TOPIC");
     const boxes = this.#outboxes;
@@ -367,7 +390,7 @@ class Hub extends EventTarget {
     if (!box.seq && boxes.size >= MAX_OUTBOXES) boxes.delete([...boxes].find(([, one]) => one.acked === one.seq)?.[0]);
     const full = box.seq ? box.seq - box.acked >= MAX_UNACKED : boxes.size >= MAX_OUTBOXES;
     if (full) throw retryable("too many events are waiting for the hub's acknowledgement; retry later");
-    const meta = { author: this.nodeId, epoch: box.epoch, seq: box.seq + 1, ts: Date.now(), key };
+    const meta = { author: this.nodeId, epoch: box.epoch, seq: box.seq + 1, ts: Date.now(), key, headers: checkHeaders(headers) };
     const text = this.#encode(topic, detail, meta);
     boxes.set(topic, box);
     let timer;
@@ -428,7 +451,7 @@ class Hub extends EventTarget {
     const events = (entry.events = this.subscribe(type));
     this.#listeners.set(type, entry);
     (async () => {
-      for await (const { type: topic, detail, meta } of events) this.#emit(type, detail, { topic, meta });
+      for await (const { type: topic, detail, meta, headers } of events) this.#emit(type, detail, { topic, meta, headers });
     })().catch(() => { // reported as __error or __state
       if (this.state !== "closed") entry.events = null; // refused: the next listener subscribes again
     });
@@ -490,7 +513,8 @@ class Hub extends EventTarget {
     this.hubId = hub;
     this.#write(this.#encode("hub.register", { ...this.#registration(), login, invite }), socket);
   }
-  #onConnect({ maxFrameBytes }) {
+  #onConnect({ maxFrameBytes, capabilities }) {
+    this.#hubCarriesHeaders = capabilities?.includes("call.headers");
     [this.state, this.error, this.#maxFrameBytes, this.#failedAttempts] = ["open", null, maxFrameBytes, 0];
     if (this.#operations.size) this.#send("hub.register", this.#registration());
     for (const one of this.#subscriptions) one._onConnect();
