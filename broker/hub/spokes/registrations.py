@@ -36,6 +36,7 @@ from broker.protocol.ticket import is_host
 from broker.protocol.topics.patterns import MAX_BLOCK_SECONDS
 from broker.protocol.wire import (
     BEGIN,
+    CALL_HEADERS,
     CLUSTER_CAPABILITY,
     DIRECT,
     GOSSIP,
@@ -60,6 +61,7 @@ CAPABILITIES = (
     BEGIN,
     "call.credit",
     "call.all",
+    CALL_HEADERS,
     DIRECT,
     SHORTCUT,
     GROUPS_CAPABILITY,
