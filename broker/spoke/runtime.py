@@ -98,7 +98,7 @@ class SpokeRuntime:
         self.datagrams = SpokeDatagrams(link, self.subscriptions)
         self.repairs = RepairResponder(link, self.swarms, self.publisher)
         self.members: PeerRepair = PeerRepair(link, self.swarms, self.repairs)
-        self.groups = Memberships(link)
+        self.groups = Memberships(link, listeners.pipeline)
         self.reporter = Reporter(link, self.subscriptions, lambda: self.publisher.published)
         self.subscriptions.observer = self.reporter
         self.presence = PresenceAnnouncer(link, self.calls, presence)
@@ -129,8 +129,6 @@ class SpokeRuntime:
         self.on_event = self.subscriptions.on_event
         self.on_datagram = self.datagrams.on_datagram
         self.batches = BatchSizes()
-        self.listener_errors = 0
-        """The failures of ``listeners`` during this run, outside consumer groups."""
         self._draining = False
         self.closing = 0
         """The number of `close` calls in progress."""

@@ -30,7 +30,6 @@ from broker.spoke.groups.presence import Will, is_crash
 from broker.spoke.link.network import Network, bind_for_ticket
 from broker.spoke.misuse import WrongTypeError
 from broker.spoke.options import SpokeOptions
-from broker.spoke.topics.listeners import TopicListeners
 
 if TYPE_CHECKING:
     from broker.spoke.metrics import MetricsExporter
@@ -87,14 +86,11 @@ class Spoke(Declaring, Calling, Publishing, Subscribing, Statistics, Lifecycle):
         self._on_handler_error: Callable[[BaseException], None] | None = None
         self._secret = secret or ext.generate_secret()
         self._presence = will.presence() if will else Presence() if presence else None
-        self._listeners = TopicListeners(self.subscribe, self._count_listener_error)
+        self._build_handlers()
         self._call_observers: list[CallEndedListener] = []
         self._call_listener: CallEndedListener | None = None
         self._exporter: MetricsExporter | None = None
         self._build_runtime()
-
-    def _count_listener_error(self) -> None:
-        self._runtime.listener_errors += 1
 
 
 @asynccontextmanager

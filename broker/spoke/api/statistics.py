@@ -60,8 +60,8 @@ class Statistics(Lifecycle):
             "received": self._subscriptions.received + self._runtime.groups.received,
             **self._datagrams.counts(),
             **self._subscriptions.loss_counts(),
-            "listener_errors": self._runtime.listener_errors,
-            "group_errors": self._runtime.groups.handler_errors,
+            "listener_errors": self._pipeline.errors["listener"],
+            "group_errors": self._pipeline.errors["group"],
         }
 
     def gossip_counts(self) -> dict[str, int]:
