@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = ["MIN_RATE", "ProgressDeadline", "ProgressTimeout"]
+__all__ = ["MIN_RATE", "ProgressDeadline", "ProgressTimeout", "time_left"]
 
 MIN_RATE: Final = 1_000
 """The bytes that extend a deadline by one second. A hub requires the same rate within a frame."""
@@ -12,6 +12,11 @@ MIN_RATE: Final = 1_000
 
 class ProgressTimeout(float):
     """Seconds that count only while the published events do not advance. An ordinary number limits the whole wait."""
+
+
+def time_left(timeout: float, elapsed: float) -> float:
+    """Return the timeout for the next step of a wait, after its earlier steps have taken ``elapsed`` seconds."""
+    return timeout if isinstance(timeout, ProgressTimeout) else round(max(timeout - elapsed, 0.001), 3)
 
 
 class ProgressDeadline:

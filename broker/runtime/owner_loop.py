@@ -2,7 +2,7 @@
 
 The state of a spoke or an event target is changed by one event loop only, its owner, so it needs no locks. An entry
 point checks `OwnerLoop.is_foreign` and, if so, calls itself again on the owner through `OwnerLoop.run` or
-`OwnerLoop.call`.
+`OwnerLoop.call`. Synchronous code waits for a coroutine with `OwnerLoop.block`.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import concurrent.futures
 import math
 import os
 import threading
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 from contextlib import suppress
 from functools import partial
 from threading import get_ident
@@ -44,9 +44,9 @@ class ForeignCaller(NamedTuple):
     thread: threading.Thread
 
 
-Caller = asyncio.Task[Any] | ForeignCaller | None
+Caller = asyncio.Future[Any] | ForeignCaller | None
 """The task that called a method of an object that belongs to one event loop: a task on that loop, a `ForeignCaller` for
-a task on another loop, or None if unknown."""
+a task on another loop, or None if unknown. A call that waits for its own outcome is represented by that future."""
 
 
 class NotStarted(Exception):
@@ -86,6 +86,11 @@ class OwnerLoop:
     @property
     def claimed(self) -> bool:
         return self._loop is not None
+
+    @property
+    def inherited(self) -> bool:
+        """Whether the event loop that owns the object belongs to a process from which this one was forked."""
+        return self._loop is not None and os.getpid() != self._process
 
     @property
     def ended(self) -> bool:
@@ -181,14 +186,36 @@ class OwnerLoop:
         if loop is None or not self.is_foreign() or not loop.is_running():
             return function()
         handover = _Handover(loop, self._subject)
-        try:
-            handover.begin(lambda: handover.outcome.set_result(function()))
-            while not concurrent.futures.wait([handover.outcome], CHECK_INTERVAL).done:
-                handover.check()
-        except BaseException:
-            handover.cancel()
-            raise
-        result: T = handover.outcome.result()
+        result: T = handover.block(lambda: handover.outcome.set_result(function()))
+        return result
+
+    def block(self, function: Callable[[], Awaitable[T]]) -> T:
+        """Await ``function()`` on the event loop that owns the object, block until it ends, and return its result.
+
+        The function runs in a copy of the caller's context. An exception in the waiting thread, such as
+        KeyboardInterrupt, cancels it.
+
+        Raises:
+            RuntimeError: The caller runs on the owning loop, or in a process that was forked from the loop's.
+            Closed: No loop owns the object, or the loop ends before the call does.
+            CallTimeout: The owning loop was blocked or stopped for `STALL_TIMEOUT` seconds.
+        """
+        if (loop := self._loop) is None:
+            raise Closed(f"{self._subject} is not running: it was closed, or has not been started")
+        if self.inherited:
+            raise RuntimeError(
+                f"{self._subject} was started before this process was forked; a broker.Client works in both processes, "
+                "but its streams and subscriptions must be opened after the fork"
+            )
+        if self._has_ended(loop):
+            raise _ended(self._subject)
+        if get_ident() == self._thread:
+            raise RuntimeError(
+                f"a blocking method was called on the event loop of {self._subject}, where it would wait for ever; "
+                "await the async method of the same name, or move this code to a thread (asyncio.to_thread)"
+            )
+        handover = _Handover(loop, self._subject)
+        result: T = handover.block(lambda: handover.follow(self._start(function, None)))
         return result
 
     def post(self, function: Callable[[], object]) -> None:
@@ -214,8 +241,21 @@ class OwnerLoop:
             while (item := await self.run(partial(anext, items, _END))) is not _END:
                 yield item
         finally:
-            if (loop := self._loop) is not None:
-                _post(loop, self._start, partial(_close, items), None)
+            self.spawn(partial(_close, items))
+
+    def iterate_blocking(self, items: AsyncGenerator[T, None]) -> Generator[T, None, None]:
+        """Iterate over an async generator from synchronous code, as `iterate` does from another event loop."""
+        try:
+            while (item := self.block(partial(anext, items, _END))) is not _END:
+                yield item
+        finally:
+            self.spawn(partial(_close, items))
+
+    def spawn(self, function: Callable[[], Awaitable[object]]) -> None:
+        """Start ``function()`` as a task on the event loop that owns the object, unless that loop has ended or belongs
+        to another process. This never blocks, so a finalizer may call it."""
+        if (loop := self._loop) is not None and not self.inherited:
+            _post(loop, self._start, function, None)
 
     def _has_ended(self, loop: asyncio.AbstractEventLoop) -> bool:
         """Return whether an event loop can no longer run calls from this thread: it is closed, or it is stopped and
@@ -248,6 +288,17 @@ class _Handover:
     def begin(self, start: Callable[[], None]) -> None:
         if not _post(self._loop, self._run, start):
             raise _ended(self._subject)
+
+    def block(self, start: Callable[[], None]) -> Any:
+        """Run ``start`` on the other thread's event loop, and block this thread until the call has an outcome."""
+        try:
+            self.begin(start)
+            while not concurrent.futures.wait([self.outcome], CHECK_INTERVAL).done:
+                self.check()
+        except BaseException:
+            self.cancel()
+            raise
+        return self.outcome.result()
 
     def check(self) -> None:
         """Check that the event loop to which this call was forwarded still responds.

@@ -45,6 +45,8 @@ REPORT_TIMEOUT: Final = 10.0
 MAX_SWARM_BACKOFF: Final = 3.0
 """Maximum reconnect backoff, in seconds, for a member of a gossip swarm. Split swarms merge through the hub and should
 do so within 10 s after a partition, and a dial that is in progress can take that long to fail."""
+HURRIED_BACKOFF: Final = 1.0
+"""Maximum reconnect backoff, in seconds, while a blocked thread needs the hub (`HubDialler.hurry`)."""
 NETWORK_JITTER: Final = 0.25
 """The longest random wait, in seconds, between a change of the network and the dial, since a whole site shares it."""
 
@@ -90,7 +92,7 @@ class HubDialler:
         """The dials in progress, by token."""
         self._dial_counts = Counter[str]()
         """How often each hub has been dialled in this outage."""
-        self._abandoned_at = -math.inf
+        self._abandoned_at = self._hurried_until = -math.inf
         self._logged = FailureLog()
         self._restart_delay: float | None = None
         """Set when the loop is to start afresh: the seconds to wait before that."""
@@ -139,6 +141,11 @@ class HubDialler:
             upkeep.renewal.on_network_change(presumed_dead)
         self._restart(self._link.rng.uniform(0.0, NETWORK_JITTER))
 
+    def hurry(self, seconds: float) -> None:
+        """Limit the backoff, including one that has begun, to `HURRIED_BACKOFF` for the next ``seconds``."""
+        self._hurried_until = max(self._hurried_until, self._link.clock.monotonic() + seconds)
+        self._changed.set()
+
     def _restart(self, delay: float = 0.0) -> None:
         """Make the loop give up its dials and its backoff, and dial the first hub after ``delay`` seconds."""
         self._restart_delay = delay
@@ -171,7 +178,10 @@ class HubDialler:
             maximum = link.options.backoff_most
             if self._is_urgent():
                 maximum = min(maximum, MAX_SWARM_BACKOFF)
-            await self._wait(backoff_delay(link.rng.uniform, attempt, link.options.backoff_first, maximum))
+            delay = backoff_delay(link.rng.uniform, attempt, link.options.backoff_first, maximum)
+            await self._wait(min(delay, HURRIED_BACKOFF))
+            if delay > HURRIED_BACKOFF:
+                await self._wait(delay - HURRIED_BACKOFF, lambda: link.clock.monotonic() < self._hurried_until)
             attempt += 1
 
     async def _prepare(self) -> None:
@@ -214,22 +224,19 @@ class HubDialler:
                 return
             self._dials[token] = _Dial(ticket.node_id, now, is_long, now + limit + REPORT_TIMEOUT)
         if len(link.hubs) > 1:
-            await self._wait(min(timeout, FAILOVER_DELAY), token)
+            await self._wait(min(timeout, FAILOVER_DELAY), lambda: token not in self._dials)
         else:  # an ordinary dial reports its own timeout
-            await self._wait(timeout if self._dials[token].is_long else timeout + REPORT_TIMEOUT, token)
+            seconds = timeout if self._dials[token].is_long else timeout + REPORT_TIMEOUT
+            await self._wait(seconds, lambda: token not in self._dials)
         if link.conn is None and token not in self._dials:
             self._log_failure()  # the connection has opened and closed within one batch
 
-    async def _wait(self, seconds: float, token: int | None = None) -> None:
-        """Wait for at most ``seconds``, until a connection opens, the loop restarts or the dial ``token`` ends."""
+    async def _wait(self, seconds: float, is_over: Callable[[], bool] = lambda: False) -> None:
+        """Wait for at most ``seconds``, until a connection opens, the loop restarts or ``is_over()``."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await self._wait_until(
-                    lambda: (
-                        self._link.conn is not None
-                        or self._restart_delay is not None
-                        or (token is not None and token not in self._dials)
-                    )
+                    lambda: self._link.conn is not None or self._restart_delay is not None or is_over()
                 )
 
     async def _wait_for_disconnect(self) -> bool:

@@ -244,6 +244,10 @@ class Link:
                 raise Unreachable("the hub accepted the connection but has sent no hub.register yet") from None
             raise progress.error(timeout) from None
 
+    def hurry(self, seconds: float) -> None:
+        """Reconnect with a short backoff for the next ``seconds``, because the program is waiting for the hub."""
+        self._dialler.hurry(seconds)
+
     def _dial_progress(self) -> DialProgress:
         if self._bound is None or self._conn is not None:
             return DialProgress([], ())

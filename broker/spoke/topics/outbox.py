@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict, deque
+from collections.abc import Callable, Iterable
 from typing import Final
 
+from broker.errors import BrokerError, Closed
 from broker.protocol.gossip.batching import BatchDelay
 from broker.protocol.topics.publication import Publication
 from broker.protocol.topics.retained import MAX_RETAINED_BYTES, MAX_RETAINED_DURABLE_BYTES, RetentionBudget
@@ -35,6 +37,7 @@ class Outbox:
         "acked_at",
         "acked_bytes",
         "by_swarm",
+        "confirming",
         "counted_bytes",
         "gossiped",
         "held_from",
@@ -95,6 +98,8 @@ class Outbox:
         self.rechecking = False
         """Whether the publisher is waiting for the hub to say if it still refuses events on this topic."""
         self.origins = Origins()
+        self.confirming: OrderedDict[int, asyncio.Future[None]] = OrderedDict()
+        """The futures of the ``publish(confirm=True)`` calls that wait for the hub, by rising sequence number."""
         self.counted_bytes = 0
         """This topic's current share of `Outboxes.unacked_bytes`, the total size of the published events that the hub
         has not acknowledged."""
@@ -102,6 +107,21 @@ class Outbox:
     def is_ready(self) -> bool:
         """Return whether ``publish`` can stop waiting: the buffer has capacity, or the hub refuses the topic."""
         return self.refused is not None or not self.publication.full
+
+    def confirm_acknowledged(self) -> None:
+        """Wake the callers that wait for events which the hub has now acknowledged."""
+        confirming = self.confirming
+        while confirming and next(iter(confirming)) <= self.publication.acked:
+            if not (confirmation := confirming.popitem(last=False)[1]).done():
+                confirmation.set_result(None)
+
+    def fail_confirming(self, seqs: Iterable[int], error: Callable[[], BrokerError]) -> list[asyncio.Future[None]]:
+        """Raise an error to the callers that wait for these events, and return the futures of those that were told."""
+        waiting = [self.confirming.pop(seq) for seq in list(seqs) if seq in self.confirming]
+        told = [confirmation for confirmation in waiting if not confirmation.done()]
+        for confirmation in told:
+            confirmation.set_exception(error())
+        return told
 
     def advance_swarm(self, seq: int) -> None:
         """Record that all events up to sequence number ``seq`` were handed to the topic's gossip swarm."""
@@ -171,6 +191,8 @@ class Outboxes(dict[str, Outbox]):
             return  # it has been removed
         self._count(box, publication.unacked_bytes)
         box.origins.forget(publication.acked, publication.next_seq)
+        if box.confirming:
+            box.confirm_acknowledged()
         if publication.unacked:
             self.unacked[box] = None
         else:
@@ -229,6 +251,12 @@ class Outboxes(dict[str, Outbox]):
         """Wake every waiting caller, because the publisher is closed and nothing more will be acknowledged."""
         for box in self.values():
             wake_all(box.waiters)
+            box.fail_confirming(
+                box.confirming,
+                lambda: Closed(
+                    "the spoke was closed before the hub had acknowledged the event, which may have arrived"
+                ),
+            )
         wake_all(self.waiters)
         for done in self._flushes:
             if not done.done():

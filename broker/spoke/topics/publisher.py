@@ -17,13 +17,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter, deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import replace
 from itertools import islice
 from typing import Any, NamedTuple, Protocol
 
-from broker.errors import AccessDenied, BrokerError, CallTimeout, Closed, EventTooLarge, TopicError
+from broker.errors import AccessDenied, BrokerError, CallTimeout, Closed, EventTooLarge, HubAway, TopicError
 from broker.protocol.messages import AckMessage
 from broker.protocol.text import format_count
 from broker.protocol.topics.patterns import check_topic
@@ -149,11 +149,12 @@ class Publisher(Component):
         stream_only: bool = False,
         id: str | None = None,
         extra_meta: dict[str, Any] | None = None,
+        confirmation: asyncio.Future[None] | None = None,
     ) -> Published:
         """Queue an event for sending, and return its epoch and sequence number.
 
         This waits for up to ``timeout`` seconds while the buffer is full, which happens when the hub is disconnected or
-        is applying backpressure.
+        is applying backpressure. ``confirmation`` gets the event's outcome; pass it to `confirm` next.
         """
         if extra_meta and "ttl" in extra_meta and not self._hub_supports_ttl:
             raise TopicError(f"{topic}: this hub has no ttl support; upgrade the hub, or omit ttl", code="NOT_KEPT")
@@ -163,7 +164,7 @@ class Publisher(Component):
             if self._leaving:
                 raise Closed("the spoke was closed")
             if box.refused is not None:
-                await self._recheck(box, timeout)
+                await self._recheck(box, timeout, with_earlier=confirmation is None)
                 continue
             if box.stream_only is not stream_only:
                 box.stream_only = stream_only
@@ -178,7 +179,11 @@ class Publisher(Component):
         seq = publication.next_seq
         frame = publication.publish(detail, int(self._clock.time() * 1000), id, extra_meta=extra_meta)
         caller, origins = self._caller(), box.origins
-        if not origins or origins[-1][1] is not caller:
+        if confirmation is not None:
+            box.confirming[seq] = confirmation
+            origins.append((seq, confirmation))
+            self._refusals.on_publish(caller)
+        elif not origins or origins[-1][1] is not caller:
             origins.append((seq, caller))
             self._refusals.on_publish(caller)
         box.counted_bytes += len(frame)
@@ -190,6 +195,27 @@ class Publisher(Component):
         self.published += 1
         self._schedule(box)
         return Published(publication.epoch, seq)
+
+    async def confirm(self, topic: str, seq: int, confirmation: asyncio.Future[None], timeout: float) -> None:
+        """Wait for the outcome of the event that `publish` has just queued with ``confirmation``.
+
+        If the wait ends first, the event counts as one whose publishing task has ended.
+        """
+        box = self._boxes[topic]
+        try:
+            async with asyncio.timeout(timeout) as limit:
+                with extended_by_progress(limit, timeout, self._link, self._boxes):
+                    await confirmation
+        except TimeoutError:
+            if not confirmation.cancelled():  # the outcome and the deadline came in the same turn of the loop
+                return confirmation.result()
+            cause = self._link.failure_summary() or "it is not answering, or a slow subscriber is delaying publishers"
+            raise self._timeout_error(
+                f"{topic}: the hub has not acknowledged event {seq} within {timeout:.3g} s: {cause}\n"
+                "the event may still arrive, because this spoke keeps sending it while it runs"
+            ) from None
+        finally:
+            box.confirming.pop(seq, None)
 
     async def flush(self, timeout: float | None) -> None:
         """Wait until the hub has acknowledged or refused everything published so far. See `Spoke.flush`."""
@@ -326,6 +352,8 @@ class Publisher(Component):
         """Count and log events that cannot be resent to the hub: they were sent only by gossip while it was
         disconnected, and have since been evicted from the send buffer."""
         self.gone += last - first + 1
+        message = f"{box.publication.topic}: the event was sent only by gossip while the hub was disconnected"
+        box.fail_confirming(range(first, last + 1), lambda: HubAway(f"{message}, and is no longer buffered"))
         log.warning(
             "%s: events %d to %d were published while the hub was disconnected, and are no longer buffered; "
             "unless another spoke has them, they are lost to late subscribers",
@@ -409,9 +437,11 @@ class Publisher(Component):
             self._sending.pop(topic, None)
             wake_all(box.waiters)
             self._boxes.refresh(box)
+            reason = message if code == AccessDenied.code else box.refused
+            told = box.fail_confirming(box.confirming, lambda: AccessDenied(f"{topic}: {reason}"))
             if first:
-                self._record_refusal(box)
-            if self._boxes.half_full:  # refused events must not fill the buffer that all topics share
+                self._record_refusal(box, told)
+            if told or self._boxes.half_full:  # refused events must not fill the buffer that all topics share
                 self._drop_refused(box)
 
     def close(self) -> None:
@@ -447,15 +477,16 @@ class Publisher(Component):
 
     # Refusals.
 
-    def _record_refusal(self, box: Outbox) -> None:
+    def _record_refusal(self, box: Outbox, told: Iterable[Caller] = ()) -> None:
         """Record the unacknowledged events of a topic that the hub refuses, to report them to the program later. This
-        replaces an earlier record of them."""
+        replaces an earlier record of them, and leaves out the callers that were already ``told``."""
         self._withdraw_refusal(box)
         publication = box.publication
         if box.refused is not None and publication.unacked:
             callers = box.origins.callers(publication.acked + 1, publication.next_seq - 1)
-            box.refusal = Refusal(publication.topic, box.refused, callers)
-            self._refusals.add(box.refusal)
+            if callers := callers - Counter(told):
+                box.refusal = Refusal(publication.topic, box.refused, callers)
+                self._refusals.add(box.refusal)
 
     def _withdraw_refusal(self, box: Outbox) -> None:
         if box.refusal is not None:
@@ -496,9 +527,9 @@ class Publisher(Component):
                 self._drop_refused(box)
         return shares
 
-    async def _recheck(self, box: Outbox, timeout: float | None) -> None:
-        """Ask the hub whether it still refuses events on a topic, and raise AccessDenied if it does or does
-        not answer."""
+    async def _recheck(self, box: Outbox, timeout: float | None, *, with_earlier: bool) -> None:
+        """Ask the hub whether it still refuses events on a topic, and raise AccessDenied if it does or does not answer.
+        ``with_earlier`` makes the error report the topic's earlier refused events too."""
         box = self._drop_refused(box)
         if self._connected and self.hub_acknowledges and not box.rechecking:
             box.rechecking, box.live = True, False
@@ -508,7 +539,7 @@ class Publisher(Component):
             await self._wait(box.waiters, lambda: not box.rechecking, "event", wait)
         if box.refused is not None:
             topic = box.publication.topic
-            earlier = self._take_refusals(topic)
+            earlier = self._take_refusals(topic) if with_earlier else []
             reason = box.refused.removeprefix(f"{AccessDenied.code}: ")
             raise AccessDenied(f"{topic}: {reason}" + (f"\nearlier, {error_for(earlier)}" if earlier else ""))
 
@@ -557,7 +588,9 @@ class Publisher(Component):
         callers = Counter[Caller]()
         for seq, _ in discarded:
             callers.update(box.origins.callers(seq, seq))
-        self._refusals.add(Refusal(box.publication.topic, error, callers))
+        told = box.fail_confirming(dict(discarded), lambda: EventTooLarge(error.args[0], size=size, limit=limit))
+        if callers := callers - Counter(told):
+            self._refusals.add(Refusal(box.publication.topic, error, callers))
         self._on_capacity_freed(box)
 
     async def _wait(

@@ -242,6 +242,7 @@ class Subscription:
         self._waiter: asyncio.Future[None] | None = None
         self._settling: list[asyncio.Future[None]] = []
         """The futures of the :meth:`settle` calls that are waiting until no event is outstanding."""
+        self._registering: asyncio.Future[None] | None = None
         self._error: BrokerError | None = None
         self._entered = self._ended = False
         self._last_verdict = "complete"
@@ -446,17 +447,32 @@ class Subscription:
         and lost events."""
         self.tag, self.observer = tag, observer
 
+    async def wait_registered(self) -> None:
+        """Wait until the hub has answered the first subscribe request. Raise its error if it refuses a pattern."""
+        self._registering = asyncio.get_running_loop().create_future()
+        self.wake()
+        await self._registering
+        if self._error is not None and not self.queued:
+            raise self._error
+
     def wake(self) -> None:
         """Wake the task that reads this subscription if there is something to read, and the callers of :meth:`settle`
         if no event is outstanding."""
         waiter = self._waiter
         if waiter is not None and (len(self._unread) or self._datagrams or self._ended) and not waiter.done():
             waiter.set_result(None)
+        if (registering := self._registering) is not None and (self._ended or self._is_registered()):
+            self._registering = None
+            if not registering.done():
+                registering.set_result(None)
         if self._settling and (self._ended or self._is_settled()):
             settling, self._settling = self._settling, []
             for settled in settling:
                 if not settled.done():
                     settled.set_result(None)
+
+    def _is_registered(self) -> bool:
+        return self._paused or (self.handshake.has_start and not self.handshake.open_requests)
 
     def _is_settled(self) -> bool:
         pending = self.handshake.is_pending(connected=self._owner.connected, paused=self._paused)

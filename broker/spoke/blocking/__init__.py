@@ -1,0 +1,1 @@
+"""Blocking versions of a spoke's methods, which `Client` and `Spoke.sync` share."""

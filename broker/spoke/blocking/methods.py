@@ -1,0 +1,324 @@
+"""`Blocking`: the methods of `Client` and `Spoke.sync`. Each runs an async method on the spoke's event loop."""
+
+from __future__ import annotations
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Mapping
+from functools import partial
+from time import monotonic
+from typing import Any, Final, TypeVar, cast, overload
+
+from broker.errors import CallTimeout
+from broker.events import Event
+from broker.protocol.connect_timeout import CONNECT_TIMEOUT, StepTimeout
+from broker.protocol.progress_timeout import ProgressTimeout, time_left
+from broker.runtime.owner_loop import OwnerLoop
+from broker.spoke.api.calling import DEFAULT_TIMEOUT, Calling
+from broker.spoke.api.lifecycle import Lifecycle
+from broker.spoke.api.publishing import Publishing
+from broker.spoke.api.subscribing import Subscribing
+from broker.spoke.blocking.subscription import BlockingSubscription
+from broker.spoke.topics.publisher import Published
+from broker.spoke.topics.subscription import Policy, Since, Subscription
+
+__all__ = ["Blocking", "SyncAccess"]
+
+T = TypeVar("T")
+
+PUBLISH_TIMEOUT: Final = ProgressTimeout(10.0)
+"""Shorter than that of a flush, so that a request fails before its web server kills the worker, typically at 30 s."""
+CALL_TIMEOUT: Final = StepTimeout(DEFAULT_TIMEOUT)
+REGISTER_TIMEOUT: Final = 10.0
+"""Seconds that ``subscribe`` waits for the hub to register a subscription."""
+
+
+class SyncAccess(Calling, Publishing, Subscribing, Lifecycle):
+    """The part of `Spoke` that the blocking methods use, and the attribute that offers them."""
+
+    @property
+    def sync(self) -> Blocking:
+        """This spoke's blocking methods, for ``def`` handlers, ``def`` routes and other threads.
+
+        They are those of `Client`: ``publish``, ``call``, ``stream``, ``subscribe`` and ``ack``. On the spoke's own
+        event loop they raise RuntimeError, and while the spoke is not running they raise Closed.
+        """
+        return _SpokeMethods(self)
+
+
+class Blocking(ABC):
+    """The blocking methods of `Client` and `Spoke.sync`. Any number of threads may use them at the same time.
+
+    Without a connection to the hub, a method first waits for one: for 10 s, or within the ``timeout`` that it is given.
+    It then raises Unreachable, or Refused if the hub does not admit the spoke. In both cases nothing was sent.
+    """
+
+    @abstractmethod
+    def _spoke(self) -> SyncAccess:
+        """Return the spoke to use."""
+
+    @abstractmethod
+    def _loop(self) -> OwnerLoop:
+        """Return the event loop on which the spoke runs."""
+
+    async def _connect(self, spoke: SyncAccess, timeout: float) -> None:
+        spoke._link.hurry(min(timeout, CONNECT_TIMEOUT))
+        await spoke.wait_connected(timeout)
+
+    async def _reach_hub(self, spoke: SyncAccess, timeout: Any, operation: str | None = None) -> Any:
+        """Wait until the spoke is connected or can call ``operation`` directly, and return the rest of ``timeout``."""
+        if spoke.connected or any(operation in neighbour.operations for neighbour in spoke.neighbours()):
+            return timeout
+        if timeout is None or timeout is PUBLISH_TIMEOUT or timeout is CALL_TIMEOUT:
+            await self._connect(spoke, CONNECT_TIMEOUT)
+            return timeout
+        begun = monotonic()
+        await self._connect(spoke, timeout)
+        return time_left(timeout, monotonic() - begun)
+
+    def _run(
+        self, work: Callable[[SyncAccess, Any], Awaitable[T]], timeout: float | None, operation: str | None = None
+    ) -> T:
+        spoke = self._spoke()
+
+        async def connected() -> T:
+            return await work(spoke, await self._reach_hub(spoke, timeout, operation))
+
+        return self._loop().block(connected)
+
+    def publish(
+        self,
+        topic: str,
+        detail: Any = None,
+        *,
+        carrier: str = "auto",
+        timeout: float = PUBLISH_TIMEOUT,
+        id: str | None = None,
+        key: str | None = None,
+        ttl: float | None = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> Published:
+        """Publish an event, and wait until the hub has acknowledged it. On a durable topic it is then stored.
+
+        Args:
+            topic: Topic name, without wildcards.
+            detail: Payload; must be serialisable as JSON.
+            carrier: Delivery mode, as for `Spoke.publish`. A datagram is sent once, and not acknowledged.
+            timeout: Seconds for connecting and for the acknowledgement together. By default each has 10 s, and more
+                while a slow link makes progress.
+            id: An id of your choice, which subscribers read as ``event.id``.
+            key: Ordering key. A consumer group processes events with the same key in order.
+            ttl: Seconds from arrival at the hub until the stored event expires.
+            headers: Strings to send with the event, which subscribers read as ``event.headers``.
+        Returns:
+            The event's epoch and sequence number; ``("", 0)`` for a datagram.
+        Raises:
+            Unreachable: There was no connection in time. The event was not sent, and never will be.
+            CallTimeout: There was no acknowledgement in time. The event may have arrived, or may still arrive.
+            AccessDenied: The hub refused the event.
+            EventTooLarge: The event exceeds the frame or datagram limit.
+            TopicError: The topic is invalid.
+            Closed: The client or spoke is closed.
+        """
+        options: dict[str, Any] = {"carrier": carrier, "id": id, "key": key, "ttl": ttl, "headers": headers}
+        confirm = carrier != "datagram"
+        return self._run(
+            lambda spoke, left: spoke.publish(topic, detail, timeout=left, confirm=confirm, **options), timeout
+        )
+
+    @overload
+    def call(
+        self,
+        operation: str,
+        input: Any = None,
+        *,
+        timeout: float = CALL_TIMEOUT,
+        result: type[T],
+        headers: Mapping[str, str] | None = None,
+    ) -> T: ...
+
+    @overload
+    def call(
+        self,
+        operation: str,
+        input: Any = None,
+        *,
+        timeout: float = CALL_TIMEOUT,
+        result: Any = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> Any: ...
+
+    def call(
+        self,
+        operation: str,
+        input: Any = None,
+        *,
+        timeout: float = CALL_TIMEOUT,
+        result: Any = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> Any:
+        """Call an operation and return its output. The call runs at most once.
+
+        Args:
+            operation: The operation's id.
+            input: The input; must be serialisable as JSON. For a typed operation, a dict of its arguments.
+            timeout: Seconds for connecting and for the response together. By default they have 10 s and 30 s.
+            result: A type to convert the output to: a pydantic model, a dataclass, or any type built from JSON.
+            headers: Strings to send with the call, which the handler reads as ``call.headers``.
+        Returns:
+            The output, as an instance of ``result`` if that is given.
+        Raises:
+            Unreachable: There was no connection in time. The call was not sent.
+            CallError: The call failed, as for `Spoke.call`.
+            Closed: The client or spoke is closed.
+        """
+        return self._run(
+            lambda spoke, left: spoke.call(operation, input, timeout=left, result=result, headers=headers),
+            timeout,
+            operation,
+        )
+
+    @overload
+    def stream(
+        self,
+        operation: str,
+        input: Any = None,
+        *,
+        timeout: float | None = None,
+        window: int = 256,
+        result: type[T],
+        headers: Mapping[str, str] | None = None,
+    ) -> Generator[T, None, None]: ...
+
+    @overload
+    def stream(
+        self,
+        operation: str,
+        input: Any = None,
+        *,
+        timeout: float | None = None,
+        window: int = 256,
+        result: Any = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> Generator[Any, None, None]: ...
+
+    def stream(
+        self,
+        operation: str,
+        input: Any = None,
+        *,
+        timeout: float | None = None,
+        window: int = 256,
+        result: Any = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> Generator[Any, None, None]:
+        """Call a streaming operation and iterate over its outputs. The call is sent at the first read.
+
+        Args:
+            operation: The id of a streaming operation, such as a generator function.
+            input: The input; must be serialisable as JSON.
+            timeout: Seconds for the whole stream. With None it lasts as long as both ends stay connected.
+            window: The most outputs that are sent ahead of the reader.
+            result: A type to convert each output to, as for :meth:`call`.
+            headers: Strings to send with the call, which the handler reads as ``call.headers``.
+        Returns:
+            A generator of the outputs, which raises the errors of :meth:`call`. Closing or discarding it aborts the
+            call.
+        Raises:
+            Unreachable: There was no connection in time.
+            Closed: The client or spoke is closed.
+        """
+
+        loop = self._loop()
+
+        async def prepare(spoke: SyncAccess, left: float | None) -> Generator[Any, None, None]:
+            outputs = spoke.stream(operation, input, timeout=left, window=window, result=result, headers=headers)
+            return self._keep_alive(loop.iterate_blocking(cast(AsyncGenerator[Any, None], outputs)))
+
+        return self._run(prepare, timeout, operation)
+
+    def _keep_alive(self, outputs: Generator[T, None, None]) -> Generator[T, None, None]:
+        """Yield a stream's outputs from a generator that refers to this object, since a discarded `Client` closes."""
+        yield from outputs
+
+    def subscribe(
+        self,
+        *patterns: str,
+        since: Since = None,
+        policy: Policy = "block",
+        max_block: float | None = None,
+        carrier: str = "auto",
+        group: str | None = None,
+        in_order: bool = False,
+    ) -> BlockingSubscription:
+        """Subscribe to topics, and wait until the hub has registered the subscription.
+
+        Args:
+            *patterns: Topic names, or patterns in which ``*`` matches one token and a final ``>`` one or more.
+            since: Where to start: None for now, "start", "last", a sequence number, or saved positions.
+            policy: What happens when unread events fill the queue: "block", "drop_oldest" or "disconnect".
+            max_block: Seconds for which this subscriber may delay publishers. None uses the hub's setting.
+            carrier: Delivery mode, as for `Spoke.subscribe`.
+            group: Consumer group to join. Each subscription is one member, which processes one event at a time.
+            in_order: Process all events of the group one at a time; other members stand by.
+        Returns:
+            The subscription, which is an iterator and a context manager.
+        Raises:
+            Unreachable: There was no connection in time.
+            CallTimeout: The hub did not confirm the subscription in time.
+            AccessDenied: The hub does not allow the subscription.
+            TopicError: A pattern or the group is invalid.
+            ValueError: An argument is invalid, or conflicts with another one.
+            Closed: The client or spoke is closed.
+        """
+        options: dict[str, Any] = {"since": since, "policy": policy, "max_block": max_block, "carrier": carrier}
+        loop = self._loop()
+
+        async def start(spoke: SyncAccess, _: None) -> BlockingSubscription:
+            events = spoke.subscribe(*patterns, group=group, in_order=in_order, **options)  # type: ignore[arg-type]
+            await events.__aenter__()
+            if isinstance(events, Subscription):  # entering a consumer group has already waited for the hub
+                await _wait_registered(events)
+            return BlockingSubscription(loop, events, self)
+
+        return self._run(start, None)
+
+    def ack(self, event: Event, timeout: float | None = 30.0) -> None:
+        """Acknowledge a consumer group's event and wait until the hub has stored that; the blocking `Event.ack`.
+
+        Args:
+            event: The event. For one that no consumer group delivered, this does nothing.
+            timeout: Seconds to wait for the hub's confirmation; None waits indefinitely.
+        Raises:
+            CallTimeout: No confirmation in time. The acknowledgement may still be stored.
+            Closed: The subscription ended first.
+        """
+        self._loop().block(partial(event.ack, timeout))
+
+
+class _SpokeMethods(Blocking):
+    """The blocking methods of a spoke that the program runs itself."""
+
+    def __init__(self, spoke: SyncAccess) -> None:
+        self._app = spoke
+
+    def _spoke(self) -> SyncAccess:
+        return self._app
+
+    def _loop(self) -> OwnerLoop:
+        return self._app._owner
+
+
+async def _wait_registered(events: Subscription) -> None:
+    """Wait until the hub has registered a subscription, and end the subscription if that fails."""
+    try:
+        async with asyncio.timeout(REGISTER_TIMEOUT):
+            await events.wait_registered()
+    except BaseException as error:
+        await events.__aexit__(None, None, None)
+        if isinstance(error, TimeoutError):
+            patterns = ", ".join(events.patterns)
+            raise CallTimeout(
+                f"the hub has not confirmed the subscription to {patterns} within {REGISTER_TIMEOUT:g} s"
+            ) from None
+        raise

@@ -1,0 +1,187 @@
+"""`Client`: a blocking client, which runs one spoke in a background thread of each process that uses it.
+
+A client holds only its settings. Its spoke, its thread and the lock that guards them are in `_process`, which a forked
+child replaces with an empty one. So the child never touches what belongs to its parent, whatever the parent's other
+threads were doing at the fork.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import threading
+import weakref
+from collections.abc import Iterable
+from contextvars import Context
+from functools import partial
+from time import monotonic
+from typing import TYPE_CHECKING, Any, Self
+
+from broker.discovery.ticket_file import TicketFile, default_ticket
+from broker.errors import Closed
+from broker.protocol.connect_timeout import StepTimeout
+from broker.protocol.progress_timeout import time_left
+from broker.protocol.ticket import Ticket
+from broker.runtime.owner_loop import OwnerLoop
+from broker.spoke.blocking.methods import Blocking, SyncAccess
+from broker.spoke.blocking.thread import LoopThread
+from broker.spoke.options import SpokeOptions
+from broker.spoke.spoke import Spoke
+
+if TYPE_CHECKING:
+    from prometheus_client import CollectorRegistry
+
+__all__ = ["Client"]
+
+
+class _Process:
+    """The spokes and threads of all clients in one process, by each client's key.
+
+    Args:
+        parent: The state that a forked child has inherited. It is kept because finalizing the parent's event loop
+            would unregister the parent's descriptors from the epoll instance that both processes share.
+    """
+
+    def __init__(self, parent: _Process | None = None) -> None:
+        self._parent = parent
+        self.lock = threading.RLock()
+        """Held while a spoke or thread is created. Reentrant, because a signal handler may use a client."""
+        self.spokes: dict[object, Spoke] = {}
+        self.threads: dict[object, LoopThread] = {}
+
+    def stop(self, key: object) -> None:
+        """Make a client's thread close its spoke and end. This takes no lock, so a finalizer may call it."""
+        if (thread := self.threads.get(key)) is not None:
+            thread.stop()
+        else:
+            self.spokes.pop(key, None)
+
+    async def close_spoke(self, key: object) -> None:
+        try:
+            await self.spokes[key].close()
+        finally:
+            self.spokes.pop(key)
+            self.threads.pop(key, None)
+
+
+_process = _Process()
+
+
+def _on_fork() -> None:
+    global _process
+    _process = _Process(_process)
+
+
+def _on_discard(key: object) -> None:
+    _process.stop(key)
+
+
+def _on_exit() -> None:
+    threads = list(_process.threads.values())
+    for thread in threads:
+        thread.stop()
+    for thread in threads:
+        thread.join()
+
+
+os.register_at_fork(after_in_child=_on_fork)
+atexit.register(_on_exit)
+
+
+class Client(Blocking):
+    """A blocking client of a hub, for Django, Flask, scripts and notebooks.
+
+    Create one when a module is imported, and share it among threads. It connects at its first use and reconnects by
+    itself. A forked process gets a connection of its own. The client is closed by :meth:`close`, at the end of a
+    ``with`` block, when it is garbage-collected, and when the interpreter exits.
+
+    Args:
+        ticket: The hub's ticket, its ``wss://`` URL, or ``"@FILE"``. None reads ``BROKER_TICKET`` at the first use.
+        name: A label for listings and logs.
+        secret: The 32-byte secret key from which the NodeId is derived. None generates an identity for each process.
+        options: Connection and buffer settings.
+        middleware: Objects whose ``outgoing`` hooks see each event and call, with the caller's context variables.
+    """
+
+    def __init__(
+        self,
+        ticket: str | Ticket | None = None,
+        *,
+        name: str | None = None,
+        secret: bytes | None = None,
+        options: SpokeOptions | None = None,
+        middleware: Iterable[Any] = (),
+    ) -> None:
+        self._ticket = ticket
+        self._new_spoke = partial(Spoke, name, secret=secret, options=options, middleware=tuple(middleware))
+        self._registries: list[CollectorRegistry | None] = []
+        self._key = object()
+        self._closed = False
+        weakref.finalize(self, _on_discard, self._key).atexit = False
+        self._spoke()  # to report a wrong argument here
+
+    def export_metrics(self, registry: CollectorRegistry | None = None) -> None:
+        """Add the client's Prometheus metrics to a registry, as `Spoke.export_metrics` does. This does not connect.
+
+        Args:
+            registry: The registry. None uses the default one, ``prometheus_client.REGISTRY``.
+        Raises:
+            TypeError: ``registry`` is not a ``CollectorRegistry``.
+            ValueError: The registry has another metric with the name of one of the client's.
+            Closed: The client is closed.
+        """
+        with _process.lock:
+            self._spoke().export_metrics(registry)
+            if registry not in self._registries:
+                self._registries.append(registry)
+
+    def close(self) -> None:
+        """Disconnect and end the background thread. Methods that wait in other threads, and later ones, raise Closed.
+
+        Events that are still unacknowledged get 3 s without progress to reach the hub.
+        """
+        with _process.lock:
+            self._closed = True
+            thread = _process.threads.get(self._key)
+            _process.stop(self._key)
+        if thread is not None:
+            thread.join()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def _check_open(self) -> None:
+        if self._closed:
+            raise Closed("the client was closed")
+
+    def _spoke(self) -> Spoke:
+        """Return this process's spoke, which may not have started yet."""
+        with _process.lock:
+            self._check_open()
+            if (spoke := _process.spokes.get(self._key)) is None:
+                spoke = _process.spokes[self._key] = self._new_spoke()
+                for registry in self._registries:
+                    spoke.export_metrics(registry)
+            return spoke
+
+    def _loop(self) -> OwnerLoop:
+        with _process.lock:
+            self._spoke()  # the thread closes it when it ends
+            if (thread := _process.threads.get(self._key)) is None:
+                thread = _process.threads[self._key] = LoopThread(partial(_process.close_spoke, self._key))
+        thread.wait_running()
+        return thread.owner
+
+    async def _connect(self, spoke: SyncAccess, timeout: float) -> None:
+        if not spoke._owner.claimed:  # it is new, or broker.testing has closed it with its hub
+            ticket, begun = default_ticket(self._ticket), monotonic()
+            if file := TicketFile.from_argument(ticket):
+                await file.wait(timeout)
+            self._check_open()
+            Context().run(spoke.start, ticket)  # the spoke's tasks must not inherit the first caller's context
+            if not isinstance(timeout, StepTimeout):
+                timeout = time_left(timeout, monotonic() - begun)
+        await super()._connect(spoke, timeout)
