@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
+from time import monotonic
 from typing import Any
 
 from broker.errors import TopicError
-from broker.protocol.progress_timeout import ProgressTimeout
+from broker.protocol.progress_timeout import ProgressTimeout, time_left
 from broker.protocol.topics.retention import event_options
 from broker.spoke.api.sending import Sending
 from broker.spoke.gossip.swarms import JOIN_TIMEOUT
@@ -37,28 +39,33 @@ class Publishing(Sending):
         key: str | None = None,
         ttl: float | None = None,
         headers: Mapping[str, str] | None = None,
+        confirm: bool = False,
     ) -> Published:
-        """Queue an event for sending. Call :meth:`flush` to wait for the hub's acknowledgement.
+        """Queue an event for sending. To wait for the hub's acknowledgement, set ``confirm`` or call :meth:`flush`.
 
         Args:
             topic: Topic name, without wildcards.
             detail: Payload; must be serialisable as JSON.
             carrier: Delivery mode. "auto" lets the hub choose, "stream" sends to the hub only, "gossip" joins the
                 topic's swarm first, "datagram" sends once, unacknowledged, and never waits.
-            timeout: Seconds to wait while the send buffer is full; None waits indefinitely.
+            timeout: Seconds to wait while the send buffer is full; None waits indefinitely. With ``confirm`` it also
+                covers the acknowledgement, and None means 30 s without progress, as for :meth:`flush`.
             id: Copied to ``meta["id"]``. Ignored for datagrams.
             key: Ordering key. A consumer group processes events with the same key in order.
             ttl: Seconds from arrival at the hub until the stored event expires.
             headers: Strings to send with the event, which subscribers read as ``event.headers``; at most 8 KiB.
+            confirm: Wait until the hub has acknowledged this event, and raise its refusal of this event only.
         Returns:
             The event's epoch and sequence number; ``("", 0)`` for a datagram, and for an event that another thread
             publishes while the spoke's loop is blocked.
         Raises:
-            CallTimeout: The send buffer stayed full.
+            CallTimeout: The send buffer stayed full. With ``confirm``, also if there was no acknowledgement in time;
+                the event may then still arrive.
             EventTooLarge: The event exceeds the frame or datagram limit.
             TopicError: The topic is invalid, or the hub does not support the gossip, ttl or headers asked for.
             AccessDenied: The hub refused an earlier event on this topic and, asked again, still refuses the topic.
-            ValueError: An argument is invalid, such as key or ttl with a datagram, or headers that are too large.
+                With ``confirm``, also if it refuses this event.
+            ValueError: An argument is invalid, such as key, ttl or confirm with a datagram, or oversized headers.
             TypeError: A header's name or value is not a string.
             Closed: The spoke is closed.
         """
@@ -69,8 +76,9 @@ class Publishing(Sending):
             self._warn_once("publish(id=%.60r): event.id is None unless the id is a string; use str(id)", id)
         if timeout is not None:
             self._warn_if_negative(timeout)
+        submit = self._submit_and_confirm if confirm else self._submit
         if headers is None and not self._middleware:
-            return await self._submit(topic, carrier, id, extra_meta, detail, timeout)
+            return await submit(topic, carrier, id, extra_meta, detail, timeout)
         if given := copy_headers(headers):
             if not self._publisher.hub_acknowledges:
                 raise TopicError(
@@ -82,7 +90,7 @@ class Publishing(Sending):
         with self._sending("publish", topic, given) as sent:
             if sent:
                 extra_meta = {**(extra_meta or {}), "headers": sent}
-            return await self._submit(topic, carrier, id, extra_meta, detail, timeout)
+            return await submit(topic, carrier, id, extra_meta, detail, timeout)
 
     def _submit(
         self,
@@ -100,6 +108,45 @@ class Publishing(Sending):
         if deferred.queue:
             return self._publish_after_deferred(partial(self._publish, topic, carrier, id, extra_meta, detail), timeout)
         return self._publish(topic, carrier, id, extra_meta, detail, timeout)
+
+    async def _submit_and_confirm(
+        self,
+        topic: str,
+        carrier: str,
+        id: str | None,
+        extra_meta: dict[str, Any] | None,
+        detail: Any,
+        timeout: float | None,
+    ) -> Published:
+        """Publish an event from any thread, and wait for the hub's acknowledgement of it."""
+        if carrier == "datagram":
+            raise ValueError("the hub does not acknowledge datagrams; omit confirm=True, or use another carrier")
+        limit = hard_if_cancelled(DEFAULT_FLUSH_TIMEOUT if timeout is None else timeout)
+
+        async def on_own_loop() -> Published:
+            begun = monotonic()
+
+            def left() -> float:
+                return time_left(limit, monotonic() - begun)
+
+            await self._runtime.deferred.wait(limit)
+            if carrier == "gossip" and not self._swarms.join_finished(topic):
+                await self._swarms.join(topic, min(left(), JOIN_TIMEOUT))
+            publisher, outcome = self._publisher, asyncio.get_running_loop().create_future()
+            stream_only = carrier == "stream"
+            published = await publisher.publish(
+                topic,
+                detail,
+                timeout=left(),
+                stream_only=stream_only,
+                id=id,
+                extra_meta=extra_meta,
+                confirmation=outcome,
+            )
+            await publisher.confirm(topic, published.seq, outcome, left())
+            return published
+
+        return await self._owner.run(on_own_loop)
 
     async def _publish_after_deferred(
         self, publish: Callable[[float | None], Awaitable[Published]], timeout: float | None
