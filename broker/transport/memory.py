@@ -3,7 +3,8 @@ authenticated."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from typing import Any
 
 from broker.protocol.wire import CloseCode
 from broker.runtime.clock import Clock, SystemClock
@@ -35,16 +36,21 @@ class _MemoryConnection(BaseConnection):
         self.peer: _MemoryConnection = peer if isinstance(peer, _MemoryConnection) else _MemoryConnection(peer, self)
 
     def write(self, data: list[tuple[bytes, ...]]) -> None:
-        peer = self.peer
+        self.peer.owner.deliver(self.peer.receive, data)
+
+    def receive(self, data: list[tuple[bytes, ...]]) -> None:
         for frame in (frame for frames in data for frame in frames):
-            if len(frame) > (limit := peer.owner.max_frame_bytes):
-                peer.close(CloseCode.FRAME_TOO_LARGE, f"frame too large: {len(frame)} bytes, the limit is {limit}")
-            if not peer.closing:
-                peer.on_frame(frame)
+            if len(frame) > (limit := self.owner.max_frame_bytes):
+                self.close(CloseCode.FRAME_TOO_LARGE, f"frame too large: {len(frame)} bytes, the limit is {limit}")
+            if not self.closing:
+                self.on_frame(frame)
+
+    def receive_datagram(self, payload: bytes) -> None:
+        self.owner.post("datagram", self.number, payload)
 
     def start_close(self, code: int | None, reason: str) -> None:
         self.on_closed(code, reason, False)
-        self.peer.on_closed(code, reason, code is not None)
+        self.peer.owner.deliver(self.peer.on_closed, code, reason, code is not None)
 
 
 class MemoryTransport(BaseTransport):
@@ -62,15 +68,23 @@ class MemoryTransport(BaseTransport):
             return
         local = _MemoryConnection(self, other)
         self.register(local, node_id, token)
-        if (refusal := other.check_admission(self.node_id)) is None:
-            other.register(local.peer, self.node_id, None)
+        other.deliver(other._accept, local.peer, self.node_id)
+
+    def _accept(self, connection: _MemoryConnection, node_id: str) -> None:
+        if (refusal := self.check_admission(node_id)) is None:
+            self.register(connection, node_id, None)
         else:
-            local.peer.close(*refusal)
+            connection.close(*refusal)
+
+    def deliver(self, receive: Callable[..., None], *args: Any) -> None:
+        """Call ``receive`` for another transport. Everything that arrives at this transport passes through here, so
+        that a subclass can move it to another thread."""
+        receive(*args)
 
     def send_datagram(self, conn: int, payload: bytes) -> bool:
         if not isinstance(end := self.connections.get(conn), _MemoryConnection) or end.paused:
             return False
-        end.peer.owner.post("datagram", end.peer.number, payload)
+        end.peer.owner.deliver(end.peer.receive_datagram, payload)
         return True
 
     def close(self, timeout: float = 0.0) -> None:

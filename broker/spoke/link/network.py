@@ -1,7 +1,8 @@
-"""The functions that open a spoke's transport: iroh, or WebSocket for a hub URL."""
+"""The functions that open a spoke's transport: iroh, WebSocket for a hub URL, or memory for a test's hub."""
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, NamedTuple
@@ -9,6 +10,7 @@ from typing import Final, NamedTuple
 from broker import _gossip_ext as ext
 from broker.discovery.relays import plan_endpoint, read_authorities
 from broker.discovery.routes import NetworkState, read_network_state
+from broker.errors import TicketError
 from broker.protocol.access.invites import relay_grounds
 from broker.protocol.ticket import Ticket
 from broker.runtime.binding import bind_exactly
@@ -20,7 +22,7 @@ from broker.spoke.options import SpokeOptions, outage_timeout, transport_frame_l
 from broker.transport import Transport
 from broker.transport.base import ConnectionLimits
 
-__all__ = ["QUICK_CLOSE_TIMEOUT", "BoundTransport", "Network", "bind_for_ticket", "bind_iroh"]
+__all__ = ["IN_MEMORY_HUBS", "IN_MEMORY_PREFIX", "QUICK_CLOSE_TIMEOUT", "BoundTransport", "Network", "bind_for_ticket", "bind_iroh"]
 
 INBOX_BYTES: Final = 131_072
 """Bytes of received frames that the Rust extension buffers ahead of the program: a few hundred events. More would leave
@@ -55,11 +57,23 @@ Network = Callable[[bytes, SpokeOptions, Ticket | None, Handler, SwarmHandler], 
 """A function that opens a spoke's transport from its secret key, options, ticket and handlers. The ticket is None for a
 spoke that only listens."""
 
+IN_MEMORY_PREFIX: Final = b"in-memory".hex()
+"""The start of the NodeId of every hub of `broker.testing.in_memory`."""
+IN_MEMORY_HUBS: Final[dict[tuple[int, str], Network]] = {}
+"""The function that opens a transport to each running in-memory hub, by process id and NodeId."""
+
 
 def bind_for_ticket(
     secret: bytes, options: SpokeOptions, ticket: Ticket | None, handler: Handler, swarms: SwarmHandler
 ) -> BoundTransport:
-    """Open a WebSocket transport if the ticket has a URL, and an iroh endpoint otherwise."""
+    """Open the transport that reaches the ticket's hub: memory, WebSocket if the ticket has a URL, or else iroh."""
+    if ticket is not None and ticket.node_id.startswith(IN_MEMORY_PREFIX):
+        if (bind := IN_MEMORY_HUBS.get((os.getpid(), ticket.node_id))) is None:
+            raise TicketError(
+                "this is the ticket of an in_memory block that has ended or runs in another process; "
+                "to connect from another process, start a Hub"
+            )
+        return bind(secret, options, ticket, handler, swarms)
     if ticket is None or ticket.url is None:
         return bind_iroh(secret, options, ticket, handler, swarms)
     # imported here so that other spokes do not load picows
