@@ -5,6 +5,7 @@ The main names are::
     Hub, HubConfig         run a hub in this process (or use the command ``broker hub``)
     Spoke, SpokeOptions    a client: serves and makes calls, publishes and subscribes
     connect                a connected spoke for the duration of an ``async with`` block
+    Client                 a blocking client, for threads, web frameworks and scripts
     Event, Verdict         what a subscriber receives, and whether it missed anything
     Call                   the context of the call that an operation is serving
     Outgoing               what a middleware sees of an event or call that is being sent
@@ -23,7 +24,7 @@ from broker.errors import Retry
 from broker.events import Event
 from broker.protocol.topics.sequence import Verdict
 from broker.runtime.loop import run
-from broker.spoke import Call, Outgoing, Published, Spoke, SpokeOptions, Will, connect
+from broker.spoke import Call, Client, Outgoing, Published, Spoke, SpokeOptions, Will, connect
 from broker.version import VERSION as __version__
 
 if TYPE_CHECKING:
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "Call",
+    "Client",
     "Event",
     "Hub",
     "HubConfig",

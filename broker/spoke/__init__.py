@@ -1,8 +1,10 @@
 """The client library. A spoke connects to a hub, offers and calls operations, and publishes and subscribes
 to topics."""
 
+from broker.spoke.blocking.subscription import BlockingSubscription
 from broker.spoke.calls.client import Answer, Missing, RollCall
 from broker.spoke.calls.operations import Call
+from broker.spoke.client import Client
 from broker.spoke.direct.manager import Neighbour
 from broker.spoke.groups.presence import Will
 from broker.spoke.groups.subscription import GroupSubscription, NamedSubscription
@@ -15,7 +17,9 @@ from broker.spoke.topics.subscription import Subscription
 
 __all__ = [
     "Answer",
+    "BlockingSubscription",
     "Call",
+    "Client",
     "GroupSubscription",
     "Missing",
     "NamedSubscription",

@@ -22,7 +22,15 @@ from broker.spoke.options import SpokeOptions, outage_timeout, transport_frame_l
 from broker.transport import Transport
 from broker.transport.base import ConnectionLimits
 
-__all__ = ["IN_MEMORY_HUBS", "IN_MEMORY_PREFIX", "QUICK_CLOSE_TIMEOUT", "BoundTransport", "Network", "bind_for_ticket", "bind_iroh"]
+__all__ = [
+    "IN_MEMORY_HUBS",
+    "IN_MEMORY_PREFIX",
+    "QUICK_CLOSE_TIMEOUT",
+    "BoundTransport",
+    "Network",
+    "bind_for_ticket",
+    "bind_iroh",
+]
 
 INBOX_BYTES: Final = 131_072
 """Bytes of received frames that the Rust extension buffers ahead of the program: a few hundred events. More would leave
