@@ -25,6 +25,7 @@ from broker.spoke.api.lifecycle import DEFAULT_LEAVE_TIMEOUT, Lifecycle
 from broker.spoke.api.publishing import Publishing
 from broker.spoke.api.statistics import Statistics
 from broker.spoke.api.subscribing import Subscribing
+from broker.spoke.blocking.methods import SyncAccess
 from broker.spoke.calls.server import CallEndedListener
 from broker.spoke.groups.presence import Will, is_crash
 from broker.spoke.link.network import Network, bind_for_ticket
@@ -37,7 +38,7 @@ if TYPE_CHECKING:
 __all__ = ["Spoke", "connect"]
 
 
-class Spoke(Declaring, Calling, Publishing, Subscribing, Statistics, Lifecycle):
+class Spoke(Declaring, SyncAccess, Calling, Publishing, Subscribing, Statistics, Lifecycle):
     """A client of a hub. It offers and calls operations (RPC), and publishes and subscribes to topics.
 
     For a service, create a spoke, declare handlers with :meth:`operation` and :meth:`on`, and await :meth:`run`. For a
