@@ -24,6 +24,7 @@ from itertools import islice
 from typing import Any, NamedTuple, Protocol
 
 from broker.errors import AccessDenied, BrokerError, CallTimeout, Closed, EventTooLarge, HubAway, TopicError
+from broker.protocol.codec import decode
 from broker.protocol.messages import AckMessage
 from broker.protocol.text import format_count
 from broker.protocol.topics.patterns import check_topic
@@ -302,6 +303,8 @@ class Publisher(Component):
                 box.unsent.clear()
                 self._send_head(box)
             else:
+                if any("headers" in (decode(frame).meta or ()) for frame in box.unsent):
+                    log.warning("%s: this hub cannot carry the headers of the queued events", box.publication.topic)
                 self._schedule(box)
 
     def _send_head(self, box: Outbox) -> None:
