@@ -29,7 +29,7 @@ from pydantic_core import PydanticSerializationError, SchemaSerializer, to_jsona
 
 from broker.errors import NotJson
 from broker.protocol.values import find_faulty_field
-from broker.spoke.calls.serializers import CoreSchema, has_custom, is_custom, is_secret, with_any_base_model
+from broker.spoke.calls.serializers import CoreSchema, has_custom, is_any, is_custom, is_secret, with_any_base_model
 
 __all__ = ["OutputWriter"]
 
@@ -345,7 +345,7 @@ class _Builder:
         if schema is None:
             return ANY
         kind, serializer = schema["type"], schema.get("serialization")
-        if serializer is not None and serializer["type"] == "any" and not self._uses_bounds:
+        if is_any(serializer) and not self._uses_bounds:
             return ANY
         if serializer is not None and self._written and is_custom(serializer):
             return _Optional(self.build(serializer.get("return_schema")))  # the serializer decides what is written
@@ -379,8 +379,9 @@ class _Builder:
                 if variadic is None:
                     return _Array(_Union([*items, _TypeNode()]), items)  # surplus items are filtered like the others
                 return _Array(_Union([*items[variadic:]]) if items[variadic + 1 :] else items[-1], items[:variadic])
-            case "named-tuple":
-                items = tuple(self.build(one["schema"]) for one in schema["fields"])
+            case "named-tuple" | "call":  # a named tuple is a call before pydantic 2.14
+                members = schema["fields"] if "fields" in schema else schema["arguments_schema"]["arguments_schema"]
+                items = tuple(self.build(one["schema"]) for one in members)
                 return _Array(_Union([*items, _TypeNode()]), items)
             case "model" if schema.get("root_model"):
                 return self.build_annotated(schema["schema"], _annotations(schema["cls"]).get("root"))

@@ -9,9 +9,18 @@ from typing import Any
 from pydantic import BaseModel
 from pydantic_core import core_schema
 
-__all__ = ["CoreSchema", "has_custom", "is_custom", "is_secret", "with_any_base_model"]
+__all__ = ["CoreSchema", "has_custom", "is_any", "is_custom", "is_secret", "with_any_base_model"]
 
 CoreSchema = Mapping[str, Any]
+
+
+def is_any(serializer: CoreSchema | None) -> bool:
+    """Return whether a pydantic serializer writes a value by its own class and not by the declared one."""
+    if serializer is None:
+        return False
+    if serializer["type"] == "function-wrap" and _module(serializer).startswith("pydantic."):  # before pydantic 2.12
+        return _name(serializer) == "<lambda>" and serializer.get("schema") == core_schema.any_schema()
+    return bool(serializer["type"] == "any")
 
 
 def is_custom(serializer: CoreSchema | None) -> bool:
