@@ -74,10 +74,10 @@ def test_a_listener_that_takes_no_event_is_refused_when_it_is_declared():
         Spoke().on("jobs", group="w")(forgot_the_event)
 
 
-@pytest.mark.parametrize("function", [repr, None, forgot_the_event])
+@pytest.mark.parametrize("function", [None, forgot_the_event])
 async def test_an_invalid_handler_costs_events_no_attempt(function):
     async with stage() as (hub, admin), admin.subscribe("jobs", group="w") as events:
         await publish(admin, [1])
-        with pytest.raises(TypeError, match="async function that takes an event"):
+        with pytest.raises(TypeError, match="function that takes an event"):
             await asyncio.wait_for(events.handle(function), TIMEOUT)
         assert (row(hub)["failed"], row(hub)["dead"], details(await handle(admin, 1))) == (0, 0, [1])

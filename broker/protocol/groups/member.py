@@ -17,6 +17,7 @@ import heapq
 import math
 from collections import deque
 from dataclasses import replace
+from itertools import chain
 from typing import Final, NamedTuple
 
 from broker.errors import FrameError
@@ -296,6 +297,11 @@ class GroupMember:
         """The number of jobs that have started and whose acknowledgement or failure the hub has not confirmed as
         stored."""
         return len(self.running) + len(self._unreported) + len(self._unstored)
+
+    def held_topics(self) -> set[str]:
+        """Return the topics of the events that wait in this member, or whose handlers have not returned."""
+        jobs = chain(self._free, self.running.values(), self.finishing.values(), *self._key_queues.values())
+        return {job.event.type for job in jobs}
 
     def request_report(self) -> int:
         """Make the member's next report to the hub due now, and return that report's serial number (``ref``).

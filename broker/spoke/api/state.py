@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from broker.errors import Closed
 from broker.protocol.groups.messages import Presence
@@ -43,14 +43,17 @@ class SpokeState:
     def _build_handlers(self) -> None:
         """Create the parts that run the program's handlers. They outlive each run."""
         self._pipeline = Pipeline(self._middleware, self._pass_on_handler_error)
-        self._listeners = TopicListeners(self.subscribe, lambda: self._pipeline.errors.update(["listener"]))
-        self._listeners.pipeline = self._pipeline
+        subscribe = cast("Any", self).subscribe  # of a sibling class
+        self._listeners = TopicListeners(
+            self._pipeline, subscribe, lambda: self._runtime.groups, self._clock, self._rng
+        )
 
     def _pass_on_handler_error(self, error: BaseException) -> None:
         if self._on_handler_error is not None:
             self._on_handler_error(error)
 
     def _build_runtime(self) -> None:
+        self._pipeline.errors.clear()
         self._runtime = runtime = SpokeRuntime(
             secret=self._secret,
             options=self.options,

@@ -1,6 +1,6 @@
 """The JSON schemas and input validation that are derived from the type hints of an operation's function.
 
-handlers.py runs the function, and outputs.py filters its results.
+handlers/function.py runs the function, and outputs.py filters its results.
 """
 
 from __future__ import annotations
@@ -8,9 +8,7 @@ from __future__ import annotations
 import inspect
 import logging
 from collections.abc import AsyncIterable, Callable, Iterable, Mapping
-from functools import partial
-from types import UnionType
-from typing import Annotated, Any, Final, NotRequired, Union, cast, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Final, NotRequired, cast, get_args, get_origin, get_type_hints
 
 from pydantic import ConfigDict, Field, PydanticUserError, TypeAdapter, ValidationError
 from pydantic.fields import FieldInfo
@@ -19,7 +17,9 @@ from typing_extensions import TypedDict
 from broker.errors import ValidationFailed
 from broker.protocol.values import describe_validation_error, validate_value
 from broker.spoke.calls.outputs import OutputWriter
+from broker.spoke.handlers.call import Call
 from broker.spoke.handlers.function import HandlerFunction
+from broker.spoke.handlers.hints import bound_keywords, is_dependency, names_class
 
 __all__ = ["Arguments", "build_output_writer"]
 
@@ -46,11 +46,11 @@ class Arguments:
     """Validates a caller's JSON input and turns it into the keyword arguments of an operation's handler.
 
     A caller cannot set three kinds of parameter: those bound by a partial, those marked with ``Depends``, and those
-    that receive the call's context. The last kind is named ``call`` or annotated with ``call_type``.
+    that receive the call's context. The last kind is named ``call`` or annotated with `Call`.
     """
 
-    def __init__(self, function: HandlerFunction, id: str, call_type: type) -> None:
-        hints, fixed = _hints(function), _bound_keywords(function.call)
+    def __init__(self, function: HandlerFunction, id: str) -> None:
+        hints, fixed = _hints(function), bound_keywords(function.call)
         try:
             parameters = inspect.signature(function.call).parameters
         except ValueError:
@@ -64,15 +64,15 @@ class Arguments:
                 raise TypeError(
                     f"{function.name}: {shown} cannot be a key of a JSON object; {UNNAMED_PARAMETER_ADVICE}"
                 )
-        self._call_names = [name for name in unbound if name == CALL_PARAMETER or _is_call(hints.get(name), call_type)]
+        self._call_names = [name for name in unbound if name == CALL_PARAMETER or names_class(hints.get(name), Call)]
         fields = {}
         for name, parameter in unbound.items():
             hint = hints.get(name, Any)
             if name in self._call_names:
-                if hint not in (Any, object) and not _is_call(hint, call_type):
+                if hint not in (Any, object) and not names_class(hint, Call):
                     log.warning(CALL_PARAMETER_WARNING, id, _type_name(hint))
                 continue
-            if any(map(_is_dependency, (parameter.default, *getattr(hint, "__metadata__", ())))):
+            if any(map(is_dependency, (parameter.default, *getattr(hint, "__metadata__", ())))):
                 _check_json_type(function, f"its parameter {name} is", hint)
                 log.warning(DEPENDS_WARNING, id, name)
             else:
@@ -172,33 +172,13 @@ def _item_type(hint: Any, id: str) -> Any:
 def _hints(function: HandlerFunction) -> dict[str, Any]:
     inner = function.inner.__init__ if inspect.isclass(function.inner) else function.inner
     try:
-        return get_type_hints(inner, include_extras=True)
+        # Call is often imported only for type checkers.
+        return get_type_hints(
+            inner, localns=None if "Call" in function.namespace else {"Call": Call}, include_extras=True
+        )
     except NameError as error:
         where = "where the module can see it, outside of functions and of `if TYPE_CHECKING`"
         raise TypeError(f"{function.name}: the type {error.name} is not known here; define it {where}") from None
-
-
-def _bound_keywords(function: Any) -> set[str]:
-    return set(function.keywords) if isinstance(function, partial) else set()
-
-
-def _is_call(hint: Any, call_type: type) -> bool:
-    """Return whether ``hint`` is ``call_type`` or a subclass: alone, annotated, aliased, or in a union such as with
-    None."""
-    if get_origin(hint) is Annotated:
-        return _is_call(get_args(hint)[0], call_type)
-    if get_origin(hint) in (Union, UnionType):
-        return any(_is_call(member, call_type) for member in get_args(hint))
-    if (aliased := getattr(hint, "__supertype__", None) or getattr(hint, "__value__", None)) is not None:
-        return _is_call(aliased, call_type)  # NewType, or the `type` statement
-    return call_type in getattr(hint, "__mro__", ())
-
-
-def _is_dependency(marker: Any) -> bool:
-    """Return whether ``marker`` is the ``Depends(...)`` of FastAPI or a similar library, without importing
-    any of them."""
-    named = any(kind.__name__.endswith("Depends") for kind in type(marker).__mro__)
-    return named or callable(getattr(marker, "dependency", None))
 
 
 def _field(hint: Any, default: Any) -> Any:

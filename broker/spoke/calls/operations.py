@@ -1,6 +1,7 @@
 """Turns Python functions into operations, with a JSON Schema, validated input and JSON output.
 
-arguments.py derives the schemas, handlers.py decides where a function runs, and server.py runs it for each call.
+arguments.py derives the schemas, handlers/function.py decides where a function runs, and server.py runs it for each
+call.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from broker.protocol.registration import (
 from broker.spoke.calls.arguments import Arguments, build_output_writer
 from broker.spoke.handlers.call import Call, DirectCall
 from broker.spoke.handlers.function import HandlerFunction, run_without_waiting
+from broker.spoke.handlers.pipeline import Pipeline
 
 __all__ = [
     "Call",
@@ -61,6 +63,12 @@ class Offer:
     inline: InlineHandler | None = None
     """A synchronous form of the operation's handler, or None if the handler needs an asyncio task. If it returns an
     awaitable, that is awaited in a task."""
+    pipeline: Pipeline | None = None
+    """The pipeline of the spoke that declared the operation. None for a stand-in that only relays an earlier result."""
+
+    def within(self, pipeline: Pipeline) -> Offer:
+        """Return this operation as served through ``pipeline``. Middleware may wait, so it rules out ``inline``."""
+        return replace(self, pipeline=pipeline, inline=None if pipeline.middleware else self.inline)
 
     @property
     def streams(self) -> bool:
@@ -141,7 +149,7 @@ def typed_offer(
     if streams != (kind == "subscription"):
         what = "yields, so its kind must be subscription" if streams else "must be a generator to be a subscription"
         raise TypeError(f"{id}: {handler_function.name} {what}")
-    arguments = Arguments(handler_function, id, Call)
+    arguments = Arguments(handler_function, id)
     write, schema = build_output_writer(handler_function, id, streams=streams)
     operation = Operation(
         id=id,

@@ -26,6 +26,7 @@ from broker.protocol.registration import Operation
 from broker.runtime.clock import Alarm, Clock
 from broker.spoke.calls.operations import Call, InlineHandler, Offer, raw_offer
 from broker.spoke.component import Component, ConnectedHub, HubRefusal
+from broker.spoke.handlers.pipeline import Next, Pipeline
 
 __all__ = [
     "CallEndedListener",
@@ -116,6 +117,7 @@ class CallServer(Component):
         self.controls = {
             "call.requested": self.on_requested,
             **{type: partial(self.on_message, type) for type in ("call.aborted", "call.credit")},
+            "hub.access": lambda _: self.denied.clear(),  # the hub repeats the refusals that still apply
         }
         self.denied: set[str] = set()
         """The ids of the operations that the hub does not allow this spoke to provide."""
@@ -164,10 +166,18 @@ class CallServer(Component):
             message = f"this spoke does not offer {operation}"
             self._apply(self._incoming.fail(request_id, "OPERATION_NOT_FOUND", message))
             return
-        call = self._new_call(request_id, operation, start.identity or {})
-        if offer.inline is None or not self._try_inline(offer.inline, call, start):
-            work = cast("Any", offer.handler(start.input, call))
-            self._spawn(self._stream(work, call) if offer.streams else self._respond(work, call), call, start.timeout)
+        call = self._new_call(request_id, operation, start.identity or {}, start.headers or {})
+        if offer.inline is not None and self._try_inline(offer.inline, call, start):
+            return
+        handler = cast("Any", offer.handler)
+        run: Next = (
+            partial(self._send_items, request_id, handler, start.input)
+            if offer.streams
+            else partial(handler, start.input)
+        )
+        if offer.pipeline is not None and offer.pipeline.middleware:
+            run = offer.pipeline.wrap(run)
+        self._spawn((self._stream if offer.streams else self._respond)(run(call), call), call, start.timeout)
 
     def on_message(self, type: str, detail: Any) -> None:
         """Handle a caller's message that aborts a running call (``call.aborted``) or allows its stream more items
@@ -238,6 +248,10 @@ class CallServer(Component):
     def running(self) -> int:
         return len(self._tasks)
 
+    def running_operations(self) -> list[str]:
+        """Return the operation id of each call whose handler runs as a task."""
+        return [task.get_name() for task in self._tasks.values()]
+
     def _apply(self, effects: list[answering.Effect]) -> None:
         for effect in effects:
             match effect:
@@ -298,7 +312,7 @@ class CallServer(Component):
             if self._incoming.end(call.request_id):
                 try:
                     if not self._send("call.responded", {"requestId": call.request_id, "output": output}):
-                        self._spawn(self._deliver(call, output), call, start.timeout)
+                        self._spawn(self._deliver(call.request_id, output), call, start.timeout)
                         return  # the task notifies the listeners
                 except (ValueError, EventTooLarge) as error:
                     code = self._report_unsendable(call, error)
@@ -310,7 +324,9 @@ class CallServer(Component):
     def _spawn(self, work: Coroutine[Any, Any, str], call: Call, timeout: float | None) -> None:
         """Start a task for a call, with its deadline. ``work`` returns the call's result code."""
         running = RunningHandler(call)
-        self._tasks[call.request_id] = running.task = self._loop.create_task(self._run(work, call, timeout, running))
+        self._tasks[call.request_id] = running.task = self._loop.create_task(
+            self._run(work, call, timeout, running), name=call.operation
+        )
         if timeout is not None:
             now = self._clock.monotonic()
             self._deadlines.add(now + timeout, running, len(self._tasks))
@@ -355,33 +371,39 @@ class CallServer(Component):
         output = await answer
         if self._incoming.end(call.request_id):
             try:
-                return await self._deliver(call, output)
+                return await self._deliver(call.request_id, output)
             except (ValueError, EventTooLarge) as error:
                 return self._report_unsendable(call, error)
         return "OK"
 
-    async def _deliver(self, call: Call, output: Any) -> str:
+    async def _deliver(self, request_id: str, output: Any) -> str:
         """Send a call's result or stream item to its caller, waiting while the send queue is full. Outputs are never
         dropped while the connection lasts."""
-        while not self._send("call.responded", {"requestId": call.request_id, "output": output}):
+        while not self._send("call.responded", {"requestId": request_id, "output": output}):
             await self._writable.wait()
         return "OK"
 
-    async def _stream(self, outputs: AsyncGenerator[Any, None], call: Call) -> str:
+    async def _stream(self, sending: Awaitable[Any], call: Call) -> str:
+        """End a stream when its items are sent and its middleware has returned. Return the call's result code."""
+        await sending
+        if not self._incoming.end(call.request_id):
+            return "ABORTED"
+        self._control("call.completed", {"requestId": call.request_id})
+        return "OK"
+
+    async def _send_items(
+        self, request_id: str, handler: Callable[[Any, Call], AsyncGenerator[Any, None]], input: Any, call: Call
+    ) -> None:
         """Send a streaming handler's items as the caller's flow-control credit allows, so that a slow caller slows the
-        generator. Return the call's result code."""
-        request_id = call.request_id
-        async with aclosing(outputs) as items:
+        generator. ``call`` is what the middleware passed on."""
+        async with aclosing(handler(input, call)) as items:
             async for output in items:
                 while (effects := self._incoming.send_item(request_id, output)) is None:
                     credit = self._credit[request_id] = asyncio.Event()
                     await credit.wait()
                 if not effects:  # the call was aborted; a generator that never waits would not see the cancellation
-                    return "ABORTED"
-                await self._deliver(call, output)
-        if self._incoming.end(request_id):
-            self._control("call.completed", {"requestId": request_id})
-        return "OK"
+                    return
+                await self._deliver(request_id, output)
 
     def _cancel(self, task: asyncio.Task[None]) -> None:
         """Cancel a handler's task on the next iteration of the event loop, so that the task has started by then. A task
@@ -399,9 +421,13 @@ class CallServer(Component):
         elif isinstance(error, asyncio.CancelledError):
             message = "something that it waited for was cancelled"
         if not isinstance(error, CallError):
-            log.error("the handler of %s failed", call.operation, exc_info=error)
+            self._pipeline_of(call).report(error, "the handler of %s failed", call.operation)
         self._apply(self._incoming.fail(call.request_id, code, message, details))
         return code
+
+    def _pipeline_of(self, call: Call) -> Pipeline:
+        offer = self._offers.get(call.operation)
+        return (offer and offer.pipeline) or Pipeline()
 
     def _report_unsendable(self, call: Call, error: Exception) -> str:
         code = "EXECUTION_ERROR"

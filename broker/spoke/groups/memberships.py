@@ -33,15 +33,15 @@ The present hub's limit does not apply: it may have been higher when an event wa
 class Memberships(Component):
     """The spoke component that routes messages between the hub and the spoke's consumer group members.
 
-    ``received`` counts the events delivered to them, and ``handler_errors`` the failures of their handlers.
+    ``received`` counts the events delivered to them.
     """
 
-    def __init__(self, link: Link, pipeline: Pipeline | None = None) -> None:
-        self._link, self.pipeline = link, pipeline or Pipeline()
+    def __init__(self, link: Link, pipeline: Pipeline) -> None:
+        self._link, self.pipeline = link, pipeline
         self._hub: ConnectedHub | None = None
         self._subscriptions: dict[str, GroupSubscription] = {}
-        self._closed = False
-        self.received = self.handler_errors = 0
+        self._closed = self.draining = False
+        self.received = 0
         self.controls = {"topic.work": self._on_work, "topic.standing": self._on_status}
 
     def subscribe(
@@ -76,10 +76,6 @@ class Memberships(Component):
     def report(self, report: MemberReport) -> None:
         for frame in report.frames(self._link.max_frame_bytes):
             self._link.send_control_frame(frame)
-
-    def count_handler_error(self) -> None:
-        self.handler_errors += 1
-        self.pipeline.errors["group"] += 1
 
     # Messages to and from the hub.
 
@@ -137,6 +133,7 @@ class Memberships(Component):
     # Shutdown.
 
     async def drain(self, timeout: float) -> int:
+        self.draining = True
         return sum(await asyncio.gather(*(one.drain(timeout) for one in self._subscriptions.values())))
 
     async def leave(self) -> None:

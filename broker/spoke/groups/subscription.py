@@ -6,7 +6,6 @@ protocol/groups/member.py decides which event may start and what is reported; me
 from __future__ import annotations
 
 import asyncio
-import inspect
 import logging
 import math
 import textwrap
@@ -15,7 +14,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
 from types import TracebackType
-from typing import Final, NamedTuple, Protocol, Self
+from typing import Any, Final, NamedTuple, Protocol, Self
 
 from broker.errors import BrokerError, CallTimeout, Closed, Retry
 from broker.events import Event
@@ -26,9 +25,12 @@ from broker.runtime.clock import Alarm, Clock, Timer
 from broker.runtime.owner_loop import OwnerLoop
 from broker.runtime.signals import Stopped
 from broker.spoke.groups.exits import exit_in_progress
+from broker.spoke.handlers.events import EventHandler
 from broker.spoke.handlers.executor_work import ExecutorWork
+from broker.spoke.handlers.pipeline import Next, Pipeline
+from broker.spoke.handlers.threads import is_handler_thread
 
-__all__ = ["GroupSubscription", "NamedSubscription", "check_handler"]
+__all__ = ["GroupSubscription", "NamedSubscription"]
 
 log = logging.getLogger("broker.spoke")
 
@@ -53,20 +55,6 @@ THREAD_WAIT_ON_LEAVE: Final = 600.0
 running. Meanwhile no other event with the same ordering key starts."""
 
 _handler_job: ContextVar[Job | None] = ContextVar("handler_job", default=None)
-
-
-def check_handler(function: Callable[..., object]) -> None:
-    """Raise TypeError if a consumer group's handler cannot be called with one event: it would turn every event into a
-    dead letter."""
-    try:
-        with suppress(ValueError):  # it has no signature
-            inspect.signature(function, follow_wrapped=False).bind(None)
-    except TypeError:
-        raise _bad_handler_error(function) from None
-
-
-def _bad_handler_error(function: object) -> TypeError:
-    return TypeError(f"a group's handler must be an async function that takes an event; got {function!r:.80}")
 
 
 def _is_failure(error: BaseException | None) -> bool:
@@ -103,10 +91,11 @@ class GroupOwner(Protocol):
     """The services that a consumer group subscription needs from its spoke: joining, leaving, and sending its reports
     to the hub."""
 
+    pipeline: Pipeline
+
     def begin(self, subscription: GroupSubscription) -> None: ...
     def end(self, subscription: GroupSubscription) -> None: ...
     def report(self, report: MemberReport) -> None: ...
-    def count_handler_error(self) -> None: ...
 
 
 class _HeldFailure(NamedTuple):
@@ -124,6 +113,15 @@ class _GroupEvent(Event):
     _subscription: GroupSubscription
 
     @property
+    def group(self) -> str:
+        return self._subscription.name
+
+    @property
+    def _asked_retry(self) -> Retry | None:
+        """The request that `retry` made, if it was called. Middleware cannot see that in any other way."""
+        return self._subscription._retries.get(self._job.order)
+
+    @property
     def redelivered(self) -> bool:
         return self._job.redelivered
 
@@ -138,7 +136,14 @@ class _GroupEvent(Event):
         await self._subscription.stored(timeout)
 
     def retry(self, after: float | None = None) -> None:
-        self._subscription._owner_loop.call(partial(self._subscription.ended, self._job, Retry(after=after)))
+        request = partial(self._subscription._on_retry, self._job, Retry(after=after), is_handler_thread())
+        self._subscription._owner_loop.call(request)
+
+    def _replace(self, /, **changes: Any) -> Self:
+        """Return a changed copy that stands for the same delivery, as a middleware may pass on."""
+        event = super()._replace(**changes)
+        event._job, event._subscription = self._job, self._subscription
+        return event
 
 
 class _LoopIterator:
@@ -188,6 +193,8 @@ class GroupSubscription:
         self._held_failures: dict[int, _HeldFailure] = {}
         self._in_handler: set[int] = set()
         """The events, identified by `Job.order`, whose handler function has not returned yet."""
+        self._retries: dict[int, Retry] = {}
+        """The calls of `Event.retry` by handlers that have not returned yet, by `Job.order`."""
         self._dispatcher: asyncio.Task[object] | None = None
         """The task that runs `handle`, and so starts a handler for each of the consumer group's events."""
         self._entered = self._reading = self._waits_to_leave = False
@@ -274,40 +281,34 @@ class GroupSubscription:
         """Acknowledge the event that the previous ``anext`` returned, and wait for the next one."""
         return await self._advance(self, self)
 
-    async def handle(self, function: Callable[[Event], Awaitable[object]]) -> None:
+    async def handle(self, function: Callable[..., object]) -> None:
         """Run a handler on the consumer group's events, ``concurrency`` at a time, until the spoke is drained or
         closed.
 
         Cancelling this call cancels the running handlers. However it ends, the member leaves the group.
 
         Args:
-            function: An async function that takes an event. Returning acknowledges the event; raising has it retried.
+            function: A handler as for :meth:`Spoke.on`, async or plain. Returning acknowledges the event; raising has
+                it retried.
         Raises:
-            TypeError: ``function`` is not an async function of one event.
+            TypeError: ``function`` takes neither an event nor its payload.
             AccessDenied: The spoke has lost its permission to subscribe.
             TopicError: The hub refused the member after a reconnect, for example because the group was deleted.
         """
         try:
-            check_handler(function)
-            self._dispatcher = asyncio.current_task()
-            self._end_current(self, self)
-            while (job := await self._next_job()) is not None:
-                task = asyncio.create_task(self._run_handler(function, job), name=f"broker-group-{self.name}")
-                self._tasks.add(task)
-                task.add_done_callback(self._tasks.discard)
-            if self._tasks:
-                await asyncio.wait(self._tasks)
-        finally:
+            handler = EventHandler(function, self._owner.pipeline, may_adapt=True)
+        except TypeError:
             await self.leave()
+            raise
+        await self._dispatch(handler.run)
 
     # For the spoke.
 
-    async def serve(self, function: Callable[[Event], Awaitable[object]]) -> None:
+    async def serve(self, function: Callable[..., object]) -> None:
         """Join the consumer group, waiting for a hub indefinitely, and then process its events with :meth:`handle`.
-        `Spoke.on` uses this.
 
         Args:
-            function: The async function that handles each event.
+            function: The function that handles each event.
         """
         with suppress(Closed):
             await self._enter(None)
@@ -407,9 +408,11 @@ class GroupSubscription:
         the next attempt."""
         if job.order in self._held_failures:
             return
+        if error is None and self._retries:
+            error = self._retries.get(job.order)
         # A Retry is the handler's own decision, unless it was raised from an error.
         if error is not None and (not isinstance(error, Retry) or error.__cause__ is not None):
-            self._owner.count_handler_error()
+            self._owner.pipeline.errors["group"] += 1
         if error is not None and not self._last_verdict and (work := self._executor_work.get(job.order)) is not None:
             work.on_failure()
             if count := len(work.abandoned()):
@@ -464,6 +467,29 @@ class GroupSubscription:
         except BaseException:
             self._leave_now()
             raise
+
+    async def _dispatch(self, run: Next) -> None:
+        """Start a task that awaits ``run`` for each event, until this member drains or ends. Then leave the group."""
+        try:
+            self._dispatcher = asyncio.current_task()
+            self._end_current(self, self)
+            while (job := await self._next_job()) is not None:
+                task = asyncio.create_task(self._run_handler(run, job), name=f"broker-group-{self.name}")
+                self._tasks.add(task)
+                task.add_done_callback(self._tasks.discard)
+            if self._tasks:
+                await asyncio.wait(self._tasks)
+        finally:
+            await self.leave()
+
+    def _on_retry(self, job: Job, request: Retry, from_handler_thread: bool) -> None:
+        """Fail an attempt at the program's request. For a ``def`` handler that waits until it has returned, so that the
+        next attempt cannot overlap with its thread."""
+        if job.order in self._in_handler and job.order in self.member.running:
+            self._retries.setdefault(job.order, request)
+            if from_handler_thread:
+                return
+        self.ended(job, request)
 
     def _send_report(self) -> None:
         if (report := self.member.take_report(self._clock.monotonic())) is not None:
@@ -601,17 +627,12 @@ class GroupSubscription:
         event._job, event._subscription = job, self
         return event
 
-    async def _run_handler(self, function: Callable[[Event], Awaitable[object]], job: Job) -> None:
+    async def _run_handler(self, run: Next, job: Job) -> None:
         _handler_job.set(job)
         try:
             self._in_handler.add(job.order)
             try:
-                work: object = function(self._start(job))
-                if not inspect.isawaitable(work):
-                    self._error = _bad_handler_error(function)
-                    await self.drain(0)
-                    return
-                await work
+                await run(self._start(job))
             finally:
                 self._in_handler.remove(job.order)
         except (KeyboardInterrupt, Stopped, GeneratorExit):
@@ -628,14 +649,16 @@ class GroupSubscription:
                     )  # fmt: skip
                 return  # without an outcome, the event is redelivered when this member has left
             if not isinstance(error, Retry):
-                log.exception(
-                    "consumer group %s: attempt %d on an event of %s failed",
+                self._owner.pipeline.report(
+                    error, "consumer group %s: attempt %d on an event of %s failed",
                     self.name, job.failed_attempts + 1, job.event.type,
                 )  # fmt: skip
             self.ended(job, error)
         else:
             self.ended(job, None)
         finally:
+            if self._retries:
+                self._retries.pop(job.order, None)
             if job.order in self.member.finishing:
                 self.member.release_slot(job)
                 self.moved()

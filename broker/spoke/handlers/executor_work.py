@@ -13,10 +13,11 @@ from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from contextlib import suppress
 from contextvars import ContextVar
+from functools import partial
 from typing import Any
 from weakref import WeakSet
 
-__all__ = ["ExecutorWork"]
+__all__ = ["ExecutorWork", "run_tracked"]
 
 _current: ContextVar[ExecutorWork | None] = ContextVar("executor_work", default=None)
 _wrapped_loops: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
@@ -78,6 +79,22 @@ class ExecutorWork:
         awaited.get_loop().call_soon(self._on_call_end)  # after the task that awaited it, which may make another call
 
 
+def run_tracked(
+    start: Callable[[Callable[[], Any]], asyncio.Future[Any]], function: Callable[[], Any]
+) -> tuple[asyncio.Future[Any], Future[None]]:
+    """Run ``function`` in a thread by means of ``start``, and record that as work of the current job, if it is tracked.
+
+    Returns:
+        The future for the result, and a future that completes when the function has really ended.
+    """
+    call: Future[None] = Future()
+    call.set_running_or_notify_cancel()
+    awaited = start(partial(_run_then_signal, call, function, ()))
+    if (work := _current.get()) is not None:
+        work.add(awaited, call)
+    return awaited, call
+
+
 class _Wrapper:
     """Replaces an event loop's ``run_in_executor``, to record the calls made while a consumer group's event is
     processed."""
@@ -113,8 +130,10 @@ class _Recorder(Executor):
 
 
 def _run_and_signal(call: Future[Any], function: Callable[..., Any], args: tuple[Any, ...]) -> Any:
-    if not call.set_running_or_notify_cancel():
-        return None
+    return _run_then_signal(call, function, args) if call.set_running_or_notify_cancel() else None
+
+
+def _run_then_signal(call: Future[Any], function: Callable[..., Any], args: tuple[Any, ...]) -> Any:
     try:
         return function(*args)
     finally:

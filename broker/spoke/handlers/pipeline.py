@@ -40,7 +40,7 @@ class Pipeline:
         self.middleware: tuple[Middleware, ...] = tuple(filter(_surrounds_handlers, middleware))
         self.errors: Counter[Literal["listener", "group"]] = Counter()
         """The failures of event handlers since the spoke was last started. Calls are counted by their result code."""
-        self._on_error = on_error
+        self.on_error = on_error
 
     def wrap(self, handler: Next) -> Next:
         """Return ``handler`` inside the middleware, or ``handler`` itself if there is none."""
@@ -52,10 +52,10 @@ class Pipeline:
         """Log an exception that a handler or its middleware raised, under a ``%`` format, and pass it to
         ``on_error``."""
         if isinstance(error, InvalidPayload):  # the program's code has not run, so a traceback would show nothing
-            log.error(f"{message}: %s", *args, error)  # noqa: G004
+            log.error("%s: %s", message % args, error)
         else:
             log.error(message, *args, exc_info=error)
-        self._on_error(error)
+        self.on_error(error)
 
 
 async def _run_layer(middleware: Middleware, call_next: Next, message: Any) -> Any:

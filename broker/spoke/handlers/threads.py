@@ -1,4 +1,4 @@
-"""A bounded pool of worker threads for blocking handlers, one pool for each event loop.
+"""The worker threads for blocking handlers. Each event loop has one pool for operations, and one for event handlers.
 
 `asyncio.to_thread` is not used because its threads delay the program's exit until their functions return, and its queue
 grows without bound with functions that nobody waits for any more.
@@ -7,43 +7,52 @@ grows without bound with functions that nobody waits for any more.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Callable
 from contextvars import Context, copy_context
 from queue import SimpleQueue
-from threading import Thread
+from threading import Thread, current_thread
 from typing import Any, Final
 from weakref import WeakKeyDictionary, finalize
 
-__all__ = ["MAX_THREADS", "in_thread"]
+__all__ = ["MAX_THREADS", "busy_threads", "in_own_thread", "in_thread", "is_handler_thread"]
 
 MAX_THREADS: Final = 40
-"""Maximum number of worker threads for one event loop, the same as in FastAPI. Further jobs wait; the limit of 1,024
-running calls bounds their number."""
+"""Maximum number of worker threads for the operations of one event loop, the same as in FastAPI. Further jobs wait; the
+limit of 1,024 running calls bounds their number."""
 
 Job = tuple[Callable[[], Any], Context, asyncio.Future[Any]]
+
+
+class _HandlerThread(Thread):
+    """A worker thread of one of the pools."""
 
 
 class _ThreadPool:
     """The worker threads of one event loop. Only the loop's thread changes it. It must not keep the loop alive, because
     it is finalized with the loop."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, max_threads: float) -> None:
         self.waiting: dict[asyncio.Future[Any], Job] = {}
         self._idle: deque[SimpleQueue[Job | None]] = deque()
-        self._count = 0
+        self._count, self._max_threads = 0, max_threads
         finalize(loop, _stop_idle_threads, self._idle)
 
     def start(self, job: Job) -> None:
         if self._idle:
             self._idle.pop().put(job)
-        elif self._count < MAX_THREADS:
-            self._count += 1
+        elif self._count < self._max_threads:
             jobs: SimpleQueue[Job | None] = SimpleQueue()
             jobs.put(job)
-            Thread(target=_work, args=(jobs, self.release), name="broker-handler", daemon=True).start()
+            _HandlerThread(target=_work, args=(jobs, self.release), name="broker-handler", daemon=True).start()
+            self._count += 1
         else:
             self.waiting[job[2]] = job
+
+    @property
+    def busy(self) -> int:
+        return self._count - len(self._idle)
 
     def release(self, jobs: SimpleQueue[Job | None]) -> None:
         if self.waiting:
@@ -53,6 +62,7 @@ class _ThreadPool:
 
 
 _pools: WeakKeyDictionary[asyncio.AbstractEventLoop, _ThreadPool] = WeakKeyDictionary()
+_event_pools: WeakKeyDictionary[asyncio.AbstractEventLoop, _ThreadPool] = WeakKeyDictionary()
 
 
 async def in_thread(function: Callable[[], Any]) -> Any:
@@ -60,13 +70,37 @@ async def in_thread(function: Callable[[], Any]) -> Any:
     its end."""
     loop = asyncio.get_running_loop()
     if (threads := _pools.get(loop)) is None:
-        threads = _pools[loop] = _ThreadPool(loop)
+        threads = _pools[loop] = _ThreadPool(loop, MAX_THREADS)
     result: asyncio.Future[Any] = loop.create_future()
     threads.start((function, copy_context(), result))
     try:
         return await result
     finally:
         threads.waiting.pop(result, None)
+
+
+def in_own_thread(function: Callable[[], Any]) -> asyncio.Future[Any]:
+    """Start ``function`` in a worker thread immediately, and return the future for its result.
+
+    There is no limit on these threads, because each event handler has one: its concurrency.
+    """
+    loop = asyncio.get_running_loop()
+    if (threads := _event_pools.get(loop)) is None:
+        threads = _event_pools[loop] = _ThreadPool(loop, math.inf)
+    result: asyncio.Future[Any] = loop.create_future()
+    threads.start((function, copy_context(), result))
+    return result
+
+
+def busy_threads() -> int:
+    """Count the running event loop's worker threads that are inside a function, even one that nobody waits for."""
+    loop = asyncio.get_running_loop()
+    return sum(pools[loop].busy for pools in (_pools, _event_pools) if loop in pools)
+
+
+def is_handler_thread() -> bool:
+    """Return whether the caller runs in a worker thread of this module."""
+    return isinstance(current_thread(), _HandlerThread)
 
 
 def _work(jobs: SimpleQueue[Job | None], free: Callable[[SimpleQueue[Job | None]], None]) -> None:

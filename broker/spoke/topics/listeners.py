@@ -1,112 +1,185 @@
-"""Runs the event listeners that a program declares with ``@spoke.on``.
-
-Each listener has a subscription while its spoke runs. If the hub refuses that, the listener subscribes again on the
-next connection.
-"""
+"""Runs the event handlers that a program declares with ``@spoke.on``, and subscribes again for those that the hub
+refuses. listener.py runs one handler outside a consumer group, and groups/worker.py those of one group."""
 
 from __future__ import annotations
 
 import asyncio
 import inspect
 import logging
-from collections.abc import Awaitable, Callable
-from functools import partial
+from collections.abc import Callable
+from random import Random
+from typing import Any, Final
 
-from broker.errors import BrokerError
-from broker.events import Event
+from broker.protocol.backoff import backoff_delay
+from broker.runtime.clock import Clock
 from broker.spoke.component import Component, ConnectedHub
-from broker.spoke.groups.subscription import GroupSubscription, check_handler
+from broker.spoke.groups.memberships import Memberships
+from broker.spoke.groups.worker import GroupWorker
+from broker.spoke.handlers.declared import Declared, GroupOptions
+from broker.spoke.handlers.events import EventHandler
+from broker.spoke.handlers.pipeline import Pipeline
+from broker.spoke.topics.listener import Listener
 from broker.spoke.topics.subscription import Subscription
 
-__all__ = ["Listener", "TopicListeners"]
+__all__ = ["TopicListeners"]
 
 log = logging.getLogger("broker.spoke")
 
-Listener = Callable[[Event], Awaitable[None]]
-ListenerLoop = Callable[[], Awaitable[None]]
-"""A coroutine function that subscribes, and passes events to one listener until the subscription ends."""
+FIRST_RETRY_DELAY: Final = 1.0
+MAX_RETRY_DELAY: Final = 30.0
+"""The bounds, in seconds, of the backoff between a refused handler's attempts to subscribe."""
+
+Runner = Listener | GroupWorker
 
 
 class TopicListeners(Component):
-    """The component that runs one task for each ``@spoke.on`` listener. ``subscribe`` creates a subscription to a
-    pattern, and ``on_error`` is called whenever a listener outside a consumer group fails."""
+    """The component that runs a spoke's ``@spoke.on`` handlers. It outlives each run of the spoke.
 
-    def __init__(self, subscribe: Callable[[str], Subscription], on_error: Callable[[], None]) -> None:
-        self._subscribe, self._on_error = subscribe, on_error
-        self._all: list[tuple[str, ListenerLoop]] = []
-        self._tasks: list[asyncio.Task[None]] | None = None
-        """The task of each ``@spoke.on`` listener, or None while the spoke is not running."""
-        self._reconnected = asyncio.Event()
+    Args:
+        pipeline: The spoke's handler pipeline.
+        subscribe: Creates a subscription to the given patterns.
+        groups: Returns the consumer group component of the current run.
+    """
+
+    def __init__(
+        self,
+        pipeline: Pipeline,
+        subscribe: Callable[..., Subscription],
+        groups: Callable[[], Memberships],
+        clock: Clock,
+        rng: Random,
+    ) -> None:
+        self.pipeline, self._subscribe, self._groups, self._clock, self._rng = pipeline, subscribe, groups, clock, rng
+        self._declared: list[Declared] = []
+        self._runners: dict[Runner, asyncio.Task[None]] = {}
+        self._is_running = self._is_draining = False
+        self._retries: dict[Runner, asyncio.Event] = {}
+        """For each runner, the signal to subscribe again if its current attempt is refused."""
+        self.controls = {"hub.access": self._retry_now}
 
     @property
     def patterns(self) -> tuple[str, ...]:
-        return tuple(pattern for pattern, _ in self._all)
+        return tuple(pattern for one in self._declared for pattern in one.patterns)
 
-    def add(self, pattern: str, listener: Listener, join_group: Callable[[], GroupSubscription] | None = None) -> None:
-        """Register an async function to be called with each event that matches a topic pattern. For a consumer group,
-        ``join_group`` creates its subscription."""
-        if not inspect.iscoroutinefunction(listener):
-            raise TypeError(f"a listener must be an async function, and {listener!r} is not")
-        if join_group is not None:
-            check_handler(listener)
-        else:
-            try:
-                check_handler(listener)
-            except TypeError:  # only a warning, because the program's other handlers work
-                log.warning(
-                    "the listener %s of %s will fail on every event: it must take the event as its one argument",
-                    getattr(listener, "__qualname__", listener),
-                    pattern,
-                )
-        run_listener = partial(self._deliver_events, pattern, listener, join_group)
-        self._all.append((pattern, run_listener))
-        self._start(pattern, run_listener)
+    def add(self, function: Callable[..., Any], patterns: tuple[str, ...], group: GroupOptions | None) -> None:
+        """Register a function as the handler of the events that match ``patterns``. Raise TypeError if it cannot be
+        one."""
+        try:
+            handler = EventHandler(function, self.pipeline)
+        except TypeError:
+            if group is not None or not inspect.iscoroutinefunction(function):
+                raise
+            handler = EventHandler(function, self.pipeline, unchecked=True)  # the program's other handlers work
+            log.warning(
+                "the listener %s of %s will fail on every event: it must take the event, its payload or both",
+                handler.name, ", ".join(patterns),
+            )  # fmt: skip
+        self._declared.append(declared := Declared(handler, patterns, group))
+        if self._is_running:
+            self._start(declared)
+
+    # State, which any thread may read.
+
+    def problems(self) -> list[str]:
+        """Describe each handler that receives no events, because it is refused or not yet subscribed."""
+        return [_describe(one) for one in self._unsubscribed()]
+
+    def refusals(self) -> list[str]:
+        """Describe each handler that the hub has refused."""
+        return [_describe(one) for one in self._unsubscribed() if one.refusal]
+
+    def _unsubscribed(self) -> list[Declared]:
+        served = {one for runner in list(self._runners) for one in list(runner.declared) if runner.is_subscribed(one)}
+        return [one for one in list(self._declared) if one not in served]
+
+    @property
+    def busy(self) -> bool:
+        """Whether an event is queued for a handler, or is being processed by one."""
+        return any(runner.busy() for runner in list(self._runners))
+
+    def busy_handlers(self) -> list[str]:
+        """Name the handlers for which an event is queued, or that are processing one."""
+        return [str(one) for runner in list(self._runners) for one in runner.busy()]
+
+    # Lifecycle.
 
     def on_started(self) -> None:
-        self._tasks = []
-        for pattern, run_listener in self._all:
-            self._start(pattern, run_listener)
+        self._is_running, self._is_draining = True, False
+        for declared in self._declared:
+            declared.refusal = ""
+            self._start(declared)
 
     def on_hub_connected(self, hub: ConnectedHub) -> None:
-        """Let the listeners whose subscription was refused try again, since the hub or its rules may have changed."""
-        self._reconnected.set()
-        self._reconnected = asyncio.Event()
+        self._retry_now()
+
+    async def drain(self, timeout: float) -> int:
+        """Unsubscribe the handlers outside consumer groups, and let them finish the events that have arrived.
+
+        Args:
+            timeout: Seconds to wait.
+        Returns:
+            The number of events that are unfinished by then. The caller's own, if it is a handler, does not count.
+        """
+        self._is_draining = True
+        self._retry_now()
+        listeners = {one: task for one, task in self._runners.items() if isinstance(one, Listener)}
+        for listener in listeners:
+            await listener.stop()
+        me = asyncio.current_task()
+        if busy := [task for listener, task in listeners.items() if listener.busy() and task is not me]:
+            await asyncio.wait(busy, timeout=timeout)
+        return sum(one.count_unfinished(including_current=task is not me) for one, task in listeners.items())
 
     async def leave(self) -> None:
-        """Cancel all listeners and wait for them, except one that is itself closing the spoke."""
-        tasks, self._tasks = set(self._tasks or ()) - {asyncio.current_task()}, None
+        """Cancel all handlers and wait for them, except one that is itself closing the spoke."""
+        runners, self._runners, self._is_running = self._runners, {}, False
+        for runner in runners:
+            if isinstance(runner, Listener):
+                await runner.stop()
+        tasks = set(runners.values()) - {asyncio.current_task()}
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    def _start(self, pattern: str, run_listener: ListenerLoop) -> None:
-        if self._tasks is not None:
-            self._tasks.append(asyncio.create_task(self._listen(pattern, run_listener), name=f"broker-on-{pattern}"))
-
-    async def _listen(self, pattern: str, run_listener: ListenerLoop) -> None:
-        while True:
-            try:
-                await run_listener()
-                return
-            except BrokerError as error:
-                log.warning("the listener of %s receives no events until the spoke reconnects: %s", pattern, error)
-            await self._reconnected.wait()
-
-    async def _deliver_events(
-        self, pattern: str, listener: Listener, join_group: Callable[[], GroupSubscription] | None
-    ) -> None:
-        if join_group is not None:
-            await join_group().serve(listener)
+    def _start(self, declared: Declared) -> None:
+        runner: Runner
+        if declared.group is None:
+            runner = Listener(declared, self._subscribe, self.pipeline)
+        elif (worker := self._find_open_worker(declared.group.name)) is not None:
+            worker.declared.append(declared)
             return
-        async with self._subscribe(pattern) as events:
-            async for event in events:
-                await self._call_listener(event, pattern, listener)
+        else:
+            runner = GroupWorker(declared, self._groups())
+        self._runners[runner] = asyncio.create_task(self._run(runner), name=f"broker-on-{declared.patterns[0]}")
 
-    async def _call_listener(self, event: Event, pattern: str, listener: Listener) -> None:
-        try:
-            await listener(event)
-        except (Exception, asyncio.CancelledError):
-            if (task := asyncio.current_task()) is not None and task.cancelling():
-                raise
-            self._on_error()
-            log.exception("the listener of %s failed on an event; it continues with the next one", pattern)
+    def _find_open_worker(self, name: str) -> GroupWorker | None:
+        """Return the worker for a consumer group that can still take a further handler, if there is one."""
+        workers = (one for one in self._runners if isinstance(one, GroupWorker) and not one.has_begun)
+        return next((one for one in workers if one.group == name), None)
+
+    async def _run(self, runner: Runner) -> None:
+        """Serve until the spoke stops, subscribing again after each refusal."""
+        failures = 0
+        while not self._is_draining:
+            retry = self._retries[runner] = asyncio.Event()  # first, so that a change during the attempt is not missed
+            try:
+                if await runner.serve():
+                    return
+                delay = backoff_delay(self._rng.uniform, failures, FIRST_RETRY_DELAY, MAX_RETRY_DELAY, floor=0.5)
+                failures += 1
+                timer = self._clock.call_later(delay, retry.set)
+                try:
+                    await retry.wait()
+                finally:
+                    timer.cancel()
+            finally:
+                del self._retries[runner]
+
+    def _retry_now(self, _detail: object = None) -> None:
+        """Let the refused handlers subscribe again without delay, since the hub or its access rules have changed."""
+        for retry in self._retries.values():
+            retry.set()
+
+
+def _describe(declared: Declared) -> str:
+    return f"{declared} is refused: {declared.refusal}" if declared.refusal else f"{declared} is not subscribed yet"

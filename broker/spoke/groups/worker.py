@@ -1,0 +1,162 @@
+"""`GroupWorker`: runs the ``@spoke.on`` handlers that name one consumer group, as one member of it.
+
+The member asks for the patterns of all these handlers. The hub refuses that if it has stored the group with other
+patterns, or does not allow one of them. The worker then joins with as many of the handlers as the hub accepts.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from itertools import chain, combinations, zip_longest
+from typing import Final
+
+from broker.errors import BrokerError, Closed
+from broker.events import Event
+from broker.protocol.groups.messages import MAX_CONCURRENCY, MAX_PATTERNS
+from broker.protocol.topics.patterns import matches
+from broker.spoke.groups.memberships import Memberships
+from broker.spoke.groups.subscription import GroupSubscription
+from broker.spoke.handlers.declared import Declared, GroupOptions
+from broker.spoke.handlers.pipeline import Next
+
+__all__ = ["GroupWorker"]
+
+MAX_COMBINED: Final = 6
+"""The most sets of patterns of which a refused worker tries every combination. Of more it tries each alone."""
+
+
+class GroupWorker:
+    """The handlers of one consumer group during one run of their spoke.
+
+    Attributes:
+        declared: The handlers. More can be added until `serve` is first called.
+        group: The consumer group's name.
+        has_begun: Whether `serve` has been called.
+    """
+
+    def __init__(self, first: Declared, groups: Memberships) -> None:
+        self.declared, self.group = [first], _options(first).name
+        self.has_begun = False
+        self._groups = groups
+        self._served: Sequence[Declared] = ()
+        self._member: GroupSubscription | None = None
+
+    def is_subscribed(self, declared: Declared) -> bool:
+        return declared in self._served
+
+    def busy(self) -> list[Declared]:
+        """Return the handlers for which the member holds an event."""
+        if self._member is None:
+            return []
+        topics = self._member.member.held_topics()
+        return [one for one in self._served if any(_wants(one.patterns, topic) for topic in topics)]
+
+    async def serve(self) -> bool:
+        """Join the consumer group and process its events. Return True if the spoke stops, and False if the hub has
+        refused the member."""
+        self.has_begun = True
+        with suppress(Closed):
+            if (member := await self._join()) is None:
+                return False
+            try:
+                await member._dispatch(_route(self._served))
+            except BrokerError as error:
+                for one in self._served:
+                    one.on_refused(error)
+                self._served = ()
+                return False
+        return True
+
+    async def _join(self) -> GroupSubscription | None:
+        """Join with the largest selection of the handlers that the hub accepts, and record why it refused the rest."""
+        refusals: dict[Declared, BrokerError] = {}
+        member = None
+        for chosen in _selections(self.declared):
+            if self._groups.draining:
+                raise Closed("the spoke is draining")
+            candidate = self._subscribe(chosen)
+            try:
+                await candidate._enter(None)
+            except Closed:
+                raise
+            except BrokerError as error:
+                refusals |= dict.fromkeys(chosen, error)  # later selections are smaller, so their reasons more exact
+            else:
+                self._member = member = candidate
+                self._served = chosen
+                break
+        for one in self.declared:
+            if one in self._served:
+                one.refusal = ""
+            else:
+                one.on_refused(refusals.get(one) or f"the group can have at most {MAX_PATTERNS} patterns")
+        return member
+
+    def _subscribe(self, chosen: Sequence[Declared]) -> GroupSubscription:
+        options = [_options(one) for one in chosen]
+        starts = {one.since for one in options}
+        in_order = any(one.in_order for one in options)
+        return self._groups.subscribe(
+            _patterns(chosen),
+            options[0].name,
+            since="start" if "start" in starts else "last" if "last" in starts else None,
+            in_order=in_order,
+            concurrency=1 if in_order else min(sum(one.concurrency for one in options), MAX_CONCURRENCY),
+        )
+
+
+def _options(declared: Declared) -> GroupOptions:
+    assert declared.group is not None
+    return declared.group
+
+
+def _patterns(chosen: Sequence[Declared]) -> list[str]:
+    return list(dict.fromkeys(pattern for one in chosen for pattern in one.patterns))
+
+
+def _wants(patterns: Sequence[str] | frozenset[str], topic: str) -> bool:
+    return any(matches(pattern, topic) for pattern in patterns)
+
+
+def _selections(declared: Sequence[Declared]) -> Iterator[list[Declared]]:
+    """Yield the selections of handlers with which to try joining a consumer group: all of them first, then fewer."""
+    alike: dict[tuple[frozenset[str], bool], list[Declared]] = {}
+    for one in declared:
+        alike.setdefault((frozenset(one.patterns), _options(one).in_order), []).append(one)
+    count = len(alike)
+    for size in range(count, 0, -1) if count <= MAX_COMBINED else (count, 1):
+        for parts in combinations(alike.values(), size):
+            if len(_patterns(chosen := list(chain.from_iterable(parts)))) <= MAX_PATTERNS:
+                yield chosen
+
+
+def _route(chosen: Sequence[Declared]) -> Next:
+    """Return a function that passes an event to the handlers whose patterns match it, one after the other.
+
+    Handlers with the same patterns share the events, as two members would. No handler exceeds its own concurrency.
+    """
+    if len(chosen) == 1:
+        return chosen[0].handler.run
+    alike: dict[frozenset[str], list[Declared]] = {}
+    for one in chosen:
+        alike.setdefault(frozenset(one.patterns), []).append(one)
+    free: dict[frozenset[str], asyncio.Queue[Next]] = {patterns: asyncio.Queue() for patterns in alike}
+    for patterns, sharing in alike.items():
+        slots = zip_longest(*([one.handler.run] * _options(one).concurrency for one in sharing))
+        for slot in filter(None, chain.from_iterable(slots)):
+            free[patterns].put_nowait(slot)
+
+    async def run(event: Event) -> None:
+        matching = [slots for patterns, slots in free.items() if _wants(patterns, event.type)]
+        if not matching:
+            raise LookupError(f"no handler of this consumer group has a pattern that matches {event.type}")
+        for slots in matching:
+            handle = await slots.get()
+            try:
+                await handle(event)
+            finally:
+                slots.put_nowait(handle)
+
+    return run
