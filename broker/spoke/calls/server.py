@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from asyncio import _enter_task, _leave_task
 from collections.abc import AsyncGenerator, Awaitable, Callable, Container, Coroutine, Mapping, Sequence
 from contextlib import aclosing
 from contextvars import ContextVar, copy_context
@@ -282,16 +281,17 @@ class CallServer(Component):
     def _try_inline(self, inline: InlineHandler, call: Call, start: answering.StartCall) -> bool:
         """Run an operation's handler synchronously, without a task of its own, and return whether that was possible.
 
-        It is not possible from inside an asyncio task, which the handler would mistake for its own.
+        It is not possible from inside an asyncio task, which the handler would mistake for its own. Nor is it possible
+        on a Python that has removed or changed asyncio's private ``_enter_task``.
         """
         try:
-            _enter_task(self._loop, self._placeholder_task)
-        except RuntimeError:
+            asyncio._enter_task(self._loop, self._placeholder_task)
+        except (RuntimeError, AttributeError, TypeError):
             return False
         try:
             copy_context().run(self._run_inline, inline, call, start)
         finally:
-            _leave_task(self._loop, self._placeholder_task)
+            asyncio._leave_task(self._loop, self._placeholder_task)
         return True
 
     def _run_inline(self, inline: InlineHandler, call: Call, start: answering.StartCall) -> None:
