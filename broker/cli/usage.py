@@ -33,7 +33,8 @@ def describe_usage_error(error: Any, args: Sequence[str]) -> str:
     if type(error).__name__ == "NoSuchOption":
         flags = {flag: flag for one in command.get_params(error.ctx) for flag in (*one.opts, *one.secondary_opts)}
         flags |= {old: one.opts[0] for one in command.params if isinstance(one.envvar, list) for old in one.opts}
-        return f"{error.message}{_suggest(error.option_name, {k: v for k, v in flags.items() if k.startswith('--')})}"
+        hint = _suggest(error.option_name, {k: v for k, v in flags.items() if k.startswith("--")})
+        return f"No such option: {error.option_name}{hint}"
     if unknown := re.match(r"No such command '(.*?)'", message):
         names = {name: one.callback.__name__ if one.hidden else name for name, one in command.commands.items()}
         return f"{unknown[0]}{_suggest(unknown[1], names)}"

@@ -7,6 +7,7 @@ may have arrived. Replies are bytes, whatever a client decodes. No error message
 from __future__ import annotations
 
 import asyncio
+import inspect
 import math
 import random
 import re
@@ -171,6 +172,9 @@ class Server:
             self._pool = self._owned_pools[0]
         else:
             self.name, self._owned_pools, self._pool = "Redis", [], where.connection_pool
+        # Before 5.3, redis-py requires a command name that it does not use. Later versions warn if they get one.
+        name = inspect.signature(self._pool.get_connection).parameters.get("command_name")
+        self._borrow_arguments = ("",) if name is not None and name.default is name.empty else ()
 
     async def execute(self, command: Command) -> Any:
         return (await self.execute_all([command]))[0]
@@ -203,7 +207,7 @@ class Server:
         try:
             async with asyncio.timeout(REPLY_TIMEOUT):
                 with _cancellable():
-                    connection = await self._pool.get_connection()  # type: ignore[no-untyped-call]
+                    connection = await self._pool.get_connection(*self._borrow_arguments)  # type: ignore[no-untyped-call]
             yield connection
         except BaseException as errors:
             if connection is not None:
