@@ -17,6 +17,7 @@ import typer
 from typer.core import TyperCommand
 
 from broker import keys
+from broker.cli.default_ticket import with_default_ticket
 from broker.cli.logs import LogFormat, LogLevel, start_logging
 from broker.cli.output import LineWriter, note
 from broker.discovery.ticket_file import is_ticket_pending, read_ticket
@@ -58,7 +59,8 @@ TicketArgument = Annotated[
     str,
     typer.Argument(
         metavar="TICKET",
-        help="The hub's ticket, NODE_ID@HOST:PORT or wss:// URL, or @FILE to read it from a file.",
+        help="The hub's ticket, NODE_ID@HOST:PORT or wss:// URL, or @FILE to read it from a file. Can be left out if "
+        "BROKER_TICKET is set.",
         show_default=False,
     ),
 ]
@@ -231,7 +233,7 @@ class CommandWithOldFlags(TyperCommand):
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         ctx.meta["conflicts"] = list(self._describe_conflicts(args))
-        return super().parse_args(ctx, args)
+        return super().parse_args(ctx, with_default_ticket(self, ctx, args))
 
     def invoke(self, ctx: Any) -> Any:
         for conflict in ctx.meta["conflicts"]:

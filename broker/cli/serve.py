@@ -5,12 +5,15 @@ from __future__ import annotations
 
 import asyncio
 import importlib
+import logging
 import os
 import signal
 import sys
+import sysconfig
 import traceback
-from contextlib import AsyncExitStack, suppress
-from dataclasses import replace
+from contextlib import AbstractContextManager, ExitStack, suppress
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -18,7 +21,7 @@ import typer
 
 from broker import keys
 from broker.cli.execute import offer_commands
-from broker.cli.logs import start_logging
+from broker.cli.logs import application_logging, start_logging
 from broker.cli.options import (
     DrainTimeout,
     Json,
@@ -36,17 +39,22 @@ from broker.cli.options import (
     split_commas,
 )
 from broker.cli.output import LineWriter, note
-from broker.cli.running import INTERRUPTED, run, stop_signal, wait_for_either
-from broker.cli.spoke_http import HttpOption, http_address, spoke_http
-from broker.errors import ConfigError, ConnectError, UsageError
+from broker.cli.running import INTERRUPTED, run, stop_signal
+from broker.cli.spoke_http import HttpOption, http_address
+from broker.discovery.ticket_file import TICKET_VARIABLE, default_ticket
+from broker.errors import BrokerError, ConfigError, ConnectError, TicketError, UsageError
 from broker.protocol.address import bind_addresses
 from broker.protocol.url import is_url
 from broker.runtime.binding import join_flags
+from broker.runtime.signals import stop_on_hangup
 
 if TYPE_CHECKING:
     from broker import Spoke
+    from broker.spoke.service import Service
 
 __all__ = ["serve"]
+
+log = logging.getLogger("broker.cli")
 
 POLL_INTERVAL: Final = 0.25
 """Seconds between checks whether a hub that refused this spoke has since accepted it."""
@@ -72,7 +80,8 @@ def serve(
         str | None,
         typer.Argument(
             metavar="[TICKET]",
-            help="The hub's ticket or NODE_ID@HOST:PORT, or @FILE to read it from a file.",
+            help="The hub's ticket or NODE_ID@HOST:PORT, or @FILE to read it from a file. Can be left out if "
+            "BROKER_TICKET is set.",
             show_default=False,
         ),
     ] = None,
@@ -162,21 +171,17 @@ def serve(
 ) -> int:
     """Run a spoke that offers a Python app's operations, or external commands. It reconnects indefinitely.
 
-    Give TICKET MODULE:APP, TICKET --exec NAME=COMMAND, or --listen MODULE:APP.
+    Give [TICKET] MODULE:APP, [TICKET] --exec NAME=COMMAND, or --listen MODULE:APP.
     """
     start_logging(log_level or "info", log_format or "text")
-    ticket, module = (None, first) if listen else (first, second)
-    if listen and second is not None:
-        raise UsageError(
-            "--listen takes no ticket: give the ticket that this spoke prints to `broker hub --dial` instead"
-        )
-    if not listen and (ticket is None or (":" in ticket and "@" not in ticket and not is_url(ticket))):
-        raise UsageError("no hub is given: put its TICKET before MODULE:APP, or use --listen to be dialled")
+    ticket, module = _ticket_and_module(first, second, listen)
     if module is None and not execs and not exec_streams:
         raise UsageError("nothing to offer: give MODULE:APP or --exec NAME=COMMAND")
     http = http_address(http)
     secret = load_key(key, ticket)
-    spoke = _spoke(module)
+    app_logging = partial(application_logging, log_level, keep_format=json or log_format is not None)
+    with app_logging():
+        spoke = _spoke(module)
     given: dict[str, Any] = {"relays": relay_urls(relay) or None, "relay_ca": relay_ca, "lookup": lookup}
     given |= {
         "accept": listen,
@@ -188,12 +193,29 @@ def serve(
     options = replace(spoke.options, **{key: value for key, value in given.items() if value is not None})
     spoke.configure(name=name, secret=secret, options=options)
     offer_commands(spoke, execs or [], exec_streams or [])
-    server = _Server(spoke, LineWriter(), json, drain_timeout)
-    if ticket is None:
-        return run(server.listen(ticket_file, http))
-    if not module:  # an app may have an identity of its own
+    if ticket is not None and not module:  # an app may have an identity of its own
         check_invite_has_key(ticket, key)
-    return run(server.serve(ticket, http))
+    stop_on_hangup()
+    server = _Server(spoke, spoke._service(drain_timeout, http), ticket, ticket_file, LineWriter(), json)
+    return run(server.serve(app_logging()))
+
+
+def _ticket_and_module(first: str | None, second: str | None, listen: bool) -> tuple[str | None, str | None]:
+    """Return the ticket, which is None with ``--listen``, and the ``MODULE:APP`` that the arguments give."""
+    if listen:
+        if second is not None:
+            raise UsageError(
+                "--listen takes no ticket: give the ticket that this spoke prints to `broker hub --dial` instead"
+            )
+        return None, first
+    if first is not None and (":" not in first or "@" in first or is_url(first)):
+        return first, second
+    if second is None:
+        with suppress(TicketError):
+            return default_ticket(), first
+    raise UsageError(
+        f"no hub is given: put its TICKET before MODULE:APP, set {TICKET_VARIABLE}, or use --listen to be dialled"
+    )
 
 
 def _addresses(bind: list[str] | None, advertise: list[str] | None) -> dict[str, Any]:
@@ -255,9 +277,25 @@ def _import(name: str) -> Any:
             raise UsageError(f"module {name!r} was not found in {Path.cwd()} or on sys.path") from None
         raise UsageError(f"{name} needs the module {missing}, which is not installed") from None
     except Exception as error:
-        frame = traceback.extract_tb(error.__traceback__)[-1]
-        where = f"{frame.filename}:{frame.lineno}"
+        where = _location(error, name.partition(".")[0])
         raise UsageError(f"importing {name} failed with {type(error).__name__}: {error}\nin {where}") from error
+
+
+def _location(error: Exception, package: str) -> str:
+    """Return the last file and line of the application that led to an error, leaving out the libraries it called."""
+    if isinstance(error, SyntaxError) and error.filename and not error.filename.startswith("<"):
+        return f"{error.filename}:{error.lineno}"
+    folders = [*map(sysconfig.get_path, ("stdlib", "purelib", "platlib")), str(Path(__file__).parent.parent)]
+    libraries = ("<", *(folder + os.sep for folder in folders))
+    frames = list(traceback.walk_tb(error.__traceback__))
+    own = [
+        (frame, line)
+        for frame, line in frames
+        if not frame.f_code.co_filename.startswith(libraries)
+        or str(frame.f_globals.get("__name__")).partition(".")[0] == package
+    ]
+    frame, line = (own or frames)[-1]
+    return f"{frame.f_code.co_filename}:{line}"
 
 
 def _spokes_in(module: Any, kind: type) -> str:
@@ -265,77 +303,84 @@ def _spokes_in(module: Any, kind: type) -> str:
     return f"; its Spokes are {', '.join(found)}" if found else ", nor any Spoke"
 
 
+@dataclass
 class _Server:
-    """Runs the spoke of ``broker serve`` and its HTTP port until a signal arrives, and then lets its calls in progress
-    finish."""
+    """Runs the service of ``broker serve``, prints its progress, and chooses the exit status."""
 
-    def __init__(self, spoke: Spoke, writer: LineWriter, json: bool, drain_timeout: float) -> None:
-        self._spoke, self._writer, self._json, self._drain_timeout = spoke, writer, json, drain_timeout
-        self._draining = False
+    spoke: Spoke
+    service: Service
+    ticket: str | None
+    ticket_file: Path | None
+    writer: LineWriter
+    json: bool
 
-    async def serve(self, ticket: str, http: str | None) -> int:
-        return await self._until_stopped(lambda: self._spoke.run(ticket, insist=True), http)
+    async def serve(self, app_logging: AbstractContextManager[None]) -> int:
+        """Serve until a signal arrives or the application closes its spoke. ``app_logging`` surrounds the start-up."""
+        self.service.report = _report
+        with stop_signal() as stop, ExitStack() as starting:
+            announcing: list[asyncio.Task[None]] = []
 
-    async def listen(self, ticket_file: Path | None, http: str | None) -> int:
-        return await self._until_stopped(lambda: self._wait_for_hub(ticket_file), http)
+            async def start() -> None:
+                starting.close()
+                await (self._listen() if self.ticket is None else self.spoke._start_when_written(self.ticket))
+                announcing.append(asyncio.create_task(self._announce()))
 
-    async def _until_stopped(self, work: Any, http: str | None) -> int:
-        async with AsyncExitStack() as stack:
-            stop = stack.enter_context(stop_signal())
-            address = await stack.enter_async_context(self._http(http)) if http else None
-            running = asyncio.create_task(work())
-            announcing = asyncio.create_task(self._announce(address))
-            stack.push_async_callback(_cancel_and_wait, running, announcing)
-            stopped = await wait_for_either(running, stop)
-            if stopped is not None:
-                await self._drain()
-        return INTERRUPTED if stopped is signal.SIGINT else 0
+            starting.enter_context(app_logging)
+            try:
+                await self.service.run(start, insist=True)
+            except (BrokerError, BrokenPipeError):
+                raise
+            except Exception:
+                log.exception("the application's lifespan failed")
+                return 1
+            finally:
+                for task in announcing:
+                    task.cancel()
+                await asyncio.gather(*announcing, return_exceptions=True)
+        stopped = stop.result() if stop.done() else None
+        if self.service.was_interrupted or stopped is signal.SIGINT:
+            return INTERRUPTED
+        if self.spoke._runtime.undelivered():
+            return 1
+        return 128 + signal.SIGHUP if stopped is signal.SIGHUP else 0
 
-    async def _wait_for_hub(self, ticket_file: Path | None) -> None:
-        ticket = self._spoke.listen().encode()
-        if ticket_file is not None:
+    async def _listen(self) -> None:
+        ticket = self.spoke.listen().encode()
+        if self.ticket_file is not None:
             try:
                 # whoever has this ticket can act as the spoke's hub
-                keys.write_atomically(ticket_file, ticket.encode() + b"\n", mode=0o600)
+                keys.write_atomically(self.ticket_file, ticket.encode() + b"\n", mode=0o600)
             except OSError as error:
-                raise ConfigError(f"{ticket_file} cannot be written: {error.strerror}", key="--ticket-file") from None
-        row = {"event": "listening", "node_id": self._spoke.node_id, "ticket": ticket}
-        await (self._writer.json(row) if self._json else self._writer.write(f"{ticket}\n".encode()))
-        try:
-            await asyncio.Event().wait()
-        finally:
-            await self._spoke.close()
+                problem = f"{self.ticket_file} cannot be written: {error.strerror}"
+                raise ConfigError(problem, key="--ticket-file") from None
+        row = {"event": "listening", "node_id": self.spoke.node_id, "ticket": ticket}
+        await (self.writer.json(row) if self.json else self.writer.write(f"{ticket}\n".encode()))
 
-    async def _announce(self, http: str | None) -> None:
+    async def _announce(self) -> None:
         """Wait until the spoke is connected, and print the ready message. Connection failures appear in the log."""
-        while not self._spoke.connected:
-            with suppress(ConnectError):  # a hub that refused this spoke may admit it later
-                await self._spoke.wait_connected()
-            await asyncio.sleep(POLL_INTERVAL)
-        offered = [one for one in self._spoke.operations if one not in self._spoke.denied]
+        spoke = self.spoke
+        while not spoke.connected:
+            try:
+                await spoke.wait_connected()
+            except ConnectError:  # a hub that refused this spoke may admit it later
+                await asyncio.sleep(POLL_INTERVAL)
+        await self.service.wait_subscribed()
+        offered = [one for one in spoke.operations if one not in spoke.denied]
         row = {
             "event": "ready",
-            "node_id": self._spoke.node_id,
-            "hub": self._spoke.hub_node_id,
+            "node_id": spoke.node_id,
+            "hub": spoke.hub_node_id,
             "operations": offered,
-            "http": http,
+            "http": self.service.http_address,
         }
-        if self._json:
-            await self._writer.json(row)
+        if self.json:
+            await self.writer.json(row)
         else:
             offering = f", offering {', '.join(offered)}" if offered else " (no RPC operations offered)"
-            note(f"connected to hub {self._spoke.hub_node_id[:10]}…{offering}")
-
-    async def _drain(self) -> None:
-        self._draining = True
-        cancelled = await self._spoke.drain(self._drain_timeout)
-        note(f"dropped: {cancelled} running call(s) or job(s)" if cancelled else "drained; nothing was dropped")
-
-    def _http(self, address: str) -> Any:
-        return spoke_http(address, self._spoke, not_ready_reason=lambda: "draining" if self._draining else None)
+            note(f"connected to hub {spoke.hub_node_id[:10]}…{offering}")
 
 
-async def _cancel_and_wait(*tasks: asyncio.Task[Any]) -> None:
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)
+def _report(_level: int, message: str) -> None:
+    """Print a line about the shutdown, whatever the log level."""
+    with suppress(OSError):  # after SIGHUP the terminal may be gone
+        note(message)

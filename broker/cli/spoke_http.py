@@ -1,19 +1,18 @@
-"""Serves a spoke's metrics and health checks, for the ``--http`` option of the commands that run a spoke."""
+"""The ``--http`` option of the commands that run a spoke."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from broker.errors import UsageError
+from broker.spoke.http import spoke_http
 
 if TYPE_CHECKING:
-    from prometheus_client.registry import Collector
-
     from broker import Spoke
 
 __all__ = ["HttpOption", "http_address", "optional_spoke_http", "spoke_http"]
@@ -48,42 +47,3 @@ async def optional_spoke_http(address: str | None, spoke: Spoke) -> AsyncIterato
     async with spoke_http(address, spoke) as bound:
         log.info("serving metrics at http://%s/metrics", bound)
         yield
-
-
-def spoke_http(
-    address: str,
-    spoke: Spoke,
-    *,
-    not_ready_reason: Callable[[], str | None] = lambda: None,
-    collectors: Sequence[Collector] = (),
-) -> AbstractAsyncContextManager[str]:
-    """Return a context manager that serves the spoke's metrics and health checks, and yields the bound address.
-
-    Args:
-        address: The ``host:port`` to bind.
-        spoke: The spoke to report on. It is not ready while it is disconnected from its hub.
-        not_ready_reason: Returns any other reason why the spoke cannot take work, or None.
-        collectors: Additional Prometheus collectors.
-    """
-    from prometheus_client import CollectorRegistry, ProcessCollector
-
-    from broker.monitoring.http import serve_http
-
-    http_address(address)
-    registry = CollectorRegistry()
-    spoke.export_metrics(registry)
-    for collector in (ProcessCollector(registry=None), *collectors):
-        registry.register(collector)
-
-    def not_ready() -> str | None:
-        if reason := not_ready_reason():
-            return reason
-        return None if spoke.connected else f"no connection to the hub: {spoke.trouble() or 'connecting'}"
-
-    def status() -> str:
-        hub = spoke.hub_node_id if spoke.connected else "not connected"
-        return (
-            f"broker spoke {spoke.name or ''}\nnode_id  {spoke.node_id}\nhub      {hub}\n\n/metrics /healthz /readyz\n"
-        )
-
-    return serve_http(address, registry=registry, not_ready=not_ready, status=status)

@@ -49,7 +49,7 @@ def read_ticket(argument: str) -> str:
         return _check_short_form(argument)
     path = argument[1:]
     try:
-        with open(path, "rb") as file:
+        with open(os.path.expanduser(path), "rb") as file:
             content = file.read(MAX_FILE_BYTES + 1)
     except OSError as error:
         kind = TicketNotWritten if isinstance(error, FileNotFoundError) else TicketError

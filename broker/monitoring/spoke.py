@@ -76,6 +76,10 @@ HANDLER_ERRORS_HELP: Final = (
 CONNECTED_HELP: Final = (
     "1 while this spoke is connected to a hub, otherwise 0. With several spokes, 1 while all open ones are connected."
 )
+READY_HELP: Final = (
+    "1 while this spoke can take all its work, and 0 while it is starting, disconnected or draining, or the hub "
+    "refuses one of its operations or handlers. With several spokes, 1 while all open ones are ready."
+)
 
 
 class SpokeCounts(Protocol):
@@ -114,6 +118,8 @@ class Source(Protocol):
     def loop(self) -> asyncio.AbstractEventLoop | None: ...
     @property
     def connected(self) -> bool: ...
+    @property
+    def ready(self) -> bool: ...
     @property
     def endpoint(self) -> ext.Endpoint | None: ...
     def families(self) -> Iterator[Metric]: ...
@@ -217,11 +223,13 @@ class SpokeCollector(Collector):
                 share.update(source, self._totals)
             totals = self._totals.families()
         connected = bool(sources) and all(source.connected for source, _ in sources)
+        ready = connected and all(source.ready for source, _ in sources)
         with self._timings_lock:
             calls = list(self._calls.families("broker_spoke"))
         return [
             *process_families(VERSION, self._lag),
             GaugeMetricFamily("broker_spoke_connected", CONNECTED_HELP, value=int(connected)),
+            GaugeMetricFamily("broker_spoke_ready", READY_HELP, value=int(ready)),
             *calls,
             *totals,
             *runtime_families(),

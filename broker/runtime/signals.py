@@ -16,7 +16,18 @@ from contextlib import contextmanager
 from types import FrameType
 from typing import Any, Final
 
-__all__ = ["Interrupted", "Stopped", "exit_exception", "install_handlers", "listening", "restore_handlers"]
+__all__ = [
+    "DEFAULT_HANDLERS",
+    "Interrupted",
+    "Stopped",
+    "deliver",
+    "exit_exception",
+    "install_handlers",
+    "listening",
+    "on_signal",
+    "restore_handlers",
+    "stop_on_hangup",
+]
 
 REPEAT_WINDOW: Final = 0.1
 """Seconds within which a repeated signal counts as one. `timeout` and other wrappers signal the program and then its
@@ -63,23 +74,33 @@ def install_handlers(*, force: bool = False) -> list[signal.Signals]:
         return []
     free = [number for number, default in DEFAULT_HANDLERS.items() if force or signal.getsignal(number) == default]
     for number in free:
-        signal.signal(number, _on_signal)
+        signal.signal(number, on_signal)
     return free
+
+
+def stop_on_hangup() -> None:
+    """Deliver SIGHUP like SIGTERM, unless the program handles it or ignores it, as under ``nohup``."""
+    if signal.getsignal(signal.SIGHUP) == signal.SIG_DFL:
+        signal.signal(signal.SIGHUP, on_signal)
 
 
 def restore_handlers(numbers: list[signal.Signals]) -> None:
     """Restore the default handlers of these signals, unless the program has replaced ours."""
     for number in numbers:
-        if signal.getsignal(number) == _on_signal:
-            signal.signal(number, DEFAULT_HANDLERS[number])
+        if signal.getsignal(number) == on_signal:
+            signal.signal(number, DEFAULT_HANDLERS.get(number, signal.SIG_DFL))
 
 
 @contextmanager
 def listening(listener: Listener) -> Iterator[None]:
     """Call ``listener`` for each SIGINT or SIGTERM that arrives during the ``with`` block.
 
-    The listener interrupts the main thread at any point, and may raise an exception there.
+    The listener interrupts the main thread at any point, and may raise an exception there. In another thread this
+    has no effect, because signals are meant for the main thread.
     """
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
     _listeners.append(listener)
     try:
         yield
@@ -87,14 +108,20 @@ def listening(listener: Listener) -> Iterator[None]:
         _listeners.remove(listener)
 
 
-def _on_signal(number: int, _frame: FrameType | None) -> None:
+def on_signal(number: int, _frame: FrameType | None) -> None:
+    """Handle a signal: deliver it, unless it only repeats the previous one."""
     global _last
     (before, at), _last = _last, (number, time.monotonic())
-    if number == before and _last[1] - at < REPEAT_WINDOW:
-        return
+    if number != before or _last[1] - at >= REPEAT_WINDOW:
+        deliver(signal.Signals(number))
+
+
+def deliver(number: signal.Signals) -> None:
+    """Pass a signal to the most recent listener. If there is none, raise the exception that ends the program."""
     if not _listeners:  # during start-up or shutdown
-        raise exit_exception(signal.Signals(number))
-    _listeners[-1](signal.Signals(number))
+        raise exit_exception(number)
+    _listeners[-1](number)
 
 
-os.register_at_fork(after_in_child=lambda: restore_handlers(list(DEFAULT_HANDLERS)))  # SIGTERM must end a forked child
+# A signal must end a forked child.
+os.register_at_fork(after_in_child=lambda: restore_handlers([*DEFAULT_HANDLERS, signal.SIGHUP]))

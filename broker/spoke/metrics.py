@@ -85,6 +85,11 @@ class MetricsExporter(Component):
         return self._spoke.connected and not (loop is not None and loop.is_closed())
 
     @property
+    def ready(self) -> bool:
+        """Whether the spoke can take all its work."""
+        return self.connected and self._runtime.not_ready() is None
+
+    @property
     def endpoint(self) -> ext.Endpoint | None:
         """The spoke's current iroh endpoint, if it has one."""
         return self._spoke.endpoint

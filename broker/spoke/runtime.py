@@ -11,10 +11,12 @@ from collections.abc import Callable, Mapping
 from random import Random
 from typing import Any, Final
 
+from broker.errors import BrokerError
 from broker.protocol.groups.messages import Presence
 from broker.protocol.messages import HubError
 from broker.protocol.registration import MAX_ADDRS, MAX_OPERATIONS, MAX_RELAYS, GossipAddress, Registration, to_detail
 from broker.protocol.reports.message import REPORTS
+from broker.protocol.text import format_count
 from broker.protocol.ticket import Ticket
 from broker.protocol.wire import BEGIN, DIRECT, GOSSIP, MANAGED_GOSSIP, PENDING, PROTOCOL_VERSION
 from broker.runtime.batch_sizes import BatchSizes
@@ -39,6 +41,7 @@ from broker.spoke.link.silence import SilenceWatch
 from broker.spoke.link.stall import StallWatch
 from broker.spoke.options import SpokeOptions
 from broker.spoke.reports.reporter import Reporter
+from broker.spoke.ticket_wait import TicketWait
 from broker.spoke.topics.datagrams import SpokeDatagrams
 from broker.spoke.topics.deferred import DeferredEvents
 from broker.spoke.topics.listeners import TopicListeners
@@ -52,6 +55,13 @@ log = logging.getLogger("broker.spoke")
 CAPABILITIES: Final = ("topic.ack", "topic.repair", "call.credit", BEGIN, REPORTS, PENDING)
 INVITE_BYTES: Final = 512
 """Bytes of the ``hub.register`` message that are reserved for an invite's secret."""
+MAX_REASONS: Final = 5
+"""The most reasons that are given for a spoke that is not ready. The rest are only counted."""
+
+
+def _summarize(reasons: list[str]) -> str | None:
+    more = [f"and {len(reasons) - MAX_REASONS} more"] if len(reasons) > MAX_REASONS else []
+    return "; ".join([*reasons[:MAX_REASONS], *more]) or None
 
 
 class SpokeRuntime:
@@ -74,7 +84,7 @@ class SpokeRuntime:
         clock: Clock,
         rng: Random,
     ) -> None:
-        self._name, self._offers, self._listeners = name, offers, listeners
+        self._name, self._offers, self.listeners = name, offers, listeners
         self.owner = OwnerLoop("this spoke")
         self.link: Link = Link(self, secret=secret, options=options, network=network, clock=clock, rng=rng)
         link = self.link
@@ -102,9 +112,11 @@ class SpokeRuntime:
         self.reporter = Reporter(link, self.subscriptions, lambda: self.publisher.published)
         self.subscriptions.observer = self.reporter
         self.presence = PresenceAnnouncer(link, self.calls, presence)
+        self.ticket_wait = TicketWait()
         stall = StallWatch(link, self.calls)
         self._resumption = ResumptionWatch(link, self.calls)
         self.components: tuple[Component, ...] = (
+            self.ticket_wait,
             stall,
             SilenceWatch(link, stall, on_silent=self._on_hub_silent, has_swarm=self.swarms.needs_no_hub),
             self._resumption,
@@ -130,9 +142,60 @@ class SpokeRuntime:
         self.on_datagram = self.datagrams.on_datagram
         self.batches = BatchSizes()
         self._draining = False
+        self.has_lifespan = False
+        """Whether the spoke's lifespan has been entered for this run."""
         self.closing = 0
         """The number of `close` calls in progress."""
         self.closed = asyncio.Event()
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether the spoke has started, or waits for its ticket file in order to."""
+        return self.link.transport is not None or self.ticket_wait.error is not None
+
+    @property
+    def is_ending(self) -> bool:
+        """Whether the spoke is being closed or has been."""
+        return self.closing > 0 or self.closed.is_set()
+
+    @property
+    def is_subscribing(self) -> bool:
+        """Whether the connected hub has yet to answer the subscription of an event handler."""
+        return self.link.up and len(self.listeners.problems()) > len(self.listeners.refusals())
+
+    def trouble(self) -> str | None:
+        """Return what keeps the spoke from taking work, other than a start that is going well. Any thread may ask."""
+        if (error := self.ticket_wait.error) is not None:
+            return str(error).partition("\n")[0]
+        if not self.link.up:
+            return self.link.failure_summary()
+        if self._draining:
+            return "draining"
+        operations = [f"the hub does not allow the operation {id}" for id in sorted(self.answers.denied.copy())]
+        if (excess := len(self._offers) - MAX_OPERATIONS) > 0:
+            operations.append(f"the limit of {MAX_OPERATIONS} operations is exceeded by {excess}")
+        return _summarize([*operations, *self.listeners.refusals()])
+
+    def not_ready(self) -> str | None:
+        """Return why the spoke cannot take all its work, or None if it can. Any thread may ask."""
+        if self.is_ending or self._draining:
+            return "closed" if self.closed.is_set() else "draining"
+        if not self.has_begun:
+            return "starting"
+        if not self.link.up:
+            return f"no connection to the hub: {self.trouble() or 'connecting'}"
+        return self.trouble() or _summarize(self.listeners.problems())
+
+    def undelivered(self) -> list[str]:
+        """Describe the published events that a closed spoke has given up."""
+        descriptions = []
+        if count := self.publisher.unacknowledged + len(self.deferred.queue):
+            descriptions.append(f"{format_count(count, 'published event')} that the hub has not acknowledged")
+        try:
+            self.publisher.raise_unreported()
+        except BrokerError as error:
+            descriptions.extend(str(error).splitlines())
+        return descriptions
 
     def start(self, ticket: Ticket | None) -> None:
         self.link.bind(ticket)
@@ -147,8 +210,12 @@ class SpokeRuntime:
     async def drain(self, timeout: float) -> int:
         self._draining = True
         self.link.control("hub.register", self.registration())
+        now = asyncio.get_running_loop().time
+        deadline = now() + timeout
         calls_drained = drain(self.link, self.calls, self.answers, self.directs, timeout)
-        return sum(await asyncio.gather(calls_drained, self.groups.drain(timeout)))
+        unfinished = sum(await asyncio.gather(calls_drained, self.groups.drain(timeout)))
+        # Last, because a call or a job may be waiting for an event that one of these handlers delivers.
+        return unfinished + await self.listeners.drain(max(deadline - now(), 0))
 
     async def close(self, timeout: float) -> None:
         """Close all components and the connection, allowing ``timeout`` seconds for published events to
@@ -186,7 +253,7 @@ class SpokeRuntime:
             Registration(
                 operations=tuple(offer.operation for offer in offers[:MAX_OPERATIONS]),
                 name=self._name(),
-                topics=self._listeners.patterns,
+                topics=self.listeners.patterns,
                 protocol=PROTOCOL_VERSION,
                 capabilities=(*CAPABILITIES, *(capability for capability, enabled in chosen.items() if enabled)),
                 gossip=gossip,

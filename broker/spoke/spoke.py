@@ -5,15 +5,17 @@ The methods are in api/, and the components that do the work are built in runtim
 
 from __future__ import annotations
 
+import os
 import time
-from collections.abc import AsyncIterator, Callable, Iterable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from collections.abc import Callable, Generator, Iterable
+from contextlib import AbstractAsyncContextManager, AsyncContextDecorator
 from dataclasses import replace
+from functools import partial
 from random import Random, SystemRandom
 from typing import TYPE_CHECKING, Any
 
 from broker import _gossip_ext as ext
-from broker.discovery.ticket_file import TicketFile
+from broker.discovery.ticket_file import TicketFile, default_ticket
 from broker.protocol.connect_timeout import CONNECT_TIMEOUT, StepTimeout
 from broker.protocol.groups.messages import Presence
 from broker.protocol.progress_timeout import ProgressTimeout
@@ -21,9 +23,9 @@ from broker.protocol.ticket import Ticket
 from broker.runtime.clock import Clock, SystemClock
 from broker.spoke.api.calling import Calling
 from broker.spoke.api.declaring import Declaring
-from broker.spoke.api.lifecycle import DEFAULT_LEAVE_TIMEOUT, Lifecycle
+from broker.spoke.api.lifecycle import DEFAULT_LEAVE_TIMEOUT
 from broker.spoke.api.publishing import Publishing
-from broker.spoke.api.statistics import Statistics
+from broker.spoke.api.serving import Serving
 from broker.spoke.api.subscribing import Subscribing
 from broker.spoke.blocking.methods import SyncAccess
 from broker.spoke.calls.server import CallEndedListener
@@ -38,7 +40,7 @@ if TYPE_CHECKING:
 __all__ = ["Spoke", "connect"]
 
 
-class Spoke(Declaring, SyncAccess, Calling, Publishing, Subscribing, Statistics, Lifecycle):
+class Spoke(Declaring, SyncAccess, Calling, Publishing, Subscribing, Serving):
     """A client of a hub. It offers and calls operations (RPC), and publishes and subscribes to topics.
 
     For a service, create a spoke, declare handlers with :meth:`operation` and :meth:`on`, and await :meth:`run`. For a
@@ -50,7 +52,8 @@ class Spoke(Declaring, SyncAccess, Calling, Publishing, Subscribing, Statistics,
 
     Args:
         name: A label for listings, logs and :meth:`direct`.
-        secret: The 32-byte secret key from which the spoke's NodeId is derived. None generates a new identity.
+        secret: The 32-byte secret key from which the spoke's NodeId is derived. None generates a new identity, and
+            another one in each forked process.
         options: Connection and buffer settings.
         lifespan: A function that takes the spoke and returns an async context manager, for resources such as a database
             pool. :meth:`run` and :meth:`running` enter it before connecting, and leave it after the spoke has closed.
@@ -82,7 +85,10 @@ class Spoke(Declaring, SyncAccess, Calling, Publishing, Subscribing, Statistics,
         self.network, self._clock, self._rng = network, clock or SystemClock(), chance or SystemRandom()
         self.name = name
         self.options = options or SpokeOptions()
-        self._lifespan = lifespan
+        if lifespan is not None and not callable(lifespan):
+            raise WrongTypeError(f"lifespan must be a function that takes the spoke; got {lifespan!r:.80}")
+        self._lifespan, self._blocks = lifespan, []
+        self._process, self._has_generated_key = os.getpid(), not secret
         self._middleware = tuple(middleware)
         self._on_handler_error: Callable[[BaseException], None] | None = None
         self._secret = secret or ext.generate_secret()
@@ -94,9 +100,55 @@ class Spoke(Declaring, SyncAccess, Calling, Publishing, Subscribing, Statistics,
         self._build_runtime()
 
 
-@asynccontextmanager
-async def connect(
-    ticket: str | Ticket,
+class _Connection(AsyncContextDecorator):
+    """The result of `connect`: a spoke that connects when this is awaited or entered."""
+
+    def __init__(
+        self, create: Callable[[], Spoke], ticket: str | Ticket | None, timeout: float | None, leave_timeout: float
+    ) -> None:
+        self._create, self._ticket, self._timeout, self._leave_timeout = create, ticket, timeout, leave_timeout
+        self._spokes: list[Spoke] = []
+
+    def _recreate_cm(self) -> _Connection:
+        """Give each call of a decorated function its own connection."""
+        return _Connection(self._create, self._ticket, self._timeout, self._leave_timeout)
+
+    def __await__(self) -> Generator[Any, None, Spoke]:
+        return self._open().__await__()
+
+    async def __aenter__(self) -> Spoke:
+        self._spokes.append(spoke := await self._open())
+        return spoke
+
+    async def __aexit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
+        await self._close(self._spokes.pop(), error)
+
+    async def _open(self) -> Spoke:
+        spoke, ticket, timeout = self._create(), default_ticket(self._ticket), self._timeout
+        try:
+            begun = time.monotonic()
+            if file := TicketFile.from_argument(ticket):
+                await file.wait(timeout)
+            spoke.start(ticket)
+            left = timeout and max(timeout - (time.monotonic() - begun), 0.1)
+            await spoke.wait_connected(StepTimeout(left or 0) if isinstance(timeout, StepTimeout) else left)
+        except BaseException as error:
+            await self._close(spoke, error)
+            raise
+        return spoke
+
+    async def _close(self, spoke: Spoke, error: BaseException | None) -> None:
+        if error is not None:
+            spoke._runtime.presence.crashed = is_crash(error)
+        succeeded = error is None or (isinstance(error, SystemExit) and not error.code)
+        is_hard = not succeeded and isinstance(self._leave_timeout, ProgressTimeout)
+        await spoke.close(float(self._leave_timeout) if is_hard else self._leave_timeout)
+        if succeeded:
+            spoke._publisher.raise_unreported()
+
+
+def connect(
+    ticket: str | Ticket | None = None,
     *,
     name: str | None = None,
     secret: bytes | None = None,
@@ -108,8 +160,10 @@ async def connect(
     presence: bool = False,
     will: Will | None = None,
     network: Network = bind_for_ticket,
-) -> AsyncIterator[Spoke]:
+) -> _Connection:
     """Connect a new spoke to a hub for the duration of an ``async with`` block.
+
+    ``spoke = await connect()`` connects without a block; call :meth:`Spoke.close` when you are done.
 
     However the block ends, the events published in it are sent before the spoke disconnects.
 
@@ -119,6 +173,7 @@ async def connect(
 
     Args:
         ticket: The hub's ticket, its ``wss://`` URL, or ``"@FILE"`` for a file that holds the ticket or soon will.
+            None uses ``BROKER_TICKET``.
         name: A label for listings, logs and :meth:`Spoke.direct`.
         secret: The 32-byte secret key from which the spoke's NodeId is derived. None generates a new identity.
         timeout: Seconds to wait for the connection; None waits indefinitely. The default, 10 s, starts again when a
@@ -131,10 +186,10 @@ async def connect(
         presence: Have the hub publish on ``hub.presence.NODEID`` whether this spoke is online.
         will: An event for the hub to publish if this spoke crashes or disappears. Implies ``presence``.
         network: Opens the transport; for tests.
-    Yields:
-        The connected `Spoke`.
+    Returns:
+        An object that gives the connected `Spoke` when it is entered or awaited.
     Raises:
-        TicketError: The ticket cannot be read.
+        TicketError: There is no ticket, or it cannot be read.
         Unreachable: The hub did not answer in time.
         Refused: The hub refused the spoke.
         AccessDenied: On a normal exit from the block (``sys.exit(0)`` too), if the hub refused an event and the program
@@ -143,24 +198,14 @@ async def connect(
     """
     if direct is not None:
         options = replace(options or SpokeOptions(), direct=direct)
-    spoke = Spoke(
-        name, secret=secret, options=options, middleware=middleware, presence=presence, will=will, network=network
+    create = partial(
+        Spoke,
+        name,
+        secret=secret,
+        options=options,
+        middleware=middleware,
+        presence=presence,
+        will=will,
+        network=network,
     )
-    succeeded = True
-    try:
-        begun = time.monotonic()
-        if file := TicketFile.from_argument(ticket):
-            await file.wait(timeout)
-        spoke.start(ticket)
-        left = timeout and max(timeout - (time.monotonic() - begun), 0.1)
-        await spoke.wait_connected(StepTimeout(left or 0) if isinstance(timeout, StepTimeout) else left)
-        yield spoke
-    except BaseException as error:
-        spoke._runtime.presence.crashed = is_crash(error)
-        succeeded = isinstance(error, SystemExit) and not error.code
-        raise
-    finally:
-        is_hard = not succeeded and isinstance(leave_timeout, ProgressTimeout)
-        await spoke.close(float(leave_timeout) if is_hard else leave_timeout)
-        if succeeded:
-            spoke._publisher.raise_unreported()
+    return _Connection(create, ticket, timeout, leave_timeout)

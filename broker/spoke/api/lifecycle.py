@@ -1,29 +1,25 @@
-"""The methods of `Spoke` that start, run, drain and close it."""
+"""The methods of `Spoke` that start, drain and close it."""
 
 from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Coroutine
+import os
 from functools import partial
 from pathlib import PurePath
-from typing import TYPE_CHECKING, Any
 
-from broker.discovery.ticket_file import TicketFile, read_ticket
+from broker import _gossip_ext as ext
+from broker.discovery.ticket_file import TicketFile, TicketNotWritten, default_ticket, read_ticket
 from broker.errors import Closed, Unreachable
 from broker.protocol.progress_timeout import ProgressTimeout
 from broker.protocol.registration import MAX_OPERATIONS
 from broker.protocol.ticket import Ticket
 from broker.spoke.api.state import SpokeState
 from broker.spoke.draining import LEAVE_TIMEOUT
-from broker.spoke.groups.presence import is_crash
 from broker.spoke.listening import listening_ticket
 from broker.spoke.misuse import WrongTypeError
 from broker.spoke.options import SpokeOptions
 from broker.spoke.topics.progress import hard_if_cancelled
-
-if TYPE_CHECKING:
-    pass
 
 __all__ = ["Lifecycle"]
 
@@ -33,6 +29,10 @@ START_POLL = 0.005
 
 
 class Lifecycle(SpokeState):
+    _process: int
+    """The id of the process that the runtime and a generated key belong to."""
+    _has_generated_key: bool
+
     def configure(
         self, *, name: str | None = None, secret: bytes | None = None, options: SpokeOptions | None = None
     ) -> None:
@@ -45,7 +45,8 @@ class Lifecycle(SpokeState):
         """
         self.name = name or self.name
         self.options = options or self.options
-        self._secret = secret or self._secret
+        if secret:
+            self._secret, self._has_generated_key = secret, False
         self._link.configure(self._secret, self.options)
 
     @property
@@ -69,27 +70,43 @@ class Lifecycle(SpokeState):
         """Whether the spoke is connected to a hub and registered with it now."""
         return self._link.up
 
-    def trouble(self) -> str | None:
-        """Return why the spoke is not connected, in one line; None if it is connected or no attempt has failed yet."""
-        return self._link.failure_summary()
+    @property
+    def ready(self) -> bool:
+        """Whether the spoke can take all its work: it is connected and not draining, the hub allows its operations, and
+        its event handlers are subscribed. :meth:`trouble` tells what is wrong."""
+        return self._not_ready() is None
 
-    def start(self, ticket: str | Ticket) -> None:
+    def _not_ready(self) -> str | None:
+        return self._runtime.not_ready()
+
+    def trouble(self) -> str | None:
+        """Return why the spoke is not :attr:`ready`, in one line.
+
+        Returns:
+            Why it is not connected, which operations and handlers the hub has refused, or "draining". None if it is
+            ready, or is still connecting or subscribing and nothing has failed yet.
+        """
+        return self._runtime.trouble()
+
+    def start(self, ticket: str | Ticket | None = None) -> None:
         """Start connecting in the background, and reconnect whenever the connection is lost.
 
         Call it inside a running event loop. It does nothing if the spoke has already started, and restarts one that was
-        closed. Use :meth:`wait_connected` to wait for the connection.
+        closed. Use :meth:`wait_connected` to wait for the connection. It does not enter the lifespan; :meth:`running`
+        does.
 
         Args:
             ticket: The hub's ticket, ``"NODE_ID@HOST:PORT"``, its ``wss://`` URL, or ``"@FILE"`` for a file that holds
-                one of these. If that hub is gone and another one has written its ticket to the file, the spoke connects
-                to the new one.
+                one of these or soon will. If that hub is gone and another one has written its ticket to the file, the
+                spoke connects to the new one. None uses ``BROKER_TICKET``.
         Raises:
-            TicketError: The ticket or its file cannot be read.
+            TicketError: There is no ticket, or it cannot be read.
             BindError: The local address cannot be bound.
             DeclarationError: The spoke's name or operations are invalid.
             TypeError: The ticket is neither a string nor a Ticket.
             RuntimeError: The spoke is running with another hub, or is being closed.
         """
+        ticket = default_ticket(ticket)
         if not isinstance(ticket, str | Ticket):
             hint = (
                 f"; to read the ticket from that file, pass {'@' + str(ticket)!r}"
@@ -97,6 +114,15 @@ class Lifecycle(SpokeState):
                 else ""
             )
             raise WrongTypeError(f"ticket must be a string or a Ticket, not {type(ticket).__name__}{hint}")
+        try:
+            self._dial(ticket)
+        except TicketNotWritten as error:
+            self._rebuild_if_closed()
+            if not self._runtime.has_begun:
+                self._runtime.ticket_wait.begin(error, partial(self._dial, ticket))
+                self._owner.claim()
+
+    def _dial(self, ticket: str | Ticket) -> None:
         file = TicketFile.from_argument(ticket)
         parsed = file.read() if file else ticket if isinstance(ticket, Ticket) else Ticket.read(read_ticket(ticket))
         self._rebuild_if_closed()
@@ -129,45 +155,22 @@ class Lifecycle(SpokeState):
             self._runtime.start(ticket)
 
     def _rebuild_if_closed(self) -> None:
-        """Create new components and connection state for a closed spoke, so that it can start again."""
+        """Create new components and connection state for a closed spoke, so that it can start again.
+
+        In a forked process, also replace what must not be shared with the parent: a generated key, and a connection.
+        """
+        if self._process != os.getpid():
+            self._process = os.getpid()
+            if self._has_generated_key:
+                self._secret = ext.generate_secret()
+            if self._owner.claimed:
+                self._build_runtime()
+            else:
+                self.configure()
         if self._runtime.closing:
             raise RuntimeError("this spoke is being closed; await close() before starting it again")
         if self._runtime.closed.is_set():
             self._build_runtime()
-
-    def run(self, ticket: str | Ticket, *, insist: bool = False) -> Coroutine[Any, Any, None]:
-        """Start the spoke unless it is running, and serve until it is closed. Await the result; cancelling closes the
-        spoke.
-
-        Args:
-            ticket: The hub's ticket or URL, as for :meth:`start`. For ``"@FILE"``, this waits until the file exists.
-            insist: Keep trying even if the hub refuses the spoke before it was ever connected.
-        Raises:
-            Refused: The hub refused the spoke before it was ever connected, and ``insist`` is false.
-            TicketError: The ticket cannot be read.
-        """
-        self._rebuild_if_closed()  # now, because a caller that creates a task may use the spoke before the task runs
-        return self._run(ticket, insist)
-
-    async def _run(self, ticket: str | Ticket, insist: bool) -> None:
-        if self._owner.is_foreign():
-            return await self._owner.run(partial(self._run, ticket, insist))
-        runtime = self._runtime
-        if file := TicketFile.from_argument(ticket):
-            await file.wait(None, runtime.closed)
-        if runtime.closed.is_set():
-            return  # it was closed meanwhile
-        self.start(ticket)
-        try:
-            await runtime.link.wait_closed(insist)
-        except asyncio.CancelledError as error:
-            runtime.presence.crashed |= not runtime.closing and is_crash(error)
-            raise
-        finally:
-            if runtime.closing or runtime.closed.is_set():
-                await runtime.closed.wait()
-            else:
-                await runtime.close(LEAVE_TIMEOUT)
 
     async def wait_connected(self, timeout: float | None = None) -> None:
         """Wait until the spoke is connected to a hub.
@@ -183,7 +186,12 @@ class Lifecycle(SpokeState):
             timeout = await self._wait_started(timeout)
         if self._owner.is_foreign():
             return await self._owner.run(partial(self.wait_connected, timeout))
-        await self._link.wait_up(timeout)
+        try:
+            await self._link.wait_up(timeout)
+        except Unreachable:
+            if (error := self._runtime.ticket_wait.error) is None:
+                raise
+            raise Unreachable(str(error)) from error
 
     async def _wait_started(self, timeout: float | None) -> float | None:
         """Wait until the spoke has started or is closed, and return what is left of ``timeout``."""
@@ -199,14 +207,13 @@ class Lifecycle(SpokeState):
         return timeout and round(max(deadline - now(), 0), 3)
 
     async def drain(self, timeout: float) -> int:
-        """Prepare for a graceful shutdown: accept no further calls or consumer group events, and finish those in
-        progress.
+        """Prepare for a graceful shutdown: accept no further calls or events, and finish those in progress.
 
         Args:
-            timeout: Seconds to wait for running handlers.
+            timeout: Seconds to wait for handlers.
         Returns:
-            The number of handlers that had not finished by then. Those of calls are cancelled at the deadline, and
-            those of consumer groups by :meth:`close`.
+            The number of calls and events that were unfinished by then. The handlers of calls are cancelled at the
+            deadline, and the others by :meth:`close`.
         """
         if self._owner.is_foreign():
             return await self._owner.run(partial(self.drain, timeout))

@@ -1,0 +1,152 @@
+"""The lifecycle of a service, which `Spoke.run`, `Spoke.running` and ``broker serve`` share.
+
+The order is: HTTP port, lifespan, connection, and then drain, flush, close, end of the lifespan, end of the HTTP port.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
+from typing import Final
+
+from broker.errors import Closed, ConnectError
+from broker.runtime.graceful import signals_cancel_first
+from broker.spoke.draining import LEAVE_TIMEOUT
+from broker.spoke.groups.presence import is_crash
+from broker.spoke.runtime import SpokeRuntime
+
+__all__ = ["DRAIN_TIMEOUT", "Service"]
+
+log = logging.getLogger("broker.spoke")
+
+DRAIN_TIMEOUT: Final = 10.0
+"""Default seconds for which a service that is stopping waits for its handlers."""
+START_WAIT: Final = 3.0
+"""Seconds that a starting service waits to become ready, before the program goes on without it."""
+ABORT_TIMEOUT: Final = 1.0
+"""Seconds that a service whose drain was interrupted has for cancelling its handlers and taking leave of the hub."""
+POLL_INTERVAL: Final = 0.005
+"""Seconds between checks whether the hub has answered the subscriptions of all handlers."""
+
+
+class Service:
+    """One run of a spoke with its lifespan and HTTP port.
+
+    Args:
+        runtime: The spoke's components for this run.
+        lifespan: Returns the context manager of the application's resources.
+        http: The HTTP server, which yields its address.
+        drain_timeout: Seconds to wait for handlers at a graceful stop.
+    """
+
+    def __init__(
+        self,
+        runtime: SpokeRuntime,
+        lifespan: Callable[[], AbstractAsyncContextManager[object]] | None,
+        http: AbstractAsyncContextManager[str] | None,
+        drain_timeout: float,
+    ) -> None:
+        self._runtime, self._lifespan, self._http, self._drain_timeout = runtime, lifespan, http, drain_timeout
+        self._drains = True
+        self.was_interrupted = False
+        """Whether the drain was cut short, as by a second signal."""
+        self.http_address: str | None = None
+        self.report: Callable[[int, str], None] = log.log
+        """Receives the log level and the text of the line that says what the shutdown has dropped."""
+
+    async def run(self, start: Callable[[], Awaitable[None]], insist: bool) -> None:
+        """Await ``start()`` after the lifespan's start-up, and serve until a signal, a close or a cancellation.
+
+        Only a signal drains: a program that cancels this expects it to end promptly.
+        """
+        async with signals_cancel_first() as withdraw_signals, self.running():
+            self._drains = False
+            try:
+                await start()
+                await self._runtime.link.wait_closed(insist)
+            except asyncio.CancelledError:
+                if not withdraw_signals():
+                    raise
+                self._drains = True
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        """Set up the HTTP port and the lifespan for a block that starts the spoke, and shut everything down after."""
+        runtime = self._runtime
+        async with AsyncExitStack() as stack:
+            try:
+                await self._set_up(stack)
+            except BaseException:
+                await self._close(0)
+                raise
+            try:
+                yield
+            except BaseException as error:
+                runtime.presence.crashed |= not runtime.closing and is_crash(error)
+                raise
+            finally:
+                await self._stop()
+
+    async def wait_subscribed(self) -> None:
+        """Wait until the spoke is connected and the hub has answered its handlers' subscriptions.
+
+        This gives up silently after `START_WAIT` seconds, or as soon as it is clear that no hub will answer by then.
+        """
+        runtime = self._runtime
+        with suppress(TimeoutError, ConnectError, Closed):
+            async with asyncio.timeout(START_WAIT):
+                await runtime.link.wait_up(START_WAIT)
+                while runtime.is_subscribing:  # noqa: ASYNC110 - only at the start, for about one round trip
+                    await asyncio.sleep(POLL_INTERVAL)
+
+    async def _set_up(self, stack: AsyncExitStack) -> None:
+        runtime = self._runtime
+        if not runtime.closed.is_set():
+            runtime.owner.claim()  # the lifespan may start threads that use the spoke
+        if self._http is not None:
+            self.http_address = await stack.enter_async_context(self._http)
+            log.info("serving metrics at http://%s/metrics", self.http_address)
+        if self._lifespan is not None and not runtime.has_lifespan:
+            runtime.has_lifespan = True
+            resources = self._lifespan()
+            if not hasattr(resources, "__aenter__"):
+                raise TypeError(
+                    f"lifespan must return an async context manager, not {type(resources).__name__}; "
+                    "decorate it with @contextlib.asynccontextmanager"
+                )
+            await resources.__aenter__()
+            # Without the exception, so that the code after the lifespan's yield runs even if it is in no finally block.
+            stack.push_async_callback(resources.__aexit__, None, None, None)
+
+    async def _stop(self) -> None:
+        """Drain, close, and report what was dropped."""
+        runtime, now = self._runtime, asyncio.get_running_loop().time
+        deadline = now() + (self._drain_timeout if self._drains else 0)
+        unfinished: int | None = None
+        try:
+            if self._drains and not runtime.is_ending:
+                count = await runtime.drain(self._drain_timeout)
+                unfinished = None if runtime.is_ending else count  # a close has cancelled an unknown number
+        except BaseException:
+            self.was_interrupted = True
+            self.report(logging.WARNING, "the drain was interrupted; running handlers are cancelled")
+            with suppress(TimeoutError):
+                async with asyncio.timeout(ABORT_TIMEOUT):
+                    await self._close(0)
+            raise
+        else:
+            await self._close(max(deadline - now(), LEAVE_TIMEOUT))
+        finally:
+            handlers = [f"{unfinished} running call(s) or job(s), or queued event(s)"] if unfinished else []
+            if dropped := [*handlers, *runtime.undelivered()]:
+                self.report(logging.WARNING, f"dropped: {'; '.join(dropped)}")
+            elif unfinished == 0:
+                self.report(logging.INFO, "drained; nothing was dropped")
+
+    async def _close(self, timeout: float) -> None:
+        if self._runtime.is_ending:
+            await self._runtime.closed.wait()
+        else:
+            await self._runtime.close(timeout)
