@@ -152,7 +152,7 @@ async def test_a_refused_listener_subscribes_again_after_a_reconnect(
     try:
         async with hub("bills.*") as first:
             app.start(first.ticket)
-            await until(lambda: "orders.new receives no events until the spoke reconnects" in caplog.text)
+            await until(lambda: "orders.new receives no events until the hub allows it" in caplog.text)
         async with hub("orders.*") as second, connect(second.ticket, options=FAST, timeout=TIMEOUT) as other:
             await until(lambda: app.connected)
             await until(lambda: len(second.router.topics.subscriptions))
