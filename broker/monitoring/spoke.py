@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import os
 import threading
 import weakref
 from collections.abc import Iterator, Mapping
@@ -149,11 +150,15 @@ class SpokeCollector(Collector):
     """
 
     _by_registry: Final = weakref.WeakKeyDictionary[CollectorRegistry, "SpokeCollector"]()
-    _by_registry_lock: Final = threading.RLock()
+    _by_registry_lock = threading.RLock()
 
     def __init__(self, registry: CollectorRegistry) -> None:
         self._registry = weakref.ref(registry)
-        self._sources = weakref.WeakKeyDictionary[Source, _Share]()
+        self._description: list[Metric] = []
+        self._start_counting([])
+
+    def _start_counting(self, sources: list[Source]) -> None:
+        self._sources = weakref.WeakKeyDictionary({source: _Share() for source in sources})
         self._totals = Totals()
         # Reentrant, because the garbage collector can close an abandoned spoke in the middle of a scrape.
         self._totals_lock = threading.RLock()
@@ -161,7 +166,14 @@ class SpokeCollector(Collector):
         self._timings_lock = threading.Lock()
         """Guards the call statistics and the loop lag. It is a second lock so that calls do not wait for a scrape."""
         self._timed_loops = weakref.WeakSet[asyncio.AbstractEventLoop]()
-        self._description: list[Metric] = []
+
+    @classmethod
+    def on_fork(cls) -> None:
+        """Make the collectors of a forked child count from 0, without the spokes that run in the parent. The locks are
+        replaced too, since a thread of the parent may have held them."""
+        cls._by_registry_lock = threading.RLock()
+        for collector in list(cls._by_registry.values()):
+            collector._start_counting([source for source in collector._sources if source.loop is None])
 
     @classmethod
     def of(cls, registry: CollectorRegistry, example: Source) -> SpokeCollector:
@@ -247,3 +259,6 @@ class SpokeCollector(Collector):
             self._set_timer(loop)
         else:
             self._timed_loops.discard(loop)
+
+
+os.register_at_fork(after_in_child=SpokeCollector.on_fork)
