@@ -14,6 +14,7 @@ from broker.errors import CallError
 from tests.browser.pages import IN_A_BROWSER, run, wait_for_value
 from tests.docs.blocks import parse
 from tests.rig import MetricValues, a_hub, conn_of, cut, details, serving, spokes, take, until
+from tests.spoke.test_headers import HEADERS, echo, echoes
 
 pytestmark = IN_A_BROWSER
 
@@ -332,3 +333,24 @@ async def test_last_values(page, site, tmp_path):
         await run(page, "await hub.publish('t.a', 'new');")
         await wait_for_value(page, "[got, events.verdict]", [["last", "new"], "complete"])
         assert await run(page, "for await (const e of hub.subscribe('t.a', { since: 1 })) return e.meta.key;") == "k"
+
+
+async def test_events_and_calls_carry_headers(page, site):
+    async with joined(page, site) as (hub, python), serving(hub.ticket, "provider", echo=echo, echoes=echoes):
+        code = """const headers = given, found = [];
+            hub.operation("page.echo", (_, call) => call.headers);
+            window.heard = new Promise(done => hub.addEventListener("back", event => done(event.headers)));
+            const events = hub.subscribe("t");
+            await hub.publish("t", 1, { headers: new Map(Object.entries(headers)) });
+            await hub.publish("t", 2);
+            for await (const event of events) if (found.push(event.headers) === 2) break;
+            found.push(await hub.call("echo", null, { headers }));
+            for await (const output of hub.stream("echoes", null, { headers })) found.push(output);
+            for (const headers of ["a", { a: 1 }, { "": "b" }, { a: "é".repeat(4093) }]) {
+                found.push(await hub.publish("t", 3, { headers }).catch(error => error.code));
+            }
+            return found;"""
+        assert await run(page, code, HEADERS) == [HEADERS, {}, *[HEADERS] * 3, *["VALIDATION_ERROR"] * 4]
+        assert [await python.call("page.echo", headers=headers) for headers in (HEADERS, None)] == [HEADERS, {}]
+        await python.publish("back", headers=HEADERS)
+        assert await page.evaluate("heard") == HEADERS

@@ -1,0 +1,30 @@
+"""A hub that implements only the base specification carries no headers, and a spoke says so."""
+
+import pytest
+
+from broker import Spoke
+from broker.errors import ExecutionFailed, TopicError
+from tests.interop.foreign import TIMEOUT, foreign_hub
+from tests.interop.test_our_spoke import ticket
+from tests.spoke.test_headers import HEADERS, Tracing
+
+
+async def test_headers_are_not_lost_silently(caplog):
+    app = Spoke("app", middleware=[Tracing()])
+    async with foreign_hub() as hub:
+        app.start(ticket(hub))
+        try:
+            await app.publish("early", headers=HEADERS)
+            with pytest.raises(TopicError, match="queued before the spoke connected"):
+                await app.flush(TIMEOUT)
+            with pytest.raises(TopicError, match="cannot carry the headers of events"):
+                await app.publish("refused", headers=HEADERS)
+            with pytest.raises(ExecutionFailed, match="cannot carry the headers of calls"):
+                await app.call("refused", headers=HEADERS)
+
+            await app.publish("traced")
+            await app.flush(TIMEOUT)
+            assert "headers" not in (await (await hub.spoke()).wait_for_type("traced"))["meta"]
+            assert "the headers of events, so those that middleware adds (trace)" in caplog.text
+        finally:
+            await app.close()
