@@ -17,6 +17,7 @@ async def test_headers_are_not_lost_silently(caplog):
             await app.publish("early", headers=HEADERS)
             with pytest.raises(TopicError, match="queued before the spoke connected"):
                 await app.flush(TIMEOUT)
+            assert "early: this hub cannot carry the headers" in caplog.text
             with pytest.raises(TopicError, match="cannot carry the headers of events"):
                 await app.publish("refused", headers=HEADERS)
             with pytest.raises(ExecutionFailed, match="cannot carry the headers of calls"):
