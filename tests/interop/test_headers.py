@@ -9,14 +9,16 @@ from tests.interop.test_our_spoke import ticket
 from tests.spoke.test_headers import HEADERS, Tracing
 
 
-async def test_headers_are_not_lost_silently(caplog):
+@pytest.mark.parametrize("confirm", [False, True])
+async def test_headers_are_not_lost_silently(confirm, caplog):
     app = Spoke("app", middleware=[Tracing()])
     async with foreign_hub() as hub:
         app.start(ticket(hub))
         try:
-            await app.publish("early", headers=HEADERS)
+            if not confirm:
+                await app.publish("early", headers=HEADERS)
             with pytest.raises(TopicError, match="queued before the spoke connected"):
-                await app.flush(TIMEOUT)
+                await (app.publish("early", headers=HEADERS, confirm=True) if confirm else app.flush(TIMEOUT))
             assert "early: this hub cannot carry the headers" in caplog.text
             with pytest.raises(TopicError, match="cannot carry the headers of events"):
                 await app.publish("refused", headers=HEADERS)

@@ -2,7 +2,7 @@
 
 import asyncio
 import threading
-from contextlib import contextmanager
+from contextlib import AsyncExitStack, contextmanager
 from contextvars import ContextVar
 from enum import Enum
 from types import MappingProxyType
@@ -18,8 +18,7 @@ from tests.groups.test_consumer_groups import idle, stage, working
 from tests.hub.cluster.test_cluster import subscribed, two_hubs
 from tests.rig import FAST, TIMEOUT, a_hub, a_peer, cut, serving, spokes, take, until
 from tests.spoke.direct import rig as direct
-from tests.spoke.gossip.rig import sent, swarm_of
-from tests.spoke.gossip.test_peer_repair import deaf
+from tests.spoke.gossip.test_peer_repair import SLOW, deaf
 
 HEADERS = {"Request-Id": "7", "request-id": 'é "}\\\n😀', "seq": "", "author": "x"}
 """Names that differ only in case or that the metadata has too, and values that JSON must escape."""
@@ -135,7 +134,7 @@ async def test_headers_of_other_client_libraries_are_checked():
             peer.send("call.requested", {"requestId": str(number), "operationId": "own", "headers": headers})
             assert (await peer.receive("call.error", requestId=str(number)))["code"] == "VALIDATION_ERROR"
         plain = asyncio.create_task(ours.call("own", headers={}))
-        request = await peer.receive("call.requested")
+        request = await peer.receive("call.requested", operationId="own")
         assert "headers" not in request
         peer.send("call.responded", {"requestId": request["requestId"]})
         await plain
@@ -166,23 +165,30 @@ async def test_direct_and_resumed_calls_carry_headers():
 
 
 async def test_gossip_batches_and_repairs_carry_headers():
+    def headers_of(number):
+        return {**HEADERS, "n": str(number)} if number % 3 else {}
+
     async def publish(numbers):
         for number in numbers:
-            await publisher.publish("t", number, carrier="gossip", headers=headers_of(number))
-        await publisher.flush()
+            await publisher.publish("t", carrier="gossip", headers=headers_of(number))
 
-    def headers_of(number):
-        return {**HEADERS, "n": str(number)} if number % 3 else AT_THE_LIMIT if number % 2 else {}
-
-    async with swarm_of(2) as (_, (publisher, reader)), reader.subscribe("t", carrier="gossip") as events:
+    async with AsyncExitStack() as stack:
+        async with a_hub(topics={"carrier": "gossip"}) as hub:
+            publisher, reader = await stack.enter_async_context(spokes(hub.ticket, "publisher", "reader", options=SLOW))
+            events = await stack.enter_async_context(reader.subscribe("t", carrier="gossip"))
+            await publisher.publish("t", carrier="gossip", headers=AT_THE_LIMIT)  # too large for a gossip message
+            await publisher.flush()
+            assert (await take(events, 1))[0].headers == AT_THE_LIMIT
+        await until(lambda: not publisher.connected and not reader.connected)  # only gossip is left
         await publish(range(30))
         received = await take(events, 30)
+        repaired = events.verdicts[0].repaired
         with deaf(reader):
             await publish(range(30, 60))
             received += await take(events, 30)
         assert [event.headers for event in received] == [headers_of(number) for number in range(60)]
-        assert sent(publisher)
-        assert events.verdicts[0].repaired
+        assert events.verdicts[0].repaired == repaired + 30
+        await publisher.close(0)
 
 
 async def test_another_hub_of_the_cluster_delivers_headers(tmp_path):
@@ -216,7 +222,9 @@ async def test_headers_survive_a_restart_retries_and_dead_letters(tmp_path):
     ):
         assert [(event.group, event.headers) for event in await take(events, 2)] == [(None, HEADERS)] * 2
         await idle(hub)
-        await admin.call("hub.name", {"name": "w", "retryDead": True})
+        async with asyncio.timeout(TIMEOUT):  # the letter is delivered before it is stored
+            while not (await admin.call("hub.name", {"name": "w", "retryDead": True}))["retried"]:
+                pass
         await until(lambda: len(seen) == 4)
     assert seen == [("w", tries, HEADERS) for tries in (0, 1, 2, 0)]
 

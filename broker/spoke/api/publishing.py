@@ -144,6 +144,8 @@ class Publishing(Sending):
                 confirmation=outcome,
             )
             await publisher.confirm(topic, published.seq, outcome, left())
+            if extra_meta and "headers" in extra_meta:
+                self._check_queued_headers()
             return published
 
         return await self._owner.run(on_own_loop)
@@ -193,6 +195,10 @@ class Publishing(Sending):
             return await self._owner.run_anywhere(partial(self.flush, timeout), may_wait=False)
         await self._runtime.deferred.wait(timeout)
         await self._publisher.flush(timeout)
+        self._check_queued_headers()
+
+    def _check_queued_headers(self) -> None:
+        """Raise TopicError, once, if events with headers were queued for a hub that turned out not to carry them."""
         queued_with_headers, self._queued_with_headers = self._queued_with_headers, False
         if queued_with_headers and not self._publisher.hub_acknowledges:
             raise TopicError(
