@@ -125,16 +125,15 @@ async def test_invalid_headers_are_refused_before_anything_is_sent():
 async def test_headers_of_other_client_libraries_are_checked():
     async with (
         a_hub() as hub,
-        a_peer(hub.ticket, hello=False) as peer,
+        a_peer(hub.ticket, operations=("own",)) as peer,
         spokes(hub.ticket, "ours") as (ours,),
         ours.subscribe("t") as events,
     ):
-        await peer.hello(hub.ticket, operations=("own",))
         for number, headers in enumerate(["text", {"a": 1}, {"kk": AT_THE_LIMIT["k"]}]):
             peer.send("call.requested", {"requestId": str(number), "operationId": "own", "headers": headers})
             assert (await peer.receive("call.error", requestId=str(number)))["code"] == "VALIDATION_ERROR"
         plain = asyncio.create_task(ours.call("own", headers={}))
-        request = await peer.receive("call.requested", operationId="own")
+        request = await peer.receive("call.requested")
         assert "headers" not in request
         peer.send("call.responded", {"requestId": request["requestId"]})
         await plain
@@ -185,7 +184,8 @@ async def test_gossip_batches_and_repairs_carry_headers():
         repaired = events.verdicts[0].repaired
         with deaf(reader):
             await publish(range(30, 60))
-            received += await take(events, 30)
+            await until(lambda: events.verdicts[0].known == 61)
+        received += await take(events, 30)
         assert [event.headers for event in received] == [headers_of(number) for number in range(60)]
         assert events.verdicts[0].repaired == repaired + 30
         await publisher.close(0)
