@@ -1,4 +1,4 @@
-"""Counts the CPU instructions of one call and one delivery with callgrind. The counts do not depend on machine load.
+"""Counts the CPU instructions of one call, delivery and handled event with callgrind, whatever the machine's load.
 
 The hub and the spokes share one process and one thread, over real connections, so that the batches are the same in
 every run. Instructions in the kernel are not counted. ``python -m benchmarks.instructions`` is that process.
@@ -14,6 +14,7 @@ import sys
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -26,10 +27,26 @@ from broker.spoke import SpokeOptions
 
 __all__ = ["count_instructions", "summary_rows"]
 
-RECORDED: Final = {"call": 285_000, "delivery": 34_750}
+RECORDED: Final = {
+    "call": 285_000,
+    "call in a task": 1,
+    "delivery": 34_750,
+    "handled event": 1,
+    "handled event that waits": 1,
+    "job": 1,
+}
 """The instruction counts in README.md, measured with CPython 3.11.7 on x86-64. Update both together."""
 IN_FLIGHT, SUBSCRIBERS, TURNS = 64, 10, 20
-REPETITIONS: Final = {"call": TURNS * IN_FLIGHT, "delivery": TURNS * IN_FLIGHT * SUBSCRIBERS}
+SENT: Final = TURNS * IN_FLIGHT
+REPETITIONS: Final = {
+    "call": SENT,
+    "call in a task": SENT,
+    "delivery": SENT * SUBSCRIBERS,
+    "handled event": SENT * SUBSCRIBERS,
+    "handled event that waits": SENT * SUBSCRIBERS,
+    "job": SENT,
+}
+"""How often each workload repeats its unit, in the order in which the workloads run."""
 TIMEOUT: Final = 300.0
 """The timeout of every step, in seconds. Under callgrind everything takes about fifty times as long."""
 
@@ -47,11 +64,11 @@ class _SlowClock(SystemClock):
 
 
 def count_instructions(directory: Path) -> Iterator[dict[str, Any]]:
-    """Run this module under callgrind, and yield the instruction counts per call and per delivery."""
+    """Run this module under callgrind, and yield the instruction count of each workload's unit."""
     out = directory / "callgrind"
     valgrind = ["valgrind", "--quiet", "--tool=callgrind", "--instr-atstart=no", f"--callgrind-out-file={out}"]
     environment = {**os.environ, "PYTHONHASHSEED": "0"}
-    subprocess.run([*valgrind, sys.executable, "-m", __name__], env=environment, check=True, timeout=TIMEOUT)
+    subprocess.run([*valgrind, sys.executable, "-m", __name__], env=environment, check=True, timeout=3 * TIMEOUT)
     for dump, (of, repetitions) in enumerate(REPETITIONS.items(), 1):
         (total,) = re.findall(r"^totals: (\d+)", Path(f"{out}.{dump}").read_text(), re.MULTILINE)
         count = int(total) // repetitions
@@ -79,45 +96,92 @@ async def _run_counted(work: Callable[[], Awaitable[None]]) -> None:
     _callgrind("--instr=off")
 
 
+async def _count_calls(caller: broker.Spoke, provider: broker.Spoke) -> None:
+    async def echo(value: Any, call: Any) -> Any:
+        return value
+
+    async def echo_in_task(value: Any, call: Any) -> Any:
+        return await echo(value, call)
+
+    async def call_repeatedly(operation: str, value: Any) -> None:
+        for _ in range(TURNS):
+            await caller.call(operation, value)
+
+    async def calls(operation: str) -> None:
+        await asyncio.gather(*(call_repeatedly(operation, call_value()) for _ in range(IN_FLIGHT)))
+
+    for operation, handler in (("echo", echo), ("task", echo_in_task)):
+        provider.offer(operation, handler, kind="query")
+        await asyncio.sleep(0)
+        await provider.call("hub.topics")
+        await _run_counted(partial(calls, operation))
+
+
+async def _count_deliveries(publisher: broker.Spoke, readers: list[broker.Spoke]) -> None:
+    async def deliveries() -> None:
+        for _ in range(TURNS):
+            for number in range(IN_FLIGHT):
+                await publisher.publish("news", event_value(number))
+            for subscription in subscriptions:
+                for _ in range(IN_FLIGHT):
+                    await anext(subscription)
+
+    async with AsyncExitStack() as stack:
+        subscriptions = [await stack.enter_async_context(spoke.subscribe("news")) for spoke in readers]
+        for spoke in readers:
+            await spoke.call("hub.topics")
+        await _run_counted(deliveries)
+
+
+async def _count_handlers(
+    publisher: broker.Spoke, workers: list[broker.Spoke], topic: str, *, waits: bool = False, **options: Any
+) -> None:
+    """Count the events of ``topic`` with a handler that does nothing on each of ``workers``."""
+    left, finished = 0, asyncio.Event()
+
+    async def handle(event: broker.Event) -> None:
+        nonlocal left
+        if waits:
+            await asyncio.sleep(0)
+        left -= 1
+        if not left:
+            finished.set()
+
+    async def events() -> None:
+        nonlocal left
+        for _ in range(TURNS):
+            left = IN_FLIGHT * len(workers)
+            finished.clear()
+            for number in range(IN_FLIGHT):
+                await publisher.publish(topic, event_value(number))
+            await finished.wait()
+
+    for spoke in workers:
+        spoke.on(topic, **options)(handle)
+        await asyncio.sleep(0)
+        await spoke.call("hub.topics")
+    await _run_counted(events)
+
+
 async def _main() -> None:
     limits, options = LimitsConfig(idle_timeout=TIMEOUT), SpokeOptions(idle_timeout=TIMEOUT, direct=False)
     config = HubConfig(open=True, http="", limits=limits, topics=TopicsConfig(carrier="stream"))
     async with broker.Hub(config) as hub, AsyncExitStack() as stack:
 
-        async def connect() -> broker.Spoke:
-            return await stack.enter_async_context(broker.connect(hub.ticket, options=options, timeout=TIMEOUT))
-
-        async def echo(value: Any, call: Any) -> Any:
-            return value
-
-        async def call_repeatedly(value: Any) -> None:
-            for _ in range(TURNS):
-                await caller.call("echo", value)
-
-        async def calls() -> None:
-            await asyncio.gather(*(call_repeatedly(call_value()) for _ in range(IN_FLIGHT)))
-
-        async def deliveries() -> None:
-            for _ in range(TURNS):
-                for number in range(IN_FLIGHT):
-                    await caller.publish("news", event_value(number))
-                for subscription in subscriptions:
-                    for _ in range(IN_FLIGHT):
-                        await anext(subscription)
-
-        caller, provider = await connect(), await connect()
-        provider.offer("echo", echo, kind="query")
-        await provider.call("hub.topics")
-        await _run_counted(calls)
-        subscriptions = []
-        for _ in range(SUBSCRIBERS):
-            spoke = broker.Spoke(options=options, clock=_SlowClock())
+        async def connect(clock: SystemClock) -> broker.Spoke:
+            spoke = broker.Spoke(options=options, clock=clock)
             spoke.start(hub.ticket)
             stack.push_async_callback(spoke.close)
             await spoke.wait_connected(TIMEOUT)
-            subscriptions.append(await stack.enter_async_context(spoke.subscribe("news")))
-            await spoke.call("hub.topics")
-        await _run_counted(deliveries)
+            return spoke
+
+        sender = await connect(SystemClock())
+        await _count_calls(sender, await connect(SystemClock()))
+        readers = [await connect(_SlowClock()) for _ in range(SUBSCRIBERS)]
+        await _count_deliveries(sender, readers)
+        await _count_handlers(sender, readers, "fast")
+        await _count_handlers(sender, readers, "slow", waits=True)
+        await _count_handlers(sender, readers[:1], "jobs", group="workers", concurrency=IN_FLIGHT)
 
 
 if __name__ == "__main__":

@@ -8,7 +8,7 @@ from contextvars import copy_context
 from typing import Any, cast
 
 from broker.errors import BrokerError, Closed
-from broker.protocol.topics.handshake import Phase
+from broker.protocol.topics.handshake import UNKNOWN_HISTORY_REASONS, Phase
 from broker.spoke.handlers.context import DONE, resume
 from broker.spoke.handlers.declared import Declared
 from broker.spoke.handlers.pipeline import Pipeline
@@ -32,8 +32,9 @@ class Listener:
         """The number of events that were missing, or waited behind a missing one, when the subscription was stopped."""
 
     def is_subscribed(self, _declared: Declared | None = None) -> bool:
-        events = self._events
-        return events is not None and events.handshake.phase in (Phase.CONFIRMED, Phase.ASSUMED)
+        if (events := self._events) is None or events.why == UNKNOWN_HISTORY_REASONS["refused"]:
+            return False  # a hub also answers a request of which it refuses a pattern
+        return events.handshake.phase in (Phase.CONFIRMED, Phase.ASSUMED)
 
     def busy(self) -> list[Declared]:
         """Return the handler if it is running or an event is queued for it."""
