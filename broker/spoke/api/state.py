@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from random import Random
 from typing import TYPE_CHECKING, Any, cast
 
@@ -35,22 +34,17 @@ class SpokeState:
     _presence: Presence | None
     _offers: dict[str, Offer]
     _middleware: tuple[Any, ...]
-    _on_handler_error: Callable[[BaseException], None] | None
     _call_observers: list[CallEndedListener]
     _call_listener: CallEndedListener | None
     _exporter: MetricsExporter | None
 
     def _build_handlers(self) -> None:
         """Create the parts that run the program's handlers. They outlive each run."""
-        self._pipeline = Pipeline(self._middleware, self._pass_on_handler_error)
+        self._pipeline = Pipeline(self._middleware)
         subscribe = cast("Any", self).subscribe  # of a sibling class
         self._listeners = TopicListeners(
             self._pipeline, subscribe, lambda: self._runtime.groups, self._clock, self._rng
         )
-
-    def _pass_on_handler_error(self, error: BaseException) -> None:
-        if self._on_handler_error is not None:
-            self._on_handler_error(error)
 
     def _build_runtime(self) -> None:
         self._pipeline.errors.clear()

@@ -10,19 +10,19 @@ An exception in a handler affects only its own call. Aborting a call cancels its
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Container, Coroutine, Mapping, Sequence
 from contextlib import aclosing
 from contextvars import ContextVar, copy_context
 from functools import partial
 from typing import Any, cast
 
-from broker.errors import CallError, EventTooLarge, ExecutionFailed
+from broker.errors import EventTooLarge, ExecutionFailed
 from broker.protocol.calls import answering
 from broker.protocol.codec import encode
 from broker.protocol.deadlines import Deadlines
 from broker.protocol.registration import Operation
 from broker.runtime.clock import Alarm, Clock
+from broker.spoke.calls.failures import report_failure
 from broker.spoke.calls.operations import Call, InlineHandler, Offer, raw_offer
 from broker.spoke.component import Component, ConnectedHub, HubRefusal
 from broker.spoke.handlers.pipeline import Next, Pipeline
@@ -36,8 +36,6 @@ __all__ = [
     "unknown_result_error",
     "unknown_result_offer",
 ]
-
-log = logging.getLogger("broker.spoke")
 
 CANCEL_TIMEOUT = 2.0
 """Seconds to wait for a cancelled handler to finish before abandoning it."""
@@ -413,21 +411,11 @@ class CallServer(Component):
     # Failures.
 
     def _report_exception(self, call: Call, error: BaseException) -> str:
-        """Send a handler's exception to the caller as a ``call.error``, log it unless it is a CallError, and return the
-        error code."""
-        code, message, details = "EXECUTION_ERROR", f"{type(error).__name__}: {_safe_str(error)}", None
-        if isinstance(error, CallError):
-            code, message, details = _safe_str(error.code), _safe_str(error.message), error.details
-        elif isinstance(error, asyncio.CancelledError):
-            message = "something that it waited for was cancelled"
-        if not isinstance(error, CallError):
-            self._pipeline_of(call).report(error, "the handler of %s failed", call.operation)
-        self._apply(self._incoming.fail(call.request_id, code, message, details))
-        return code
-
-    def _pipeline_of(self, call: Call) -> Pipeline:
+        """Send a handler's exception to the caller as a ``call.error``, and return the error code."""
         offer = self._offers.get(call.operation)
-        return (offer and offer.pipeline) or Pipeline()
+        failure = report_failure(error, call.operation, (offer and offer.pipeline) or Pipeline())
+        self._apply(self._incoming.fail(call.request_id, *failure))
+        return failure.code
 
     def _report_unsendable(self, call: Call, error: Exception) -> str:
         code = "EXECUTION_ERROR"
@@ -456,14 +444,6 @@ def unknown_result_offer(start: answering.StartCall) -> Offer:
 
 def unknown_result_error(operation: str) -> ExecutionFailed:
     return ExecutionFailed(f"{operation} may have run, but its result is no longer available", retryable=True)
-
-
-def _safe_str(value: object) -> str:
-    """Return ``str(value)`` as text that can be sent. File names can hold surrogates, and any ``__str__`` can raise."""
-    try:
-        return str(value).encode(errors="backslashreplace").decode()
-    except Exception:
-        return "(its text cannot be read)"
 
 
 async def _nothing() -> None:

@@ -41,6 +41,8 @@ class Pipeline:
         self.errors: Counter[Literal["listener", "group"]] = Counter()
         """The failures of event handlers since the spoke was last started. Calls are counted by their result code."""
         self.on_error = on_error
+        self.hides_errors = False
+        """Whether callers are spared the text of exceptions that an operation did not mean for them."""
 
     def wrap(self, handler: Next) -> Next:
         """Return ``handler`` inside the middleware, or ``handler`` itself if there is none."""
