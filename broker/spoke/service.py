@@ -95,6 +95,8 @@ class Service:
         This gives up silently after `START_WAIT` seconds, or as soon as it is clear that no hub will answer by then.
         """
         runtime = self._runtime
+        if runtime.ticket_wait.error is not None:
+            return
         with suppress(TimeoutError, ConnectError, Closed):
             async with asyncio.timeout(START_WAIT):
                 await runtime.link.wait_up(START_WAIT)

@@ -7,6 +7,8 @@ import signal
 import pytest
 
 from broker.cli.app import main
+from broker.cli.serve import load_app
+from broker.errors import UsageError
 from tests.cli.processes import broker, eventually, rows
 
 APP = """
@@ -87,10 +89,12 @@ def test_a_failing_lifespan_shows_its_traceback(tmp_path):
 
 
 @pytest.mark.parametrize("line", ['os.environ["SHOP_UNSET"]', 'json.loads("{")', "def ("])
-def test_an_import_error_names_the_application_s_line(tmp_path, line):
-    (tmp_path / "settings.py").write_text(f"import json, os\n{line}\n")
-    (tmp_path / "shop.py").write_text("import settings\n")
-    assert "settings.py:2" in broker("serve", "@missing.ticket", "shop:app", cwd=tmp_path).stderr
+def test_an_import_error_names_the_application_s_line(tmp_path, monkeypatch, line):
+    (tmp_path / "shop_settings.py").write_text(f"import json, os\n{line}\n")
+    (tmp_path / "failing_shop.py").write_text("import shop_settings\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    with pytest.raises(UsageError, match=r"shop_settings\.py:2$"):
+        load_app("failing_shop:app")
 
 
 @pytest.mark.parametrize(

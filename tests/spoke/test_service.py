@@ -120,6 +120,7 @@ async def test_a_lifespan_can_publish_at_start_up_but_not_at_shutdown():
         for _ in range(2):
             async with app.running(hub.ticket):
                 assert details(await take(events, 1)) == ["started"]
+                await app.flush(TIMEOUT)
 
 
 async def test_a_failing_start_up_connects_nothing_and_the_spoke_can_run_again():
@@ -271,7 +272,7 @@ async def test_a_spoke_that_accepts_waits_for_its_hub():
     await until(lambda: app.node_id)
     async with a_hub(dial=[app.listen().encode()]):
         await until(lambda: app.ready)
-        await app.close()
+    await app.close()
     await serving
 
 

@@ -161,11 +161,10 @@ class Lifecycle(SpokeState):
         """
         if self._process != os.getpid():
             self._process = os.getpid()
-            if self._has_generated_key:
-                self._secret = ext.generate_secret()
-            if self._owner.claimed:
+            if self._owner.claimed or self._runtime.closed.is_set():
                 self._build_runtime()
-            else:
+            if self._has_generated_key and not self._publisher.published:  # buffered events name the present key
+                self._secret = ext.generate_secret()
                 self.configure()
         if self._runtime.closing:
             raise RuntimeError("this spoke is being closed; await close() before starting it again")
