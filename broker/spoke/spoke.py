@@ -58,6 +58,8 @@ class Spoke(Declaring, SyncAccess, Calling, Publishing, Subscribing, Serving):
         lifespan: A function that takes the spoke and returns an async context manager, for resources such as a database
             pool. :meth:`run` and :meth:`running` enter it before connecting, and leave it after the spoke has closed.
         middleware: Async functions ``(message, call_next)`` that surround every handler; the first is the outermost.
+        hide_errors: Do not send callers the type and text of an operation's exception, which may hold secrets. A
+            `CallError` that the operation raises itself is still sent whole.
         presence: Have the hub publish on ``hub.presence.NODEID`` whether this spoke is online.
         will: An event for the hub to publish if this spoke disappears without being closed. Implies ``presence``.
         network: Opens the transport; for tests.
@@ -73,6 +75,7 @@ class Spoke(Declaring, SyncAccess, Calling, Publishing, Subscribing, Serving):
         options: SpokeOptions | None = None,
         lifespan: Callable[[Spoke], AbstractAsyncContextManager[object]] | None = None,
         middleware: Iterable[Any] = (),
+        hide_errors: bool = False,
         presence: bool = False,
         will: Will | None = None,
         network: Network = bind_for_ticket,
@@ -90,10 +93,10 @@ class Spoke(Declaring, SyncAccess, Calling, Publishing, Subscribing, Serving):
         self._lifespan, self._blocks = lifespan, []
         self._process, self._has_generated_key = os.getpid(), not secret
         self._middleware = tuple(middleware)
-        self._on_handler_error: Callable[[BaseException], None] | None = None
         self._secret = secret or ext.generate_secret()
         self._presence = will.presence() if will else Presence() if presence else None
         self._build_handlers()
+        self._pipeline.hides_errors = hide_errors
         self._call_observers: list[CallEndedListener] = []
         self._call_listener: CallEndedListener | None = None
         self._exporter: MetricsExporter | None = None
