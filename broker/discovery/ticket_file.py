@@ -33,13 +33,17 @@ class TicketNotWritten(TicketError):
     """The ticket file is missing or empty. A hub may still write it."""
 
 
+class NoTicket(TicketError, AttributeError):
+    """No hub was given. This is also an AttributeError, which earlier releases raised for a ticket of None."""
+
+
 def default_ticket(ticket: T | None = None) -> T | str:
     """Return ``ticket``, or for None the hub's address in ``BROKER_TICKET``. Raise TicketError if that is not set."""
     if ticket is not None:
         return ticket
     if address := os.environ.get(TICKET_VARIABLE, "").strip():
         return address
-    raise TicketError(f"no hub is given: pass its ticket, or set {TICKET_VARIABLE} to a ticket, a URL or @FILE")
+    raise NoTicket(f"no hub is given: pass its ticket, or set {TICKET_VARIABLE} to a ticket, a URL or @FILE")
 
 
 def read_ticket(argument: str) -> str:

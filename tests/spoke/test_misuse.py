@@ -11,7 +11,7 @@ from broker.spoke.link.failures import refusal_error
 from tests.rig import a_hub, spokes, take
 
 
-@pytest.mark.parametrize(("ticket", "message"), [(None, "not NoneType"), (Path("hub.ticket"), "pass '@hub.ticket'")])
+@pytest.mark.parametrize(("ticket", "message"), [(7, "not int"), (Path("hub.ticket"), "pass '@hub.ticket'")])
 async def test_a_ticket_of_the_wrong_type(ticket, message):
     with pytest.raises(TypeError, match=f"ticket must be a string or a Ticket.*{message}") as caught:
         async with connect(ticket):

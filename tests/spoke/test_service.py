@@ -278,8 +278,9 @@ async def test_a_spoke_that_accepts_waits_for_its_hub():
 
 async def test_the_variable_gives_the_ticket_for_every_way_of_connecting(monkeypatch):
     for missing in (connect(), Spoke().run(), Spoke().__aenter__()):
-        with pytest.raises(TicketError, match="set BROKER_TICKET"):
+        with pytest.raises(TicketError, match="set BROKER_TICKET") as caught:
             await missing
+        assert isinstance(caught.value, AttributeError), "released programs may catch that"
 
     @connect(name="decorated")
     async def names(spoke):
