@@ -136,7 +136,7 @@ class Client(Blocking):
                 self._registries.append(registry)
 
     def close(self) -> None:
-        """Disconnect and end the background thread. Methods that wait in other threads, and later ones, raise Closed.
+        """Disconnect and end the background thread. Methods that wait in other threads fail; later ones raise Closed.
 
         Events that are still unacknowledged get 3 s without progress to reach the hub.
         """

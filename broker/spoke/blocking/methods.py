@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Generator, Mapping
 from functools import partial
 from time import monotonic
 from typing import Any, Final, TypeVar, cast, overload
@@ -40,8 +40,8 @@ class SyncAccess(Calling, Publishing, Subscribing, Lifecycle):
     def sync(self) -> Blocking:
         """This spoke's blocking methods, for ``def`` handlers, ``def`` routes and other threads.
 
-        They are those of `Client`: ``publish``, ``call``, ``stream``, ``subscribe`` and ``ack``. On the spoke's own
-        event loop they raise RuntimeError, and while the spoke is not running they raise Closed.
+        They are those of `Client`: ``publish``, ``call``, ``stream``, ``subscribe``, ``ack`` and ``wait_connected``.
+        On the spoke's own event loop they raise RuntimeError, and while it is not running they raise Closed.
         """
         return _SpokeMethods(self)
 
@@ -85,6 +85,19 @@ class Blocking(ABC):
             return await work(spoke, await self._reach_hub(spoke, timeout, operation))
 
         return self._loop().block(connected)
+
+    def wait_connected(self, timeout: float = CONNECT_TIMEOUT) -> None:
+        """Wait until there is a connection to the hub, for example in a readiness check. No other method needs this.
+
+        Args:
+            timeout: Seconds to wait. The default, 10 s, is extended on a slow link, as for `connect`.
+        Raises:
+            Unreachable: The hub did not answer in time.
+            Refused: The hub does not admit this identity.
+            TicketError: The ticket is missing or cannot be read.
+            Closed: The client or spoke is closed.
+        """
+        self._loop().block(partial(self._connect, self._spoke(), timeout))
 
     def publish(
         self,
@@ -229,13 +242,11 @@ class Blocking(ABC):
             Closed: The client or spoke is closed.
         """
 
-        loop = self._loop()
+        async def prepare(spoke: SyncAccess, left: float | None) -> AsyncIterator[Any]:
+            return spoke.stream(operation, input, timeout=left, window=window, result=result, headers=headers)
 
-        async def prepare(spoke: SyncAccess, left: float | None) -> Generator[Any, None, None]:
-            outputs = spoke.stream(operation, input, timeout=left, window=window, result=result, headers=headers)
-            return self._keep_alive(loop.iterate_blocking(cast(AsyncGenerator[Any, None], outputs)))
-
-        return self._run(prepare, timeout, operation)
+        outputs = cast(AsyncGenerator[Any, None], self._run(prepare, timeout, operation))
+        return self._keep_alive(self._loop().iterate_blocking(outputs))
 
     def _keep_alive(self, outputs: Generator[T, None, None]) -> Generator[T, None, None]:
         """Yield a stream's outputs from a generator that refers to this object, since a discarded `Client` closes."""
@@ -273,15 +284,18 @@ class Blocking(ABC):
         """
         options: dict[str, Any] = {"since": since, "policy": policy, "max_block": max_block, "carrier": carrier}
         loop = self._loop()
+        # Not the task's result, since a task can outlive its use, and a subscription must end when it is discarded.
+        started: list[BlockingSubscription] = []
 
-        async def start(spoke: SyncAccess, _: None) -> BlockingSubscription:
+        async def start(spoke: SyncAccess, _: None) -> None:
             events = spoke.subscribe(*patterns, group=group, in_order=in_order, **options)  # type: ignore[arg-type]
             await events.__aenter__()
             if isinstance(events, Subscription):  # entering a consumer group has already waited for the hub
                 await _wait_registered(events)
-            return BlockingSubscription(loop, events, self)
+            started.append(BlockingSubscription(loop, events, self))
 
-        return self._run(start, None)
+        self._run(start, None)
+        return started.pop()
 
     def ack(self, event: Event, timeout: float | None = 30.0) -> None:
         """Acknowledge a consumer group's event and wait until the hub has stored that; the blocking `Event.ack`.
