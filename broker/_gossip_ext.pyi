@@ -346,7 +346,7 @@ class Endpoint:
         """Make iroh check addresses and routes again, for systems that do not notify it of changes."""
 
     def fileno(self) -> int:
-        """Return an eventfd that is readable while the endpoint has input for :meth:`drain`, for use with
+        """Return a descriptor that is readable while the endpoint has input for :meth:`drain`, for use with
         ``loop.add_reader``."""
 
     def pending(self) -> bool:
@@ -357,8 +357,8 @@ class Endpoint:
         """Remove and return the endpoint's queued input (its inbox of received frames and of connection and gossip
         events), in order for each connection.
 
-        One call returns about 256 KiB of frames at most; the eventfd stays readable if more remain. Returned frames no
-        longer count against ``inbox_bytes``.
+        One call returns about 256 KiB of frames at most; :meth:`fileno` stays readable if more remain. Returned frames
+        no longer count against ``inbox_bytes``.
         """
 
     def dial(

@@ -2,13 +2,13 @@
 //! wake-up covers all queued items.
 
 use std::collections::VecDeque;
-use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+use std::io::{PipeReader, PipeWriter, pipe};
+use std::os::fd::{AsRawFd, RawFd};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use iroh::PublicKey;
-use rustix::event::{EventfdFlags, eventfd};
 use tokio::sync::Notify;
 
 use crate::runtime::counters::Counters;
@@ -223,21 +223,26 @@ struct State {
 pub struct Inbox {
     state: Mutex<State>,
     non_empty: AtomicBool,
-    /// Whether `fileno` has been called. Until then the eventfd is not written, so programs that use `drive` save those
+    /// Whether `fileno` has been called. Until then the pipe is not written, so programs that use `drive` save those
     /// system calls.
-    eventfd_enabled: AtomicBool,
-    event: OwnedFd,
+    pipe_enabled: AtomicBool,
+    /// The wake-up pipe. Once enabled, it holds one byte while the inbox has items, and none otherwise.
+    reader: PipeReader,
+    writer: PipeWriter,
     counters: Arc<Counters>,
 }
 
 impl Inbox {
     /// Creates an empty inbox.
     pub fn new(counters: Arc<Counters>) -> Result<Self> {
+        let (reader, writer) = pipe()?;
+        rustix::io::ioctl_fionbio(&reader, true)?;
         Ok(Self {
             state: Mutex::default(),
             non_empty: AtomicBool::new(false),
-            eventfd_enabled: AtomicBool::new(false),
-            event: eventfd(0, EventfdFlags::NONBLOCK | EventfdFlags::CLOEXEC)?,
+            pipe_enabled: AtomicBool::new(false),
+            reader,
+            writer,
             counters,
         })
     }
@@ -293,40 +298,38 @@ impl Inbox {
         self.lock().items.len() >= MAX_PENDING_ITEMS
     }
 
-    /// Marks the inbox as non-empty. Call it under the lock, so that the eventfd always agrees with the queue.
+    /// Marks the inbox as non-empty. Call it under the lock, so that the pipe always agrees with the queue.
     fn mark_non_empty(&self) {
         if !self.non_empty.swap(true, Ordering::AcqRel) {
             self.counters.wakeups.inc();
-            self.set_eventfd();
+            self.fill_pipe();
             executor::notify_inbox_ready();
         }
     }
 
-    fn set_eventfd(&self) {
-        if self.eventfd_enabled.load(Ordering::Acquire) {
-            // The write fails only when the counter is full, and then the eventfd is readable anyway.
-            let _ = rustix::io::write(&self.event, &1u64.to_ne_bytes());
+    fn fill_pipe(&self) {
+        if self.pipe_enabled.load(Ordering::Acquire) {
+            // The write neither blocks nor fails: the pipe is empty, and its reader is open.
+            let _ = rustix::io::write(&self.writer, &[0]);
         }
     }
 
-    fn clear_eventfd(&self) {
-        if self.non_empty.swap(false, Ordering::AcqRel)
-            && self.eventfd_enabled.load(Ordering::Acquire)
+    fn mark_empty(&self) {
+        if self.non_empty.swap(false, Ordering::AcqRel) && self.pipe_enabled.load(Ordering::Acquire)
         {
-            // The read fails only when the eventfd is already clear.
-            let _ = rustix::io::read(&self.event, &mut [0u8; 8]);
+            // The read fails only when the pipe is already empty.
+            let _ = rustix::io::read(&self.reader, &mut [0u8; 1]);
         }
     }
 
-    /// Returns the eventfd. From now on it is readable whenever the inbox has items.
+    /// Returns the wake-up pipe's reading end. From now on it is readable whenever the inbox has items.
     pub fn fileno(&self) -> RawFd {
         let _state = self.lock();
-        if !self.eventfd_enabled.swap(true, Ordering::AcqRel)
-            && self.non_empty.load(Ordering::Acquire)
+        if !self.pipe_enabled.swap(true, Ordering::AcqRel) && self.non_empty.load(Ordering::Acquire)
         {
-            self.set_eventfd();
+            self.fill_pipe();
         }
-        self.event.as_raw_fd()
+        self.reader.as_raw_fd()
     }
 
     /// Returns whether the inbox has items.
@@ -339,7 +342,7 @@ impl Inbox {
         let mut state = self.lock();
         state.closed = true;
         state.items.clear();
-        self.clear_eventfd();
+        self.mark_empty();
     }
 
     /// Removes and returns the oldest items, up to about [`MAX_DRAIN_BYTES`].
@@ -356,7 +359,7 @@ impl Inbox {
         }
         state.taken += out.len() as u64;
         if state.items.is_empty() {
-            self.clear_eventfd();
+            self.mark_empty();
         } else {
             executor::notify_inbox_ready();
         }
