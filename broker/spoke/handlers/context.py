@@ -1,46 +1,68 @@
-"""Runs a coroutine in a `contextvars.Context` of its own without creating a task for it, which would cost more than
-delivering its event.
+"""Runs a handler on one message after another, each in a `contextvars.Context` of its own, within a single task.
 
-The owner takes the first step itself, with ``context.run(next, steps, DONE)``. Most handlers end in that step. For the
-others it awaits `resume`.
+A task for each message would give it a context too, but would cost more than delivering it. So the task takes each step
+of the handler's coroutine through `Context.run`, and passes on what the coroutine waits for.
 """
 
 from __future__ import annotations
 
-from collections.abc import Generator
-from contextvars import Context
+import asyncio
+from collections.abc import AsyncIterator, Callable, Generator
+from contextvars import copy_context
 from types import coroutine
-from typing import Any, Final
+from typing import Any, Final, cast
 
-__all__ = ["DONE", "resume"]
+from broker.spoke.handlers.pipeline import Next
+
+__all__ = ["SerialRunner"]
 
 DONE: Final = object()
 """Stands for the end of a coroutine, in place of the future that it would wait for."""
 
 
-@coroutine
-def resume(context: Context, steps: Generator[Any, Any, Any], waits_for: Any) -> Generator[Any, Any, None]:
-    """Run the rest of a suspended coroutine as part of the current task, with each step in ``context``.
+class SerialRunner:
+    """Awaits ``run`` for one message at a time. ``on_error`` gets its exceptions, in the context of the message.
 
-    Args:
-        context: The context in which the first step ran.
-        steps: The coroutine's ``__await__()``.
-        waits_for: The value that the first step yielded.
+    Attributes:
+        is_waiting: Whether ``run`` has started on a message and is waiting for something.
+        is_cancelled: Set this when cancelling the task, so that it ends even if ``run`` swallows the cancellation.
     """
-    while waits_for is not DONE:
-        try:
-            yield waits_for
-        except GeneratorExit:
-            context.run(steps.close)
-            raise
-        except BaseException as error:  # a cancellation, or the failure of the future
-            thrown = error
-        else:
-            waits_for = context.run(next, steps, DONE)
-            continue
-        try:  # outside the except clause, or every later exception would be chained to this one
-            waits_for = context.run(steps.throw, thrown)
-        except StopIteration:
-            return
-        finally:
-            del thrown
+
+    def __init__(self, run: Next, on_error: Callable[[BaseException], None]) -> None:
+        self._run, self._on_error = run, on_error
+        self.is_waiting = self.is_cancelled = False
+
+    @coroutine
+    def process(self, messages: AsyncIterator[Any]) -> Generator[Any, Any, None]:
+        """Process messages until the iterator ends. Await the result."""
+        run, read = self._run, cast("Any", messages.__anext__)
+        while not self.is_cancelled:
+            try:
+                message = yield from read()
+            except StopAsyncIteration:
+                return
+            context = copy_context()
+            try:
+                steps = run(message).__await__()
+                waits_for = context.run(next, steps, DONE)
+                while waits_for is not DONE:
+                    self.is_waiting = True
+                    try:
+                        yield waits_for
+                    except BaseException as error:  # a cancellation, or the failure of the future
+                        thrown = error
+                    else:
+                        waits_for = context.run(next, steps, DONE)
+                        continue
+                    try:  # outside the except clause, or every later exception would be chained to this one
+                        waits_for = context.run(steps.throw, thrown)
+                    except StopIteration:
+                        break
+                    finally:
+                        del thrown
+            except (Exception, asyncio.CancelledError) as error:
+                if (task := asyncio.current_task()) is not None and task.cancelling():
+                    raise
+                context.run(self._on_error, error)
+            finally:
+                self.is_waiting = False

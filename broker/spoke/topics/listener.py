@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
-from contextvars import copy_context
-from typing import Any, cast
 
 from broker.errors import BrokerError, Closed
 from broker.protocol.topics.handshake import UNKNOWN_HISTORY_REASONS, Phase
-from broker.spoke.handlers.context import DONE, resume
+from broker.spoke.handlers.context import SerialRunner
 from broker.spoke.handlers.declared import Declared
 from broker.spoke.handlers.pipeline import Pipeline
 from broker.spoke.topics.subscription import Subscription
@@ -25,8 +22,7 @@ class Listener:
         self.declared = [declared]
         self._subscribe, self._pipeline = subscribe, pipeline
         self._events: Subscription | None = None
-        self._is_waiting = False
-        """Whether the handler has started on an event and is waiting for something."""
+        self._runner = SerialRunner(declared.handler.run, self._on_error)
         self._is_stopped = False
         self._discarded = 0
         """The number of events that were missing, or waited behind a missing one, when the subscription was stopped."""
@@ -38,12 +34,12 @@ class Listener:
 
     def busy(self) -> list[Declared]:
         """Return the handler if it is running or an event is queued for it."""
-        return self.declared if self._is_waiting or (self._events is not None and self._events.queued) else []
+        return self.declared if self._runner.is_waiting or (self._events is not None and self._events.queued) else []
 
     def count_unfinished(self, *, including_current: bool) -> int:
         """Count the events that have arrived and that the handler has not finished."""
         queued = 0 if self._events is None else self._events.queued
-        return self._discarded + queued + (self._is_waiting and including_current)
+        return self._discarded + queued + (self._runner.is_waiting and including_current)
 
     async def stop(self) -> None:
         """Unsubscribe. `serve` returns when it has processed the events that are already queued."""
@@ -51,6 +47,10 @@ class Listener:
         if (events := self._events) is not None and not was_stopped:
             self._discarded = sum(one.known - one.missing[0][0] + 1 for one in events.verdicts if one.missing)
             await events.__aexit__(None, None, None)
+
+    def abandon(self) -> None:
+        """Start no further event, even one that is queued."""
+        self._runner.is_cancelled = True
 
     async def serve(self) -> bool:
         """Subscribe and process events. Return True if the spoke stops, and False if the hub has refused the
@@ -61,7 +61,7 @@ class Listener:
         try:
             async with self._subscribe(*declared.patterns) as self._events:
                 try:
-                    await self._process(self._events, declared)
+                    await self._runner.process(self._events)
                 finally:
                     if self.is_subscribed():
                         declared.refusal = ""
@@ -74,24 +74,7 @@ class Listener:
             self._events = None
         return True
 
-    async def _process(self, events: Subscription, declared: Declared) -> None:
-        run, task = declared.handler.run, cast("asyncio.Task[Any]", asyncio.current_task())
-        async for event in events:
-            context = copy_context()
-            try:
-                steps = run(event).__await__()
-                if (waits_for := context.run(next, steps, DONE)) is DONE:
-                    continue
-                self._is_waiting = True
-                try:
-                    await resume(context, steps, waits_for)
-                finally:
-                    self._is_waiting = False
-            except (Exception, asyncio.CancelledError) as error:
-                if task.cancelling():
-                    raise
-                self._pipeline.errors["listener"] += 1
-                message = "the listener of %s failed on an event; it continues with the next one"
-                context.run(self._pipeline.report, error, message, ", ".join(declared.patterns))
-            if self._is_stopped and task.cancelling():  # the handler has swallowed its cancellation
-                return
+    def _on_error(self, error: BaseException) -> None:
+        self._pipeline.errors["listener"] += 1
+        message = "the listener of %s failed on an event; it continues with the next one"
+        self._pipeline.report(error, message, ", ".join(self.declared[0].patterns))

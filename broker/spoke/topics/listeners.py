@@ -135,7 +135,7 @@ class TopicListeners(Component):
         runners, self._runners, self._is_running = self._runners, {}, False
         for runner in runners:
             if isinstance(runner, Listener):
-                await runner.stop()
+                runner.abandon()
         tasks = set(runners.values()) - {asyncio.current_task()}
         for task in tasks:
             task.cancel()

@@ -14,7 +14,7 @@ def handlers(app):
 def collect_errors(app):
     """Return a list that receives the exceptions which the spoke's pipeline reports."""
     errors = []
-    app._on_handler_error = errors.append
+    app._pipeline.on_error = errors.append
     return errors
 
 
