@@ -88,6 +88,8 @@ class GroupMember:
         """Whether the hub cannot tell if the consumer group has missed events, for example because its
         store was lost."""
         self.running: dict[int, Job] = {}
+        self.max_running = join.at_once
+        """The most jobs that may run at a time. A program that wants only a few more events lowers it."""
         self.finishing: dict[int, Job] = {}
         """The jobs whose event is already acknowledged or failed, but whose handler has not returned and still occupies
         a concurrency slot."""
@@ -232,7 +234,7 @@ class GroupMember:
     def start_next(self, now: float) -> Job | None:
         """Mark the consumer group member's oldest startable job as running and return it, or return None if none may
         start now."""
-        if not self._free or self._is_full():
+        if not self._free or self._is_full() or len(self.running) >= self.max_running:
             return None
         if now >= self._lease_until or len(self._unstored) >= MAX_UNSTORED:
             return None
