@@ -14,11 +14,11 @@ import logging
 import re
 import socket
 import time
-from collections.abc import Iterator
-from contextlib import AsyncExitStack
+from collections.abc import Callable, Iterator
+from contextlib import AsyncExitStack, contextmanager
 from pathlib import Path
 from types import TracebackType
-from typing import Annotated, Final, Literal, Self
+from typing import Annotated, Final, Self
 
 from prometheus_client import CollectorRegistry
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
@@ -28,11 +28,14 @@ from pydantic import Field, ValidationInfo, field_validator
 
 from broker import _gossip_ext as ext
 from broker.config import Table, split_address
-from broker.config.values import HttpAddress, NodeId, UdpAddress, join_address
+from broker.config.paths import ConfigPath
+from broker.config.quantities import Duration, bounded
+from broker.config.values import HttpAddress, LogFormat, LogLevel, NodeId, UdpAddress, join_address
 from broker.errors import ConfigError
-from broker.monitoring.certificates import CertificateExpiry
+from broker.monitoring.certificates import CertificateExpiry, check_certificate
 from broker.monitoring.http import serve_http
 from broker.monitoring.process import process_families
+from broker.monitoring.reloads import Reloader
 from broker.protocol.values import as_utf8
 from broker.relay_keys import RelayKeys
 from broker.relay_refusals import RefusalLog
@@ -40,7 +43,7 @@ from broker.runtime.files import FileWatcher
 from broker.runtime.loop import run_network
 from broker.version import VERSION
 
-__all__ = ["RELAY_PREFIX", "RelayConfig", "RelayServer"]
+__all__ = ["RELAY_PREFIX", "RelayConfig", "RelayServer", "check_files"]
 
 log = logging.getLogger("broker.relay")
 
@@ -51,6 +54,8 @@ FILE_POLL_INTERVAL: Final = 1.0
 REFUSAL_POLL_INTERVAL: Final = 0.5
 """Seconds between checks for refused connections to log."""
 HTTPS_PORT: Final = 443
+ADMISSION_KEYS: Final = ("open", "allow", "allow_file")
+CERTIFICATE_KEYS: Final = ("tls_cert", "tls_key")
 MAX_FILE_BYTES: Final = 64 * 1024 * 1024
 """The size limit of the relay's file of allowed NodeIds and of its certificate files, in bytes. It fits a list of a
 million NodeIds."""
@@ -76,13 +81,13 @@ class RelayConfig(Table):
     bind: UdpAddress = "127.0.0.1:3340"
     """Address to listen on, as ``ip:port``: TCP for HTTPS, and UDP for QUIC address discovery (UDP 7842 if the port is
     443). ``0.0.0.0`` is every IPv4 address, and ``[::]`` every address of both IP families."""
-    data: Path | None = None
+    data: ConfigPath | None = None
     """Directory in which the relay makes and keeps its own keys. The relay then has a relay ticket, which admits hubs.
     Without ``tls_cert`` it serves TLS with its own key, and its URL pins that key."""
-    tls_cert: Path | None = None
+    tls_cert: ConfigPath | None = None
     """PEM file with the relay's certificate chain, reloaded when it changes. Without it and without ``data``, the
     relay serves plain HTTP, which is only suitable for tests."""
-    tls_key: Annotated[Path | None, Field(validate_default=True)] = None
+    tls_key: Annotated[ConfigPath | None, Field(validate_default=True)] = None
     """PEM file with the private key of ``tls_cert``, reloaded when it changes. Required with ``tls_cert``."""
     http: HttpAddress = "127.0.0.1:9465"
     """Address of the HTTP server for metrics and health checks. ``""`` or ``"off"`` disables it."""
@@ -94,14 +99,14 @@ class RelayConfig(Table):
     the relay ticket, and those for which any of these vouch."""
     allow: tuple[NodeId, ...] = ()
     """NodeIds that may use the relay, in addition to those in ``allow_file``."""
-    allow_file: Path | None = None
+    allow_file: ConfigPath | None = None
     """File of NodeIds that may use the relay, one per line; ``#`` starts a comment. It is reloaded when it changes, and
     removed NodeIds are disconnected."""
-    drain_timeout: Annotated[float, Field(gt=0, le=3_600, allow_inf_nan=False)] = 10.0
+    drain_timeout: Duration = bounded(10.0, gt=0, le=3_600)
     """Maximum seconds to wait for connections to close when the relay stops."""
-    log_level: Literal["debug", "info", "warning", "error"] = "info"
+    log_level: LogLevel = "info"
     """Lowest severity of the messages that are logged."""
-    log_format: Literal["text", "json"] = "text"
+    log_format: LogFormat = "text"
     """Format of the log: human-readable text, or one JSON object per line."""
 
     @field_validator("tls_key")
@@ -124,6 +129,8 @@ class RelayServer:
         self._keys: RelayKeys | None = None
         self._stack = AsyncExitStack()
         self._relay: ext.Relay | None = None
+        self._certificate, self._allow_list = _CertificateFiles(self.config), _AllowList(self.config)
+        self._reloader = Reloader(self.config, self._apply, log)
 
     async def __aenter__(self) -> Self:
         try:
@@ -162,23 +169,47 @@ class RelayServer:
             raise RuntimeError("the relay has not started; use it as `async with RelayServer(config) as relay:`")
         return self._relay
 
+    def reload(self, config: RelayConfig | Callable[[], RelayConfig]) -> list[str]:
+        """Apply the admission and the TLS certificate of a new config, completely or not at all.
+
+        Clients that are no longer admitted are disconnected. Setting or removing ``tls_cert`` needs a restart.
+
+        Args:
+            config: The whole new config, or a function that loads it. A failure of that function is also logged, and
+                shown in the metrics.
+        Returns:
+            The keys that have changed, but take effect only after a restart.
+        Raises:
+            ConfigError: The config, or a file that it names, cannot be used.
+            RuntimeError: The relay has not started.
+        """
+        _ = self.relay
+        return self._reloader.reload(
+            config, lambda new: ADMISSION_KEYS + (CERTIFICATE_KEYS if new.tls_cert and self.config.tls_cert else ())
+        )
+
+    def _apply(self, config: RelayConfig) -> None:
+        certificate, allow_list = _CertificateFiles(config), _AllowList(config)
+        allow = allow_list.read()
+        certificate.install(self.relay)  # the last step that can fail
+        self.config, self._certificate, self._allow_list = config, certificate, allow_list
+        if cut := self.relay.admit(open=config.open, allow=allow):
+            log.info("%d NodeIds are no longer admitted, and were disconnected", cut)
+
     async def _start(self) -> None:
         config = self.config
         run_network(asyncio.get_running_loop())
         keys = self._keys = None if config.data is None else RelayKeys(config.data)
-        certificate = _CertificateFiles(config)
-        allow_list = _AllowList(config)
-        self._relay = _start_relay(config, keys, certificate, allow_list)
+        self._relay = _start_relay(config, keys, self._certificate, self._allow_list)
         self._stack.callback(self._relay.close, config.drain_timeout)
         if keys is not None:
             self.ticket_file = keys.save_ticket(self.url)
         _warn_of_mistakes(config)
         registry = CollectorRegistry()
-        registry.register(RelayCollector(self._relay))
-        if certificate.expiry is not None:
-            registry.register(certificate.expiry)
+        registry.register(RelayCollector(self._relay, lambda: self._certificate.expiry))
+        registry.register(self._reloader)
         ProcessCollector(registry=registry)
-        watching = asyncio.create_task(self._reload_changed_files(certificate, allow_list), name="broker-relay-files")
+        watching = asyncio.create_task(self._reload_changed_files(), name="broker-relay-files")
         self._stack.push_async_callback(_cancel_and_wait, watching)
         logging_refusals = asyncio.create_task(self._log_refusals(), name="broker-relay-refusals")
         self._stack.push_async_callback(_cancel_and_wait, logging_refusals)
@@ -187,22 +218,21 @@ class RelayServer:
                 serve_http(config.http, registry=registry, not_ready=self._not_ready_reason, status=self._status_page)
             )
 
-    async def _reload_changed_files(self, certificate: _CertificateFiles, allow_list: _AllowList) -> None:
+    async def _reload_changed_files(self) -> None:
         while True:
-            if certificate.expiry is not None:
-                certificate.expiry.warn_if_due(time.time())
+            if self._certificate.expiry is not None:
+                self._certificate.expiry.warn_if_due(time.time())
             await asyncio.sleep(FILE_POLL_INTERVAL)
+            certificate, allow_list = self._certificate, self._allow_list
             try:
                 if allow_list.changed():
                     cut = self.relay.admit(open=self.config.open, allow=allow_list.read())
                     path = self.config.allow_file
                     log.info("reloaded %s: %d NodeIds are admitted, %d were disconnected", path, allow_list.count, cut)
                 if certificate.changed():
-                    cert_and_key = certificate.read()
-                    self.relay.certify(*cert_and_key)
-                    certificate.on_loaded(cert_and_key[0])
+                    certificate.install(self.relay)
                     log.info("reloaded the TLS certificate")
-            except (ConfigError, ValueError) as error:
+            except ConfigError as error:
                 log.error("reload failed, so the previous allow list or certificate stays in use: %s", error)
 
     async def _log_refusals(self) -> None:
@@ -260,17 +290,19 @@ def _start_relay(
     allow = allow_list.read()
     cert, key = keys.certify(_host_of(config)) if keys is not None and config.tls_cert is None else certificate.read()
     hub_key = None if keys is None else keys.hub_key
-    try:
+    with certificate.naming_files():
         relay = ext.Relay.start(
             bind=config.bind, tls_cert=cert, tls_key=key, open=config.open, allow=allow, hub_key=hub_key
         )
-    except ValueError as error:
-        name, colon, text = str(error).partition(": ")
-        if name not in ("tls_cert", "tls_key") or not colon:
-            raise
-        raise ConfigError(f"{getattr(config, name)}: {text}", key=name) from None
     certificate.on_loaded(cert)
     return relay
+
+
+def check_files(config: RelayConfig) -> None:
+    """Read the allow file and the certificate that a relay's config names. Raises ConfigError if one is unusable."""
+    _AllowList(config).read()
+    if config.tls_cert is not None and config.tls_key is not None:
+        check_certificate(config.tls_cert, config.tls_key, "tls_cert")
 
 
 class _CertificateFiles(FileWatcher):
@@ -280,6 +312,25 @@ class _CertificateFiles(FileWatcher):
         super().__init__(config.tls_cert, config.tls_key)
         self._cert, self._key = config.tls_cert, config.tls_key
         self.expiry = None if config.tls_cert is None else CertificateExpiry(config.tls_cert, log)
+
+    def install(self, relay: ext.Relay) -> None:
+        """Read the files, if there are any, and make the relay use them. Raises ConfigError and keeps the old ones."""
+        cert, key = self.read()
+        if cert is not None and key is not None:
+            with self.naming_files():
+                relay.certify(cert, key)
+            self.on_loaded(cert)
+
+    @contextmanager
+    def naming_files(self) -> Iterator[None]:
+        """Turn the extension's refusal of the certificate or key into a ConfigError that names the file."""
+        try:
+            yield
+        except ValueError as error:
+            name, colon, text = str(error).partition(": ")
+            if name not in CERTIFICATE_KEYS or not colon:
+                raise
+            raise ConfigError(f"{self._cert if name == 'tls_cert' else self._key}: {text}", key=name) from None
 
     def on_loaded(self, cert: bytes | None) -> None:
         """Record that the relay has accepted a certificate that `read` returned."""
@@ -314,8 +365,8 @@ class _AllowList(FileWatcher):
 
     def _parse_line(self, number: int, line: str) -> str:
         text = line.partition("#")[0].strip()
-        if text and not re.fullmatch(r"[0-9a-fA-F]{64}", text):
-            message = f"{text[:80]!r} is not a NodeId: it must be 64 hex digits"
+        if text and not (re.fullmatch(r"[0-9a-fA-F]{64}", text) and ext.is_node_id(text.lower())):
+            message = f"{text[:80]!r} is not a NodeId: it must be 64 hex digits that are a valid public key"
             raise ConfigError(message, key="allow_file", line=number, file=str(self._file))
         return text.lower()
 
@@ -334,12 +385,14 @@ def _read_file(path: Path, key: str) -> bytes:
 class RelayCollector(Collector):
     """A Prometheus collector that reads the relay's counters at each scrape."""
 
-    def __init__(self, relay: ext.Relay) -> None:
-        self._relay = relay
+    def __init__(self, relay: ext.Relay, expiry: Callable[[], CertificateExpiry | None] = lambda: None) -> None:
+        self._relay, self._expiry = relay, expiry
 
     def collect(self) -> Iterator[Metric]:
         counters = self._relay.counters()
         yield from process_families(VERSION)
+        if (expiry := self._expiry()) is not None:
+            yield from expiry.collect()
         for name, text in GAUGES.items():
             yield GaugeMetricFamily(f"broker_relay_server_{name}", text, value=counters[name])
         for name, text in COUNTERS.items():

@@ -11,7 +11,7 @@ import os
 import sys
 import traceback
 from collections.abc import Sequence
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 from rich.console import Console
@@ -37,10 +37,11 @@ from broker.cli import (
     sub,
     ticket,
 )
+from broker.cli.conversions import ConvertingCommand
 from broker.cli.image import Command
 from broker.cli.output import error_lines, print_stderr
 from broker.cli.running import INTERRUPTED
-from broker.cli.usage import describe_usage_error
+from broker.cli.usage import ParserError, describe_usage_error
 from broker.errors import BrokerError, CallError, CallTimeout, HubAway, Refused
 from broker.version import VERSION
 
@@ -87,8 +88,8 @@ def root(
 
 # The options of `hub` and `relay` are config keys, so the config loader reads their variables. The variables of other
 # commands are BROKER_<COMMAND>_<OPTION>.
-app.command(rich_help_panel="Run", context_settings=HELP)(hub.hub)
-app.command(rich_help_panel="Run", context_settings=HELP)(relay.relay)
+app.command(cls=ConvertingCommand, rich_help_panel="Run", context_settings=HELP)(hub.hub)
+app.command(cls=ConvertingCommand, rich_help_panel="Run", context_settings=HELP)(relay.relay)
 for command, panel in (
     (demo.demo, "Run"),
     (serve.serve, "Run"),
@@ -111,7 +112,11 @@ for command, panel in (
     settings = {"auto_envvar_prefix": f"BROKER_{command.__name__.upper()}", **HELP}
     app.command(cls=Command, rich_help_panel=panel, context_settings=settings)(command)
 # The old name of `broker group`.
-app.command("name", hidden=True, context_settings={"auto_envvar_prefix": "BROKER_NAME", **HELP})(group.group)
+app.command("name", cls=ConvertingCommand, hidden=True, context_settings={"auto_envvar_prefix": "BROKER_NAME", **HELP})(
+    group.group
+)
+for registered in (*key.app.registered_commands, *ticket.app.registered_commands):
+    registered.cls = ConvertingCommand
 app.add_typer(key.app, rich_help_panel="Tools")
 app.add_typer(ticket.app, rich_help_panel="Tools")
 for registered in lab.app.registered_commands:
@@ -154,7 +159,7 @@ def _report_failure(error: BaseException, args: Sequence[str]) -> int:
             return code if isinstance(code, int) else 1
         case typer.Exit(exit_code=status):
             return status
-        case typer.TyperException():
+        case ParserError():
             return _report_usage_error(error, args)
         case BrokerError():
             code = _remote_error_code(error)
@@ -177,7 +182,7 @@ def _remote_error_code(error: BrokerError) -> str | None:
     return error.code if isinstance(error, CallError | Refused) and not isinstance(error, HubAway) else None
 
 
-def _report_usage_error(error: typer.TyperException, args: Sequence[str]) -> int:
+def _report_usage_error(error: Any, args: Sequence[str]) -> int:
     context = getattr(error, "ctx", None)
     if type(error).__name__ == "NoArgsIsHelpError":
         Console(stderr=True).print(error.format_message())

@@ -9,18 +9,22 @@ import typer
 from rich.console import Console
 
 from broker.cli.image import data_default
+from broker.cli.logs import start_logging
 from broker.cli.options import Json
 from broker.cli.output import dumps, table
+from broker.cli.variables import warn_of_mistyped_variables
 from broker.config import ENVIRONMENT_PREFIX, HubConfig, KeyDescription, Table, describe_keys
 from broker.config.loading import describe_old_keys, load_with_defaults
 from broker.discovery.relays import read_authorities
 from broker.errors import UsageError
+from broker.monitoring.certificates import check_certificate
 from broker.runtime.identity import load as read_identity
 
 __all__ = ["check"]
 
 
 def check(
+    context: typer.Context,
     file: Annotated[
         Path | None, typer.Argument(metavar="FILE", help="The TOML file to validate.", show_default=False)
     ] = None,
@@ -31,7 +35,7 @@ def check(
     json: Json = False,
 ) -> None:
     """Validate a config file, and report a mistake with its key and line."""
-    from broker.relay_server import RELAY_PREFIX, RelayConfig
+    from broker.relay_server import RELAY_PREFIX, RelayConfig, check_files
 
     model: type[Table]
     model, prefix = (RelayConfig, RELAY_PREFIX) if relay else (HubConfig, ENVIRONMENT_PREFIX)
@@ -42,17 +46,23 @@ def check(
     elif file is None:
         raise UsageError("no FILE is given: give a config file to validate, or --keys to list the config keys")
     else:
+        start_logging("warning", "text")
+        warn_of_mistyped_variables(context)
         config = load_with_defaults(model, prefix, file, defaults=lambda given: {} if relay else data_default(given))
         if isinstance(config, HubConfig):
             _read_files(config)
+        elif isinstance(config, RelayConfig):
+            check_files(config)
         typer.echo(dumps({"event": "valid", "file": str(file)}) if json else f"{file} is valid\n", nl=False)
 
 
 def _read_files(config: HubConfig) -> None:
-    """Read the identity and CA files that a config names, to raise the errors that would stop the hub at its start."""
+    """Read the key and certificate files that a config names, to raise the errors that would stop the hub."""
     if config.key is not None and config.data is None:  # with a data directory, the first start creates the key
         read_identity(config.key)
     read_authorities(config.relay_ca)
+    if config.web.cert is not None and config.web.key is not None:
+        check_certificate(config.web.cert, config.web.key)
 
 
 def _list_keys(program: str, described: list[KeyDescription], json: bool) -> None:

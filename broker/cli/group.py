@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import re
 import time
+from contextlib import suppress
 from datetime import datetime
 from typing import Annotated, Any
 
@@ -18,11 +18,11 @@ from broker.cli.output import LineWriter
 from broker.cli.running import run
 from broker.errors import BrokerError, UsageError, ValidationFailed
 from broker.protocol.text import format_count
+from broker.protocol.units import parse_duration
 
 __all__ = ["group"]
 
-SECONDS = {"s": 1, "m": 60, "h": 3_600, "d": 86_400}
-WHEN = "start, now, a duration ago (90s, 15m, 2h, 1d) or a time (2031-05-04T12:00)"
+WHEN = "start, now, a duration ago (90s, 15m, 1h30m, 1d) or a time (2031-05-04T12:00)"
 RELEASED_USAGE = "the input has name, and one of"
 """The start of the error message from an older hub that does not support ``acceptLoss``."""
 TOO_OLD = "this hub is too old for --accept-loss: upgrade it, or stop the group's members and use --rewind"
@@ -84,8 +84,9 @@ def group(
 def _parse_when(text: str) -> Any:
     if text in ("start", "now"):
         return text
-    if ago := re.fullmatch(r"([0-9]{1,9}(?:\.[0-9]+)?)([smhd])", text):
-        return time.time() - float(ago[1]) * SECONDS[ago[2]]
+    if text[:1].isdigit() and text[-1].isalpha():  # a plain number could be a date or a Unix time
+        with suppress(ValueError):
+            return time.time() - parse_duration(text)
     try:
         at = datetime.fromisoformat(text).timestamp()
     except (ValueError, OverflowError):

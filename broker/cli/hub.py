@@ -1,23 +1,25 @@
-"""``broker hub``: runs a hub until a signal arrives, then drains it."""
+"""``broker hub``: runs a hub until SIGINT or SIGTERM, then drains it. SIGHUP reloads its config."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 import signal
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 from rich.text import Text
 
+from broker.cli.hangup import reloading
 from broker.cli.image import ImageDefaults
 from broker.cli.options import Json, LogFormatOption, LogLevelOption
-from broker.cli.output import LineWriter, join_lines, labelled, note, start_logging
+from broker.cli.output import LineWriter, join_lines, labelled, note
 from broker.cli.running import INTERRUPTED, run, stop_signal, wait_for_either
+from broker.cli.settings import Settings
 from broker.config import ENVIRONMENT_PREFIX, HubConfig
-from broker.config.loading import load_with_defaults
-from broker.errors import ExecutionFailed
+from broker.errors import ConfigError, ExecutionFailed
 from broker.runtime.binding import join_flags
 from broker.runtime.container import no_health_endpoint
 
@@ -40,6 +42,7 @@ def _flag(name: str, metavar: str, text: str, key: str = "") -> Any:
 
 
 def hub(
+    context: typer.Context,
     config: Annotated[
         Path | None,
         typer.Option(
@@ -128,14 +131,17 @@ def hub(
     log_level: LogLevelOption = None,
     log_format: LogFormatOption = None,
 ) -> int:
-    """Run a hub. The options override the config file and BROKER_* variables."""
+    """Run a hub. The options override the config file and BROKER_* variables.
+
+    SIGHUP reloads admission, access rules and the TLS certificate.
+    """
     image = ImageDefaults()
-    settings = load_with_defaults(
+    settings = Settings(
         HubConfig,
         ENVIRONMENT_PREFIX,
         config,
         defaults=image.for_hub,
-        overrides={
+        flags={
             "data": data,
             "key": key,
             "bind": join_flags(bind) if bind else None,
@@ -155,29 +161,35 @@ def hub(
             "log_format": log_format,
         },
     )
-    start_logging(settings.log_level, settings.log_format)
+    loaded = settings.start(context)
     for warning in image.warnings:
         log.warning("%s", warning)
-    return run(_serve(settings.model_copy(update={"join": settings.join or None}), json))
+    return run(_serve(loaded, settings, json))
 
 
-async def _serve(config: HubConfig, json: bool) -> int:
+async def _serve(config: HubConfig, settings: Settings[HubConfig], json: bool) -> int:
     from broker import Hub
 
     writer = LineWriter()
     with stop_signal() as stop:
         async with Hub(config) as hub:
-            await _announce(hub, writer, json)
             serving = asyncio.create_task(hub.serve_forever())
             try:
-                with no_health_endpoint():  # has no effect if the hub has an HTTP server
-                    stopped = await wait_for_either(serving, stop)
-                if stopped is not None:
-                    await _drain(hub, config.drain_timeout)
+                with reloading(lambda: _reload(hub, settings)):
+                    await _announce(hub, writer, json)
+                    with no_health_endpoint():  # has no effect if the hub has an HTTP server
+                        stopped = await wait_for_either(serving, stop)
+                    if stopped is not None:
+                        await _drain(hub, config.drain_timeout)
             finally:
                 serving.cancel()
     # Status 130 reports an interrupt. SIGTERM is a supervisor's request for an orderly shutdown, which is a success.
     return INTERRUPTED if stopped is signal.SIGINT else 0
+
+
+def _reload(hub: Hub, settings: Settings[HubConfig]) -> None:
+    with suppress(ConfigError):  # the hub has logged it
+        hub.reload(settings.read_again)
 
 
 async def _announce(hub: Hub, writer: LineWriter, json: bool) -> None:

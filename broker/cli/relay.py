@@ -1,20 +1,23 @@
-"""``broker relay``: runs an iroh relay until a signal arrives. The server itself is in broker/relay_server.py."""
+"""``broker relay``: runs an iroh relay until SIGINT or SIGTERM. The server itself is in broker/relay_server.py."""
 
 from __future__ import annotations
 
 import logging
 import signal
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 from rich.text import Text
 
+from broker.cli.hangup import reloading
 from broker.cli.image import ImageDefaults
 from broker.cli.options import Json, LogFormatOption, LogLevelOption
-from broker.cli.output import LineWriter, join_lines, labelled, note, start_logging
+from broker.cli.output import LineWriter, join_lines, labelled, note
 from broker.cli.running import INTERRUPTED, run, stop_signal
-from broker.config.loading import load_with_defaults
+from broker.cli.settings import Settings
+from broker.errors import ConfigError
 from broker.runtime.container import no_health_endpoint
 
 if TYPE_CHECKING:
@@ -35,6 +38,7 @@ def _flag(name: str, metavar: str, text: str) -> Any:
 
 
 def relay(
+    context: typer.Context,
     config: Annotated[
         Path | None,
         typer.Option(
@@ -84,16 +88,19 @@ def relay(
     log_level: LogLevelOption = None,
     log_format: LogFormatOption = None,
 ) -> int:
-    """Run a relay, through which hubs and spokes behind NAT or a firewall reach each other."""
+    """Run a relay, through which hubs and spokes behind NAT or a firewall reach each other.
+
+    SIGHUP reloads admission and the TLS certificate.
+    """
     from broker.relay_server import RELAY_PREFIX, RelayConfig
 
     image = ImageDefaults()
-    settings = load_with_defaults(
+    settings = Settings(
         RelayConfig,
         RELAY_PREFIX,
         config,
         defaults=image.for_relay,
-        overrides={
+        flags={
             "data": data,
             "bind": bind,
             "tls_cert": tls_cert,
@@ -108,23 +115,29 @@ def relay(
             "log_format": log_format,
         },
     )
-    start_logging(settings.log_level, settings.log_format)
+    loaded = settings.start(context)
     for warning in image.warnings:
         log.warning("%s", warning)
-    return run(_serve(settings, json))
+    return run(_serve(loaded, settings, json))
 
 
-async def _serve(config: RelayConfig, json: bool) -> int:
+async def _serve(config: RelayConfig, settings: Settings[RelayConfig], json: bool) -> int:
     from broker.relay_server import RelayServer
 
     writer = LineWriter()
     with stop_signal() as stop:
         async with RelayServer(config) as server:
-            await _announce(server, writer, json)
-            with no_health_endpoint():  # has no effect if the relay has an HTTP server
-                stopped = await stop
+            with reloading(lambda: _reload(server, settings)):
+                await _announce(server, writer, json)
+                with no_health_endpoint():  # has no effect if the relay has an HTTP server
+                    stopped = await stop
             _announce_stop(server)
     return INTERRUPTED if stopped is signal.SIGINT else 0
+
+
+def _reload(server: RelayServer, settings: Settings[RelayConfig]) -> None:
+    with suppress(ConfigError):  # the relay has logged it
+        server.reload(settings.read_again)
 
 
 async def _announce(server: RelayServer, writer: LineWriter, json: bool) -> None:

@@ -8,10 +8,13 @@ from __future__ import annotations
 
 import difflib
 import itertools
+import json
+import logging
 import os
 import re
 import tomllib
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from datetime import timedelta
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar, get_args, get_origin
 
@@ -20,6 +23,8 @@ from pydantic import BaseModel, ValidationError
 from pydantic.fields import FieldInfo
 
 from broker.config.models import HubConfig, RetentionConfig, ScopeConfig
+from broker.config.paths import expand_home, is_empty_path_in_use
+from broker.config.quantities import Unit
 from broker.config.table import Table, describe_both_names, old_names
 from broker.config.toml_lines import key_lines
 from broker.errors import ConfigError
@@ -38,6 +43,8 @@ __all__ = [
     "load_with_defaults",
     "spellings",
 ]
+
+log = logging.getLogger("broker.config")
 
 ENVIRONMENT_PREFIX: Final = "BROKER_"
 """The prefix of the environment variables that configure a hub."""
@@ -107,6 +114,7 @@ def load_with_defaults(
 
     ``defaults`` receives the values that the file, variables and overrides set, before they are validated.
     """
+    path = path and expand_home(path)
     text, merged = _read_file(path)
     sources: dict[str, tuple[str, str]] = {}
     for key, variable, value in _from_environment(model, prefix, os.environ if env is None else env):
@@ -121,9 +129,24 @@ def load_with_defaults(
     try:
         # Strict validation of JSON rejects a string in place of a number, as TOML should, but still converts strings to
         # paths and lists to tuples.
-        return model.model_validate_json(orjson.dumps(merged, default=str), strict=True)
+        config = model.model_validate_json(_to_json(merged), strict=True)
     except ValidationError as error:
         raise _config_error(model, error, text, path, sources) from None
+    if isinstance(config, HubConfig):
+        _warn_of_single_token_patterns(config)
+    return config
+
+
+def _to_json(value: Any) -> str:
+    """Encode config values. Unlike orjson, json passes on very large integers and infinity for validation to refuse."""
+    return json.dumps(value, default=str, ensure_ascii=False, separators=(",", ":"))
+
+
+def _warn_of_single_token_patterns(config: HubConfig) -> None:
+    """Warn of a rule for ``*`` that has none for ``>`` beside it, since it was probably meant for all topics."""
+    for key, rules in (("retention", config.topics.retention), ("carriers", config.topics.carriers)):
+        if "*" in rules and ">" not in rules:
+            log.warning('topics.%s: "*" matches only topics without a dot; write ">" to match all topics', key)
 
 
 def _read_file(path: Path | None) -> tuple[str, dict[str, Any]]:
@@ -141,7 +164,7 @@ def _read_file(path: Path | None) -> tuple[str, dict[str, Any]]:
         raise ConfigError(f"{problem}\n{advice}", file=str(path)) from None
     try:
         return text, tomllib.loads(text)
-    except tomllib.TOMLDecodeError as error:
+    except ValueError as error:  # also raised for an integer with thousands of digits
         message, line = _syntax_error(str(error), text)
         raise ConfigError(f"not valid TOML: {message}", line=line, file=str(path)) from None
 
@@ -151,12 +174,18 @@ def _syntax_error(message: str, text: str) -> tuple[str, int]:
     position = re.search(r" \(at (?:line (\d+), column \d+|end of document)\)$", message)
     if position is None:
         return message, 1
-    return message[: position.start()], int(position[1] or len(text.splitlines()) or 1)
+    lines, description = text.split("\n"), message[: position.start()]
+    line = int(position[1] or len(text.splitlines()) or 1)
+    if bare := re.search(r"=\s*([0-9.]+ ?[A-Za-z][A-Za-z0-9./]*)\s*(?:[,}#]|$)", lines[line - 1]):
+        description += f'; a value with a unit needs quotes: "{bare[1]}"'
+    return description, line
 
 
 def _to_json_value(value: Any) -> Any:
     if isinstance(value, Path):
         return str(value)
+    if isinstance(value, timedelta):
+        return f"{value.total_seconds():f}s"
     return [_to_json_value(item) for item in value] if isinstance(value, list | tuple) else value
 
 
@@ -271,17 +300,32 @@ def _from_environment(model: type[Table], prefix: str, env: Mapping[str, str]) -
     """Yield the key, variable name and parsed value for each config key that is set in the environment.
 
     A key's current name wins over its old one. Unknown variables with the prefix are ignored, because Kubernetes
-    creates some for a service called broker.
+    creates some for a service called broker. An empty variable for a path counts as unset.
     """
     for current, field in _leaf_fields(model):
         for key in spellings(model, current):
             variable = _variable_name(prefix, key)
-            if (text := env.get(variable)) is not None:
+            text = env.get(variable)
+            if text == "" and Path in _plain_types(field.annotation) and not is_empty_path_in_use(key, variable):
+                continue
+            if text is not None:
                 try:
-                    yield key, variable, _parse_variable(text, field.annotation)
+                    yield key, variable, text if _unit_of(field) else _parse_variable(text, field.annotation)
                 except ValueError as error:
                     raise ConfigError(f"{error} (from {variable})", key=key) from None
                 break
+
+
+def _unit_of(field: FieldInfo | None) -> Unit | None:
+    """Return the unit of a config field that holds a duration, a size or a rate, and None for any other."""
+    return next((one for one in field.metadata if isinstance(one, Unit)), None) if field else None
+
+
+def _field_at(model: type[BaseModel], names: list[str]) -> FieldInfo | None:
+    """Return the field of the config key with these parts, which may lie in a retention rule or a scope."""
+    if (entry_model := ENTRY_MODELS.get(_current_key(model, names[:2]))) is not None and len(names) == 4:
+        return entry_model.model_fields.get(names[-1])
+    return dict(_leaf_fields(model)).get(_current_key(model, names))
 
 
 def _parse_variable(text: str, annotation: Any) -> Any:
@@ -370,13 +414,35 @@ def _explain(kind: str, message: str, value: Any, names: list[str], model: type[
         *_, (current, *old) = _names_along(model, names)
         if old:  # a known key is rejected only if its other name is set too
             return describe_both_names(old[0], current)
+        if (advice := _quoting_advice(_current_key(model, names[:2]), names[2:], value)) is not None:
+            return advice
         return "unknown key" + _suggestion(_current_key(model, names), names[-1], model)
     if kind == "value_error":
         return message.removeprefix("Value error, ")
     text = message[:1].lower() + message[1:]
-    given = orjson.dumps(value, default=str).decode()
+    given = _to_json(value)
+    if (unit := _unit_of(_field_at(model, names))) is not None:
+        if kind.startswith(("greater_than", "less_than")):
+            return f"{text} {unit.name}, not {given.removesuffix('.0'):.80}"
+        text = f"must be {unit.forms}"
+    elif _current_key(model, names[:2]) == "topics.carriers" and isinstance(value, dict) and len(names) == 3:
+        return _quoting_advice("topics.carriers", names[2:], value) or text
     # A Redis URL may contain a password, so it is never quoted.
     return text if any(scheme in given for scheme in SCHEMES) else f"{text}, not {given:.80}"
+
+
+def _quoting_advice(table: str, parts: list[str], value: Any) -> str | None:
+    """Explain a name with dots that TOML has split into nested tables because it has no quotes.
+
+    ``parts`` lead from ``table`` to the refused ``value``. Returns None if that does not look like such a name.
+    """
+    entry_model = ENTRY_MODELS.get(table)
+    if not isinstance(value, dict | bool) or (entry_model is None and table != "topics.carriers"):
+        return None
+    known = entry_model.model_fields if entry_model else {}
+    while isinstance(value, dict) and (first := next(iter(value), None)) is not None and first not in known:
+        parts, value = [*parts, first], value[first]
+    return f'a name with dots needs quotes in TOML: write "{".".join(parts)}"'
 
 
 def _suggestion(key: str, last_part: str, model: type[Table]) -> str:

@@ -5,11 +5,12 @@ The docstring of a field is the description that ``broker check --keys`` and doc
 
 from __future__ import annotations
 
-from pathlib import Path
-from typing import Annotated, Any, Final, Literal, Self
+from typing import Annotated, Any, Final, Self
 
-from pydantic import Field, ValidationInfo, field_validator, model_validator
+from pydantic import AfterValidator, Field, ValidationInfo, field_validator, model_validator
 
+from broker.config.paths import ConfigPath, TicketOrFile
+from broker.config.quantities import Duration, Rate, Size, bounded
 from broker.config.table import Table, renamed
 from broker.config.values import (
     KIB,
@@ -20,6 +21,8 @@ from broker.config.values import (
     CarrierChoice,
     Count,
     HttpAddress,
+    LogFormat,
+    LogLevel,
     Network,
     NodeId,
     NodeIds,
@@ -28,7 +31,6 @@ from broker.config.values import (
     PkarrUrl,
     RelayUrl,
     ScopeName,
-    Seconds,
     StoreEngine,
     TableOrBoolean,
     TopicPattern,
@@ -58,6 +60,7 @@ __all__ = [
     "WebConfig",
 ]
 
+DAY: Final = 86_400
 MAX_ADVERTISED: Final = 8
 """The most addresses that a hub may advertise: half of the 16 that spokes accept for one hub."""
 
@@ -118,9 +121,9 @@ class AccessConfig(Table):
 class RetentionConfig(Table):
     """The retention policy of a durable topic. Its oldest events are deleted when any limit is exceeded."""
 
-    age: Annotated[float, Field(ge=0, le=1e10, allow_inf_nan=False)] = RetentionPolicy().age
+    age: Duration = bounded(RetentionPolicy().age, ge=0, le=1e10)
     """Seconds for which an event is retained; 0 means no limit."""
-    bytes: Amount = RetentionPolicy().bytes
+    bytes: Size = bounded(RetentionPolicy().bytes, ge=0)
     """Maximum bytes of events that one topic retains; 0 means no limit."""
     events: Amount = RetentionPolicy().events
     """Maximum number of events that one topic retains; 0 means no limit."""
@@ -132,11 +135,11 @@ class StoreConfig(Table):
     engine: Annotated[StoreEngine | None, Field(repr=False)] = None
     """Storage engine: ``sqlite``, ``memory`` or a Redis URL. If unset, it is ``sqlite`` for a hub with ``data`` and
     ``memory`` otherwise."""
-    bytes: Annotated[Amount, Field(ge=MIB)] = 10_240 * MIB
+    bytes: Size = bounded(10_240 * MIB, ge=MIB)
     """Maximum bytes of stored events in all topics. Above it, the largest topics lose their oldest events."""
-    free_bytes: Amount = 512 * MIB
+    free_bytes: Size = bounded(512 * MIB, ge=0)
     """Bytes to leave free on the disk. While less is free, the largest topics lose their oldest events."""
-    waiting_bytes: Annotated[Amount, Field(ge=MIB)] = 256 * MIB
+    waiting_bytes: Size = bounded(256 * MIB, ge=MIB)
     """Maximum bytes of events that wait to be stored. A spoke that publishes beyond it is disconnected, and resends
     its events. The default is lower under a cgroup memory limit."""
     unsafe: bool = False
@@ -148,9 +151,9 @@ class TopicsConfig(Table):
 
     ring_events: Annotated[int, Field(ge=16, le=10_000_000)] = 65_536
     """Maximum number of events in a topic's ring, the memory buffer that serves late and lagging subscribers."""
-    ring_bytes: Annotated[int, Field(ge=64 * KIB, le=16_384 * MIB)] = 64 * MIB
+    ring_bytes: Size = bounded(64 * MIB, ge=64 * KIB, le=16_384 * MIB)
     """Maximum bytes of events in a topic's ring."""
-    log_bytes_total: Annotated[int, Field(ge=MIB, le=1_048_576 * MIB)] = 1_024 * MIB
+    log_bytes_total: Size = bounded(1_024 * MIB, ge=MIB, le=1_048_576 * MIB)
     """Maximum bytes in the rings of all topics. Above it, the least active topics lose their oldest buffered events.
     The default is lower under a cgroup memory limit."""
     max_topics: Annotated[Count, renamed("most_topics", to="max_topics")] = 100_000
@@ -160,7 +163,7 @@ class TopicsConfig(Table):
     ] = Field(default={})
     """Retention policies by topic pattern: a table with ``age``, ``bytes`` and ``events``, ``true`` for the defaults,
     or ``false`` to buffer the topic in memory without storing it. The longest matching pattern applies."""
-    max_block: Annotated[float, Field(ge=0, le=3_600, allow_inf_nan=False), renamed("patience", to="max_block")] = 2.0
+    max_block: Annotated[Duration, renamed("patience", to="max_block")] = bounded(2.0, ge=0, le=3_600)
     """Default backpressure budget: seconds, capped at 60, for which a slow subscriber with policy "block" may delay
     publishers. A subscriber can set a value of its own."""
     carrier: CarrierChoice = "auto"
@@ -168,7 +171,7 @@ class TopicsConfig(Table):
     events to each other, and ``auto`` chooses by the hub's load."""
     carriers: dict[TopicPattern, CarrierChoice] = Field(default={})
     """Delivery modes by topic pattern, overriding ``carrier``. The longest matching pattern applies."""
-    uplink_bytes: Annotated[float, Field(ge=KIB, le=1e12, allow_inf_nan=False)] = 1_250_000_000
+    uplink_bytes: Rate = bounded(1_250_000_000, ge=KIB, le=1e12)
     """Bytes per second that the hub may send by stream before ``auto`` moves the most expensive topics to gossip."""
     cpu_deliveries: Annotated[float, Field(ge=1, le=1e9, allow_inf_nan=False)] = 1_500_000.0
     """Deliveries per second that the hub may make by stream before ``auto`` moves the most expensive topics to
@@ -196,7 +199,7 @@ class GossipConfig(Table):
 
     enabled: bool = True
     """Allow delivery by gossip. If false, the hub delivers every topic by stream and refuses gossip connections."""
-    message_bytes: Annotated[int, Field(ge=512, le=65_536)] = REALM_BYTES
+    message_bytes: Size = bounded(REALM_BYTES, ge=512, le=65_536)
     """Maximum size of a gossip message in bytes; it must be the same at every hub of a cluster. A larger event is sent
     in chunks. A high value lets a burst of events share one message, and does not enlarge that of a single event."""
 
@@ -205,14 +208,14 @@ class LimitsConfig(Table):
     """Resource limits that stop one peer from harming others. A ``*_per_node`` limit applies to the sum over all
     connections of a NodeId, and a ``*_per_peer`` limit to one connection."""
 
-    max_frame_bytes: Annotated[int, Field(ge=4 * KIB, le=64 * MIB)] = MIB
+    max_frame_bytes: Size = bounded(MIB, ge=4 * KIB, le=64 * MIB)
     """Maximum size in bytes of an event, a call's input or its output. Spokes adopt it unless they set their own."""
-    calls_queue_bytes: Annotated[int, Field(ge=64 * KIB, le=1_024 * MIB)] = 8 * MIB
+    calls_queue_bytes: Size = bounded(8 * MIB, ge=64 * KIB, le=1_024 * MIB)
     """Size in bytes of a connection's send queue for calls and control messages."""
-    topics_queue_bytes: Annotated[int, Field(ge=64 * KIB, le=1_024 * MIB)] = MIB
+    topics_queue_bytes: Size = bounded(MIB, ge=64 * KIB, le=1_024 * MIB)
     """Size in bytes of a connection's send queue for events. When it is full, the subscriber catches up from the
     topic's ring or the store."""
-    inbox_bytes: Annotated[int, Field(ge=64 * KIB, le=1_024 * MIB)] = 4 * MIB
+    inbox_bytes: Size = bounded(4 * MIB, ge=64 * KIB, le=1_024 * MIB)
     """Maximum bytes received from one connection that the hub has not processed yet."""
     connections: Count = 20_000
     """Maximum number of connections to the hub."""
@@ -226,7 +229,7 @@ class LimitsConfig(Table):
     publish_rate_per_node: Annotated[float, Field(ge=1, le=1e9, allow_inf_nan=False)] = 200_000.0
     """Events per second that one NodeId may publish. Above it, the hub delays acknowledgements, which slows the
     publisher down; only datagrams are dropped."""
-    queued_bytes_per_node: Annotated[int, Field(ge=64 * KIB, le=65_536 * MIB)] = 64 * MIB
+    queued_bytes_per_node: Size = bounded(64 * MIB, ge=64 * KIB, le=65_536 * MIB)
     """Maximum bytes that wait to be sent to one NodeId. Above it, the hub closes that NodeId's fullest connection."""
     calls_in_flight: Count = 100_000
     """Maximum number of unfinished calls in the whole hub."""
@@ -234,11 +237,11 @@ class LimitsConfig(Table):
     """Maximum number of unfinished calls that one connection makes, and also that it is asked to answer."""
     operations_per_peer: Annotated[int, Field(ge=1, le=MAX_OPERATIONS)] = MAX_OPERATIONS
     """Maximum number of operations that one connection offers. The hub ignores further ones and tells the spoke."""
-    open_timeout: Seconds = 10.0
+    open_timeout: Duration = bounded(10.0, gt=0, le=DAY)
     """Seconds in which a new connection must open its stream and send its first frame."""
-    frame_timeout: Seconds = 30.0
+    frame_timeout: Duration = bounded(30.0, gt=0, le=DAY)
     """Seconds for which a partly received frame may make no progress. After that time it must also average 1 kB/s."""
-    idle_timeout: Seconds = 6.0
+    idle_timeout: Duration = bounded(6.0, gt=0, le=DAY)
     """Seconds without a packet after which a connection is closed. If this key is not set, the connection to a spoke
     survives 30 s, so that calls outlast an outage. Spokes follow the hub's value unless they set a lower one."""
 
@@ -251,9 +254,9 @@ class LimitsConfig(Table):
 class CallsConfig(Table):
     """Timeouts of calls (RPC) that the hub routes."""
 
-    default_timeout: Seconds = 30.0
+    default_timeout: Duration = bounded(30.0, gt=0, le=DAY)
     """Timeout in seconds of a call whose caller sets none. Streaming calls have no default timeout."""
-    max_timeout: Seconds = 3_600.0
+    max_timeout: Duration = bounded(3_600.0, gt=0, le=DAY)
     """Longest timeout in seconds that a caller may set. A longer one is shortened to this value."""
 
     @model_validator(mode="after")
@@ -273,11 +276,11 @@ class GroupsConfig(Table):
     """Maximum number of consumer groups."""
     max_attempts: Annotated[int, Field(ge=1, le=1_000_000), renamed("tries", to="max_attempts")] = 5
     """Number of failed attempts to process an event after which it becomes a dead letter."""
-    delay: Annotated[float, Field(ge=0, le=3_600)] = 1.0
+    delay: Duration = bounded(1.0, ge=0, le=3_600)
     """Seconds before a failed event is redelivered. The delay grows fivefold with each failure, up to an hour."""
-    session_timeout: Annotated[float, Field(ge=1, le=86_400), renamed("silence", to="session_timeout")] = 30.0
+    session_timeout: Annotated[Duration, renamed("silence", to="session_timeout")] = bounded(30.0, ge=1, le=DAY)
     """Seconds without a report from a member after which the hub removes it and reassigns its events."""
-    grace: Annotated[float, Field(ge=0, le=86_400)] = 10.0
+    grace: Duration = bounded(10.0, ge=0, le=DAY)
     """Seconds after a member disconnects until the hub removes it and reassigns its events."""
 
     @property
@@ -326,9 +329,9 @@ class WebConfig(Table):
     proxies: tuple[Network, ...] = ()
     """Addresses or networks of reverse proxies. They may connect without TLS, and their ``X-Forwarded-For`` header is
     trusted."""
-    cert: Path | None = None
+    cert: ConfigPath | None = None
     """PEM file with a certificate chain. If set, the whole HTTP port uses TLS. It is reloaded when it changes."""
-    key: Path | None = None
+    key: ConfigPath | None = None
     """PEM file with the private key of ``cert``."""
     connections_per_address: Count = 1_000
     """Maximum number of WebSocket connections from one IP address. An IPv6 /64 counts as one address."""
@@ -341,12 +344,16 @@ class WebConfig(Table):
 
 
 class HubConfig(Table):
-    """The complete configuration of a hub. Times are in seconds and sizes in bytes."""
+    """The complete configuration of a hub.
 
-    key: Path | None = None
+    A duration is given in seconds, as a ``timedelta``, or as text such as ``"1h30m"``. A size is given in bytes, or as
+    text such as ``"512MB"`` or ``"1GiB"``. The attributes are always numbers. A path may start with ``~``.
+    """
+
+    key: ConfigPath | None = None
     """File with the hub's identity (its secret key). If unset, the hub uses the one in ``data``; without either, it
     has a new identity at each start."""
-    data: Path | None = None
+    data: ConfigPath | None = None
     """Directory for persistent state: the identity, the port, admissions, durable topics and consumer groups."""
     bind: BindAddresses = "127.0.0.1:0"
     """UDP address to listen on, as ``HOST:PORT``. Port 0 chooses a free port. To serve IPv4 and IPv6, give one address
@@ -360,7 +367,7 @@ class HubConfig(Table):
     relays: Annotated[tuple[RelayUrl, ...], Field(max_length=MAX_RELAYS)] = ()
     """Relays through which the hub can be reached: each a URL, a relay ticket (``relay1...``), or ``@FILE`` with one of
     those. The hub's ticket includes their URLs, and never a relay ticket's secret."""
-    relay_ca: Path | None = None
+    relay_ca: ConfigPath | None = None
     """PEM file of the certificate authorities to trust for relays. If unset, those that browsers trust are used."""
     relay_quic_port: Annotated[int, Field(ge=0, le=65_535)] = 0
     """UDP port at which the relays tell the hub its public address. 0 means the port of their URL, which is right for
@@ -369,11 +376,11 @@ class HubConfig(Table):
     """Send as little as possible while idle, for a hub whose traffic is paid for. A failed relay is noticed later."""
     lookup: PkarrUrl | None = None
     """URL of a pkarr service, where the hub publishes its address and looks up the NodeIds that it dials."""
-    ticket_file: Path | None = None
+    ticket_file: ConfigPath | None = None
     """File to which the hub writes its ticket once it accepts connections."""
-    dial: tuple[str, ...] = ()
+    dial: tuple[TicketOrFile, ...] = ()
     """Tickets (or ``@FILE``) of listening spokes that the hub connects to."""
-    join: str | None = None
+    join: Annotated[TicketOrFile | None, AfterValidator(lambda text: text or None)] = None
     """Ticket (or ``@FILE``) of a hub whose cluster this hub joins. Its addresses are used at every start, and a
     rewritten file is followed."""
     open: bool = False
@@ -382,11 +389,11 @@ class HubConfig(Table):
     """Display name of the hub in its start-up output, on its status page and in the console."""
     realm: Annotated[str, Field(pattern=r"^[A-Za-z0-9_.-]{1,128}$")] | None = None
     """Ignored; accepted so that config files that have it still load. Use ``join`` to form a cluster."""
-    drain_timeout: Annotated[float, Field(ge=0, le=3_600, allow_inf_nan=False)] = 10.0
+    drain_timeout: Duration = bounded(10.0, ge=0, le=3_600)
     """Seconds that calls and events in flight have to finish when the hub is told to stop."""
-    log_level: Literal["debug", "info", "warning", "error"] = "info"
+    log_level: LogLevel = "info"
     """Lowest level that is logged: ``debug``, ``info``, ``warning`` or ``error``."""
-    log_format: Literal["text", "json"] = "text"
+    log_format: LogFormat = "text"
     """Format of the log on stderr: ``text``, or ``json`` for one object per line."""
     admission: AdmissionConfig = AdmissionConfig()
     """The NodeIds that may connect."""

@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import ipaddress
 import re
+from pathlib import Path
 from typing import Annotated, Final, Literal
 
 from pydantic import AfterValidator, BeforeValidator, Field, ValidatorFunctionWrapHandler, WrapValidator
 
 from broker import _gossip_ext as ext
+from broker.config.paths import expand_home
 from broker.errors import TopicError, UsageError
 from broker.protocol.access.policy import ADMIN, MAX_ENTRIES, check_operation_pattern
 from broker.protocol.address import bind_addresses, dial_address, join_address, split_address, udp_address
@@ -29,6 +31,8 @@ __all__ = [
     "CarrierChoice",
     "Count",
     "HttpAddress",
+    "LogFormat",
+    "LogLevel",
     "Network",
     "NodeId",
     "NodeIds",
@@ -37,7 +41,6 @@ __all__ = [
     "PkarrUrl",
     "RelayUrl",
     "ScopeName",
-    "Seconds",
     "StoreEngine",
     "TableOrBoolean",
     "TopicPattern",
@@ -98,7 +101,7 @@ def relay_setting(text: str) -> str:
     if not text.startswith("@"):
         return relay_url(text)
     try:
-        with open(text[1:], encoding="utf-8", errors="replace") as file:
+        with open(expand_home(Path(text[1:])), encoding="utf-8", errors="replace") as file:
             content = file.read(MAX_RELAY_FILE).strip()
     except OSError as error:
         raise ValueError(f"the file {text[1:]} cannot be read: {error.strerror}") from None
@@ -251,7 +254,9 @@ CarrierChoice = Literal["auto", "stream", "gossip"]
 OperationPatterns = tuple[Annotated[str, AfterValidator(_operation_pattern)], ...]
 PkarrUrl = Annotated[str, AfterValidator(_pkarr_url)]
 RelayUrl = Annotated[str, WrapValidator(_relay)]
-Seconds = Annotated[float, Field(gt=0, le=86_400, allow_inf_nan=False)]
+AnyCase = BeforeValidator(lambda value: value.lower() if isinstance(value, str) else value)
+LogLevel = Annotated[Literal["debug", "info", "warning", "error"], AnyCase]
+LogFormat = Annotated[Literal["text", "json"], AnyCase]
 Count = Annotated[int, Field(ge=1, le=100_000_000)]
 UdpAddress = Annotated[str, AfterValidator(udp_address)]
 BindAddresses = Annotated[

@@ -50,7 +50,7 @@ class Component:
         """Handle the end of a connection. ``code`` is its close code, or None if it broke."""
 
     def on_access_changed(self, sessions: Sequence[Session]) -> None:
-        """Handle a change of the access policy. ``sessions`` are the connections whose scopes have changed."""
+        """Handle a change of the access policy. ``sessions`` are the connections whose permissions have changed."""
 
     def tick(self, now: float) -> None:
         """Run timed work. The scheduler calls this at the earliest deadline that :meth:`flush` has returned, even if a

@@ -12,6 +12,7 @@ import logging
 import os
 import secrets
 from collections import Counter
+from collections.abc import Callable
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from functools import partial
@@ -21,6 +22,7 @@ from typing import Any, Self
 
 from broker import _gossip_ext as ext
 from broker.config import HubConfig
+from broker.config.changes import with_keys_of
 from broker.discovery.address_book import AddressBook
 from broker.discovery.relays import read_authorities
 from broker.errors import BindError, ConfigError
@@ -51,6 +53,7 @@ from broker.hub.web import Web
 from broker.hub.wiring import HubRouter
 from broker.monitoring.extension import RTT_BUCKETS
 from broker.monitoring.process import watch_loop_lag
+from broker.monitoring.reloads import Reloader
 from broker.protocol.access.policy import ADMIN
 from broker.protocol.address import bind_addresses, split_address
 from broker.protocol.ticket import MESSAGE_BYTES, Ticket
@@ -90,6 +93,8 @@ STORE_FILES = ("topics.db", CONFIRMED_COMMIT_FILE)
 """Files whose presence in the data directory shows that the hub has run with a persistent store."""
 REFUSAL_POLL_INTERVAL = 1.0
 """Seconds between polls for the peers that the transports refused. A refused handshake does not wake Python."""
+ACCESS_KEYS = ("open", "admission", "access")
+CERTIFICATE_KEYS = ("web.cert", "web.key")
 
 
 class Hub:
@@ -111,7 +116,10 @@ class Hub:
     """
 
     def __init__(self, config: HubConfig | None = None) -> None:
-        self.config = fit_to_memory(config or HubConfig(), memory_limit())
+        config = config or HubConfig()
+        self.config = fit_to_memory(config, memory_limit())
+        """The settings in effect, including those that :meth:`reload` has applied."""
+        self._reloader = Reloader(config, self._apply_reloaded, log)
         self.node_id = ""
         """The hub's public key, as 64 hex digits. Empty until the hub has started."""
         self.ticket = ""
@@ -174,6 +182,41 @@ class Hub:
     def close(self) -> None:
         """Make :meth:`serve_forever` return. Connections are closed when the ``async with`` block is left."""
         self._done.set()
+
+    def reload(self, config: HubConfig | Callable[[], HubConfig]) -> list[str]:
+        """Apply the admission, access rules and TLS certificate of a new config, completely or not at all.
+
+        The keys are ``open``, ``admission``, ``access``, ``web.cert`` and ``web.key``. They apply to connected spokes
+        immediately. Invites and bans stay. ``broker hub`` calls this on SIGHUP. Call it in the hub's event loop.
+
+        Args:
+            config: The whole new config, or a function that loads it, such as ``lambda: load_config(path)``. A failure
+                of that function is also logged, and shown in the metrics.
+        Returns:
+            The dotted keys that have changed, but take effect only after a restart.
+        Raises:
+            ConfigError: The config, or a file that it names, cannot be used.
+            RuntimeError: The hub is not running.
+        """
+        if self._router is None or self._done.is_set():
+            raise RuntimeError("the hub is not running; use it as `async with Hub(config) as hub:`")
+        # TLS cannot be turned on or off, because the port's scheme is in the URLs that clients have.
+        return self._reloader.reload(
+            config, lambda new: ACCESS_KEYS + (CERTIFICATE_KEYS if new.web.cert and self.config.web.cert else ())
+        )
+
+    def _apply_reloaded(self, config: HubConfig) -> None:
+        admission, web = self.router.admission, config.web
+        rules = admission.check_rules(config)
+        if self.web.tls is not None and web.cert is not None and web.key is not None:
+            self.web.tls.load(web.cert, web.key)  # the last step that can fail
+        self.config = with_keys_of(self.config, config, ACCESS_KEYS + CERTIFICATE_KEYS)
+        before = admission.rules
+        admission.use_rules(rules)
+        if before.scopes and not rules.scopes:
+            log.warning("the config defines no scopes any more, so every admitted NodeId may do everything")
+        if rules != before:
+            admission.log_warnings()
 
     def console_link(self) -> str | None:
         """Create a link to the web console, with an invite that makes one browser an administrator.
@@ -288,6 +331,7 @@ class Hub:
         web = self.web = Web(config, self.node_id, metrics, SystemClock())
         self._stack.push_async_callback(web.transport.aclose)
         metrics.registry.register(web)
+        metrics.registry.register(self._reloader)
         book = AddressBook(None if config.data is None else config.data / ADDRESS_FILE)
         roster = None
         if config.data is not None:

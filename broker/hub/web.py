@@ -21,7 +21,8 @@ from broker.config import HubConfig
 from broker.config.values import join_address, split_address
 from broker.hub.console import files
 from broker.hub.metrics.metrics import HubMetrics
-from broker.monitoring.http import Certificate, serve_http
+from broker.monitoring.certificates import Certificate
+from broker.monitoring.http import serve_http
 from broker.protocol.url import HubUrl
 from broker.runtime.clock import Clock
 from broker.transport.base import ConnectionLimits

@@ -136,7 +136,8 @@ class HubRouter(Router):
         # Access.
         admission = self.admission = Admission(
             config, transport, clock, rng,
-            data=config.data, admins=admins, state=admissions, connected=sessions.by_node,
+            data=config.data, admins=admins, state=admissions,
+            is_dialled=lambda node_id: any(not one.incoming for one in sessions.by_node.get(node_id, {}).values()),
             on_change=lambda ended: self.notify(Component.on_access_changed, self.gate.refresh_permissions(ended)),
         )  # fmt: skip
         limits = self.limits = NodeLimits(

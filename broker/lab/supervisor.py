@@ -24,7 +24,7 @@ RESTART_DELAY = 0.2
 async def supervise(command: Sequence[str], report: Callable[[str], None]) -> int:
     """Run a command until it ends in any other way than by SIGKILL, and return its exit status as a shell would.
 
-    SIGINT and SIGTERM are passed on to the command, which is not restarted after them.
+    SIGINT and SIGTERM are passed on to the command, which is not restarted after them. SIGHUP is passed on too.
 
     Raises:
         UsageError: The command cannot be started.
@@ -39,7 +39,13 @@ async def supervise(command: Sequence[str], report: Callable[[str], None]) -> in
                 child.send_signal(number)
                 child.send_signal(signal.SIGCONT)  # a paused process handles no signal
 
+    def on_hangup() -> None:
+        if child is not None:
+            with contextlib.suppress(ProcessLookupError):
+                child.send_signal(signal.SIGHUP)
+
     loop = asyncio.get_running_loop()
+    signal.signal(signal.SIGHUP, lambda *_: loop.call_soon_threadsafe(on_hangup))
     with listening(lambda number: loop.call_soon_threadsafe(on_signal, number)):
         while True:
             try:

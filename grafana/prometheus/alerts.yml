@@ -184,6 +184,13 @@ groups:
         annotations:
           summary: "the TLS certificate of {{ $labels.instance }} has {{ printf \"%.0f\" $value }} day{{ if ne (printf \"%.0f\" $value) \"1\" }}s{{ end }} left"
           runbook: docs/runbook.md#certificateexpiring
+      - alert: ConfigReloadFailed
+        expr: |-
+          broker_config_last_reload_successful < 1
+        labels: {severity: warn, product: broker}
+        annotations:
+          summary: "{{ $labels.instance }} could not reload its config"
+          runbook: docs/runbook.md#configreloadfailed
       - alert: LoopLag
         expr: |-
           (

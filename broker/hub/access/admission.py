@@ -13,7 +13,7 @@ from __future__ import annotations
 import hmac
 import logging
 import re
-from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from random import Random
@@ -110,7 +110,7 @@ class Admission(Component):
         data: Directory in which changes are stored. Without it they are lost when the process ends.
         admins: NodeIds of administrators in addition to those in the config.
         state: Initial state, used instead of reading it from ``data``.
-        connected: A live view of the NodeIds that have a connection.
+        is_dialled: Returns whether a NodeId has a connection that the hub has dialled.
         on_change: Called after each change, with the connections that the transport closed because of it.
     """
 
@@ -124,17 +124,17 @@ class Admission(Component):
         data: Path | None = None,
         admins: Iterable[str] = (),
         state: AdmissionState | None = None,
-        connected: Container[str] = (),
+        is_dialled: Callable[[str], bool] = lambda _node_id: False,
         on_change: Callable[[list[int]], None] = lambda _ended: None,
     ) -> None:
-        self._config, self._transport, self._clock, self._rng = config, transport, clock, rng
-        self._connected, self._on_change = connected, on_change
+        self._data, self._transport, self._clock, self._rng = config.data, transport, clock, rng
+        self._is_dialled, self._on_change = is_dialled, on_change
         self._path = data / FILE if data is not None else None
-        self._admins = frozenset(config.admission.admins).union(admins)
-        self._allowed, self._denied = frozenset(config.admission.allow), frozenset(config.admission.deny)
+        self._extra_admins = frozenset(admins)
+        self.rules = _rules_of(config)
+        """The part of the policy that comes from the config. It is replaced only by one that differs."""
         self._sorted_lists: tuple[list[str], list[str]] | None = None
         """Cache of the admitted and the banned NodeIds in sorted order; None until they are next listed."""
-        self._scopes = {name: Scope(**dict(scope)) for name, scope in config.access.scopes.items()}
         self._state = state or (AdmissionState() if self._path is None else read_admissions(self._path))
         self._permissions: dict[tuple[str, ...], Permissions] = {}
         self._hubs: frozenset[str] = frozenset()
@@ -142,7 +142,7 @@ class Admission(Component):
         self.on_membership_change: Callable[[], None] = lambda: None
         """Called after each change that may alter `membership`."""
         self._expiry_alarm = Alarm(clock, self._on_expiry)
-        self.policy = self._build_policy()
+        self.policy = self._build_policy(self.rules)
         self._schedule_expiry()
         self._update_transport()
 
@@ -159,10 +159,10 @@ class Admission(Component):
     def admits(self, node_id: str) -> bool:
         """Return whether a NodeId is allowed to be connected to the hub.
 
-        That is so if the access policy admits it. It is also so if it is already connected and not denied, like a spoke
-        that the hub dialled.
+        That is so if the access policy admits it. It is also so if it is not denied, and connected because the hub
+        has dialled it.
         """
-        return bool(self.policy.admitted(node_id)) or (node_id in self._connected and node_id not in self.policy.deny)
+        return bool(self.policy.admitted(node_id)) or (self._is_dialled(node_id) and node_id not in self.policy.deny)
 
     def membership(self) -> Membership:
         """Return the NodeIds and invites for which the hub vouches at its relays.
@@ -193,22 +193,22 @@ class Admission(Component):
         That happens when the config defines no scopes, because every NodeId may then do everything.
         """
         names = set(scopes)
-        if self._scopes or not names or not names.isdisjoint((ADMIN, CLUSTER_SCOPE)):
+        if self.rules.scopes or not names or not names.isdisjoint((ADMIN, CLUSTER_SCOPE)):
             return None
         return (
             f"the hub's config defines no scopes, so a NodeId with the scope {min(names)!r} may call, offer, publish "
-            f"and subscribe to everything; to restrict it, add [access.scopes.{min(names)}] and restart the hub"
+            f"and subscribe to everything; to restrict it, add [access.scopes.{min(names)}] and send the hub SIGHUP"
         )
 
     def log_warnings(self) -> None:
-        """Log warnings about access rules of this hub that may surprise its operator. Called once, at the start."""
-        config, state = self._config, self._state
-        if not (config.open or self.policy.allow or config.admission.admins or self.has_usable_invites):
+        """Log warnings about access rules of this hub that may surprise its operator."""
+        state = self._state
+        if not (self.rules.open or self.policy.allow or self.rules.admins or self.has_usable_invites):
             log.warning(
                 "this hub admits nobody%s: start it with --open, list NodeIds in admission.allow, or %s",
                 *(
-                    (" but its administrator", f"run `broker invite TICKET --key {admin_key_path(config.data)}`")
-                    if config.data is not None
+                    (" but its administrator", f"run `broker invite TICKET --key {admin_key_path(self._data)}`")
+                    if self._data is not None
                     else ("", "start it with --data and run `broker invite`")
                 ),
             )
@@ -269,6 +269,20 @@ class Admission(Component):
         return True
 
     # Changes.
+
+    def check_rules(self, config: HubConfig) -> Policy:
+        """Return the rules of a config for `use_rules`. Raise ConfigError if a list would exceed its limit together
+        with the admissions and bans made at run time."""
+        rules = _rules_of(config)
+        self._build_policy(rules)
+        return rules
+
+    def use_rules(self, rules: Policy) -> None:
+        """Replace the rules that come from the config. The invites, admissions and bans made at run time stay."""
+        if rules == self.rules:
+            return
+        self.rules = rules
+        self._apply()
 
     def create_invite(self, scopes: tuple[str, ...], ttl: float) -> tuple[str, float]:
         """Create an invite that is usable for ``ttl`` seconds. Return its secret and its expiry in Unix seconds."""
@@ -334,7 +348,7 @@ class Admission(Component):
 
     def unban(self, node_id: str) -> bool:
         """Lift the ban of a NodeId, and return False if it was not banned."""
-        if node_id in self._denied:
+        if node_id in self.rules.deny:
             raise ValidationFailed("this NodeId is denied by the hub's config (admission.deny); remove it there")
         decided = bans.set_banned(self._state.bans, node_id, False)
         if decided == self._state.bans:
@@ -377,25 +391,24 @@ class Admission(Component):
             scope_name(scope)
         except ValueError as error:
             raise ValidationFailed(str(error)) from None
-        if self._scopes and scope not in self._scopes and scope != CLUSTER_SCOPE:
+        if self.rules.scopes and scope not in self.rules.scopes and scope != CLUSTER_SCOPE:
             raise ValidationFailed(f"the hub's config has no [access.scopes.{scope}]")
 
     # Applying a change.
 
-    def _build_policy(self) -> Policy:
-        config, state = self._config, self._state
-        return Policy(
-            open=config.open,
-            allow=self._allowed.union(state.admitted, self._hubs),
-            deny=self._denied | bans.banned(state.bans),
-            admins=self._admins.union(node_id for node_id, one in state.admitted.items() if ADMIN in one.scopes),
-            scopes=self._scopes,
-            nodes=self._scopes_by_node(),
-            default=config.access.default,
+    def _build_policy(self, rules: Policy) -> Policy:
+        state = self._state
+        invited_admins = (node_id for node_id, one in state.admitted.items() if ADMIN in one.scopes)
+        return replace(
+            rules,
+            allow=rules.allow.union(state.admitted, self._hubs),
+            deny=rules.deny | bans.banned(state.bans),
+            admins=rules.admins.union(self._extra_admins, invited_admins),
+            nodes=self._scopes_by_node(rules),
         )
 
     def _apply(self) -> None:
-        self.policy = self._build_policy()
+        self.policy = self._build_policy(self.rules)
         self._sorted_lists = None
         self._permissions.clear()
         self._schedule_expiry()
@@ -412,10 +425,10 @@ class Admission(Component):
             open=policy.open or self.has_usable_invites, allow=[*policy.allow, *policy.admins], deny=deny
         )
 
-    def _scopes_by_node(self) -> dict[str, tuple[str, ...]]:
+    def _scopes_by_node(self, rules: Policy) -> dict[str, tuple[str, ...]]:
         """Return the names of the scopes (permission sets) of each NodeId: those from the config plus those from its
         invite."""
-        nodes = dict(self._config.access.nodes)
+        nodes = dict(rules.nodes)
         for node_id, one in self._state.admitted.items():
             invited = (scope for scope in one.scopes if scope != ADMIN)  # the policy adds that scope itself
             nodes[node_id] = tuple(dict.fromkeys((*nodes.get(node_id, ()), *invited)))
@@ -456,7 +469,12 @@ class Admission(Component):
         """Return the numbers of admitted NodeIds, bans and invites, the defined scopes, and whether the hub admits
         everybody and stores these changes on disk."""
         counts = {name: len(keys) for name, (keys, _) in self.lists().items()}
-        return {"open": self.policy.open, "durable": self.durable, "counts": counts, "scopes": sorted(self._scopes)}
+        return {
+            "open": self.policy.open,
+            "durable": self.durable,
+            "counts": counts,
+            "scopes": sorted(self.rules.scopes),
+        }
 
     def lists(self) -> dict[str, tuple[Sequence[str], Callable[[str], dict[str, Any]]]]:
         """Return the lists of admitted NodeIds, banned NodeIds and invites, for paging.
@@ -471,11 +489,12 @@ class Admission(Component):
         invites = {f"{one.expires:020.6f} {number:04}": one for number, one in enumerate(live)}
 
         def admitted_row(node_id: str) -> dict[str, Any]:
-            by = "config" if node_id in self._allowed or node_id in self._admins else "invite"
+            listed = (self.rules.allow, self.rules.admins, self._extra_admins)
+            by = "config" if any(node_id in one for one in listed) else "invite"
             return {"node_id": node_id, "scopes": list(self.policy.scopes_of(node_id)), "by": by}
 
         def banned_row(node_id: str) -> dict[str, Any]:
-            return {"node_id": node_id, "by": "config" if node_id in self._denied else "command"}
+            return {"node_id": node_id, "by": "config" if node_id in self.rules.deny else "command"}
 
         def invite_row(key: str) -> dict[str, Any]:
             return {"scopes": list(invites[key].scopes), "expires": invites[key].expires}
@@ -485,6 +504,18 @@ class Admission(Component):
             "banned": (banned, banned_row),
             "invites": (sorted(invites), invite_row),
         }
+
+
+def _rules_of(config: HubConfig) -> Policy:
+    return Policy(
+        open=config.open,
+        allow=frozenset(config.admission.allow),
+        deny=frozenset(config.admission.deny),
+        admins=frozenset(config.admission.admins),
+        scopes={name: Scope(**dict(scope)) for name, scope in config.access.scopes.items()},
+        nodes=config.access.nodes,
+        default=config.access.default,
+    )
 
 
 def read_admissions(path: Path) -> AdmissionState:

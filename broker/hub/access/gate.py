@@ -111,18 +111,21 @@ class Gate(Component):
         return session
 
     def refresh_permissions(self, ended: list[int]) -> list[Session]:
-        """Update every session's permissions after the access policy changed, and return the sessions whose scopes
-        changed.
+        """Apply a changed access policy to every session, and return the sessions whose permissions changed.
 
-        ``ended`` are the connections that the change closed; frames already received from them are no longer processed.
+        ``ended`` are the connections that the transport closed; frames already received from them are no longer
+        processed. It lets unknown NodeIds stay while invites exist or the hub drains, so those are closed here.
         """
         for conn in ended:
             if (gone := self._sessions.get(conn)) is not None:
                 gone.closing = True
         changed: list[Session] = []
-        for session in self._sessions.values():
+        for session in list(self._sessions.values()):
+            if session.incoming and not session.closing and not self._admission.policy.admitted(session.node_id):
+                session.closing = True
+                self._refuse(session.peer, session.node_id, NOT_ADMITTED)
             before, session.permissions = session.permissions, self._admission.permissions_of(session.node_id)
-            if session.permissions.scopes != before.scopes:
+            if not session.permissions.same_as(before):
                 session.update_identity()
                 changed.append(session)
         return changed

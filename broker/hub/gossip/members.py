@@ -56,7 +56,7 @@ class SwarmMembers(Component):
         self._adopted: list[tuple[TopicSwarm, frozenset[str]]] = []
         """The gossip swarms affected by an access change made at another hub, each with the NodeIds that
         must leave it."""
-        self._denied = admission.policy.deny
+        self._denied, self._rules = admission.policy.deny, admission.rules
 
     def can_gossip(self, peer: int) -> bool:
         """Return whether a connection has registered with gossip settings that match the hub's."""
@@ -158,14 +158,16 @@ class SwarmMembers(Component):
         now, admission = self._clock.monotonic(), self._admission
         policy = admission.policy
         banned = {node_id for node_id in self.peers.node_ids() if not admission.admits(node_id)}
-        # Only a ban revokes admission, so this adds every former peer that was told a swarm's id and must not use it.
-        banned |= policy.deny - self._denied
-        self._denied = policy.deny
+        banned |= policy.deny - self._denied  # a former peer may know a swarm's id too
+        is_reload = admission.rules is not self._rules
+        self._denied, self._rules = policy.deny, admission.rules
         self.peers.remove(banned)
         affected: list[tuple[TopicSwarm, frozenset[str]]] = []
         for swarm in self._swarms.values():
             denied = [peer for peer in swarm.overlay.members() if not self._directory.may_join(peer, swarm.topic)]
-            leaving = frozenset(banned.union(self._directory.node_ids(denied)))
+            # New rules can also take the topic from a NodeId that is not connected now.
+            former = [one for one in swarm.overlay.informed() if not self._may_read(one, swarm)] if is_reload else []
+            leaving = frozenset(banned.union(self._directory.node_ids(denied), former))
             if any(map(swarm.overlay.may_know_id, leaving)):
                 affected.append((swarm, leaving))
         if self._cluster.adopting:
@@ -176,6 +178,14 @@ class SwarmMembers(Component):
             swarm.membership.refresh_publishers(now)
         self._invitations.send_pending(now)
         self._wake_at(now)
+
+    def _may_read(self, node_id: str, swarm: TopicSwarm) -> bool:
+        admission = self._admission
+        return (
+            bool(node_id)
+            and admission.admits(node_id)
+            and admission.permissions_of(node_id).may("subscribe", swarm.topic)
+        )
 
     def adopt_generations(self, banned: frozenset[str]) -> None:
         """Switch the gossip swarms to the new ids (generations) that another hub has announced. The ``banned`` NodeIds

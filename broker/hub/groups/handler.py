@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from broker.errors import AccessDenied, TopicError
@@ -29,6 +29,9 @@ log = logging.getLogger("broker.hub")
 NEEDS_SHARED_STORE = "names and several hubs go together only with a Redis store: each hub would deal every event"
 """The close reason sent to a hub that cannot join a cluster because consumer groups exist and the hubs share no Redis
 store. Joining hubs compare the text, so it is fixed."""
+MAX_REMEMBERED_PATTERNS = 1_000
+"""The most patterns of consumer groups that are remembered for one connection. With that many, any change of its
+permissions makes it join again."""
 
 
 @dataclass(slots=True, eq=False)
@@ -37,6 +40,12 @@ class _LocalConnection:
 
     session: Session
     transport: Transport
+    patterns: set[str] = field(default_factory=set)
+    """The patterns of the groups that the connection has joined."""
+
+    def may_have_lost_access(self) -> bool:
+        may = self.session.permissions.may
+        return len(self.patterns) >= MAX_REMEMBERED_PATTERNS or not all(may("subscribe", one) for one in self.patterns)
 
     @property
     def node_id(self) -> str:
@@ -97,10 +106,11 @@ class GroupHandler(Component):
             self._groups.on_silence_changed(connection)
 
     def on_access_changed(self, sessions: Sequence[Session]) -> None:
-        """Make the consumer group members on these connections join again, so that their changed permissions are
-        checked."""
+        """Make the consumer group members on these connections join again if they have lost one of their topics, so
+        that their permissions are checked."""
         for session in sessions:
-            if (connection := self._connections.get(session.peer)) is not None:
+            if (connection := self._connections.get(session.peer)) is not None and connection.may_have_lost_access():
+                connection.patterns.clear()
                 self._groups.on_member_disconnected(connection)
                 connection.send([GroupStatus("", code=REJOIN).frame()])
 
@@ -125,7 +135,10 @@ class GroupHandler(Component):
         except (TopicError, AccessDenied) as error:
             self._sessions.queue(session.peer, GroupStatus(join.member, code=error.code, why=str(error)).frame())
         else:
-            self._groups.join(self._connection(session), join)
+            connection = self._connection(session)
+            if len(connection.patterns) < MAX_REMEMBERED_PATTERNS:
+                connection.patterns.update(join.topics)
+            self._groups.join(connection, join)
 
     def _on_report(self, session: Session, detail: Any) -> None:
         self._groups.on_report(self._connection(session), MemberReport.read(detail))

@@ -17,7 +17,8 @@ from __future__ import annotations
 
 import logging
 import math
-from dataclasses import dataclass, field, replace
+from collections.abc import Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Annotated, Any, Final
 
@@ -112,7 +113,8 @@ class PresenceTracker(Component):
         self._topics, self._transport, self._clock = topics, transport, clock
         self._present: dict[str, _PresenceState] = {}
         self._announced: dict[int, Presence] = {}
-        """The accepted ``hub.presence`` message of each connection, to apply again when an absent spoke is heard."""
+        """The ``hub.presence`` message of each connection, to apply again when an absent spoke is heard, or when it
+        gains the permission for its will."""
         self._disconnected: dict[str, float] = {}
         """The time at which each disconnected spoke will be declared offline."""
         self._pauses, self._no_expiry_until = PauseDetector(), -math.inf
@@ -151,7 +153,7 @@ class PresenceTracker(Component):
             self._sessions.send_error(session.peer, "LIMIT", NO_CAPACITY, None)
             return
         will = presence.will if presence.will is not None and self._check_will(session, presence.will) else None
-        self._announced[session.peer] = replace(presence, will=will)
+        self._announced[session.peer] = presence
         connections = {session.peer, *(before.connections if before else ())}
         identity = _identity(node_id, session.name, will)
         if before is not None:
@@ -234,6 +236,15 @@ class PresenceTracker(Component):
         if timed_out and session.is_hub:
             self._hub_timed_out_at = self._clock.monotonic()
         self._on_lost(session, timed_out=timed_out)
+        if session.incoming and session.node_id in self._disconnected and not self._admission.admits(session.node_id):
+            self._present[session.node_id].will = None  # a NodeId that is no longer admitted publishes nothing
+
+    def on_access_changed(self, sessions: Sequence[Session]) -> None:
+        """Check again the wills that were refused."""
+        for session in sessions:
+            presence, state = self._announced.get(session.peer), self._present.get(session.node_id)
+            if presence and state and session.peer in state.connections and presence.will and state.will is None:
+                self._set_online(session, presence)
 
     def _on_lost(self, session: Session, *, timed_out: bool) -> None:
         """Start the grace period of a spoke whose last connection has ended or become absent."""

@@ -27,6 +27,7 @@ from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
 from broker.protocol.access.grants import Claims, make
+from broker.protocol.access.policy import Permissions
 from broker.protocol.calls.table import CallTable
 from broker.protocol.introductions import IntroducedMessage, PeerAddresses, parse_addresses
 from broker.protocol.shortcuts import ShortcutRequest
@@ -86,8 +87,13 @@ class _PendingIntroduction:
 @dataclass(frozen=True, slots=True)
 class _IssuedGrant:
     operations: frozenset[str]
+    scopes: frozenset[str]
     expires_at: float
     """The monotonic time at which the caller's permission to call the other spoke directly expires."""
+
+    def is_covered_by(self, caller: Permissions) -> bool:
+        """Return whether the caller still has all the scopes and may still call all the operations of this grant."""
+        return self.scopes.issubset(caller.scopes) and all(caller.may("call", one) for one in self.operations)
 
 
 class Introductions(Component):
@@ -195,7 +201,9 @@ class Introductions(Component):
         if len(self._grants) >= MAX_GRANTS:
             reason = f"{MAX_GRANTS} grants for direct calls are active, which is the limit"
             raise _IntroductionRefused("limit", ExecutionFailed(reason, retryable=True))
-        self._grants[session.node_id, callee.node_id] = _IssuedGrant(allowed, now + GRANT_SECONDS)
+        self._grants[session.node_id, callee.node_id] = _IssuedGrant(
+            allowed, frozenset(session.permissions.scopes), now + GRANT_SECONDS
+        )
         issued = self._now_ms()
         claims = Claims(
             caller=session.node_id,
@@ -286,10 +294,23 @@ class Introductions(Component):
                 self.revoke_node(caller, "it is not admitted any more")
             elif not admission.admits(callee):
                 self.revoke_node(callee, "it is not admitted any more")
-            elif not all(admission.permissions_of(caller).may("call", one) for one in pair.operations):
+            elif not pair.is_covered_by(admission.permissions_of(caller)):
                 self._revoke_grant(caller, callee, "the caller's permissions have changed; request a new introduction")
+            elif not all(admission.permissions_of(callee).may("offer", one) for one in pair.operations):
+                self._revoke_grant(caller, callee, "the callee's permissions have changed; request a new introduction")
         for session in self._sessions.values():
             self._watch_peers(session, session.introduced)
+        for session in sessions:
+            self._revoke_unknown_grants(session)
+
+    def _revoke_unknown_grants(self, session: Session) -> None:
+        """End a spoke's direct connections that another hub, or an earlier run of this one, has set up. What their
+        grants allow is not known here."""
+        own, reason = session.node_id, "permissions have changed; request a new introduction"
+        for other in session.introduced:
+            if (own, other) not in self._grants and (other, own) not in self._grants:
+                session.introduced -= {other}
+                self._send_revocation(own, other, reason)
 
     def revoke_node(self, node_id: str, reason: str) -> None:
         """Revoke all permissions for direct calls from or to ``node_id``, and tell the spokes that are directly
@@ -304,9 +325,12 @@ class Introductions(Component):
     def _revoke_grant(self, caller: str, callee: str, reason: str) -> None:
         if self._grants.pop((caller, callee), None) is not None:
             self._metrics.grants_withdrawn += 1
-            for one, other in ((caller, callee), (callee, caller)):
-                for peer in self._sessions.by_node.get(one, ()):
-                    self._sessions.send(peer, "hub.introduce", {"id": other, "grant": None, "reason": reason})
+            self._send_revocation(caller, callee, reason)
+
+    def _send_revocation(self, first: str, second: str, reason: str) -> None:
+        for one, other in ((first, second), (second, first)):
+            for peer in self._sessions.by_node.get(one, ()):
+                self._sessions.send(peer, "hub.introduce", {"id": other, "grant": None, "reason": reason})
 
     def _watch_peers(self, session: Session, others: Iterable[str]) -> None:
         """Record which spokes a spoke is directly connected to, and tell it to disconnect from those that the hub does

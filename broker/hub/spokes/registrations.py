@@ -132,7 +132,10 @@ class Registrations(Component):
         self._on_registered(session)
 
     def on_access_changed(self, sessions: Sequence[Session]) -> None:
+        """Tell spokes that earlier refusals no longer count, and check their operations again."""
         for session in sessions:
+            if session.registration.capabilities and not session.is_hub:  # other clients may not ignore a new type
+                self._sessions.send(session.peer, "hub.access", {})
             self.update_operations(session)
 
     def send_registration_once(self, session: Session, invite: str | None = None) -> None:

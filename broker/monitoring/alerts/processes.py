@@ -301,6 +301,20 @@ RULES: Final = (
         console=Console("Renew the certificate (web.cert). Once it has expired, WebSocket clients cannot connect."),
     ),
     Rule(
+        name="ConfigReloadFailed",
+        severity="warn",
+        condition=Metric("broker_config_last_reload_successful") < 1,
+        summary="{instance} could not reload its config",
+        runbook="""
+            A hub or relay was told to reload its config, and refused the new one. It still uses the previous admission,
+            access rules and certificate, so access that was meant to be revoked still works. A restart may fail.
+
+            The log has the key and the line after "the reload failed". Correct the file, test it with `broker check`,
+            and send SIGHUP again.
+            """,
+        console=Console("The previous access rules are still in use. Correct the error in the log, and reload again."),
+    ),
+    Rule(
         name="LoopLag",
         severity="warn",
         # A stall is a single sample however long it is, so the share of late timers alone would miss it.

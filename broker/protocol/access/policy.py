@@ -108,6 +108,16 @@ class Permissions:
             found = known[name] = contains(self._patterns[action], name)
         return found
 
+    def same_as(self, other: Permissions) -> bool:
+        """Return whether ``other`` has the same scope names, and the same patterns in any order."""
+        if (self.scopes, self.everything) != (other.scopes, other.everything):
+            return False
+        return self.everything or all(set(own) == set(other._patterns[key]) for key, own in self._patterns.items())
+
+    def check(self, action: Action, name: str) -> str | None:
+        """Return the error message if an action is denied, and None if it is allowed."""
+        return None if self.may(action, name) else self.denial(action, name)
+
     def denial(self, action: Action, name: str) -> str:
         """Return the error message for a peer whose action was denied."""
         if not self.scopes:

@@ -406,6 +406,11 @@ class Overlay:
         """Return whether a NodeId may have been told the secret id of the current gossip swarm."""
         return self._all_informed or node_id in self._informed
 
+    def informed(self) -> frozenset[str]:
+        """Return the NodeIds that were told the id of the current gossip swarm. If there may be others, the result
+        includes the empty string, which stands for them."""
+        return frozenset((*self._informed, "") if self._all_informed else self._informed)
+
     def is_stream_stopped(self, peer: int) -> bool:
         """Return whether a connection gets the topic by gossip only."""
         return (member := self._members.get(peer)) is not None and member.stream_stopped

@@ -89,7 +89,11 @@ class SpokeSwarms(Component):
 
     def __init__(self, link: Link, subscriptions: SubscriptionManager, publisher: Callable[[], Publisher]) -> None:
         self._link, self._subscriptions, self._publisher, self._clock = link, subscriptions, publisher, link.clock
-        self.controls = {"topic.swarm": self.on_invitation, "hub.peers": self.on_peers}
+        self.controls = {
+            "topic.swarm": self.on_invitation,
+            "hub.peers": self.on_peers,
+            "hub.access": lambda _: self._denied.clear(),
+        }
         self._topics: dict[str, SwarmTopic] = {}
         self._handles: dict[int, _Handle] = {}
         self._alarm = Alarm(link.clock, self._tick)

@@ -72,6 +72,7 @@ ROWS = [
     ("AccessDenied", {"protocol_errors_total code=access_denied": ONE_MORE}),
     ("ProtocolErrors", {"protocol_errors_total code=bad_json": ONE_MORE}),
     ("CertificateExpiring", {"certificate_expiry_timestamp_seconds": Either(14.1 * DAY, 13.9 * DAY)}),
+    ("ConfigReloadFailed", {"config_last_reload_successful": Either(1, 0)}),
     ("LoopLag", {LAG: rate(4.9, 5.1), TIMERS: grows(1_000), ON_TIME: grows(999)}),
     ("LoopLag", {LAG: grows(3), TIMERS: grows(1_000), ON_TIME: rate(991, 989)}),
     ("HubMemory", HUB | {MEMORY: Either(2e9, 2.01e9)}),
