@@ -7,7 +7,7 @@
     │   ├── KeyFileError        a key file that is missing, unreadable or readable by others
     │   ├── TopicError          an invalid or reserved topic, or a refused consumer group
     │   ├── NotJson             a value that JSON cannot represent; also a ValueError
-    │   └── DeclarationError    an invalid spoke name or operation; also a ValueError
+    │   └── DeclarationError    an invalid spoke name, operation or handler; also a ValueError
     ├── ConnectError          there is no connection: exit status 3
     │   ├── Unreachable         the peer did not answer at the ticket's addresses
     │   ├── Refused             the peer rejected the connection
@@ -124,9 +124,10 @@ class KeyFileError(UsageError):
 class TopicError(UsageError):
     """A topic or pattern is invalid, or a consumer group cannot be joined.
 
-    ``code`` is ``BAD_TOPIC``, ``BAD_PATTERN`` or ``RESERVED_TOPIC``. For a consumer group it can also be ``BAD_NAME``,
-    ``NOT_KEPT`` (the topics are not durable, or the hub cannot run groups), ``NAME_TAKEN`` (the group exists with other
-    settings), ``NAME_FORGOTTEN`` (the group was deleted) or ``LIMIT``.
+    ``code`` is ``BAD_TOPIC``, ``BAD_PATTERN``, ``RESERVED_TOPIC`` or ``NO_HEADERS`` (the hub cannot carry the headers
+    of events). For a consumer group it can also be ``BAD_NAME``, ``NOT_KEPT`` (the topics are not durable, or the hub
+    cannot run groups), ``NAME_TAKEN`` (the group exists with other settings), ``NAME_FORGOTTEN`` (the group was
+    deleted) or ``LIMIT``.
     """
 
     def __init__(self, message: str, *, code: str = "BAD_TOPIC"):
@@ -140,7 +141,8 @@ class NotJson(UsageError, ValueError):
 
 
 class DeclarationError(UsageError, ValueError):
-    """A spoke's name or one of its operations is declared in a way that no hub accepts."""
+    """A spoke's name or one of its operations is declared in a way that no hub accepts, or the hub of
+    `broker.testing.in_memory` has refused a handler."""
 
 
 class ConnectError(BrokerError):

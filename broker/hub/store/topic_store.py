@@ -310,6 +310,11 @@ class TopicStore:
         for listener in self._listeners:
             listener.on_loss()
 
+    @property
+    def is_committing(self) -> bool:
+        """Whether a commit is scheduled or in progress."""
+        return self._due is not None or self.commit_started is not None
+
     def when_stored(self, then: Callable[[], object]) -> None:
         """Call ``then`` once the store has committed everything given to it so far."""
         self._next.waiters.append(then)

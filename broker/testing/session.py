@@ -1,0 +1,97 @@
+"""`Session`: one run of an in-memory hub with the services under test."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
+from typing import Any, Final
+
+from broker.config import HubConfig
+from broker.errors import Closed, DeclarationError
+from broker.runtime.owner_loop import OwnerLoop
+from broker.spoke import Spoke
+from broker.spoke.runtime import SpokeRuntime
+from broker.testing.failures import Failures
+from broker.testing.hub import MemoryHub
+from broker.testing.idle import wait_until_idle
+
+__all__ = ["Session"]
+
+CONNECT_TIMEOUT: Final = 10.0
+"""Seconds for an in-memory spoke to connect, which normally takes a few turns of the event loop."""
+DRAIN_TIMEOUT: Final = 1.0
+"""Seconds that handlers have to finish when a block ends. It is short because tests leave handlers waiting on
+purpose."""
+
+
+class Session:
+    """An in-memory hub in the running event loop. The arguments are those of `in_memory`."""
+
+    def __init__(
+        self,
+        config: HubConfig | Mapping[str, Any] | None,
+        scopes: Mapping[str, Sequence[str]] | None,
+        *,
+        raise_errors: bool,
+    ) -> None:
+        self._raise_errors = raise_errors
+        self._raises_refusals = raise_errors or config is not None
+        """Whether a refused handler is an error. Tests that pass neither argument may rely on its being logged."""
+        self._failures = Failures(enabled=raise_errors)
+        self._hub = MemoryHub(config, scopes or {}, self._failures.add)
+        self._owner = OwnerLoop("this in-memory hub").claim()
+        self._ended = False
+        self.ticket = self._hub.ticket
+
+    @asynccontextmanager
+    async def running(self, services: Sequence[Spoke]) -> AsyncIterator[None]:
+        """Run the hub and ``services`` for the duration of an ``async with`` block."""
+        try:
+            async with AsyncExitStack() as stack:
+                stack.enter_context(self._hub.serving())
+                stack.push_async_callback(self._close_remaining_spokes)
+                for service in services:
+                    stack.callback(setattr, service, "network", service.network)
+                    service.network = self._hub.bind
+                    await stack.enter_async_context(service.running(self.ticket, drain_timeout=DRAIN_TIMEOUT))
+                    await service.wait_connected(CONNECT_TIMEOUT)
+                    if self._raises_refusals:
+                        await _check_accepted(service)
+                yield
+                if self._raise_errors:  # an event that is still in transit may yet fail a handler
+                    with suppress(TimeoutError):
+                        await wait_until_idle(self._hub, DRAIN_TIMEOUT, retries=False)
+        except BaseException as error:
+            self._failures.explain(error)
+            raise
+        finally:
+            self._ended = True
+        self._failures.raise_first()
+
+    async def idle(self, timeout: float | None) -> None:
+        """Wait, from any event loop, until nothing is busy or a handler has failed."""
+        if self._ended:
+            raise Closed("the in_memory block has ended")
+        await self._owner.run(partial(wait_until_idle, self._hub, timeout, check=self._failures.raise_first))
+
+    async def _close_remaining_spokes(self) -> None:
+        """Close the spokes that the test has left connected, which would otherwise dial the stopped hub for ever."""
+        for member in list(self._hub.members.values()):
+            with suppress(Closed, TimeoutError):  # its event loop has ended or is blocked
+                async with asyncio.timeout(CONNECT_TIMEOUT):
+                    await member.runtime.owner.run(partial(_close, member.runtime))
+
+
+async def _check_accepted(service: Spoke) -> None:
+    """Raise DeclarationError if the hub has refused one of a service's handlers or operations."""
+    runtime = service._runtime
+    await runtime.calls.round_trip()  # the refusals of operations follow the hub's greeting
+    operations = [f"the operation {one} may not be offered" for one in sorted(service.denied)]
+    if problems := [*operations, *runtime.listeners.refusals()]:
+        raise DeclarationError("\n  ".join([f"the hub refused handlers of {service.name or 'a spoke'}:", *problems]))
+
+
+async def _close(runtime: SpokeRuntime) -> None:
+    await (runtime.closed.wait() if runtime.is_ending else runtime.close(DRAIN_TIMEOUT))
