@@ -557,6 +557,11 @@ class Link:
         """This spoke's NodeId, or an empty string while no transport is open."""
         return self.transport.node_id if self.transport is not None else ""
 
+    @property
+    def future_node_id(self) -> str:
+        """The NodeId that this spoke will have once a transport is open."""
+        return ext.node_id(self._secret)
+
     def _reset_connection(self) -> None:
         self.former_conn = self._conn
         was_up, self._registered, self._conn = self._registered, False, None

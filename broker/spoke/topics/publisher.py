@@ -565,7 +565,8 @@ class Publisher(Component):
 
     def _new_box(self, topic: str) -> Outbox:
         epoch = self._link.rng.randbytes(8).hex()
-        box = self._boxes[topic] = Outbox(self._publication(topic, self._link.node_id, epoch, self._limits))
+        publisher = self._link.node_id or self._link.future_node_id  # a lifespan publishes before the start
+        box = self._boxes[topic] = Outbox(self._publication(topic, publisher, epoch, self._limits))
         return box
 
     def _apply_size_limit(self, box: Outbox, limit: int) -> None:
