@@ -135,7 +135,8 @@ async def serve_http(
     await runner.setup()
     try:
         server = await _bind(runner, address, tls, bind_advice)
-        tasks = [] if tls is None else [asyncio.create_task(tls.watch(), name="broker-certificate")]
+        tasks = [asyncio.create_task(_close_unused_connections(runner), name="broker-http-idle")]
+        tasks += [] if tls is None else [asyncio.create_task(tls.watch(), name="broker-certificate")]
         try:
             host, port = server.sockets[0].getsockname()[:2]
             with health_endpoint(host, port, tls=tls is not None):
@@ -147,6 +148,18 @@ async def serve_http(
                 await asyncio.wait([task])
     finally:
         await runner.cleanup()
+
+
+async def _close_unused_connections(runner: web.AppRunner) -> None:
+    """Close the connections that have not sent their first request in time. Up to at least 3.14.0, aiohttp's keep-alive
+    timeout starts only after a response."""
+    assert runner.server is not None
+    while True:
+        connections = runner.server.connections
+        await asyncio.sleep(IDLE_SECONDS)
+        for connection in connections:
+            if getattr(connection, "_request_count", None) == 0:
+                connection.force_close()
 
 
 async def _bind(runner: web.AppRunner, address: str, tls: Certificate | None, advice: str) -> asyncio.Server:
