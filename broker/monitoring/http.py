@@ -9,12 +9,9 @@ from __future__ import annotations
 import asyncio
 import errno
 import logging
-import ssl
-import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
-from pathlib import Path
 from typing import Any, Final
 
 import aiofastnet
@@ -22,13 +19,12 @@ from aiohttp import web
 from prometheus_client import CollectorRegistry
 
 from broker.config.values import join_address, split_address
-from broker.errors import BindError, ConfigError
-from broker.monitoring.certificates import CertificateExpiry
+from broker.errors import BindError
+from broker.monitoring.certificates import Certificate
 from broker.monitoring.exposition import content_type, encode
 from broker.runtime.container import health_endpoint
-from broker.runtime.files import FileWatcher
 
-__all__ = ["Certificate", "serve_http"]
+__all__ = ["serve_http"]
 
 log = logging.getLogger("broker.hub")
 
@@ -55,48 +51,8 @@ GZIP_IN_THREAD_FROM_BYTES: Final = 262_144
 
 Above it, blocking the event loop costs more than a thread does. A typical scrape has about 30 KiB.
 """
-CERTIFICATE_POLL_INTERVAL: Final = 1.0
-"""Seconds between checks whether the TLS certificate was replaced or expires soon. A new connection also checks the
-files."""
 HTTP_FLAG_ADVICE: Final = "choose another address with --http HOST:PORT, or disable HTTP with --http off"
 NO_STORE: Final = {"Cache-Control": "no-store"}
-
-
-class Certificate(FileWatcher):
-    """A TLS certificate and its key, reloaded when their files change. New connections use the renewed certificate."""
-
-    def __init__(self, cert: Path, key: Path) -> None:
-        super().__init__(cert, key)
-        self._cert, self._key = cert, key
-        self.expiry = CertificateExpiry(cert, log)
-        self.context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        self.expiry.on_loaded(self._load_into(self.context))
-
-    def reload_if_changed(self) -> None:
-        if self.changed():
-            try:
-                # check first: a mismatch would break the live context
-                self._load_into(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
-                self.expiry.on_loaded(self._load_into(self.context))
-            except ConfigError as error:
-                log.error("cannot load the new TLS certificate, still using the previous one: %s", error)
-
-    async def watch(self) -> None:
-        """Reload the certificate when it changes, and warn when it is about to expire, until cancelled."""
-        while True:
-            self.reload_if_changed()
-            self.expiry.warn_if_due(time.time())
-            await asyncio.sleep(CERTIFICATE_POLL_INTERVAL)
-
-    def _load_into(self, context: ssl.SSLContext) -> bytes:
-        """Load the certificate and key into a context, and return the content of the certificate's file."""
-        try:
-            pem = self._cert.read_bytes()
-            context.load_cert_chain(self._cert, self._key, password="")
-        except OSError as error:
-            problem = f"{self._cert} and {self._key} must be a PEM certificate and its key without a password"
-            raise ConfigError(f"{problem}: {error.strerror}", key="web.cert") from None
-        return pem
 
 
 @asynccontextmanager
