@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import signal
 import stat
 import sys
 from collections.abc import Awaitable, Callable
@@ -41,7 +42,7 @@ async def run_member(
     exit status.
 
     Each event goes to ``command``, or to ``show`` if there is none. With ``check``, the group's verdict (whether events
-    were lost) is printed and decides the status.
+    were lost) is printed and decides the status. SIGTERM is an ordinary end for a worker whose commands all finished.
     """
     if command is None and _stdout_is_pipe():
         log.warning(
@@ -51,6 +52,10 @@ async def run_member(
         )
     handled = 0
     output_error: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+    def limit_to_count() -> None:
+        if count is not None:
+            events.member.max_running = count - handled
 
     async def handle(event: Event) -> None:
         nonlocal handled
@@ -63,15 +68,17 @@ async def run_member(
             output_error.set_exception(error)
             await asyncio.Event().wait()
         handled += 1
+        limit_to_count()
         if handled == count:
             await events.drain(0)
 
+    limit_to_count()
     working = asyncio.create_task(events.handle(handle))
     output_error.add_done_callback(lambda _: working.cancel())
     try:
         with stop_signal() as stop:
             await wait_for_either(working, stop, seconds)
-            await events.drain(DRAIN_TIMEOUT)
+            unfinished = await events.drain(DRAIN_TIMEOUT)
     finally:
         if not working.cancelling():
             working.cancel()
@@ -81,7 +88,9 @@ async def run_member(
     if check:
         note(f"consumer group {events.name}: {events.verdict} {events.why}".rstrip())
     complete = events.verdict == "complete" or (events.verdict == "pending" and count is not None and handled >= count)
-    return INTERRUPTED if stop.done() else int(check and not complete)
+    if stop.done() and (command is None or unfinished or stop.result() is not signal.SIGTERM):
+        return INTERRUPTED
+    return int(check and not complete)
 
 
 def _stdout_is_pipe() -> bool:

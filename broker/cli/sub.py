@@ -62,7 +62,7 @@ def sub(
             metavar="N",
             min=1,
             help="Stop after N events. Exit with status 1 if fewer arrive because the others were lost. "
-            "With --concurrency, more than N commands may run.",
+            "With --exec, only commands that succeed count.",
             show_default=False,
         ),
     ] = None,

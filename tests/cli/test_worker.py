@@ -103,6 +103,24 @@ async def test_the_stderr_of_a_command_is_passed_through_and_explains_a_dead_let
         assert "log of 1" in dead[0].meta["dead"]["why"]
 
 
+async def test_concurrent_commands_stop_at_the_count():
+    command = """sh -c 'n=$(cat); echo $n; test $n != 0'"""
+    async with stage({"max_attempts": 1}) as (hub, admin):
+        await publish(admin, range(10))
+        ended = await asyncio.to_thread(broker, *member(hub), "--count", 3, "--concurrency", 8, "--exec", command)
+        assert (ended.returncode, sorted(ended.stdout.split())) == (0, ["0", "1", "2", "3"])
+        assert (row(hub)["waiting"], row(hub)["dead"]) == (6, 1)
+
+
+async def test_a_worker_that_sigterm_has_drained_exits_with_0(tmp_path):
+    async with stage() as (hub, admin):
+        await publish(admin, [1])
+        with Running(*member(hub), "--exec", "sh -c 'echo begun; sleep 0.1'", errors=tmp_path / "errors") as worker:
+            await asyncio.to_thread(worker.stdout.readline)
+            assert await asyncio.to_thread(worker.end, signal.SIGTERM) == 0
+        assert row(hub)["waiting"] == row(hub)["out"] == 0
+
+
 async def test_printing_jobs_into_a_pipe_warns_that_they_are_acknowledged_unread():
     async with stage() as (hub, admin):
         await publish(admin, [1])
