@@ -37,9 +37,7 @@ async def take(item: Item) -> Receipt:
 
 
 async def main(ticket: str = "@hub.ticket") -> None:
-    async with connect(ticket, name="customer") as customer:
-        shop.start(ticket)
-        await shop.wait_connected(timeout=10)
+    async with connect(ticket, name="customer") as customer, shop.running(ticket):
         receipt = await customer.call("stock.take", {"item": Item(sku="apple", quantity=3)}, result=Receipt)
         print(f"took {receipt.taken.quantity}, {receipt.left} left")
         for quantity in 3, -1:
@@ -49,7 +47,6 @@ async def main(ticket: str = "@hub.ticket") -> None:
                 print(f"invalid input: {error}")
             except CallError as error:
                 print(f"{error}: {error.details}")
-    await shop.close()
 
 
 if __name__ == "__main__":

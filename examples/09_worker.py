@@ -22,10 +22,9 @@ class Job(BaseModel):
 
 # The members of a consumer group share the events, including those published while no member was running.
 @app.on("jobs.resize", group="resizers", concurrency=4, since="start")
-async def resize(event: Event) -> None:
+async def resize(job: Job, event: Event) -> None:
     # Returning acknowledges the event, like `await event.ack()`. An exception counts as a failed attempt, and after
     # five of those the job goes to the dead-letter topic hub.dead.resizers.
-    job = event.read(Job)
     # A redelivered job may already be partly or fully done, so the work must be idempotent.
     print("redelivered" if event.redelivered else "started", job.picture, flush=True)
     await asyncio.sleep(job.seconds)  # stands for the real work
@@ -33,4 +32,4 @@ async def resize(event: Event) -> None:
 
 
 if __name__ == "__main__":
-    run(app.run(sys.argv[1] if sys.argv[1:] else "@hub.ticket"))
+    run(app.run(sys.argv[1] if sys.argv[1:] else "@hub.ticket"))  # SIGTERM lets the running jobs finish
