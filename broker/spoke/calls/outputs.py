@@ -8,7 +8,8 @@ place of a model whole. So a result goes through three steps:
    here too, because afterwards a serializer's own output cannot be told from what it passed through.
 2. Pydantic serializes it. A field's serializer is not applied to a dict, which may come from ``model_dump()`` and
    would then be serialized twice.
-3. A tree of filters, built from pydantic's core schema, removes undeclared fields from the JSON.
+3. A tree of filters, built from pydantic's core schema, removes undeclared fields from the JSON. Nearly all results
+   have none, and a compiled check that is derived from the same tree lets them skip it.
 
 The result is not validated: that would convert values, fill in defaults and run validators, and would give no result at
 all when one field is invalid. arguments.py builds the schemas, and serializers.py finds custom serializers.
@@ -25,7 +26,7 @@ from operator import is_
 from typing import Any, Final, NamedTuple, TypeVar, cast, get_args, get_type_hints
 
 from pydantic import BaseModel, SecretStr, SerializeAsAny, TypeAdapter
-from pydantic_core import PydanticSerializationError, SchemaSerializer, to_jsonable_python
+from pydantic_core import PydanticSerializationError, SchemaSerializer, SchemaValidator, core_schema, to_jsonable_python
 
 from broker.errors import NotJson
 from broker.protocol.values import find_faulty_field
@@ -53,6 +54,14 @@ SCALARS: Final[dict[str, tuple[type, ...]]] = {
     "missing-sentinel": (),
 }
 """For each scalar type of pydantic's core schema, the Python types that its serialized JSON value may have."""
+EXACT_SCHEMAS: Final[dict[type, Any]] = {
+    NULL: core_schema.none_schema(),
+    bool: core_schema.bool_schema(strict=True),
+    int: core_schema.int_schema(strict=True),
+    float: core_schema.float_schema(strict=True),
+    str: core_schema.str_schema(strict=True),
+}
+"""For each scalar JSON type, a core schema that accepts only its values."""
 ARRAYS: Final = ("list", "set", "frozenset", "deque", "generator")
 MAPS: Final = ("dict", "frozendict", "ordered-dict")
 INNER: Final = {"json-or-python": "json_schema", "lax-or-strict": "lax_schema"}
@@ -71,6 +80,11 @@ class OutputWriter:
         self._dump = adapter.serializer.to_python
         if builder.has_base_model:
             self._dump = SchemaSerializer(with_any_base_model(schema), {"ser_json_inf_nan": "constants"}).to_python
+        definitions: dict[str, Any] = {}
+        clean = self._root.clean_schema(definitions)
+        self._is_clean = SchemaValidator(
+            core_schema.definitions_schema(clean, [*filter(None, definitions.values())])
+        ).isinstance_python
         self._logged: set[str] = set()
 
     def write(self, result: Any) -> Any:
@@ -87,7 +101,7 @@ class OutputWriter:
             raise NotJson(fault) from error
         if before is not None and before.problems:
             self._log(problem for problem, is_final in before.problems.items() if is_final)
-        if type(value) in self._root.accepts:
+        if type(value) in self._root.accepts or self._is_clean(value):
             return value
         findings = _Findings({})
         value = self._root.filter(value, "the result", findings)
@@ -156,6 +170,22 @@ class _TypeNode:
             findings.mismatch(where, JSON_NAMES[self.accepts[0]] if self.accepts else "absent", value)
         return value
 
+    def clean_schema(self, definitions: dict[str, Any]) -> Any:
+        """Return a core schema that accepts only JSON values in which `filter` would find nothing.
+
+        It need not accept all of them, since the others are filtered. Schemas to which it refers are added to
+        ``definitions``.
+        """
+        if self is ANY:
+            return core_schema.any_schema()
+        return _one_of([EXACT_SCHEMAS.get(kind) or core_schema.is_instance_schema(kind) for kind in self.accepts])
+
+
+def _one_of(schemas: list[Any]) -> Any:
+    if not schemas:
+        return core_schema.is_instance_schema(_TypeNode)  # accepts no JSON value
+    return core_schema.union_schema(schemas, mode="left_to_right")
+
 
 ANY: Final = _TypeNode(*JSON_NAMES)
 
@@ -170,6 +200,10 @@ class _Literal(_TypeNode):
             findings.mismatch(where, f"one of {self._values!r:.80}", value)
             findings.wrong_tags += 1
         return value
+
+    def clean_schema(self, definitions: dict[str, Any]) -> Any:
+        scalars = [value for value in self._values if type(value) in EXACT_SCHEMAS]
+        return _one_of([core_schema.literal_schema(scalars)] if scalars else [])
 
 
 class _Secret(_TypeNode):
@@ -227,6 +261,12 @@ class _Array(_TypeNode):
             return items
         return deque(items) if isinstance(value, deque) else getattr(value, "_make", tuple)(items)
 
+    def clean_schema(self, definitions: dict[str, Any]) -> Any:
+        items = [node.clean_schema(definitions) for node in (*self._first, self._rest)]
+        if self._first:
+            return core_schema.tuple_schema(items, variadic_item_index=len(self._first))
+        return core_schema.list_schema(items[0], strict=True)
+
 
 class _Field(NamedTuple):
     node: _TypeNode
@@ -278,6 +318,26 @@ class _Object(_TypeNode):
             return value
         return kept
 
+    def clean_schema(self, definitions: dict[str, Any]) -> Any:
+        if self.extra is not None and None in self.fields.values():  # an excluded field would pass as an extra one
+            return _one_of([])
+        # A reference is slower to follow, so the first use is inline. Inlining all could take exponential space.
+        if (ref := str(id(self))) not in definitions:
+            definitions[ref] = None
+            return self._fields_schema(definitions)
+        definitions[ref] = definitions[ref] or {**self._fields_schema(definitions), "ref": ref}
+        return core_schema.definition_reference_schema(ref)
+
+    def _fields_schema(self, definitions: dict[str, Any]) -> Any:
+        fields = {
+            key: core_schema.typed_dict_field(one.node.clean_schema(definitions), required=key in self.required)
+            for key, one in self.fields.items()
+            if one is not None
+        }
+        extra = None if self.extra is None else self.extra.clean_schema(definitions)
+        behavior: Any = "forbid" if extra is None else "allow"
+        return core_schema.typed_dict_schema(fields, extra_behavior=behavior, extras_schema=extra, strict=True)
+
 
 class _Optional(_TypeNode):
     def __init__(self, inner: _TypeNode) -> None:
@@ -286,6 +346,9 @@ class _Optional(_TypeNode):
 
     def filter(self, value: Any, where: str, findings: _Findings) -> Any:
         return None if value is None else self._inner.filter(value, where, findings)
+
+    def clean_schema(self, definitions: dict[str, Any]) -> Any:
+        return core_schema.nullable_schema(self._inner.clean_schema(definitions))
 
 
 class _Union(_TypeNode):
@@ -310,6 +373,9 @@ class _Union(_TypeNode):
             findings.unions[key] = best
         findings.add(best[1])
         return best[0]
+
+    def clean_schema(self, definitions: dict[str, Any]) -> Any:
+        return _one_of([member.clean_schema(definitions) for member in self._members])
 
 
 class _Recursion(_TypeNode):
