@@ -46,6 +46,7 @@ class Settings(Generic[Config]):
         self._model, self._prefix, self._file, self._flags = model, prefix, file, flags
         self._choose_defaults = defaults
         self._chosen_defaults: Mapping[str, Any] | None = None
+        self._started_empty = _is_empty(file)
 
     def start(self, context: Any) -> Config:
         """Load the config, start logging as it says, and log its warnings. ``context`` is typer's."""
@@ -58,9 +59,11 @@ class Settings(Generic[Config]):
     def read_again(self) -> Config:
         """Load the config with the present content of its file. Raises ConfigError."""
         file = self._file
-        # A pipe would now be empty, which is a valid config without any access rules, or would block.
+        # An empty config is valid and has no access rules, so it must not be the result of an accident.
         if file is not None and os.path.exists(file) and not os.path.isfile(file) and str(file) != os.devnull:
             raise ConfigError("the config is not a regular file, so it cannot be read again", file=str(file))
+        if _is_empty(file) and not self._started_empty:
+            raise ConfigError("the file is empty; to remove all its settings, leave a comment in it", file=str(file))
         return self._load()
 
     def _load(self) -> Config:
@@ -70,6 +73,13 @@ class Settings(Generic[Config]):
         if self._chosen_defaults is None:
             self._chosen_defaults = self._choose_defaults(given)
         return self._chosen_defaults
+
+
+def _is_empty(file: Path | None) -> bool:
+    try:
+        return file is not None and file.stat().st_size == 0
+    except OSError:  # the loader reports it
+        return False
 
 
 @contextmanager

@@ -178,6 +178,8 @@ def _syntax_error(message: str, text: str) -> tuple[str, int]:
     line = int(position[1] or len(text.splitlines()) or 1)
     if bare := re.search(r"=\s*([0-9.]+ ?[A-Za-z][A-Za-z0-9./]*)\s*(?:[,}#]|$)", lines[line - 1]):
         description += f'; a value with a unit needs quotes: "{bare[1]}"'
+    elif hidden := next((one for one in lines[line - 1] if not one.isprintable() and one != "\t"), None):
+        description += f"; the line has the invisible character U+{ord(hidden):04X}"
     return description, line
 
 

@@ -52,6 +52,8 @@ async def test_a_hub_reloads_its_sources_while_it_runs_and_drains(start, tmp_pat
         await started.wait()
         hub.process.send_signal(signal.SIGTERM)
         await until(lambda: "draining" in hub.errors)
+        file.write_text("")
+        await reload("the file is empty")
         file.unlink()
         await reload("cannot be read")
         release.set()

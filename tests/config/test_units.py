@@ -79,6 +79,7 @@ def test_rates_and_timedeltas():
         ('drain_timeout = "1s1s"', "must be a number of seconds"),
         ('drain_timeout = "1M"', "minutes or months"),
         ('drain_timeout = "2h"', "less than or equal to 3600 seconds, not 7200"),
+        ("drain_timeout =\u00a030", "invisible character U+00A0"),
         ("drain_timeout = 30s", 'needs quotes: "30s"'),
         ('[store]\nbytes = "512m"', "write 512MB for bytes in powers of 1000, or 512MiB"),
         ('[store]\nbytes = "1,5GB"', "must be a whole number of bytes"),
