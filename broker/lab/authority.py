@@ -56,7 +56,13 @@ class Authority:
     def _certificate(self, subject: Party, hosts: Sequence[str] | None, validity: timedelta) -> bytes:
         now, serial = datetime.now(UTC), secrets.randbits(120) | 1
         return certificate_pem(
-            subject, self._issuer, hosts=hosts, serial=serial, since=now - CLOCK_SKEW_MARGIN, until=now + validity
+            subject,
+            self._issuer,
+            hosts=hosts,
+            serial=serial,
+            since=now - CLOCK_SKEW_MARGIN,
+            until=now + validity,
+            key_ids=True,
         )
 
 

@@ -21,11 +21,13 @@ COMMON_NAME: Final = bytes.fromhex("0603550403")
 BASIC_CONSTRAINTS: Final = bytes.fromhex("0603551d13")
 KEY_USAGE: Final = bytes.fromhex("0603551d0f")
 ALTERNATIVE_NAMES: Final = bytes.fromhex("0603551d11")
+SUBJECT_KEY_ID: Final = bytes.fromhex("0603551d0e")
+AUTHORITY_KEY_ID: Final = bytes.fromhex("0603551d23")
 TRUE: Final = bytes.fromhex("0101ff")
 KEY_CERT_SIGN: Final = bytes.fromhex("03020204")
 DIGITAL_SIGNATURE: Final = bytes.fromhex("03020780")
 SEQUENCE, SET, OCTETS, BITS, INTEGER, UTF8, TIME = 0x30, 0x31, 0x04, 0x03, 0x02, 0x0C, 0x18
-DNS_NAME, IP_ADDRESS = 0x82, 0x87
+KEY_ID, DNS_NAME, IP_ADDRESS = 0x80, 0x82, 0x87
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,10 +39,18 @@ class Party:
 
 
 def certificate_pem(
-    subject: Party, issuer: Party, *, hosts: Sequence[str] | None, serial: int, since: datetime, until: datetime
+    subject: Party,
+    issuer: Party,
+    *,
+    hosts: Sequence[str] | None,
+    serial: int,
+    since: datetime,
+    until: datetime,
+    key_ids: bool = False,
 ) -> bytes:
     """Return a server's certificate for ``hosts``, or an authority's if that is None. The times are in UTC, and the
-    same arguments give the same certificate."""
+    same arguments give the same certificate. ``key_ids`` adds the key identifiers that the ``ssl`` module requires
+    since Python 3.13."""
     if hosts is None:
         extensions = [
             _sequence(BASIC_CONSTRAINTS, TRUE, _tlv(OCTETS, _sequence(TRUE))),
@@ -51,6 +61,11 @@ def certificate_pem(
             _sequence(KEY_USAGE, TRUE, _tlv(OCTETS, DIGITAL_SIGNATURE)),
             _sequence(ALTERNATIVE_NAMES, _tlv(OCTETS, _sequence(*map(_alternative_name, hosts)))),
         ]
+    if key_ids:
+        extensions += [
+            _sequence(SUBJECT_KEY_ID, _tlv(OCTETS, _tlv(OCTETS, _public_key(subject)))),
+            _sequence(AUTHORITY_KEY_ID, _tlv(OCTETS, _sequence(_tlv(KEY_ID, _public_key(issuer))))),
+        ]
     content = _sequence(
         _tlv(0xA0, _integer(2)),  # version 3
         _integer(serial),
@@ -58,7 +73,7 @@ def certificate_pem(
         _name(issuer.name),
         _sequence(_time(since), _time(until)),
         _name(subject.name),
-        _sequence(_sequence(ED25519), _bits(bytes.fromhex(ext.node_id(subject.secret)))),
+        _sequence(_sequence(ED25519), _bits(_public_key(subject))),
         _tlv(0xA3, _sequence(*extensions)),
     )
     return _pem("CERTIFICATE", _sequence(content, _sequence(ED25519), _bits(ext.sign(issuer.secret, content))))
@@ -67,6 +82,10 @@ def certificate_pem(
 def private_key_pem(secret: bytes) -> bytes:
     """Return a secret key in PKCS #8 format."""
     return _pem("PRIVATE KEY", _sequence(_integer(0), _sequence(ED25519), _tlv(OCTETS, _tlv(OCTETS, secret))))
+
+
+def _public_key(party: Party) -> bytes:
+    return bytes.fromhex(ext.node_id(party.secret))
 
 
 def _alternative_name(host: str) -> bytes:
