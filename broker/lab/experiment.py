@@ -12,6 +12,7 @@ import math
 import os
 import signal
 import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Awaitable, Callable
@@ -96,7 +97,10 @@ async def run_carrier(plan: Plan, carrier: str, on_progress: OnProgress) -> Resu
 
 
 def _count_node_processes(plan: Plan) -> int:
-    return min(math.ceil(plan.nodes / NODES_PER_PROCESS), len(os.sched_getaffinity(0)))
+    if sys.platform == "linux":
+        return min(math.ceil(plan.nodes / NODES_PER_PROCESS), len(os.sched_getaffinity(0)))
+    else:
+        raise UsageError("an experiment needs Linux")
 
 
 class _Run:

@@ -13,6 +13,7 @@ import mmap
 import os
 import struct
 import subprocess
+import sys
 from pathlib import Path
 from typing import Final
 
@@ -62,12 +63,19 @@ def is_prebuilt() -> bool:
 def start_router(namespace: Namespace, seed: int) -> tuple[subprocess.Popen[bytes], RouterState]:
     """Create the emulated network's TUN device in ``namespace``, and start the packet router there."""
     program = PREBUILT if is_prebuilt() else _compile(namespace.directory)
-    with open(os.memfd_create("wan-state"), "r+b") as memory, open(namespace.call(_create_device), "rb") as device:
+    with open(_memory_file(), "r+b") as memory, open(namespace.call(_create_device), "rb") as device:
         memory.truncate(ctypes.sizeof(RouterState))
         state = RouterState.from_buffer(mmap.mmap(memory.fileno(), 0))
         descriptors = device.fileno(), memory.fileno()
         command = [str(program), *map(str, descriptors), str(seed)]
         return namespace.start(command, log="router", pass_fds=descriptors), state
+
+
+def _memory_file() -> int:
+    if sys.platform == "linux":
+        return os.memfd_create("wan-state")
+    else:
+        raise UsageError("the emulated network needs Linux")
 
 
 def _compile(directory: Path) -> Path:
