@@ -23,14 +23,12 @@ from rich.segment import Segment
 from rich.table import Table
 from rich.text import Text
 
-from broker.cli.logs import JsonFormatter, LogFormat, LogLevel, start_logging
+from broker.cli.logs import JsonFormatter
 from broker.protocol.text import escape_unprintable
 
 __all__ = [
     "MAX_ERROR_LINES",
     "LineWriter",
-    "LogFormat",
-    "LogLevel",
     "dumps",
     "error_lines",
     "join_lines",
@@ -38,7 +36,6 @@ __all__ = [
     "note",
     "print_stderr",
     "read_chunks",
-    "start_logging",
     "table",
 ]
 

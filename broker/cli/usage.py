@@ -73,9 +73,10 @@ def _allowed_values(parameter: Any) -> str | None:
         return f"one of {', '.join(map(str, choices))}"
     if (noun := NOUNS.get(kind.annotation)) is None:
         return None
+    noun, joint = (f"{noun} of seconds", ",") if parameter.metavar == "S" else (noun, " of")
     low, high = kind.parameter_info.min, kind.parameter_info.max
     if low is not None and high is not None:
         return f"{noun} from {low:.15g} to {high:.15g}"
     if low is not None:
-        return f"{noun} of at least {low:.15g}"
-    return noun if high is None else f"{noun} of at most {high:.15g}"
+        return f"{noun}{joint} at least {low:.15g}"
+    return noun if high is None else f"{noun}{joint} at most {high:.15g}"
