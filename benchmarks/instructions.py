@@ -1,7 +1,7 @@
-"""Counts the CPU instructions of one call, delivery and handled event with callgrind, whatever the machine's load.
+"""Counts the CPU instructions of one call, delivery and handled event with callgrind.
 
-The hub and the spokes share one process and one thread, over real connections, so that the batches are the same in
-every run. Instructions in the kernel are not counted. ``python -m benchmarks.instructions`` is that process.
+The hub and the spokes share one process and one thread, over real connections, so that the batches vary little
+between runs. Instructions in the kernel are not counted. ``python -m benchmarks.instructions`` is that process.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ from broker.spoke import SpokeOptions
 __all__ = ["count_instructions", "summary_rows"]
 
 RECORDED: Final = {
-    "call": 285_000,
-    "call in a task": 1,
-    "delivery": 34_750,
-    "handled event": 1,
-    "handled event that waits": 1,
-    "job": 1,
+    "call": 294_000,
+    "call in a task": 325_000,
+    "delivery": 36_000,
+    "handled event": 39_100,
+    "handled event that waits": 54_800,
+    "job": 380_000,
 }
 """The instruction counts in README.md, measured with CPython 3.11.7 on x86-64. Update both together."""
 IN_FLIGHT, SUBSCRIBERS, TURNS = 64, 10, 20

@@ -36,7 +36,9 @@ class SerialRunner:
     def process(self, messages: AsyncIterator[Any]) -> Generator[Any, Any, None]:
         """Process messages until the iterator ends. Await the result."""
         run, read = self._run, cast("Any", messages.__anext__)
-        while not self.is_cancelled:
+        while True:  # with a condition here, CPython 3.11 would not specialise the loop
+            if self.is_cancelled:
+                return
             try:
                 message = yield from read()
             except StopAsyncIteration:

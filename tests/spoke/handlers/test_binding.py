@@ -127,8 +127,8 @@ async def test_each_parameter_gets_what_it_declares():
 
     expect(Order, Refund)(functools.partial(bound, "bound", refund=DEFAULT))
 
-    errors = collect_errors(app)
     async with in_memory(app) as client:
+        errors = collect_errors(app)
         await app.call("hub.topics")
         await client.publish("orders", {"id": 1, "amount": 2, "request_id": "", "operation": "", "identity": {}})
         await until(lambda: errors or len(got) == len(expected))

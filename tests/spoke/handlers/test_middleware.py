@@ -98,7 +98,6 @@ async def test_middleware_can_refuse_answer_and_replace():
         return await call_next(replace(call, identity={"id": "ada"}))
 
     app = Spoke(middleware=[guard])
-    errors = collect_errors(app)
 
     @app.operation
     def who(n: int, ctx: Call) -> str:
@@ -109,6 +108,7 @@ async def test_middleware_can_refuse_answer_and_replace():
         yield 1
 
     async with in_memory(app) as client:
+        errors = collect_errors(app)
         assert await client.call("who", {"n": 1}) == "ada"
         assert await client.call("who", headers={"do": "answer"}) == "cached"
         with pytest.raises(AccessDenied):  # before the input is validated
@@ -177,8 +177,9 @@ async def test_each_event_has_its_own_context():
         if event.detail == "fails":
             raise KeyError
 
-    errors, names = collect_errors(app), ["immediate", "waits", "reset", "fails", "immediate"]
+    names = ["immediate", "waits", "reset", "fails", "immediate"]
     async with in_memory(app) as client:
+        errors = collect_errors(app)
         await app.call("hub.topics")
         await publish(client, names, "ticks")
         await until(lambda: len(seen) == len(names))
