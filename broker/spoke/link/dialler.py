@@ -260,7 +260,7 @@ class HubDialler:
             await self._changed.wait()
 
     def _log_failure(self) -> None:
-        if self._logged.is_new(failure := self._link.failure()):
+        if not isinstance(failure := self._link.failure(), Closed) and self._logged.is_new(failure):
             log.warning("not connected yet, still trying: %s", failure)
 
     def _cancel_dials(self) -> None:

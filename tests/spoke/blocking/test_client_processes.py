@@ -7,7 +7,12 @@ import sys
 from tests.rig import TIMEOUT, a_hub, serving, until
 
 PROGRAM = """
-import gc, json, multiprocessing, os, signal, sys, threading, warnings
+import atexit, gc, json, multiprocessing, os, signal, sys, threading, warnings
+
+@atexit.register  # before the import, so that it runs after the client's own handler
+def check_closed():
+    assert "broker-client" not in [thread.name for thread in threading.enumerate()]
+
 from prometheus_client import CollectorRegistry
 from broker import Client
 
