@@ -23,13 +23,12 @@ async def exit_from_a_task(ticket, status):
 
 async def raise_beside_run(ticket, error):
     spoke = Spoke(will=WILL)
-
-    async def sensor():
-        await spoke.wait_connected(TIMEOUT)
-        await spoke.call("hub.spokes")
-        raise error
-
-    await asyncio.gather(spoke.run(ticket), sensor())
+    # A KeyboardInterrupt from a gathered task is raised twice, and the second one leaves the spoke's task unfinished.
+    serving = asyncio.create_task(spoke.run(ticket))
+    await spoke.wait_connected(TIMEOUT)
+    await spoke.call("hub.spokes")
+    assert not serving.done()
+    raise error
 
 
 @pytest.mark.parametrize(
