@@ -13,7 +13,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from types import FrameType
+from types import FrameType, TracebackType
 from typing import Any, Final
 
 __all__ = [
@@ -56,12 +56,28 @@ class Interrupted(KeyboardInterrupt, Stopped):
     __init__ = Stopped.__init__
 
 
+class _ExitWhenInterrupted:
+    """An exception hook that exits quietly for `Interrupted`. Newer Pythons print a traceback for every
+    KeyboardInterrupt, even one that is also a SystemExit."""
+
+    def __init__(self) -> None:
+        self._previous = sys.excepthook
+
+    def __call__(self, kind: type[BaseException], error: BaseException, traceback: TracebackType | None) -> None:
+        if isinstance(error, Interrupted):
+            sys.exit(error.code)
+        self._previous(kind, error, traceback)
+
+
 def exit_exception(number: signal.Signals) -> BaseException:
     """Return the exception that ends the program for this signal."""
     if number != signal.SIGINT:
         return Stopped(number)
-    interactive = hasattr(sys, "ps1")  # an interactive interpreter must not exit
-    return KeyboardInterrupt() if interactive else Interrupted(number)
+    if hasattr(sys, "ps1"):  # an interactive interpreter must not exit
+        return KeyboardInterrupt()
+    if not isinstance(sys.excepthook, _ExitWhenInterrupted):
+        sys.excepthook = _ExitWhenInterrupted()
+    return Interrupted(number)
 
 
 def install_handlers(*, force: bool = False) -> list[signal.Signals]:
