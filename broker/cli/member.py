@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import signal
 import stat
 import sys
 from collections.abc import Awaitable, Callable
@@ -42,7 +41,7 @@ async def run_member(
     exit status.
 
     Each event goes to ``command``, or to ``show`` if there is none. With ``check``, the group's verdict (whether events
-    were lost) is printed and decides the status. SIGTERM is an ordinary end for a worker whose commands all finished.
+    were lost) is printed and decides the status.
     """
     if command is None and _stdout_is_pipe():
         log.warning(
@@ -78,7 +77,7 @@ async def run_member(
     try:
         with stop_signal() as stop:
             await wait_for_either(working, stop, seconds)
-            unfinished = await events.drain(DRAIN_TIMEOUT)
+            await events.drain(DRAIN_TIMEOUT)
     finally:
         if not working.cancelling():
             working.cancel()
@@ -88,9 +87,7 @@ async def run_member(
     if check:
         note(f"consumer group {events.name}: {events.verdict} {events.why}".rstrip())
     complete = events.verdict == "complete" or (events.verdict == "pending" and count is not None and handled >= count)
-    if stop.done() and (command is None or unfinished or stop.result() is not signal.SIGTERM):
-        return INTERRUPTED
-    return int(check and not complete)
+    return INTERRUPTED if stop.done() else int(check and not complete)
 
 
 def _stdout_is_pipe() -> bool:

@@ -112,12 +112,12 @@ async def test_concurrent_commands_stop_at_the_count():
         assert (row(hub)["waiting"], row(hub)["dead"]) == (6, 1)
 
 
-async def test_a_worker_that_sigterm_has_drained_exits_with_0(tmp_path):
+async def test_sigterm_lets_the_running_command_finish(tmp_path):
     async with stage() as (hub, admin):
         await publish(admin, [1])
         with Running(*member(hub), "--exec", "sh -c 'echo begun; sleep 0.1'", errors=tmp_path / "errors") as worker:
             await asyncio.to_thread(worker.stdout.readline)
-            assert await asyncio.to_thread(worker.end, signal.SIGTERM) == 0
+            assert await asyncio.to_thread(worker.end, signal.SIGTERM) == 130
         assert row(hub)["waiting"] == row(hub)["out"] == 0
 
 
