@@ -153,6 +153,7 @@ async def test_the_examples_work_and_a_deploy_under_load_loses_no_accepted_order
         await hub.stop(SIGKILL)
         without_hub = await asyncio.gather(*map(load.post, load.servers))
         for server in load.servers.values():
+            await site.ready(server, 503)
             server.kill()
         await site.hub()
         load.servers["uvicorn"], load.servers["gunicorn"] = await asyncio.gather(site.uvicorn(), site.gunicorn())

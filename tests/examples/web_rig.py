@@ -135,11 +135,13 @@ class Deployment:
         ) as response:
             return response.status
 
-    async def ready(self, process: Process) -> None:
-        async def is_ready():
-            return (await self.get(process, "/readyz"))[0] == 200
+    async def ready(self, process: Process, status: int = 200) -> None:
+        """Wait until /readyz answers with a status."""
 
-        await until(is_ready, f"/readyz of {process.name}")
+        async def answers():
+            return (await self.get(process, "/readyz"))[0] == status
+
+        await until(answers, f"{status} from /readyz of {process.name}")
 
     def fulfilled(self) -> set[str]:
         """Return the ids of the orders in the workers' database."""
