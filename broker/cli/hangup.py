@@ -1,6 +1,6 @@
 """Turns SIGHUP into a request to reload, for ``broker hub`` and ``broker relay``.
 
-The command line imports this module before all others, so that the signal cannot end a server that is still starting.
+The command line imports this module first, so that the signal cannot end a server that is still starting.
 """
 
 from __future__ import annotations
