@@ -49,7 +49,7 @@ def bind_event(function: HandlerFunction) -> Callable[[Event], Any]:
     try:
         own = inspect.signature(function.call, follow_wrapped=False)
         declared = inspect.signature(function.call)
-    except ValueError:  # a built-in function without a signature
+    except (ValueError, TypeError):  # a built-in function or a mock, without a signature
         return function.call
     takes_one = _accepts(own, None)
     outermost = next(iter(own.parameters.values()), None)

@@ -148,7 +148,7 @@ def _never_waits(function: Any) -> bool:
     compile.
     """
     code = getattr(function, "__code__", None)
-    if not inspect.iscode(code) or not code.co_flags & inspect.CO_COROUTINE:
+    if type(code) is not CodeType or not code.co_flags & inspect.CO_COROUTINE:  # a mock's code passes isinstance
         return False
     return all(instruction.opname != "YIELD_VALUE" for instruction in dis.get_instructions(code))
 
@@ -173,7 +173,7 @@ def _references(function: Any) -> tuple[CodeType | None, list[Any]]:
     """Return a function's code, if it is written in Python, and the globals and closure values that it names."""
     function = inspect.unwrap(getattr(function, "__func__", function))
     code = getattr(function, "__code__", None)
-    if not inspect.iscode(code):
+    if type(code) is not CodeType:
         return None, []
     used = [function.__globals__.get(name) for name in code.co_names]
     for cell in function.__closure__ or ():

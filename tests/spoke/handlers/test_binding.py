@@ -4,6 +4,7 @@ import asyncio
 import functools
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated, Optional
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from pydantic import BaseModel
@@ -133,6 +134,17 @@ async def test_each_parameter_gets_what_it_declares():
         await client.publish("orders", {"id": 1, "amount": 2, "request_id": "", "operation": "", "identity": {}})
         await until(lambda: errors or len(got) == len(expected))
     assert (errors, got) == ([], expected)
+
+
+async def test_a_mock_can_be_a_handler():
+    app, mocks = Spoke(), (AsyncMock(), Mock())
+    for mock in mocks:
+        app.on("orders")(mock)
+    async with in_memory(app) as client:
+        await client.publish("orders", 1)
+        await client.idle()
+    assert [mock.call_args.args[0].detail for mock in mocks] == [1, 1]
+    mocks[0].assert_awaited_once()
 
 
 def test_an_annotation_that_cannot_be_evaluated_is_warned_of(caplog):
