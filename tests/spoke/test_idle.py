@@ -108,6 +108,14 @@ async def test_idle_waits_for_a_backlog_that_overflows_the_handlers_queue(group)
         assert [number for number, _ in seen] == list(range(300))
 
 
+async def test_idle_waits_for_messages_that_no_spoke_accounts_for():
+    seen = []
+    async with in_memory(recording(seen)) as client:
+        await client.publish("orders", 1, carrier="datagram")
+        await client.idle()
+        assert seen == [1]
+
+
 async def test_idle_waits_for_retries_and_for_the_handler_of_the_dead_letter():
     dead = []
     undertaker = recording(dead, topic="hub.dead.billing")
