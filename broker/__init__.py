@@ -32,22 +32,9 @@ if TYPE_CHECKING:
     from broker.hub import Hub
 
 __all__ = [
-    "Call",
-    "Client",
-    "Event",
-    "Hub",
-    "HubConfig",
-    "Outgoing",
-    "Published",
-    "Retry",
-    "Spoke",
-    "SpokeOptions",
-    "Verdict",
-    "Will",
-    "__version__",
-    "connect",
-    "run",
-]
+    "Call", "Client", "Event", "Hub", "HubConfig", "Outgoing", "Published", "Retry", "Spoke", "SpokeOptions", "Verdict",
+    "Will", "__version__", "connect", "run",
+]  # fmt: skip
 
 _LAZY_NAMES = {"Hub": "broker.hub", "HubConfig": "broker.config"}
 """Names that are imported on first use, with their modules. Without the hub's modules a spoke starts in

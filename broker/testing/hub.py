@@ -118,7 +118,7 @@ class MemoryHub:
         """Open a spoke's transport to this hub, in the spoke's thread. This is a `Network`."""
         runtime = cast("SpokeRuntime", cast("Link", handler)._listener)
         transport = LoopTransport(self._network, ext.node_id(secret), ConnectionLimits(transport_frame_limit(options)))
-        name = runtime.registration().get("name")
+        name = runtime.registration().get("name") or ""
         if name in self._scopes:
             self.transport.deliver(self._assign_scopes, transport.node_id, tuple(self._scopes[name]))
         member = self.members[transport] = Member(name or transport.node_id[:10], runtime, transport)

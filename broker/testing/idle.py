@@ -44,8 +44,9 @@ async def wait_until_idle(
     """
     busy: list[str] = []
     asking: list[Member] = []
+    limit = asyncio.timeout(timeout)
     try:
-        async with asyncio.timeout(timeout) as limit:
+        async with limit:
             for count in itertools.count():
                 await asyncio.sleep(0 if count < QUICK_CHECKS else CHECK_INTERVAL)
                 busy = await _find_work(hub, asking, retries=retries)

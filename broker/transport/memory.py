@@ -31,6 +31,8 @@ class MemoryNetwork:
 class _MemoryConnection(BaseConnection):
     """One end of an in-memory connection. Given a transport as ``peer``, it creates the other end there."""
 
+    owner: MemoryTransport
+
     def __init__(self, owner: MemoryTransport, peer: MemoryTransport | _MemoryConnection) -> None:
         super().__init__(owner, StatsSnapshot("direct", "memory"))
         self.peer: _MemoryConnection = peer if isinstance(peer, _MemoryConnection) else _MemoryConnection(peer, self)

@@ -56,7 +56,7 @@ def has_custom(schema: CoreSchema) -> bool:
 def with_any_base_model(schema: Any) -> Any:
     """Return a copy of ``schema`` with ``Any`` in place of a bare ``BaseModel``, which pydantic writes as ``{}``.
 
-    This has no effect on the fields of a model, for which pydantic reuses the serializer of the model's class.
+    The fields of a model are left alone: recent versions of pydantic reuse the serializer of its class anyway.
     """
     if type(schema) in (list, tuple):
         return type(schema)(map(with_any_base_model, schema))
@@ -64,6 +64,8 @@ def with_any_base_model(schema: Any) -> Any:
         return schema
     if schema.get("cls") is BaseModel:
         return core_schema.any_schema(ref=schema.get("ref"), serialization=schema.get("serialization"))
+    if schema.get("type") == "model":
+        return schema
     return {key: with_any_base_model(value) for key, value in schema.items()}
 
 
