@@ -8,7 +8,7 @@ import logging
 import os
 import re
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import Final, overload
 
 from broker import _gossip_ext as ext
 from broker.errors import TicketError
@@ -18,8 +18,6 @@ from broker.protocol.values import as_utf8
 __all__ = ["POLL_INTERVAL", "TicketFile", "TicketNotWritten", "default_ticket", "is_ticket_pending", "read_ticket"]
 
 log = logging.getLogger("broker.spoke")
-
-T = TypeVar("T")
 
 TICKET_VARIABLE: Final = "BROKER_TICKET"
 MAX_FILE_BYTES: Final = 65_536
@@ -37,7 +35,11 @@ class NoTicket(TicketError, AttributeError):
     """No hub was given. This is also an AttributeError, which earlier releases raised for a ticket of None."""
 
 
-def default_ticket(ticket: T | None = None) -> T | str:
+@overload
+def default_ticket() -> str: ...
+@overload
+def default_ticket(ticket: str | Ticket | None) -> str | Ticket: ...
+def default_ticket(ticket: str | Ticket | None = None) -> str | Ticket:
     """Return ``ticket``, or for None the hub's address in ``BROKER_TICKET``. Raise TicketError if that is not set."""
     if ticket is not None:
         return ticket

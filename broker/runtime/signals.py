@@ -53,7 +53,8 @@ class Stopped(SystemExit):
 class Interrupted(KeyboardInterrupt, Stopped):
     """Raised for Ctrl-C. It can be caught as KeyboardInterrupt; if uncaught, the program ends without a traceback."""
 
-    __init__ = Stopped.__init__
+    def __init__(self, number: signal.Signals) -> None:
+        Stopped.__init__(self, number)
 
 
 class _ExitWhenInterrupted:

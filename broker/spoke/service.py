@@ -129,8 +129,7 @@ class Service:
         unfinished: int | None = None
         try:
             if self._drains and not runtime.is_ending:
-                count = await runtime.drain(self._drain_timeout)
-                unfinished = None if runtime.is_ending else count  # a close has cancelled an unknown number
+                unfinished = await self._drain()
         except BaseException:
             self.was_interrupted = True
             self.report(logging.WARNING, "the drain was interrupted; running handlers are cancelled")
@@ -146,6 +145,11 @@ class Service:
                 self.report(logging.WARNING, f"dropped: {'; '.join(dropped)}")
             elif unfinished == 0:
                 self.report(logging.INFO, "drained; nothing was dropped")
+
+    async def _drain(self) -> int | None:
+        """Return the number of unfinished calls and events, or None if a close has cancelled an unknown number."""
+        count = await self._runtime.drain(self._drain_timeout)
+        return None if self._runtime.is_ending else count
 
     async def _close(self, timeout: float) -> None:
         if self._runtime.is_ending:

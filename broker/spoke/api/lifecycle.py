@@ -28,6 +28,13 @@ START_POLL = 0.005
 """Seconds between checks whether a spoke has started, which it may do in any thread."""
 
 
+def _check_ticket_type(ticket: object) -> None:
+    if not isinstance(ticket, str | Ticket):
+        is_path = isinstance(ticket, PurePath)
+        hint = f"; to read the ticket from that file, pass {'@' + str(ticket)!r}" if is_path else ""
+        raise WrongTypeError(f"ticket must be a string or a Ticket, not {type(ticket).__name__}{hint}")
+
+
 class Lifecycle(SpokeState):
     _process: int
     """The id of the process that the runtime and a generated key belong to."""
@@ -107,13 +114,7 @@ class Lifecycle(SpokeState):
             RuntimeError: The spoke is running with another hub, or is being closed.
         """
         ticket = default_ticket(ticket)
-        if not isinstance(ticket, str | Ticket):
-            hint = (
-                f"; to read the ticket from that file, pass {'@' + str(ticket)!r}"
-                if isinstance(ticket, PurePath)
-                else ""
-            )
-            raise WrongTypeError(f"ticket must be a string or a Ticket, not {type(ticket).__name__}{hint}")
+        _check_ticket_type(ticket)
         try:
             self._dial(ticket)
         except TicketNotWritten as error:

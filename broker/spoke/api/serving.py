@@ -16,6 +16,10 @@ from broker.spoke.service import DRAIN_TIMEOUT, Service
 __all__ = ["Serving"]
 
 
+def _is_duration(value: object) -> bool:
+    return isinstance(value, int | float) and value >= 0
+
+
 class Serving(Statistics):
     _lifespan: Callable[[Any], AbstractAsyncContextManager[object]] | None
     _blocks: list[AbstractAsyncContextManager[None]]
@@ -96,7 +100,7 @@ class Serving(Statistics):
         await self._blocks.pop().__aexit__(*exception)
 
     def _service(self, drain_timeout: float, http: str | None) -> Service:
-        if not isinstance(drain_timeout, int | float) or not drain_timeout >= 0:
+        if not _is_duration(drain_timeout):
             raise ValueError(f"drain_timeout must be a number of seconds, at least 0; got {drain_timeout!r:.80}")
         server = None
         if http and http != "off":
