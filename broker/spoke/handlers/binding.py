@@ -78,14 +78,15 @@ def _choose_readers(
     Return None if the Event is the only argument."""
     readers: dict[tuple[str, bool], Reader] = {}
     untyped = 0
-    for index, parameter in enumerate(parameters):
-        hint = _resolve(function, parameter)
-        is_optional = index > 0 and parameter.default is not Parameter.empty
-        if is_optional and not names_class(hint, Event):
-            if any(map(is_dependency, (parameter.default, *getattr(hint, "__metadata__", ())))):
-                log.warning("%s: Depends is not supported, so nothing is passed for %s", function.name, parameter.name)
+    hints = [_resolve(function, parameter) for parameter in parameters]
+    dependencies = [one.name for one, hint in zip(parameters, hints, strict=True) if _is_dependent(one, hint)]
+    if dependencies and not _is_decorated(function.call):  # a decorator may supply them
+        log.warning("%s: Depends is not supported, so nothing is passed for %s", function.name, ", ".join(dependencies))
+    for index, (parameter, hint) in enumerate(zip(parameters, hints, strict=True)):
+        is_optional = parameter.default is not Parameter.empty and not names_class(hint, Event)
+        if index > 0 and (is_optional or parameter.name in dependencies):
             continue
-        reader = _payload_reader(function, parameter, hint)
+        reader = None if parameter.name in dependencies else _payload_reader(function, parameter, hint)
         if reader is None and index == 0 and takes_one:
             return None
         untyped += reader is None and not names_class(hint, Event)
@@ -94,6 +95,11 @@ def _choose_readers(
     if not parameters and takes_one:
         return None
     return readers if untyped <= 1 else {}
+
+
+def _is_dependent(parameter: Parameter, hint: Any) -> bool:
+    """Return whether a parameter is marked with ``Depends``, so that a publisher must not supply its value."""
+    return any(map(is_dependency, (parameter.default, *getattr(hint, "__metadata__", ()))))
 
 
 def _whole_event(event: Event) -> Event:

@@ -36,6 +36,7 @@ class SerialRunner:
     def process(self, messages: AsyncIterator[Any]) -> Generator[Any, Any, None]:
         """Process messages until the iterator ends. Await the result."""
         run, read = self._run, cast("Any", messages.__anext__)
+        thrown: Any = None
         while True:  # with a condition here, CPython 3.11 would not specialise the loop
             if self.is_cancelled:
                 return
@@ -61,7 +62,7 @@ class SerialRunner:
                     except StopIteration:
                         break
                     finally:
-                        del thrown
+                        thrown = None
             except (Exception, asyncio.CancelledError) as error:
                 if (task := asyncio.current_task()) is not None and task.cancelling():
                     raise

@@ -154,6 +154,18 @@ def test_an_annotation_that_cannot_be_evaluated_is_warned_of(caplog):
     assert "order gets the Event, because its annotation cannot be evaluated" in caplog.text
 
 
+def test_a_dependency_is_never_filled_from_the_payload(caplog):
+    class Depends: ...
+
+    async def optional(event, refund: Refund = Depends()): ...  # noqa: B008
+    async def required(order: Order, refund: Annotated[Refund, Depends()]): ...
+
+    Spoke().on("orders")(optional)
+    assert "optional: Depends is not supported, so nothing is passed for refund" in caplog.text
+    with pytest.raises(TypeError, match="event handler"):
+        Spoke().on("orders", group="w")(required)
+
+
 def test_a_function_that_cannot_handle_events_is_refused():
     def generator(event):
         yield
