@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import aclosing, suppress
+import signal
+from contextlib import aclosing, nullcontext, suppress
 from typing import Annotated
 
 import typer
@@ -21,6 +22,7 @@ from broker.errors import UsageError
 from broker.protocol.topics.patterns import check_pattern
 from broker.redis.server import Server
 from broker.redis.stream import KEY
+from broker.runtime.signals import stop_on_hangup
 from broker.targets.redis_bridge import RedisBridge
 
 __all__ = ["bridge"]
@@ -108,13 +110,15 @@ def bridge(
             with stop_signal() as stop:
                 work = asyncio.create_task(one.run())
                 try:
-                    await wait_for_either(work, stop)
+                    stopped = await wait_for_either(work, stop)
                     with suppress(TimeoutError):
                         await asyncio.wait_for(one.drain(), drain_timeout)
                 finally:
                     work.cancel()
                     await asyncio.wait([work])
-            await tell("stopped")
-        return 0
+            with suppress(OSError) if stopped is signal.SIGHUP else nullcontext():  # the terminal may be gone
+                await tell("stopped")
+        return 128 + signal.SIGHUP if stopped is signal.SIGHUP else 0
 
+    stop_on_hangup()
     return run(main())

@@ -206,6 +206,16 @@ async def test_denied_access_ends_the_bridge(server, start, direction):
         assert (await asyncio.to_thread(bridge.end), "ACCESS_DENIED" in bridge.errors) == (1, True), bridge.errors
 
 
+async def test_sighup_stops_a_bridge_in_order(scene):
+    previous = signal.signal(signal.SIGHUP, signal.SIG_DFL)  # under nohup the bridge would inherit that it is ignored
+    try:
+        bridge = await scene.bridge()
+    finally:
+        signal.signal(signal.SIGHUP, previous)
+    assert await asyncio.to_thread(bridge.end, signal.SIGHUP) == 129
+    assert [row["event"] for row in bridge.rest()] == ["stopped"]
+
+
 async def test_the_bridge_serves_its_metrics(scene):
     bridge = await scene.bridge("--in", "in.>", "--history", 100, "--http", "127.0.0.1:0")
     scene.add(range(3))
