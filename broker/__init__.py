@@ -40,16 +40,13 @@ _LAZY_NAMES = {"Hub": "broker.hub", "HubConfig": "broker.config"}
 """Names that are imported on first use, with their modules. Without the hub's modules a spoke starts in
 half the time."""
 
-
-def _import_on_first_use(name: str) -> Any:
-    from importlib import import_module
-
-    if name in _LAZY_NAMES:
-        return getattr(import_module(_LAZY_NAMES[name]), name)
-    if f"broker.{name}" in _LAZY_NAMES.values():
-        return import_module(f"broker.{name}")
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-
-
 if not TYPE_CHECKING:  # a type checker that sees a module's __getattr__ accepts every name, misspelt ones too
-    __getattr__ = _import_on_first_use
+
+    def __getattr__(name: str) -> Any:
+        from importlib import import_module
+
+        if name in _LAZY_NAMES:
+            return getattr(import_module(_LAZY_NAMES[name]), name)
+        if f"broker.{name}" in _LAZY_NAMES.values():
+            return import_module(f"broker.{name}")
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -81,7 +81,8 @@ def test_the_package_init_only_exports_names() -> None:
     assert lines("broker/__init__.py") <= MAX_INIT_LINES
     tree = ast.parse((ROOT / "broker/__init__.py").read_text())
     allowed = (ast.Import, ast.ImportFrom, ast.Assign, ast.AnnAssign, ast.Expr, ast.If)
-    others = [node for node in tree.body if not isinstance(node, allowed)]
+    nodes = [one for node in tree.body for one in (node.body if isinstance(node, ast.If) else [node])]
+    others = [node for node in nodes if not isinstance(node, allowed)]
     assert [getattr(node, "name", ast.unparse(node)) for node in others] == ["__getattr__"], (
         "only the hook for lazy names"
     )
