@@ -14,10 +14,14 @@ from pathlib import Path
 import pytest
 
 from scripts.wheels import Repository, address_of, description
+from tests.install.environments import install, lowest_versions, new_venv, newest_python, run_smoke
+from tests.redis.servers import DURABLE, RedisServer
 
 ROOT = Path(__file__).resolve().parent.parent
 VERSION = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
 MAX_WHEEL_BYTES = 10 * 1024 * 1024
+BUILD_TIMEOUT = 1200
+"""Seconds for a test that may have to compile the crate, which takes minutes if the shared target directory is cold."""
 REPOSITORY_URL = "https://git.example.org/team/broker"
 CONSOLE = {path.relative_to(ROOT).as_posix() for path in (ROOT / "broker/hub/console/static").iterdir()}
 WAN_ROUTER = "broker/lab/wan_router.c"
@@ -40,13 +44,20 @@ def test_sdist_holds_what_a_build_needs_and_no_more(sdist: Path) -> None:
     assert sorted(name for name in names if name.startswith("tests/") or name.endswith((".so", ".pyc"))) == []
 
 
-@pytest.mark.system
-@pytest.mark.timeout(1200)  # compiles the crate, which takes minutes if the shared target directory is cold
-def test_make_wheels_builds_packages_that_pypi_accepts(tmp_path: Path) -> None:
+@pytest.fixture(scope="module")
+def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The script builds from the sdist, checks with twine and auditwheel, and runs the demo in a new environment."""
-    command = [sys.executable, "-m", "scripts.wheels", "--repository", REPOSITORY_URL, "--out", tmp_path]
+    out = tmp_path_factory.mktemp("dist")
+    command = [sys.executable, "-m", "scripts.wheels", "--repository", REPOSITORY_URL, "--out", out]
     subprocess.run(command, cwd=ROOT, check=True)
-    [wheel], [sdist] = tmp_path.glob("*.whl"), tmp_path.glob("*.tar.gz")
+    [built] = out.glob("*.whl")
+    return built
+
+
+@pytest.mark.system
+@pytest.mark.timeout(BUILD_TIMEOUT)
+def test_make_wheels_builds_packages_that_pypi_accepts(wheel: Path) -> None:
+    [sdist] = wheel.parent.glob("*.tar.gz")
     assert "-cp311-abi3-manylinux_" in wheel.name
     assert wheel.stat().st_size < MAX_WHEEL_BYTES
     with zipfile.ZipFile(wheel) as archive, tarfile.open(sdist) as source:
@@ -57,6 +68,30 @@ def test_make_wheels_builds_packages_that_pypi_accepts(tmp_path: Path) -> None:
     assert WAN_ROUTER in names
     assert f"Project-URL: Source, {REPOSITORY_URL}\n" in metadata
     assert f"]({REPOSITORY_URL}/blob/" in metadata
+
+
+@pytest.mark.system
+@pytest.mark.timeout(BUILD_TIMEOUT)
+def test_the_wheel_works_with_the_lowest_versions_of_its_dependencies(wheel: Path, tmp_path: Path) -> None:
+    python = new_venv(tmp_path / "environment")
+    install(python, wheel, *(f"{name}=={version}" for name, version in lowest_versions().items()))
+    check_installation(python, tmp_path)
+
+
+@pytest.mark.system
+@pytest.mark.timeout(BUILD_TIMEOUT)
+def test_the_wheel_works_on_the_newest_python_with_the_newest_dependencies(wheel: Path, tmp_path: Path) -> None:
+    python = newest_python(tmp_path / "environment")
+    install(python, wheel)
+    check_installation(python, tmp_path)
+
+
+def check_installation(python: Path, folder: Path) -> None:
+    with RedisServer(folder / "redis", *DURABLE) as redis:
+        facts = run_smoke(python, folder / "run", redis.url)
+    assert Path(facts["package"]).is_relative_to(folder)
+    assert facts["inline"], "quick operations have fallen back to a task for each call"
+    assert not facts["plain_loop"]
 
 
 @pytest.mark.parametrize("repository", [Repository(REPOSITORY_URL, "abc"), None])
