@@ -140,6 +140,7 @@ lint-style: setup
 	.venv/bin/ruff format --check $(CODE)
 lint-types: setup
 	.venv/bin/mypy
+	.venv/bin/mypy --platform darwin --cache-dir .mypy_cache/darwin broker
 	.venv/bin/python -m mypy.stubtest broker._gossip_ext --mypy-config-file pyproject.toml
 lint-api: setup
 	.venv/bin/python -m tests.public_api
