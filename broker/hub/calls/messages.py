@@ -7,7 +7,7 @@ The routing decisions are in protocol/calls/table.py, and the hub's own operatio
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from broker.hub.access.limits import NodeLimits
@@ -87,6 +87,10 @@ class CallRouter(Component):
         for operation in session.registration.operations:
             if session.permissions.may("offer", operation.id):
                 self._metrics.expect_operation(operation.id)
+
+    def on_access_changed(self, sessions: Sequence[Session]) -> None:
+        for session in sessions:
+            self.perform(self.table.end_streams(session.peer, session.permissions.check, self._clock.monotonic()))
 
     def tick(self, now: float) -> None:
         self.perform(self.table.tick(now))

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import count, islice
@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 
 import orjson
 
-from broker.errors import AccessDenied, ExecutionFailed, ValidationFailed
+from broker.errors import ExecutionFailed, ValidationFailed
 from broker.hub.calls.listings import Listings, Row
 from broker.hub.calls.operations import HubOperations, HubStream
 from broker.hub.component import Component, Scheduler
@@ -143,12 +143,6 @@ class ConsoleWatch(Component):
             "reason": reason[:MAX_ERROR_CHARS],
         }
         self._departures.append((str(next(self._departure_ids)), {**row, "at": self._clock.time()}))
-
-    def on_access_changed(self, sessions: Sequence[Session]) -> None:
-        denied = {one.node_id: one.permissions for one in sessions if not one.permissions.may("call", "hub.watch")}
-        for one in self._watchers:
-            if one.node_id in denied:
-                one.stream.fail(AccessDenied(denied[one.node_id].denial("call", "hub.watch")))
 
     def flush(self, now: float) -> float | None:
         self._watchers = [one for one in self._watchers if one.stream.is_open]

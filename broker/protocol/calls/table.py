@@ -29,11 +29,12 @@ absent: the operation's kind decides).
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeAlias
 
 from broker.errors import FrameError
+from broker.protocol.access.policy import Action
 from broker.protocol.calls.answering import (
     ERROR_CODES,
     CallRefused,
@@ -485,6 +486,22 @@ class CallTable:
                 self._remove_roll_call_leg(leg, now, effects)
             else:
                 self._fail_leg(leg, "EXECUTION_ERROR", message, {"retryable": True}, now, effects)
+        return effects
+
+    def end_streams(self, peer: Peer, denial: Callable[[Action, str], str | None], now: float) -> list[Effect]:
+        """Fail the streaming calls that a peer may no longer make or answer, which could otherwise run for ever.
+
+        ``denial`` returns why an action on an operation is denied, or None if it is allowed.
+        """
+        effects: list[Effect] = []
+        if (spoke := self._peers.get(peer)) is not None:
+            for call in list(spoke.calls.values()):
+                if call.live and call.streaming and (reason := denial("call", call.operation)):
+                    self._fail(call, "ACCESS_DENIED", reason, None, now, effects)
+            for call in [leg.call for leg in spoke.legs.values()]:
+                if call.live and call.streaming and denial("offer", call.operation):
+                    reason = f"{spoke.name or spoke.node_id} may no longer offer {call.operation}"
+                    self._fail(call, "EXECUTION_ERROR", reason, {"retryable": True}, now, effects)
         return effects
 
     def on_liveness_changed(self, peer: Peer, liveness: Liveness, now: float) -> list[Effect]:
