@@ -20,7 +20,7 @@ def test_a_rule_is_a_table_or_a_switch(tmp_path):
     ("text", "says"),
     [
         ('[topics.keep]\n"a.>" = {event = 1}', r"did you mean topics.retention.a.>.events"),
-        ('[topics.keep]\na = {age = "7d"}', "topics.keep.a.age"),
+        ('[topics.keep]\na = {age = "a week"}', "topics.keep.a.age"),
         ("[topics.keep]\na = 0", "topics.keep.a"),
         ('[topics.keep]\n">.a" = false', "last token"),
         ("[store]\nbytes = 10", "store.bytes"),
