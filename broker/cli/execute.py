@@ -189,13 +189,14 @@ def _killed_with_this_process(group: int) -> Iterator[None]:
     Closing one end of a pipe signals the owner of the other end if that has O_ASYNC. Both ends are armed because the
     kernel may close them in either order. PR_SET_PDEATHSIG would not reach the command's own children."""
     with contextlib.ExitStack() as stack:
-        ends = os.pipe() if hasattr(fcntl, "F_SETSIG") else ()  # Linux only
+        set_signal = getattr(fcntl, "F_SETSIG", 0)  # Linux only
+        ends = os.pipe() if set_signal else ()
         for end in ends:
             stack.callback(os.close, end)
         for end in ends:
             with contextlib.suppress(ProcessLookupError):  # the command has ended already
                 fcntl.fcntl(end, fcntl.F_SETOWN, -group)
-                fcntl.fcntl(end, fcntl.F_SETSIG, signal.SIGKILL)
+                fcntl.fcntl(end, set_signal, signal.SIGKILL)
                 fcntl.fcntl(end, fcntl.F_SETFL, os.O_ASYNC)
         yield
 
