@@ -30,6 +30,7 @@ All of them can be pickled and copied, with their attributes.
 
 from __future__ import annotations
 
+from datetime import timedelta
 from functools import cached_property
 from typing import Any, ClassVar
 
@@ -311,12 +312,15 @@ class Retry(BrokerError):
         after: Seconds until the next attempt, capped at a week. None uses the hub's backoff.
     Raises:
         ValueError: ``after`` is negative.
+        TypeError: ``after`` is not a number.
     """
 
     code = "RETRY"
     retryable = True
 
     def __init__(self, why: str = "the handler asked for a retry", *, after: float | None = None):
+        if isinstance(after, timedelta):
+            raise TypeError(f"after must be a number of seconds; pass {after!r}.total_seconds()")
         if after is not None and not after >= 0:
             raise ValueError(f"after must be 0 or more seconds; got {after!r}")
         super().__init__(why)

@@ -15,6 +15,7 @@ from contextlib import aclosing
 from contextvars import ContextVar, copy_context
 from functools import partial
 from typing import Any, cast
+from weakref import WeakSet
 
 from broker.errors import EventTooLarge, ExecutionFailed
 from broker.protocol.calls import answering
@@ -26,6 +27,8 @@ from broker.spoke.calls.failures import report_failure
 from broker.spoke.calls.operations import Call, InlineHandler, Offer, raw_offer
 from broker.spoke.component import Component, ConnectedHub, HubRefusal
 from broker.spoke.handlers.pipeline import Next, Pipeline
+from broker.spoke.handlers.stopping import stop, was_stopped
+from broker.spoke.handlers.threads import operation_contexts
 
 __all__ = [
     "CallEndedListener",
@@ -40,6 +43,9 @@ __all__ = [
 CANCEL_TIMEOUT = 2.0
 """Seconds to wait for a cancelled handler to finish before abandoning it."""
 
+THREAD_POLL_INTERVAL = 0.01
+"""Seconds between a drain's checks whether the threads of ended calls have finished."""
+
 MAX_ERROR_BYTES = 65_536
 """The maximum size in bytes of the error response to a call (``call.error``), unless the frame limit is lower. A larger
 error loses its details, and its message is cut to a sixteenth as many characters, since one character can take 6 bytes.
@@ -52,10 +58,12 @@ CallEndedListener = Callable[[str, str, float], None]
 class RunningHandler:
     """The state of an incoming call whose handler runs as an asyncio task."""
 
-    __slots__ = ("call", "children", "live", "task", "timed_out")
+    __slots__ = ("call", "children", "live", "offers", "task", "timed_out")
 
-    def __init__(self, call: Call) -> None:
+    def __init__(self, call: Call, offers: object = None) -> None:
         self.call = call
+        self.offers = offers
+        """The operations of the spoke that serves the call. All its servers share them, so they identify it."""
         self.task: asyncio.Task[None]
         self.live = True
         self.timed_out = False
@@ -77,6 +85,8 @@ current_call: ContextVar[Call | None] = ContextVar("broker_current_call", defaul
 """The call that the current handler is serving. Tasks that the handler started inherit it, also after the call has
 ended."""
 _current: ContextVar[RunningHandler | None] = ContextVar("broker_running", default=None)
+_counted: WeakSet[asyncio.Task[None]] = WeakSet()
+"""The tasks that `CallServer.finish` has reported as unfinished."""
 
 
 def parent_call() -> RunningHandler | None:
@@ -227,10 +237,25 @@ class CallServer(Component):
             return 0
         _done, pending = await asyncio.wait(tasks, timeout=timeout)
         for task in pending:
-            task.cancel()
+            stop(task)
+        _counted.update(pending)
         if pending:
             await asyncio.wait(pending, timeout=CANCEL_TIMEOUT)
         return len(pending)
+
+    async def finish_threads(self, timeout: float) -> int:
+        """Wait up to ``timeout`` seconds for the threads of the spoke's calls that have timed out or were aborted, on
+        any connection. Return the number of calls whose thread still runs, without those that `finish` has counted."""
+
+        def count() -> int:
+            handlers = {context.get(_current) for context in operation_contexts()} - {_current.get()}
+            return sum(one.offers is self._offers and one.task not in _counted for one in handlers if one is not None)
+
+        now = asyncio.get_running_loop().time
+        deadline = now() + timeout
+        while (left := count()) and now() < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(THREAD_POLL_INTERVAL)
+        return left
 
     def _other_tasks(self) -> list[asyncio.Task[None]]:
         """Return the tasks of the running handlers, after removing the current task from them.
@@ -321,7 +346,7 @@ class CallServer(Component):
 
     def _spawn(self, work: Coroutine[Any, Any, str], call: Call, timeout: float | None) -> None:
         """Start a task for a call, with its deadline. ``work`` returns the call's result code."""
-        running = RunningHandler(call)
+        running = RunningHandler(call, self._offers)
         self._tasks[call.request_id] = running.task = self._loop.create_task(
             self._run(work, call, timeout, running), name=call.operation
         )
@@ -341,22 +366,23 @@ class CallServer(Component):
         try:
             code = await work
         except asyncio.CancelledError as error:
-            if not running.task.cancelling():  # something that the task awaited was cancelled, not the task
-                code = self._report_exception(call, error)
-            elif not running.timed_out or running.task.uncancel():  # cancelled for another reason than the deadline
+            if running.timed_out and not was_stopped(running.task):
+                running.task.uncancel()
+                code, message = "TIMEOUT", f"{call.operation} did not finish within {timeout} s"
+                self._apply(self._incoming.fail(call.request_id, code, message))
+            elif running.task.cancelling():  # by the spoke, or with all tasks at the end of the program
                 message = f"the spoke stopped before {call.operation} was done"  # another provider may succeed
                 self._apply(self._incoming.fail(call.request_id, "EXECUTION_ERROR", message, {"retryable": True}))
                 raise
-            else:
-                code, message = "TIMEOUT", f"{call.operation} did not finish within {timeout} s"
-                self._apply(self._incoming.fail(call.request_id, code, message))
+            else:  # something that the task awaited was cancelled, not the task
+                code = self._report_exception(call, error)
         except (KeyboardInterrupt, SystemExit):
             raise
         except BaseException as error:
             code = self._report_exception(call, error)
         finally:
             running.live = False
-            if running.children and (running.timed_out or running.task.cancelling()):
+            if running.children and (running.timed_out or code == "ABORTED" or was_stopped(running.task)):
                 for request_id, abort in list(running.children.items()):
                     abort(request_id)
             if self._tasks.get(call.request_id) is running.task:
@@ -406,7 +432,7 @@ class CallServer(Component):
     def _cancel(self, task: asyncio.Task[None]) -> None:
         """Cancel a handler's task on the next iteration of the event loop, so that the task has started by then. A task
         that is cancelled before it starts would never clean up or count its call."""
-        self._loop.call_soon(task.cancel)
+        self._loop.call_soon(stop, task)
 
     # Failures.
 
@@ -428,7 +454,7 @@ class CallServer(Component):
         now = self._clock.monotonic()
         for running in self._deadlines.pop_due(now):
             running.timed_out = True
-            self._cancel(running.task)
+            self._loop.call_soon(running.task.cancel)  # as in _cancel
         self._alarm.set(self._deadlines.next_due())
 
 

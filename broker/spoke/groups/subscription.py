@@ -28,6 +28,7 @@ from broker.spoke.groups.exits import exit_in_progress
 from broker.spoke.handlers.events import EventHandler
 from broker.spoke.handlers.executor_work import ExecutorWork
 from broker.spoke.handlers.pipeline import Next, Pipeline
+from broker.spoke.handlers.stopping import TeardownWatch, stop, was_stopped
 from broker.spoke.handlers.threads import is_handler_thread
 
 __all__ = ["GroupSubscription", "NamedSubscription"]
@@ -195,8 +196,7 @@ class GroupSubscription:
         """The events, identified by `Job.order`, whose handler function has not returned yet."""
         self._retries: dict[int, Retry] = {}
         """The calls of `Event.retry` by handlers that have not returned yet, by `Job.order`."""
-        self._dispatcher: asyncio.Task[object] | None = None
-        """The task that runs `handle`, and so starts a handler for each of the consumer group's events."""
+        self._teardown = TeardownWatch()
         self._entered = self._reading = self._waits_to_leave = False
         self._last_verdict = ""
         """The consumer group's delivery status (verdict) at the time that this subscription ended; empty until then."""
@@ -227,7 +227,9 @@ class GroupSubscription:
         """The reason why the consumer group's delivery status (:attr:`verdict`) is ``lost(n)`` or ``unknown``; empty if
         there is none."""
         lost = self.member.status.why if self.member.status else ""
-        return lost or ("the hub's store was lost or replaced" if self.member.unknown_history else "")
+        return lost or (
+            "the hub's store was lost or replaced" if self.member.unknown_history else str(self._error or "")
+        )
 
     async def settle(self, timeout: float = 5.0) -> str:
         """Poll the hub until the consumer group has no more events waiting, so that its :attr:`verdict` is no longer
@@ -394,7 +396,8 @@ class GroupSubscription:
     def finish(self, error: BrokerError | None) -> None:
         """End the subscription locally, without telling the hub. ``error``, if given, is raised to its reader."""
         if not self._last_verdict:
-            self._last_verdict, self._error = self.verdict, error
+            self._last_verdict = self.verdict if error is None else self.verdict.replace("complete", "unknown")
+            self._error = error
             self._alarm.cancel()
             while self._held_failures:
                 self._held_failures.popitem()[1].deadline.cancel()
@@ -470,17 +473,17 @@ class GroupSubscription:
 
     async def _dispatch(self, run: Next) -> None:
         """Start a task that awaits ``run`` for each event, until this member drains or ends. Then leave the group."""
-        try:
-            self._dispatcher = asyncio.current_task()
-            self._end_current(self, self)
-            while (job := await self._next_job()) is not None:
-                task = asyncio.create_task(self._run_handler(run, job), name=f"broker-group-{self.name}")
-                self._tasks.add(task)
-                task.add_done_callback(self._tasks.discard)
-            if self._tasks:
-                await asyncio.wait(self._tasks)
-        finally:
-            await self.leave()
+        with self._teardown:
+            try:
+                self._end_current(self, self)
+                while (job := await self._next_job()) is not None:
+                    task = asyncio.create_task(self._run_handler(run, job), name=f"broker-group-{self.name}")
+                    self._tasks.add(task)
+                    task.add_done_callback(self._tasks.discard)
+                if self._tasks:
+                    await asyncio.wait(self._tasks)
+            finally:
+                await self.leave()
 
     def _on_retry(self, job: Job, request: Retry, from_handler_thread: bool) -> None:
         """Fail an attempt at the program's request. For a ``def`` handler that waits until it has returned, so that the
@@ -655,7 +658,8 @@ class GroupSubscription:
                 )  # fmt: skip
             self.ended(job, error)
         else:
-            self.ended(job, None)
+            if not self._is_stopping():  # a handler that catches its cancellation has not done its work
+                self.ended(job, None)
         finally:
             if self._retries:
                 self._retries.pop(job.order, None)
@@ -673,14 +677,12 @@ class GroupSubscription:
     def _is_stopping(self) -> bool:
         """Return whether the current handler was cancelled because this consumer group member is stopping. At the end
         of a program, asyncio cancels all tasks in any order, so a handler may notice before `handle` does."""
-        task = asyncio.current_task()
-        leaving = self.member.draining or (self._dispatcher is not None and self._dispatcher.cancelling() > 0)
-        return leaving and task is not None and task.cancelling() > 0
+        return self._teardown.has_begun or (self.member.draining and was_stopped(asyncio.current_task()))
 
     async def _cancel_handlers(self) -> None:
         for task in self._tasks:
-            if not task.cancelling():
-                task.cancel()
+            if not (was_stopped(task) or (self._teardown.has_begun and task.cancelling())):  # let it clean up
+                stop(task)
         if self._tasks:
             await asyncio.wait(self._tasks)
 

@@ -1,7 +1,7 @@
 """Decides what each parameter of an event handler receives: the `Event`, or its payload as a model.
 
 Earlier releases passed the Event as the only argument. A function that can be called in that way, and whose first
-parameter is not a model, is still called in that way.
+parameter is not a model, is still called in that way. So is one whose decorator may read or change the arguments.
 """
 
 from __future__ import annotations
@@ -11,16 +11,16 @@ import inspect
 import logging
 import re
 from collections.abc import Callable
-from functools import partial
 from inspect import Parameter, Signature
 from types import SimpleNamespace
-from typing import Any, get_origin, get_type_hints
+from typing import Any, get_origin, get_type_hints, is_typeddict
 
 from pydantic import BaseModel, PydanticUserError, TypeAdapter, ValidationError
 
 from broker.events import Event
 from broker.protocol.values import describe_validation_error, validate_value
 from broker.spoke.handlers.call import Call
+from broker.spoke.handlers.decorators import is_decorated, passes_arguments_on
 from broker.spoke.handlers.function import HandlerFunction
 from broker.spoke.handlers.hints import alternatives, bound_keywords, is_dependency, names_class
 from broker.spoke.handlers.pipeline import InvalidPayload
@@ -37,7 +37,8 @@ _VARIADIC = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
 def bad_handler_error(function: object) -> TypeError:
     return TypeError(
-        f"an event handler must be a function that takes an event, its payload or both; got {function!r:.80}"
+        f"an event handler must be a function that takes an event, its payload or both; got {function!r:.80}. "
+        "To receive the payload's fields, declare one parameter of a pydantic model or a dataclass"
     )
 
 
@@ -53,13 +54,20 @@ def bind_event(function: HandlerFunction) -> Callable[[Event], Any]:
         return function.call
     takes_one = _accepts(own, None)
     outermost = next(iter(own.parameters.values()), None)
-    is_adapted = outermost is not None and outermost.kind not in _VARIADIC and _is_decorated(function.call)
+    is_adapted = outermost is not None and outermost.kind not in _VARIADIC and is_decorated(function.call)
     if takes_one and is_adapted:  # the annotations describe what the decorator passes on, not what it takes
         return function.call
     fixed = bound_keywords(function.call)
     parameters = [one for one in declared.parameters.values() if one.kind not in _VARIADIC and one.name not in fixed]
     readers = _choose_readers(function, parameters, takes_one)
     if readers is None:
+        return function.call
+    if takes_one and not passes_arguments_on(function.call):
+        log.warning(
+            "%s is called with the Event, because its decorator may read or change the arguments. Unless that supplies "
+            "the model, use event.read(MODEL), or call the function from a handler without the decorator",
+            function.name,
+        )
         return function.call
     by_position = [read for one, read in readers.items() if one[1]]
     by_name = {one[0]: read for one, read in readers.items() if not one[1]}
@@ -80,7 +88,7 @@ def _choose_readers(
     untyped = 0
     hints = [_resolve(function, parameter) for parameter in parameters]
     dependencies = [one.name for one, hint in zip(parameters, hints, strict=True) if _is_dependent(one, hint)]
-    if dependencies and not _is_decorated(function.call):  # a decorator may supply them
+    if dependencies and not is_decorated(function.call):  # a decorator may supply them
         log.warning("%s: Depends is not supported, so nothing is passed for %s", function.name, ", ".join(dependencies))
     for index, (parameter, hint) in enumerate(zip(parameters, hints, strict=True)):
         is_optional = parameter.default is not Parameter.empty and not names_class(hint, Event)
@@ -110,6 +118,9 @@ def _payload_reader(function: HandlerFunction, parameter: Parameter, hint: Any) 
     """Return a function that validates an event's payload as ``hint``, or None if the parameter takes the Event."""
     kinds = [get_origin(one) or one for one in alternatives(hint)]
     if not kinds or not all(map(_is_model, kinds)):
+        if any(_is_model(kind) or is_typeddict(kind) for kind in kinds) and not names_class(hint, Event):
+            message = "%s: %s gets the Event, because %s is not a pydantic model, a dataclass or a union of them"
+            log.warning(message, function.name, parameter.name, hint)
         return None
     name = " or ".join(kind.__name__ for kind in kinds)
     try:
@@ -151,12 +162,6 @@ def _resolve(function: HandlerFunction, parameter: Parameter) -> Any:
                 function.name, parameter.name, error,
             )  # fmt: skip
         return Any
-
-
-def _is_decorated(function: Any) -> bool:
-    while isinstance(function, partial):
-        function = function.func
-    return hasattr(function, "__wrapped__")
 
 
 def _accepts(signature: Signature, /, *args: Any, **named: Any) -> bool:

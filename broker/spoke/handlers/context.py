@@ -13,6 +13,7 @@ from types import coroutine
 from typing import Any, Final, cast
 
 from broker.spoke.handlers.pipeline import Next
+from broker.spoke.handlers.stopping import TeardownWatch
 
 __all__ = ["SerialRunner"]
 
@@ -25,12 +26,15 @@ class SerialRunner:
 
     Attributes:
         is_waiting: Whether ``run`` has started on a message and is waiting for something.
-        is_cancelled: Set this when cancelling the task, so that it ends even if ``run`` swallows the cancellation.
+        is_cancelled: Set this when cancelling the task. Any other cancellation, except that of all tasks, counts as a
+            failure of ``run``.
+        teardown: Notices the cancellation of all tasks. Enter it around `process`.
     """
 
     def __init__(self, run: Next, on_error: Callable[[BaseException], None]) -> None:
         self._run, self._on_error = run, on_error
         self.is_waiting = self.is_cancelled = False
+        self.teardown = TeardownWatch()
 
     @coroutine
     def process(self, messages: AsyncIterator[Any]) -> Generator[Any, Any, None]:
@@ -44,6 +48,9 @@ class SerialRunner:
                 message = yield from read()
             except StopAsyncIteration:
                 return
+            except asyncio.CancelledError as error:  # a handler may have cancelled this task, and then returned
+                self._on_exception(error)
+                continue
             context = copy_context()
             try:
                 steps = run(message).__await__()
@@ -54,6 +61,7 @@ class SerialRunner:
                         yield waits_for
                     except BaseException as error:  # a cancellation, or the failure of the future
                         thrown = error
+                        self.is_cancelled |= self.teardown.has_begun  # ``run`` may swallow the cancellation
                     else:
                         waits_for = context.run(next, steps, DONE)
                         continue
@@ -63,9 +71,19 @@ class SerialRunner:
                         break
                     finally:
                         thrown = None
-            except (Exception, asyncio.CancelledError) as error:
-                if (task := asyncio.current_task()) is not None and task.cancelling():
-                    raise
-                context.run(self._on_error, error)
+            except (KeyboardInterrupt, SystemExit, GeneratorExit):
+                raise
+            except BaseException as error:
+                context.run(self._on_exception, error)
             finally:
                 self.is_waiting = False
+
+    def _on_exception(self, error: BaseException) -> None:
+        """Report a failure, or raise it if it is the cancellation that ends the task."""
+        if self.is_cancelled or self.teardown.has_begun:
+            if isinstance(error, asyncio.CancelledError):
+                raise error
+        elif (task := asyncio.current_task()) is not None:
+            while task.uncancel():  # or the next message's timeouts and task groups would see this one's cancellations
+                pass
+        self._on_error(error)

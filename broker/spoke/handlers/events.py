@@ -15,6 +15,7 @@ from broker.spoke.handlers.binding import bad_handler_error, bind_event
 from broker.spoke.handlers.executor_work import run_tracked
 from broker.spoke.handlers.function import HandlerFunction, add_thread_note, uses_asyncio
 from broker.spoke.handlers.pipeline import Next, Pipeline
+from broker.spoke.handlers.stopping import was_stopped
 from broker.spoke.handlers.threads import in_own_thread
 
 __all__ = ["EventHandler"]
@@ -62,10 +63,17 @@ class EventHandler:
         """Run a plain function inside the middleware, and wait for its thread even if a middleware has given up on it,
         so that the next event or attempt cannot overlap with it."""
         threads: list[Future[None]] = []
+        is_cancelled = False
         try:
             return await self._pipeline.wrap(partial(self._call_in_thread, threads))(event)
+        except asyncio.CancelledError:
+            is_cancelled = (task := asyncio.current_task()) is None or task.cancelling() > 0
+            raise
+        except GeneratorExit:
+            is_cancelled = True
+            raise
         finally:
-            if not all(thread.done() for thread in threads) and not _is_cancelled():
+            if not (is_cancelled or all(thread.done() for thread in threads) or was_stopped(asyncio.current_task())):
                 await _join(threads)
 
     async def _call_in_thread(self, threads: list[Future[None]], event: Event) -> Any:
@@ -89,8 +97,3 @@ async def _join(threads: list[Future[None]]) -> None:
     for thread in threads:
         if not thread.done():
             await asyncio.wrap_future(thread)
-
-
-def _is_cancelled() -> bool:
-    task = asyncio.current_task()
-    return task is None or task.cancelling() > 0

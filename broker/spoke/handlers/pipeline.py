@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import inspect
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
+from types import CoroutineType
 from typing import Any, Literal
 
 from broker.spoke.misuse import WrongTypeError
@@ -64,7 +66,14 @@ async def _run_layer(middleware: Middleware, call_next: Next, message: Any) -> A
     work = middleware(message, call_next)
     if not hasattr(work, "__await__"):  # otherwise a consumer group would acknowledge an event that nothing handled
         raise TypeError(f"a middleware must be an async function, and {middleware!r:.80} returned {work!r:.40}")
-    return await work
+    result = await work
+    if type(result) is CoroutineType:
+        result.close()
+        raise TypeError(
+            f"the middleware {middleware!r:.80} returned a coroutine that nothing awaits; "
+            "write `return await call_next(message)`"
+        )
+    return result
 
 
 def _surrounds_handlers(middleware: object) -> bool:
@@ -72,4 +81,6 @@ def _surrounds_handlers(middleware: object) -> bool:
         raise WrongTypeError(f"middleware must be an instance, not a class: pass {middleware.__name__}()")
     if not (callable(middleware) or hasattr(middleware, "outgoing")):
         raise WrongTypeError(f"middleware must be an async function (message, call_next); got {middleware!r:.80}")
+    if inspect.iscoroutinefunction(getattr(middleware, "outgoing", None)):
+        raise WrongTypeError(f"{type(middleware).__name__}.outgoing must be a plain method, not an async one")
     return callable(middleware)

@@ -14,15 +14,16 @@ from contextvars import Context, copy_context
 from queue import SimpleQueue
 from threading import Thread, current_thread
 from typing import Any, Final
-from weakref import WeakKeyDictionary, finalize
+from weakref import WeakKeyDictionary, WeakValueDictionary, finalize
 
-__all__ = ["MAX_THREADS", "busy_threads", "in_own_thread", "in_thread", "is_handler_thread"]
+__all__ = ["MAX_THREADS", "busy_threads", "in_own_thread", "in_thread", "is_handler_thread", "operation_contexts"]
 
 MAX_THREADS: Final = 40
 """Maximum number of worker threads for the operations of one event loop, the same as in FastAPI. Further jobs wait; the
 limit of 1,024 running calls bounds their number."""
 
 Job = tuple[Callable[[], Any], Context, asyncio.Future[Any]]
+Release = Callable[[SimpleQueue[Job | None], asyncio.Future[Any]], None]
 
 
 class _HandlerThread(Thread):
@@ -35,11 +36,14 @@ class _ThreadPool:
 
     def __init__(self, loop: asyncio.AbstractEventLoop, max_threads: float) -> None:
         self.waiting: dict[asyncio.Future[Any], Job] = {}
+        self.contexts: WeakValueDictionary[int, Context] = WeakValueDictionary()
+        """The context of each job that is running or waiting, even if nobody waits for it, by its future's id."""
         self._idle: deque[SimpleQueue[Job | None]] = deque()
         self._count, self._max_threads = 0, max_threads
         finalize(loop, _stop_idle_threads, self._idle)
 
     def start(self, job: Job) -> None:
+        self.contexts[id(job[2])] = job[1]
         if self._idle:
             self._idle.pop().put(job)
         elif self._count < self._max_threads:
@@ -54,7 +58,8 @@ class _ThreadPool:
     def busy(self) -> int:
         return self._count - len(self._idle)
 
-    def release(self, jobs: SimpleQueue[Job | None]) -> None:
+    def release(self, jobs: SimpleQueue[Job | None], finished: asyncio.Future[Any]) -> None:
+        self.contexts.pop(id(finished), None)
         if self.waiting:
             jobs.put(self.waiting.pop(next(iter(self.waiting))))
         else:
@@ -76,7 +81,8 @@ async def in_thread(function: Callable[[], Any]) -> Any:
     try:
         return await result
     finally:
-        threads.waiting.pop(result, None)
+        if threads.waiting.pop(result, None) is not None:
+            threads.contexts.pop(id(result), None)
 
 
 def in_own_thread(function: Callable[[], Any]) -> asyncio.Future[Any]:
@@ -98,12 +104,18 @@ def busy_threads() -> int:
     return sum(pools[loop].busy for pools in (_pools, _event_pools) if loop in pools)
 
 
+def operation_contexts() -> list[Context]:
+    """Return the context of each function that `in_thread` has not finished in the running event loop."""
+    threads = _pools.get(asyncio.get_running_loop())
+    return [] if threads is None else list(threads.contexts.values())
+
+
 def is_handler_thread() -> bool:
     """Return whether the caller runs in a worker thread of this module."""
     return isinstance(current_thread(), _HandlerThread)
 
 
-def _work(jobs: SimpleQueue[Job | None], free: Callable[[SimpleQueue[Job | None]], None]) -> None:
+def _work(jobs: SimpleQueue[Job | None], free: Release) -> None:
     while (job := jobs.get()) is not None:
         function, context, result = job
         try:
@@ -119,13 +131,13 @@ def _work(jobs: SimpleQueue[Job | None], free: Callable[[SimpleQueue[Job | None]
 
 
 def _deliver_result(
-    free: Callable[[SimpleQueue[Job | None]], None],
+    free: Release,
     jobs: SimpleQueue[Job | None],
     result: asyncio.Future[Any],
     value: Any,
     error: BaseException | None,
 ) -> None:
-    free(jobs)
+    free(jobs, result)
     if result.done():
         return  # the waiting task was cancelled
     if error is None:

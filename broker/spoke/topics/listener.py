@@ -9,6 +9,7 @@ from broker.protocol.topics.handshake import UNKNOWN_HISTORY_REASONS, Phase
 from broker.spoke.handlers.context import SerialRunner
 from broker.spoke.handlers.declared import Declared
 from broker.spoke.handlers.pipeline import Pipeline
+from broker.spoke.topics.backlog import Backlog
 from broker.spoke.topics.subscription import Subscription
 
 __all__ = ["Listener"]
@@ -25,7 +26,11 @@ class Listener:
         self._runner = SerialRunner(declared.handler.run, self._on_error)
         self._is_stopped = False
         self._discarded = 0
-        """The number of events that were missing, or waited behind a missing one, when the subscription was stopped."""
+        """The number of events that were lost during the drain, or had not arrived when the subscription ended."""
+        self._draining: tuple[Subscription, int] | None = None
+        """The subscription at the start of the drain, and the number of events that it had lost by then."""
+        self.has_unknown_backlog = False
+        """Whether the listener was stopped without learning from the hub which events were waiting for it."""
 
     def is_subscribed(self, _declared: Declared | None = None) -> bool:
         if (events := self._events) is None or events.why == UNKNOWN_HISTORY_REASONS["refused"]:
@@ -37,16 +42,33 @@ class Listener:
         return self.declared if self._runner.is_waiting or (self._events is not None and self._events.queued) else []
 
     def count_unfinished(self, *, including_current: bool) -> int:
-        """Count the events that have arrived and that the handler has not finished."""
+        """Count the events from before the stop that the handler has not finished."""
         queued = 0 if self._events is None else self._events.queued
         return self._discarded + queued + (self._runner.is_waiting and including_current)
 
-    async def stop(self) -> None:
-        """Unsubscribe. `serve` returns when it has processed the events that are already queued."""
-        was_stopped, self._is_stopped = self._is_stopped, True
-        if (events := self._events) is not None and not was_stopped:
-            self._discarded = sum(one.known - one.missing[0][0] + 1 for one in events.verdicts if one.missing)
-            await events.__aexit__(None, None, None)
+    def on_drain_started(self) -> None:
+        """Start counting lost events, and learn the size of the backlog in case `stop` gets no time to ask."""
+        if (events := self._events) is not None and self._draining is None:
+            self._draining = events, events.losses()[0]
+            Backlog(events)
+
+    async def stop(self, deadline: float, *, is_caller: bool) -> None:
+        """Receive the events that wait at the hub, and unsubscribe. `serve` returns when it has processed the queue.
+
+        Args:
+            deadline: The time of the event loop at which to give up on the hub's events.
+            is_caller: The handler itself waits for this call, and so reads nothing meanwhile.
+        """
+        if (events := self._events) is not None and not self._is_stopped:
+            drained, lost_before = self._draining or (None, 0)
+            lost_before = lost_before if drained is events else events.losses()[0]
+            backlog = Backlog(events)
+            await backlog.wait(deadline, is_read=not is_caller)
+            if not self._is_stopped:  # by a concurrent drain
+                self._discarded = backlog.count() + events.losses()[0] - lost_before
+                self.has_unknown_backlog = not backlog.is_known
+                await events.__aexit__(None, None, None)
+        self._is_stopped = True
 
     def abandon(self) -> None:
         """Start no further event, even one that is queued."""
@@ -61,7 +83,8 @@ class Listener:
         try:
             async with self._subscribe(*declared.patterns) as self._events:
                 try:
-                    await self._runner.process(self._events)
+                    with self._runner.teardown:
+                        await self._runner.process(self._events)
                 finally:
                     if self.is_subscribed():
                         declared.refusal = ""

@@ -18,6 +18,7 @@ from broker.spoke.groups.worker import GroupWorker
 from broker.spoke.handlers.declared import Declared, GroupOptions
 from broker.spoke.handlers.events import EventHandler
 from broker.spoke.handlers.pipeline import Pipeline
+from broker.spoke.handlers.stopping import stop
 from broker.spoke.topics.listener import Listener
 from broker.spoke.topics.subscription import Subscription
 
@@ -55,6 +56,8 @@ class TopicListeners(Component):
         self._is_running = self._is_draining = False
         self._retries: dict[Runner, asyncio.Event] = {}
         """For each runner, the signal to subscribe again if its current attempt is refused."""
+        self.unknown_backlogs: list[str] = []
+        """The handlers that may have missed events in the last drain, because the hub did not say which exist."""
         self.controls = {"hub.access": self._retry_now}
 
     @property
@@ -104,7 +107,7 @@ class TopicListeners(Component):
     # Lifecycle.
 
     def on_started(self) -> None:
-        self._is_running, self._is_draining = True, False
+        self._is_running, self._is_draining, self.unknown_backlogs = True, False, []
         for declared in self._declared:
             declared.refusal = ""
             self._start(declared)
@@ -112,22 +115,30 @@ class TopicListeners(Component):
     def on_hub_connected(self, hub: ConnectedHub) -> None:
         self._retry_now()
 
+    def on_drain_started(self) -> None:
+        """Note that the spoke has begun to drain. The listeners go on receiving until `drain` is called."""
+        for runner in self._runners:
+            if isinstance(runner, Listener):
+                runner.on_drain_started()
+
     async def drain(self, timeout: float) -> int:
-        """Unsubscribe the handlers outside consumer groups, and let them finish the events that have arrived.
+        """Let the handlers outside consumer groups finish the events published so far, and unsubscribe them.
 
         Args:
             timeout: Seconds to wait.
         Returns:
-            The number of events that are unfinished by then. The caller's own, if it is a handler, does not count.
+            The number of events that are unfinished by then, or were lost during the drain. The caller's own, if it is
+            a handler, does not count.
         """
         self._is_draining = True
         self._retry_now()
         listeners = {one: task for one, task in self._runners.items() if isinstance(one, Listener)}
-        for listener in listeners:
-            await listener.stop()
-        me = asyncio.current_task()
+        me, now = asyncio.current_task(), asyncio.get_running_loop().time
+        deadline = now() + timeout
+        await asyncio.gather(*(one.stop(deadline, is_caller=task is me) for one, task in listeners.items()))
+        self.unknown_backlogs = [str(one.declared[0]) for one in listeners if one.has_unknown_backlog]
         if busy := [task for listener, task in listeners.items() if listener.busy() and task is not me]:
-            await asyncio.wait(busy, timeout=timeout)
+            await asyncio.wait(busy, timeout=max(deadline - now(), 0))
         return sum(one.count_unfinished(including_current=task is not me) for one, task in listeners.items())
 
     async def leave(self) -> None:
@@ -138,7 +149,7 @@ class TopicListeners(Component):
                 runner.abandon()
         tasks = set(runners.values()) - {asyncio.current_task()}
         for task in tasks:
-            task.cancel()
+            stop(task)
         await asyncio.gather(*tasks, return_exceptions=True)
 
     def _start(self, declared: Declared) -> None:

@@ -198,6 +198,8 @@ class SubscriptionManager(Component):
     def resubscribe(self, subscription: Subscription) -> None:
         if self._connected:
             self._subscribe_from_position(subscription, settle=True)
+            if subscription.paused and subscription in self._all:  # the hub treats a subscribe as a resume
+                self._update_pauses(subscription.patterns)
 
     def pause(self, subscription: Subscription) -> None:
         self._update_pauses(subscription.patterns)

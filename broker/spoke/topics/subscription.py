@@ -279,8 +279,8 @@ class Subscription:
         * ``repaired(n)``: Everything arrived, n events of it after they had been noticed as missing.
         * ``complete``: Everything arrived.
 
-        The value no longer changes once the subscription has ended. Datagrams are not covered, so a subscription to
-        datagrams only is always ``unknown``.
+        The value no longer changes once the subscription has ended, and is never ``complete`` if an error ended it.
+        Datagrams are not covered, so a subscription to datagrams only is always ``unknown``.
         """
         if self.only_datagrams:
             return "unknown"
@@ -483,6 +483,9 @@ class Subscription:
         if error is not None and error.code == "BAD_PATTERN" and (problem := _max_block_problem(self.patience)):
             error = TopicError(problem, code=error.code)  # the hub's message does not say which option is wrong
         if not self._ended:
+            if error is not None:  # the program still wants events, and nobody tells it of those that follow
+                self.handshake.unknown_reason = self.why or str(error)
+                self._sequences.doubt_all(())
             self._last_verdict = self.verdict
             self._ended, self._error = True, error
             self.wake()
