@@ -42,6 +42,8 @@ class Memberships(Component):
         self._subscriptions: dict[str, GroupSubscription] = {}
         self._closed = self.draining = False
         self.received = 0
+        self.unconfirmed = 0
+        """The number of finished jobs whose outcome the hub had not confirmed when a drain ended their member."""
         self.controls = {"topic.work": self._on_work, "topic.standing": self._on_status}
 
     def subscribe(
@@ -71,7 +73,8 @@ class Memberships(Component):
         self._join(subscription)
 
     def end(self, subscription: GroupSubscription) -> None:
-        self._subscriptions.pop(subscription.id, None)
+        if self._subscriptions.pop(subscription.id, None) is not None and self.draining:
+            self.unconfirmed += subscription.member.unconfirmed - len(subscription.member.running)
 
     def report(self, report: MemberReport) -> None:
         for frame in report.frames(self._link.max_frame_bytes):

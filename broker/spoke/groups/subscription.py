@@ -376,9 +376,10 @@ class GroupSubscription:
                 while self.member.connected and not self.member.has_left:
                     await self._change.wait()
         except TimeoutError:
-            log.warning(
-                "consumer group %s: the hub did not confirm the last outcomes; events may be redelivered", self.name
-            )
+            if self.member.unconfirmed:
+                log.warning(
+                    "consumer group %s: the hub did not confirm the last outcomes; events may be redelivered", self.name
+                )
         finally:
             self._leave_now()
 
@@ -390,6 +391,12 @@ class GroupSubscription:
         """
         if not any(work.abandoned() for work in self._executor_work.values()):
             self.member.leave()
+        elif not self._last_verdict and not self.member.has_left:
+            log.warning(
+                "consumer group %s: leaving without waiting for the threads of its jobs; "
+                "the hub gives their keys to other members after groups.grace, even if they still run",
+                self.name,
+            )
         self._send_report()
         self.finish(None)
 
