@@ -40,7 +40,10 @@ class ConvertingCommand(CommandWithOldFlags):
         return process(ctx, converted)
 
     def _convert(self, option: Any, text: str) -> str:
-        if (parse := PARSERS.get(option.metavar)) is not None:
+        parse = PARSERS.get(option.metavar)
+        if (
+            parse is not None and get_type_hints(self.callback).get(option.name) is not str
+        ):  # text is passed on as it is
             return str(parse(text)).removesuffix(".0")
         if text.startswith("~") and get_type_hints(self.callback).get(option.name) in (Path, Path | None):
             return str(expand_home(Path(text)))

@@ -26,8 +26,8 @@ from broker.protocol.values import describe_validation_error, type_adapter
 from broker.protocol.wire import CloseCode
 
 __all__ = [
-    "LENIENT", "AckMessage", "BeginMessage", "ClusterHubsMessage", "Contact", "Flag", "HeadMessage", "HubError",
-    "InvitationMessage", "LostMessage", "Mode", "PauseMessage", "PeerList", "PendingMessage", "PingMessage",
+    "LENIENT", "AccessMessage", "AckMessage", "BeginMessage", "ClusterHubsMessage", "Contact", "Flag", "HeadMessage",
+    "HubError", "InvitationMessage", "LostMessage", "Mode", "PauseMessage", "PeerList", "PendingMessage", "PingMessage",
     "PongMessage", "ProgressMessage", "RepairMessage", "ResumeMessage", "Schema", "SignedBatch", "SubscribeMessage",
     "SwarmStateMessage", "SyncMessage", "UnsubscribeMessage",
 ]  # fmt: skip
@@ -113,6 +113,13 @@ class HubError(Schema):
     message: Annotated[str, LENIENT] = ""
     about: Annotated[str | None, LENIENT] = None
     action: Annotated[str | None, LENIENT] = None
+
+
+@dataclass(frozen=True)
+class AccessMessage(Schema):
+    """The ``hub.access`` message, which tells a spoke that its permissions have changed."""
+
+    TYPE = "hub.access"
 
 
 @dataclass(frozen=True)

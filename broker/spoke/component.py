@@ -65,6 +65,10 @@ class Component:
     def on_refusal(self, refusal: HubRefusal) -> None:
         """Handle the hub's refusal of a topic or operation. Every component is told, so it may concern another one."""
 
+    def on_access_changed(self) -> None:
+        """Forget the hub's refusals, because the spoke's permissions have changed. It repeats those that still
+        apply."""
+
     def admit(self, node_id: str, registration: Mapping[str, Any] | None) -> Acceptor | None:
         """Return the callback that takes over an incoming connection, or None if this component does not expect the
         peer."""

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from broker.errors import BrokerError
 from broker.protocol.groups.messages import Presence
-from broker.protocol.messages import HubError
+from broker.protocol.messages import AccessMessage, HubError
 from broker.protocol.registration import MAX_ADDRS, MAX_OPERATIONS, MAX_RELAYS, GossipAddress, Registration, to_detail
 from broker.protocol.reports.message import REPORTS
 from broker.protocol.text import format_count
@@ -137,7 +137,8 @@ class SpokeRuntime:
         )
         """The spoke's components, in the order in which they are notified of connection events. A disconnect uses the
         reverse order."""
-        self.controls = {**link.controls, "hub.error": self._on_hub_error, **merge_controls(self.components)}
+        own = {"hub.error": self._on_hub_error, "hub.access": self._on_access_changed}
+        self.controls = {**link.controls, **own, **merge_controls(self.components)}
         self.on_event = self.subscriptions.on_event
         self.on_datagram = self.datagrams.on_datagram
         self.batches = BatchSizes()
@@ -299,6 +300,11 @@ class SpokeRuntime:
     def on_hub_writable(self) -> None:
         for component in self.components:
             component.on_hub_writable()
+
+    def _on_access_changed(self, detail: Any) -> None:
+        AccessMessage.read(detail)
+        for component in self.components:
+            component.on_access_changed()
 
     def _on_hub_error(self, detail: Any) -> None:
         error = HubError.read_leniently(detail)

@@ -26,6 +26,7 @@ ALLOWED = frozenset(
             "contextlib",
             "copy",
             "dataclasses",
+            "decimal",
         ),
         *("enum", "functools", "hashlib", "heapq", "hmac", "ipaddress", "itertools", "json", "math", "operator", "re"),
         *("string", "struct", "types", "typing", "typing_extensions", "urllib.parse", "zlib"),

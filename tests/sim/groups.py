@@ -12,6 +12,7 @@ from broker.protocol.codec import decode
 from broker.protocol.topics.patterns import matches
 from broker.protocol.wire import DEAD_LETTER_PREFIX
 from broker.spoke.groups.memberships import Memberships
+from broker.spoke.handlers.pipeline import Pipeline
 from tests.sim.network import CALLS
 from tests.sim.world import Failure
 
@@ -48,7 +49,7 @@ class GroupWorkload:
         keys = ({}, {"key": "x"}, {"key": "y"}, {"key": "z"})
         spoke.publisher.publish = lambda *args, **options: publish(*args, **options, extra_meta=rng.choice(keys))
         link.send_control_frame = lambda frame: link.connection.out(spoke).send([frame], CALLS)
-        memberships = Memberships(link)
+        memberships = Memberships(link, Pipeline())
         spoke._components += (memberships,)
         spoke._receivers |= memberships.controls
         for name, (patterns, in_order) in GROUPS.items():

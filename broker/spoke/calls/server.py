@@ -124,7 +124,6 @@ class CallServer(Component):
         self.controls = {
             "call.requested": self.on_requested,
             **{type: partial(self.on_message, type) for type in ("call.aborted", "call.credit")},
-            "hub.access": lambda _: self.denied.clear(),  # the hub repeats the refusals that still apply
         }
         self.denied: set[str] = set()
         """The ids of the operations that the hub does not allow this spoke to provide."""
@@ -151,6 +150,9 @@ class CallServer(Component):
 
     def on_hub_writable(self) -> None:
         self.on_drained()
+
+    def on_access_changed(self) -> None:
+        self.denied.clear()
 
     def on_refusal(self, complaint: HubRefusal) -> None:
         if complaint.action == "offer":

@@ -89,11 +89,7 @@ class SpokeSwarms(Component):
 
     def __init__(self, link: Link, subscriptions: SubscriptionManager, publisher: Callable[[], Publisher]) -> None:
         self._link, self._subscriptions, self._publisher, self._clock = link, subscriptions, publisher, link.clock
-        self.controls = {
-            "topic.swarm": self.on_invitation,
-            "hub.peers": self.on_peers,
-            "hub.access": lambda _: self._denied.clear(),
-        }
+        self.controls = {"topic.swarm": self.on_invitation, "hub.peers": self.on_peers}
         self._topics: dict[str, SwarmTopic] = {}
         self._handles: dict[int, _Handle] = {}
         self._alarm = Alarm(link.clock, self._tick)
@@ -246,6 +242,9 @@ class SpokeSwarms(Component):
                 self._link.endpoint.admit_peers(message.add, message.remove, full=message.full, framed=True)
             except ValueError as error:
                 raise FrameError(f"hub.peers: {error}", close_code=CloseCode.BAD_MESSAGE) from None
+
+    def on_access_changed(self) -> None:
+        self._denied.clear()
 
     def on_refusal(self, refusal: HubRefusal) -> None:
         code, message, topic, action = refusal

@@ -58,7 +58,6 @@ class TopicListeners(Component):
         """For each runner, the signal to subscribe again if its current attempt is refused."""
         self.unknown_backlogs: list[str] = []
         """The handlers that may have missed events in the last drain, because the hub did not say which exist."""
-        self.controls = {"hub.access": self._retry_now}
 
     @property
     def patterns(self) -> tuple[str, ...]:
@@ -186,7 +185,10 @@ class TopicListeners(Component):
             finally:
                 del self._retries[runner]
 
-    def _retry_now(self, _detail: object = None) -> None:
+    def on_access_changed(self) -> None:
+        self._retry_now()
+
+    def _retry_now(self) -> None:
         """Let the refused handlers subscribe again without delay, since the hub or its access rules have changed."""
         for retry in self._retries.values():
             retry.set()
