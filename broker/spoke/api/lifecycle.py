@@ -14,6 +14,7 @@ from broker.errors import Closed, Unreachable
 from broker.protocol.progress_timeout import ProgressTimeout
 from broker.protocol.registration import MAX_OPERATIONS
 from broker.protocol.ticket import Ticket
+from broker.runtime.overridable import overridable
 from broker.spoke.api.state import SpokeState
 from broker.spoke.draining import LEAVE_TIMEOUT
 from broker.spoke.listening import listening_ticket
@@ -77,10 +78,10 @@ class Lifecycle(SpokeState):
         """Whether the spoke is connected to a hub and registered with it now."""
         return self._link.up
 
-    @property
+    @overridable
     def ready(self) -> bool:
-        """Whether the spoke can take all its work: it is connected and not draining, the hub allows its operations, and
-        its event handlers are subscribed. :meth:`trouble` tells what is wrong."""
+        """Whether the spoke can take all its work: it is connected and not draining, the hub is not silent and allows
+        its operations, and its event handlers are subscribed. :meth:`trouble` tells what is wrong."""
         return self._not_ready() is None
 
     def _not_ready(self) -> str | None:
@@ -90,8 +91,8 @@ class Lifecycle(SpokeState):
         """Return why the spoke is not :attr:`ready`, in one line.
 
         Returns:
-            Why it is not connected, which operations and handlers the hub has refused, or "draining". None if it is
-            ready, or is still connecting or subscribing and nothing has failed yet.
+            Why it is not connected, that the hub is silent, which operations and handlers the hub has refused, or
+            "draining". None if it is ready, or is still connecting or subscribing and nothing has failed yet.
         """
         return self._runtime.trouble()
 
