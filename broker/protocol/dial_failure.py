@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-__all__ = ["address_results", "may_pass", "names_a_cause", "unanswered", "with_advice"]
+__all__ = ["address_results", "is_turned_away", "may_pass", "names_a_cause", "unanswered", "with_advice"]
 
 _ADDRESS: Final = re.compile(r"(\S+:\d+) \((no reply|port closed|rejected by a firewall|no route|no local socket)\)")
 _FAILED_RELAY: Final = re.compile(r"the relay \S+ (?:cannot be used|refuses this NodeId): ")
@@ -32,6 +32,12 @@ def address_results(message: str) -> dict[str, str]:
 def _has_no_route(message: str) -> bool:
     results = set(address_results(message).values())
     return "no route" in results and results <= {"no route", "no local socket"} and not _WORKING_RELAY.search(message)
+
+
+def is_turned_away(message: str) -> bool:
+    """Return whether a message shows that a dial has failed at every address, and has no relay to try."""
+    results = set(address_results(message).values())
+    return bool(results) and "no reply" not in results and "the relay " not in message
 
 
 def names_a_cause(message: str) -> bool:

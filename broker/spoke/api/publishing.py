@@ -9,6 +9,7 @@ from time import monotonic
 from typing import Any
 
 from broker.errors import TopicError
+from broker.protocol.connect_timeout import CONNECT_TIMEOUT
 from broker.protocol.progress_timeout import ProgressTimeout, time_left
 from broker.protocol.topics.retention import event_options
 from broker.spoke.api.sending import Sending
@@ -129,6 +130,8 @@ class Publishing(Sending):
             def left() -> float:
                 return time_left(limit, monotonic() - begun)
 
+            if not self._link.up:
+                self._link.hurry(min(limit, CONNECT_TIMEOUT))
             await self._runtime.deferred.wait(limit)
             if carrier == "gossip" and not self._swarms.join_finished(topic):
                 await self._swarms.join(topic, min(left(), JOIN_TIMEOUT))

@@ -19,6 +19,7 @@ from broker.discovery.connector import Connector
 from broker.discovery.routes import NetworkState, NetworkWatch
 from broker.errors import Closed, ConnectError, ConnectionLost, Unreachable
 from broker.protocol.backoff import backoff_delay
+from broker.protocol.dial_failure import is_turned_away
 from broker.protocol.ticket import Ticket
 from broker.runtime.clock import Clock
 from broker.spoke.link.connections import HANDSHAKE_LINGER
@@ -36,6 +37,8 @@ STABLE_AFTER = 5.0
 immediately is not redialled at the shortest delay forever."""
 FAILOVER_DELAY: Final = 3.0
 """Seconds that one hub has to answer before the next is dialled too."""
+DIAL_POLL_INTERVAL: Final = 0.1
+"""Seconds between checks whether a dial has already failed at every address, while that would end the wait for it."""
 LONG_DIAL_TIMEOUT: Final = 30.0
 """The least seconds that a long dial lasts. It gets through a link that is too slow for ``dial_timeout``."""
 LONG_DIAL_INTERVAL: Final = 8
@@ -46,7 +49,7 @@ MAX_SWARM_BACKOFF: Final = 3.0
 """Maximum reconnect backoff, in seconds, for a member of a gossip swarm. Split swarms merge through the hub and should
 do so within 10 s after a partition, and a dial that is in progress can take that long to fail."""
 HURRIED_BACKOFF: Final = 1.0
-"""Maximum reconnect backoff, in seconds, while a blocked thread needs the hub (`HubDialler.hurry`)."""
+"""Maximum reconnect backoff, in seconds, while the program waits for the hub (`HubDialler.hurry`)."""
 NETWORK_JITTER: Final = 0.25
 """The longest random wait, in seconds, between a change of the network and the dial, since a whole site shares it."""
 
@@ -72,6 +75,7 @@ class _Link(Protocol):
     def up(self) -> bool: ...
     def failure(self) -> ConnectError | Closed | None: ...
     def set_failure(self, failure: ConnectError) -> None: ...
+    def dial_findings(self, node_id: str) -> str: ...
     def network_reader(self) -> Callable[[], NetworkState] | None: ...
 
 
@@ -132,8 +136,7 @@ class HubDialler:
 
     def on_dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
         del self._dials[token]
-        self._link.set_failure(dial_error(kind, code, message, self._link.node_id))
-        self._log_failure()
+        self._fail(dial_error(kind, code, message, self._link.node_id))
 
     def on_network_change(self, presumed_dead: bool) -> None:
         """Dial soon, without backoff. ``presumed_dead`` says that the relay connection must be renewed as well."""
@@ -181,7 +184,7 @@ class HubDialler:
             delay = backoff_delay(link.rng.uniform, attempt, link.options.backoff_first, maximum)
             await self._wait(min(delay, HURRIED_BACKOFF))
             if delay > HURRIED_BACKOFF:
-                await self._wait(delay - HURRIED_BACKOFF, lambda: link.clock.monotonic() < self._hurried_until)
+                await self._wait(delay - HURRIED_BACKOFF, self._is_hurried)
             attempt += 1
 
     async def _prepare(self) -> None:
@@ -219,17 +222,44 @@ class HubDialler:
                 limit = max(LONG_DIAL_TIMEOUT, 3 * timeout) if is_long else timeout
                 link.connector.dial(token, ticket, limit, hub_link=True)
             except ValueError as error:
-                link.set_failure(Unreachable(f"the ticket cannot be dialled: {error}"))
-                self._log_failure()
+                self._fail(Unreachable(f"the ticket cannot be dialled: {error}"))
                 return
             self._dials[token] = _Dial(ticket.node_id, now, is_long, now + limit + REPORT_TIMEOUT)
         if len(link.hubs) > 1:
-            await self._wait(min(timeout, FAILOVER_DELAY), lambda: token not in self._dials)
+            await self._wait_for_dial(token, min(timeout, FAILOVER_DELAY))
         else:  # an ordinary dial reports its own timeout
             seconds = timeout if self._dials[token].is_long else timeout + REPORT_TIMEOUT
-            await self._wait(seconds, lambda: token not in self._dials)
+            await self._wait_for_dial(token, seconds)
         if link.conn is None and token not in self._dials:
             self._log_failure()  # the connection has opened and closed within one batch
+
+    async def _wait_for_dial(self, token: int, seconds: float) -> None:
+        """Wait for at most ``seconds`` for the result of a dial, and for less if it has failed at every address.
+
+        Such a dial does not delay a hub that has not been dialled in this outage. While the program waits for the hub
+        it is also given up, because a new dial finds a restarted hub sooner than its retransmissions do.
+        """
+        link, dial = self._link, self._dials[token]
+        may_skip = len(self._dial_counts) < len(link.hubs)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                while token in self._dials and link.conn is None and self._restart_delay is None:
+                    if not (may_skip or self._is_hurried()):
+                        await self._wait(seconds, lambda: token not in self._dials or self._is_hurried())
+                        continue
+                    findings = link.dial_findings(dial.node_id)
+                    may_find_more = link.options.lookup or link.connector.lookup_problems(token)
+                    if is_turned_away(findings) and not may_find_more:
+                        if may_skip:
+                            return
+                        if link.clock.monotonic() >= dial.started + HURRIED_BACKOFF:
+                            self._cancel_dial(token)
+                            self._fail(dial_error("unreachable", None, findings, link.node_id))
+                            return
+                    await self._wait(DIAL_POLL_INTERVAL, lambda: token not in self._dials)
+
+    def _is_hurried(self) -> bool:
+        return self._link.clock.monotonic() < self._hurried_until
 
     async def _wait(self, seconds: float, is_over: Callable[[], bool] = lambda: False) -> None:
         """Wait for at most ``seconds``, until a connection opens, the loop restarts or ``is_over()``."""
@@ -259,15 +289,22 @@ class HubDialler:
             self._changed.clear()
             await self._changed.wait()
 
+    def _fail(self, failure: ConnectError) -> None:
+        self._link.set_failure(failure)
+        self._log_failure()
+
     def _log_failure(self) -> None:
         if not isinstance(failure := self._link.failure(), Closed) and self._logged.is_new(failure):
             log.warning("not connected yet, still trying: %s", failure)
 
+    def _cancel_dial(self, token: int) -> None:
+        del self._dials[token]
+        if self._link.connector.cancel(token):
+            self._abandoned_at = self._link.clock.monotonic()
+
     def _cancel_dials(self) -> None:
-        for token in self._dials:
-            if self._link.connector.cancel(token):
-                self._abandoned_at = self._link.clock.monotonic()
-        self._dials.clear()
+        for token in list(self._dials):
+            self._cancel_dial(token)
 
     def _stop_dialling(self) -> None:
         self._cancel_dials()

@@ -248,6 +248,11 @@ class Link:
         """Reconnect with a short backoff for the next ``seconds``, because the program is waiting for the hub."""
         self._dialler.hurry(seconds)
 
+    def dial_findings(self, node_id: str) -> str:
+        """Describe what the dial of a hub has found so far at its addresses and relays; empty if nothing."""
+        progress = None if self._bound is None else self._bound.dial_progress(node_id)
+        return "" if progress is None else progress[0]
+
     def _dial_progress(self) -> DialProgress:
         if self._bound is None or self._conn is not None:
             return DialProgress([], ())
