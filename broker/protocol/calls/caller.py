@@ -35,6 +35,7 @@ __all__ = [
     "Send",
     "StreamFinished",
     "StreamItem",
+    "StrictTimeout",
 ]
 
 MAX_CALLS = 1_024
@@ -57,8 +58,19 @@ call.
 Our hub does so at 256; this covers hubs that do not.
 """
 DEADLINE_GRACE = 2.0
-"""Seconds past a call's deadline for which the caller waits for the hub's own TIMEOUT error."""
+"""Seconds past a call's deadline for which the caller waits for the hub's own TIMEOUT error.
+
+The hub's deadline starts when the request arrives, so on a slow link a timely response, or the list of the spokes that
+a scatter-gather call has missed, is still in transit at the caller's deadline.
+"""
+STRICT_GRACE = 0.1
+"""The grace of a `StrictTimeout`. It lets the hub's deadline pass before the caller's abort arrives, whatever the
+link's latency, so that the hub counts the call as timed out."""
 NUMBER_TYPES = (float, int)
+
+
+class StrictTimeout(float):
+    """Seconds after which a caller waits only `STRICT_GRACE` more, because the call holds a thread."""
 
 
 class CallResolved(NamedTuple):
@@ -133,6 +145,7 @@ class _OutgoingCall:
         "multi_response",
         "operation",
         "request_id",
+        "timeout",
         "unconsumed",
         "window",
     )
@@ -145,8 +158,9 @@ class _OutgoingCall:
         multi_response: bool,
         is_roll_call: bool,
         exact_deadline: bool,
+        timeout: float | None,
     ):
-        self.request_id, self.operation = request_id, operation
+        self.request_id, self.operation, self.timeout = request_id, operation, timeout
         self.window, self.multi_response, self.is_roll_call = window, multi_response, is_roll_call
         self.live, self.exact_deadline = True, exact_deadline
         self.unconsumed = 0
@@ -232,10 +246,11 @@ class OutgoingCalls:
             window = detail["credit"] = min(window, MAX_WINDOW)
         if parent is not None:
             detail["parentRequestId"] = parent
-        call = _OutgoingCall(request_id, operation, window, stream or all, all, exact_deadline)
+        call = _OutgoingCall(request_id, operation, window, stream or all, all, exact_deadline, timeout)
         if timeout is not None:
             milliseconds = detail["timeoutMs"] = _milliseconds(timeout)
-            self.last_deadline = now + milliseconds / 1000 + (0.0 if exact_deadline else self._grace)
+            grace = 0.0 if exact_deadline else STRICT_GRACE if type(timeout) is StrictTimeout else self._grace
+            self.last_deadline = now + milliseconds / 1000 + grace
             self._deadlines.add(self.last_deadline, call, len(self._calls))
         self._calls[request_id] = call
         return detail
@@ -303,7 +318,9 @@ class OutgoingCalls:
         """Fail and abort the calls whose local deadline has passed."""
         effects: list[Effect] = []
         for call in self._deadlines.pop_due(now):
-            problem = "no answer in time" if call.exact_deadline else "no answer, and no timeout from the hub either"
+            problem = f"no response within {_milliseconds(call.timeout) / 1000:g} s"
+            if not call.exact_deadline:
+                problem += "; the hub is not answering, or the link is slow"
             details = None if call.exact_deadline else {"retryable": True}
             effects.append(self._fail(call, "TIMEOUT", f"{call.operation}: {problem}", details))
             effects.append(Send("call.aborted", {"requestId": call.request_id, "reason": "deadline"}))

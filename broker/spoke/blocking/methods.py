@@ -9,8 +9,9 @@ from functools import partial
 from time import monotonic
 from typing import Any, Final, TypeVar, cast, overload
 
-from broker.errors import CallTimeout
+from broker.errors import CallTimeout, ConnectionLost, Unreachable
 from broker.events import Event
+from broker.protocol.calls.caller import StrictTimeout
 from broker.protocol.connect_timeout import CONNECT_TIMEOUT, StepTimeout
 from broker.protocol.progress_timeout import ProgressTimeout, time_left
 from broker.runtime.owner_loop import OwnerLoop
@@ -63,7 +64,10 @@ class Blocking(ABC):
 
     async def _connect(self, spoke: SyncAccess, timeout: float) -> None:
         spoke._link.hurry(min(timeout, CONNECT_TIMEOUT))
-        await spoke.wait_connected(timeout)
+        try:
+            await spoke.wait_connected(timeout)
+        except ConnectionLost as error:  # the latest failure, until the first dial after it has ended
+            raise Unreachable(f"no connection to the hub within {timeout:g} s: {error}") from error
 
     async def _reach_hub(self, spoke: SyncAccess, timeout: Any, operation: str | None = None) -> Any:
         """Wait until the spoke is connected or can call ``operation`` directly, and return the rest of ``timeout``."""
@@ -79,6 +83,8 @@ class Blocking(ABC):
     def _run(
         self, work: Callable[[SyncAccess, Any], Awaitable[T]], timeout: float | None, operation: str | None = None
     ) -> T:
+        if isinstance(timeout, str):  # as from an environment variable
+            raise TypeError(f"timeout must be a number of seconds, not {timeout!r:.60}")
         spoke = self._spoke()
 
         async def connected() -> T:
@@ -186,7 +192,7 @@ class Blocking(ABC):
             Closed: The client or spoke is closed.
         """
         return self._run(
-            lambda spoke, left: spoke.call(operation, input, timeout=left, result=result, headers=headers),
+            lambda spoke, left: spoke.call(operation, input, timeout=_strict(left), result=result, headers=headers),
             timeout,
             operation,
         )
@@ -243,7 +249,7 @@ class Blocking(ABC):
         """
 
         async def prepare(spoke: SyncAccess, left: float | None) -> AsyncIterator[Any]:
-            return spoke.stream(operation, input, timeout=left, window=window, result=result, headers=headers)
+            return spoke.stream(operation, input, timeout=_strict(left), window=window, result=result, headers=headers)
 
         outputs = cast(AsyncGenerator[Any, None], self._run(prepare, timeout, operation))
         return self._keep_alive(self._loop().iterate_blocking(outputs))
@@ -321,6 +327,11 @@ class _SpokeMethods(Blocking):
 
     def _loop(self) -> OwnerLoop:
         return self._app._owner
+
+
+def _strict(timeout: Any) -> Any:
+    """Return a call's timeout in the form that is kept even if the hub is silent. Other values are left as they are."""
+    return StrictTimeout(timeout) if isinstance(timeout, float | int) else timeout
 
 
 async def _wait_registered(events: Subscription) -> None:

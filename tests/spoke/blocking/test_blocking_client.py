@@ -3,19 +3,23 @@
 import asyncio
 import gc
 import threading
+import time
 from asyncio import to_thread
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from contextvars import ContextVar
 
 import pytest
 from prometheus_client import CollectorRegistry
 
-from broker import Client, Spoke, SpokeOptions
+from broker import Client, Spoke, SpokeOptions, connect
 from broker.errors import AccessDenied, CallTimeout, Closed, HubAway, OperationNotFound, TicketError, Unreachable
+from broker.protocol.calls.caller import OutgoingCalls
 from broker.spoke import Call
+from broker.testing import in_memory
 from tests.groups.test_consumer_groups import publish, row, stage
 from tests.rig import FAST, TIMEOUT, a_hub, cut, not_reading, serving, spokes, until
+from tests.spoke.link.rig import hub_link
 from tests.spoke.topics.test_refused_events import ACCESS
 
 
@@ -299,3 +303,52 @@ async def test_sync_explains_misuse_and_a_missing_acknowledgement():
         cut(hub, "app")
         await until(lambda: not app.connected or app.counts()["connects"] == 2)
         assert await to_thread(app.sync.call, "hub.topics")
+
+
+async def test_a_confirmed_publish_ends_the_backoff_and_a_dial_of_a_closed_port(tmp_path):
+    patient = SpokeOptions(backoff_first=1e6, backoff_most=1e6, dial_timeout=600)
+    async with AsyncExitStack() as stack:
+        async with a_hub(data=tmp_path) as hub:
+            app = await stack.enter_async_context(connect(hub.ticket, options=patient))
+        await until(lambda: not app.connected)
+        published = asyncio.create_task(app.publish("a", confirm=True, timeout=TIMEOUT))
+        await until(lambda: "port closed" in str(hub_link(app).failure()))
+        async with a_hub(data=tmp_path):
+            assert (await published).seq == 1
+
+
+async def test_a_call_keeps_its_timeout_although_the_hub_is_silent(monkeypatch):
+    monkeypatch.setitem(OutgoingCalls.__init__.__kwdefaults__, "grace", 1e6)
+    async with a_hub() as hub, spokes(hub.ticket, "app") as (app,):
+        with not_reading(app):
+            for call in (app.sync.call, lambda *arguments, **named: next(app.sync.stream(*arguments, **named))):
+                with pytest.raises(CallTimeout, match=r"get: no response within 0\.01 s; the hub is not answering"):
+                    await asyncio.wait_for(to_thread(call, "get", timeout=0.01), TIMEOUT)
+        with pytest.raises(TypeError, match="timeout must be a number of seconds, not '5'"):
+            await to_thread(app.sync.publish, "a", timeout="5")
+
+
+async def test_a_hub_that_has_just_stopped_is_unreachable_and_closing_logs_no_retry(caplog):
+    async with AsyncExitStack() as stack:
+        async with a_hub() as hub:
+            (app,) = await stack.enter_async_context(spokes(hub.ticket, "app"))
+        await until(lambda: not app.connected)
+        with pytest.raises(Unreachable, match="the connection to the hub ended"):
+            await to_thread(app.sync.publish, "a", timeout=0.05)
+    assert "the spoke was closed" not in caplog.text
+
+
+async def test_nested_calls_that_find_no_free_thread_are_explained_once(monkeypatch, caplog):
+    monkeypatch.setattr("broker.spoke.handlers.threads.MAX_THREADS", 1)
+    app = Spoke("app")
+    app.operation("inner")(lambda: time.sleep(0))
+
+    @app.operation
+    def outer() -> None:
+        for _ in range(2):
+            with pytest.raises(CallTimeout):
+                app.sync.call("inner", timeout=0.1)
+
+    async with in_memory(app, raise_errors=True) as client:
+        await client.call("outer")
+    assert caplog.text.count("all 1 worker threads are busy") == 1
