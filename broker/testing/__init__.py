@@ -104,7 +104,8 @@ def in_memory(
         scopes: The names of the scopes that each spoke holds, by spoke name. The yielded client is named ``"test"``,
             and may do everything unless it is listed here.
         raise_errors: Raise a handler's exception from ``idle()`` or at the end of the block. `Retry` does not count,
-            nor does a `CallError` that an operation sends to its caller.
+            nor does a `CallError` that an operation sends to its caller. The end of the block also raises the hub's
+            refusal of a service's events, unless the service was told of it.
     Returns:
         A context manager that yields a client, with which the test calls operations, publishes and subscribes.
     Raises:

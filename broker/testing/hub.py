@@ -133,9 +133,12 @@ class MemoryHub:
         return BoundTransport(transport, transport.attach(handler), close)
 
     def _assign_scopes(self, node_id: str, scopes: tuple[str, ...]) -> None:
-        access = self._config.access
-        access = access.model_copy(update={"nodes": {**access.nodes, node_id: scopes}})
-        self._config = self._config.model_copy(update={"access": access})
+        access, admitted = self._config.access, self._config.admission
+        named = tuple(scope for scope in scopes if scope != ADMIN)
+        access = access.model_copy(update={"nodes": {**access.nodes, node_id: named}})
+        if ADMIN in scopes:
+            admitted = admitted.model_copy(update={"admins": (*admitted.admins, node_id)})
+        self._config = self._config.model_copy(update={"access": access, "admission": admitted})
         admission = self.router.admission
         admission.use_rules(admission.check_rules(self._config))
 

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any, Final
 
 from broker.config import HubConfig
-from broker.errors import Closed, DeclarationError
+from broker.errors import BrokerError, Closed, DeclarationError
 from broker.runtime.owner_loop import OwnerLoop
 from broker.spoke import Spoke
 from broker.spoke.runtime import SpokeRuntime
@@ -48,14 +48,17 @@ class Session:
     @asynccontextmanager
     async def running(self, services: Sequence[Spoke]) -> AsyncIterator[None]:
         """Run the hub and ``services`` for the duration of an ``async with`` block."""
+        started: list[tuple[str, SpokeRuntime]] = []
         try:
             async with AsyncExitStack() as stack:
+                stack.callback(self._collect_refused_events, started)
                 stack.enter_context(self._hub.serving())
                 stack.push_async_callback(self._close_remaining_spokes)
                 for service in services:
                     stack.callback(setattr, service, "network", service.network)
                     service.network = self._hub.bind
                     await stack.enter_async_context(service.running(self.ticket, drain_timeout=DRAIN_TIMEOUT))
+                    started.append((service.name or service.node_id[:10], service._runtime))
                     await service.wait_connected(CONNECT_TIMEOUT)
                     if self._raises_refusals:
                         await _check_accepted(service)
@@ -75,6 +78,14 @@ class Session:
         if self._ended:
             raise Closed("the in_memory block has ended")
         await self._owner.run(partial(wait_until_idle, self._hub, timeout, check=self._failures.raise_first))
+
+    def _collect_refused_events(self, services: list[tuple[str, SpokeRuntime]]) -> None:
+        """Count it as a failure if the hub has refused events of a closed service, and its code was never told."""
+        for name, runtime in services:
+            try:
+                runtime.publisher.raise_unreported()
+            except BrokerError as error:
+                self._failures.add(name, error)
 
     async def _close_remaining_spokes(self) -> None:
         """Close the spokes that the test has left connected, which would otherwise dial the stopped hub for ever."""

@@ -259,6 +259,25 @@ async def test_a_failing_test_keeps_its_exception_and_shows_the_handlers():
             await client.call("charge")
 
 
+async def test_an_event_that_the_hub_refuses_fails_the_test_unless_the_service_was_told():
+    app = Spoke("billing")
+
+    @app.on("orders")
+    async def announce(event: Event) -> None:
+        await app.publish("forbidden")
+        if event.detail == "flush":
+            with pytest.raises(AccessDenied):
+                await app.flush()
+
+    async def run(detail):
+        async with in_memory(app, config=ACCESS, scopes={"billing": ["worker"]}, raise_errors=True) as client:
+            await client.publish("orders", detail)
+
+    with pytest.raises(AccessDenied, match="1 event of forbidden was not accepted"):
+        await run(None)
+    await run("flush")
+
+
 async def test_retry_and_an_operations_call_error_are_no_failures():
     async with in_memory(failing(Retry(), "billing"), config=NO_DELAY, raise_errors=True) as client:
         await client.publish("orders", 1)
