@@ -25,12 +25,20 @@ from enum import Flag
 from operator import is_
 from typing import Any, Final, NamedTuple, TypeVar, cast, get_args, get_type_hints
 
-from pydantic import BaseModel, SecretStr, SerializeAsAny, TypeAdapter
+from pydantic import BaseModel, RootModel, SecretStr, SerializeAsAny, TypeAdapter
 from pydantic_core import PydanticSerializationError, SchemaSerializer, SchemaValidator, core_schema, to_jsonable_python
 
 from broker.errors import NotJson
 from broker.protocol.values import find_faulty_field
-from broker.spoke.calls.serializers import CoreSchema, has_custom, is_any, is_custom, is_secret, with_any_base_model
+from broker.spoke.calls.serializers import (
+    CoreSchema,
+    has_custom,
+    is_any,
+    is_custom,
+    is_secret,
+    needs_root_instances,
+    with_any_base_model,
+)
 
 __all__ = ["OutputWriter"]
 
@@ -217,6 +225,20 @@ class _Secret(_TypeNode):
         findings.mismatches += 1
         findings.misplaced += type(value) in (dict, list)
         return SecretStr(value)
+
+
+class _Root(_TypeNode):
+    """Wraps a plain value in the ``RootModel`` that is declared for it, without validation. This filter runs before the
+    result is serialized, and only if pydantic needs it."""
+
+    def __init__(self, model: type[RootModel[Any]], inner: _TypeNode) -> None:
+        super().__init__(model)
+        self._model, self._inner = model, inner
+
+    def filter(self, value: Any, where: str, findings: _Findings) -> Any:
+        if isinstance(value, RootModel):
+            return value
+        return self._model.model_construct(self._inner.filter(value, where, findings))
 
 
 class _AnyModel(_TypeNode):
@@ -450,7 +472,8 @@ class _Builder:
                 items = tuple(self.build(one["schema"]) for one in members)
                 return _Array(_Union([*items, _TypeNode()]), items)
             case "model" if schema.get("root_model"):
-                return self.build_annotated(schema["schema"], _annotations(schema["cls"]).get("root"))
+                root = self.build_annotated(schema["schema"], _annotations(schema["cls"]).get("root"))
+                return _Root(schema["cls"], root) if not self._written and needs_root_instances() else root
             case "model" | "dataclass":
                 fields = schema["schema"]
                 while "fields" not in fields and "schema" in fields:  # validators wrap it

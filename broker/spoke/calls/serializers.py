@@ -4,12 +4,21 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import cache
 from typing import Any
 
-from pydantic import BaseModel
+from pydantic import BaseModel, RootModel
 from pydantic_core import core_schema
 
-__all__ = ["CoreSchema", "has_custom", "is_any", "is_custom", "is_secret", "with_any_base_model"]
+__all__ = [
+    "CoreSchema",
+    "has_custom",
+    "is_any",
+    "is_custom",
+    "is_secret",
+    "needs_root_instances",
+    "with_any_base_model",
+]
 
 CoreSchema = Mapping[str, Any]
 
@@ -50,6 +59,16 @@ def has_custom(schema: CoreSchema) -> bool:
             parts += [value for key, value in part.items() if key not in ("default", "metadata")]
         else:
             parts += part.values() if type(part) is dict else part
+    return False
+
+
+@cache
+def needs_root_instances() -> bool:
+    """Return whether this version of pydantic, like 2.11, fails on a plain value in place of a ``RootModel``."""
+    try:
+        RootModel[int].__pydantic_serializer__.to_python(0, warnings=False)
+    except AttributeError:
+        return True
     return False
 
 
