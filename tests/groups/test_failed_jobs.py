@@ -6,8 +6,9 @@ from contextlib import suppress
 
 import pytest
 
-from broker import Retry
+from broker import Retry, Spoke
 from broker.spoke.groups import subscription
+from broker.testing import in_memory
 from tests.groups.test_acknowledgements import BlockingWrite
 from tests.groups.test_consumer_groups import idle, publish, row, stage, working
 from tests.rig import TIMEOUT, take, until
@@ -118,3 +119,21 @@ async def test_a_closing_spoke_warns_once_of_a_running_thread(caplog):
         await closing
         assert row(hub)["connected"] == 0
     assert caplog.text.count(HOLDING) == 1
+
+
+async def test_a_dead_letter_can_be_redelivered_as_soon_as_it_arrives():
+    app, attempts = Spoke("worker"), []
+
+    @app.on("jobs", group="w")
+    async def work(event):
+        attempts.append(event.detail)
+        if len(attempts) == 1:
+            raise ValueError("once")
+
+    hub = in_memory(app, config={"groups": {"max_attempts": 1}}, scopes={"test": ["admin"]})
+    async with hub as client, client.subscribe("hub.dead.w") as dead:
+        await client.publish("jobs", 1)
+        await anext(dead)
+        assert (await client.call("hub.name", {"name": "w", "retryDead": True}))["retried"] == 1
+        await client.idle()
+    assert attempts == [1, 1]

@@ -36,6 +36,12 @@ def change(groups: GroupManager, input: Any) -> Future[dict[str, Any]]:
     def finish(**output: Any) -> None:
         groups.store.when_stored(lambda: answer.set_result({"name": input.get("name"), **output}))
 
+    def finish_later(make_output: Callable[[], dict[str, Any]]) -> None:
+        try:
+            finish(**make_output())
+        except CallError as error:  # the group has changed meanwhile
+            answer.set_exception(error)
+
     match input:
         case {"acceptLoss": True, **rest} if not rest:
             finish(accepted=groups.accept_all_losses())
@@ -44,16 +50,15 @@ def change(groups: GroupManager, input: Any) -> Future[dict[str, Any]]:
         case {"name": str(name), "forget": True, **rest} if not rest:
             finish(forgotten=True, dropped=_delete(groups, _get_idle(groups, name)))
         case {"name": str(name), "retryDead": True, **rest} if not rest:
-            finish(retried=_retry_dead(groups, _get_existing(groups, name)))
+            _get_existing(groups, name)
+            # Subscribers receive a dead letter before it is stored, and only stored ones can be redelivered.
+            groups.store.when_stored(lambda: finish_later(lambda: _retry_dead(groups, _get_existing(groups, name))))
         case {"name": str(name), "rewind": "start" | "now" | int() | float() as to, **rest} if (
             not rest and type(to) is not bool
         ):
 
             def on_found(starts: dict[StoredTopic, int]) -> None:
-                try:
-                    finish(**_rewind(groups, _get_idle(groups, name), starts))
-                except CallError as error:
-                    answer.set_exception(error)
+                finish_later(lambda: _rewind(groups, _get_idle(groups, name), starts))
 
             _find_starts(groups, groups.topics_of(_get_idle(groups, name)), to, on_found)
         case _:
@@ -84,13 +89,13 @@ def _delete(groups: GroupManager, group: ConsumerGroup) -> int:
     return dropped
 
 
-def _retry_dead(groups: GroupManager, group: ConsumerGroup) -> int:
+def _retry_dead(groups: GroupManager, group: ConsumerGroup) -> dict[str, int]:
     progress, before = group.progress, group.progress.waiting
     if (letters := groups.store.topics.get(DEAD_LETTER_PREFIX + group.name)) is not None:
         progress.skip(track := group.track(letters.name), letters.first)
         progress.grow(track, letters.stored)
         groups.schedule(group)
-    return progress.waiting - before
+    return {"retried": progress.waiting - before}
 
 
 def _find_starts(

@@ -611,7 +611,11 @@ class GroupManager(Component, StoreListener):
         group, members = active.group, active.members
         dispatcher, progress = group.dispatcher, group.progress
         for state in (expired := dispatcher.expire(now)):
-            log.warning("consumer group %s: member %.10s timed out; its events are reassigned", group.name, state.id)
+            log.warning(
+                "consumer group %s: member %.10s timed out or lost access; its events are reassigned",
+                group.name,
+                state.id,
+            )
             if state in members:
                 self._detach(members[state])
         for member in members.values():
