@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 from broker.cli.logs import start_logging
 from broker.cli.variables import warn_of_mistyped_variables
 from broker.config import HubConfig
-from broker.config.loading import load_with_defaults
+from broker.config.loading import Overridden, load_with_defaults
 from broker.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -47,27 +47,36 @@ class Settings(Generic[Config]):
         self._choose_defaults = defaults
         self._chosen_defaults: Mapping[str, Any] | None = None
         self._started_empty = _is_empty(file)
+        self._overridden_at_start: dict[str, Overridden] = {}
 
     def start(self, context: Any) -> Config:
         """Load the config, start logging as it says, and log its warnings. ``context`` is typer's."""
         with _deferred_warnings():
             warn_of_mistyped_variables(context)
-            config = self._load()
+            config = self._load(self._overridden_at_start)
             start_logging(config.log_level, config.log_format)
         return config
 
     def read_again(self) -> Config:
-        """Load the config with the present content of its file. Raises ConfigError."""
+        """Load the config with the present content of its file, and warn of edits that a variable or flag overrides.
+        Raises ConfigError."""
         file = self._file
         # An empty config is valid and has no access rules, so it must not be the result of an accident.
         if file is not None and os.path.exists(file) and not os.path.isfile(file) and str(file) != os.devnull:
             raise ConfigError("the config is not a regular file, so it cannot be read again", file=str(file))
         if _is_empty(file) and not self._started_empty:
             raise ConfigError("the file is empty; to remove all its settings, leave a comment in it", file=str(file))
-        return self._load()
+        overridden: dict[str, Overridden] = {}
+        config = self._load(overridden)
+        for key, now in overridden.items():
+            if now != self._overridden_at_start.get(key, now):
+                log.warning("%s has changed in the file, but %s overrides it", key, now.source)
+        return config
 
-    def _load(self) -> Config:
-        return load_with_defaults(self._model, self._prefix, self._file, None, self._flags, defaults=self._defaults)
+    def _load(self, overridden: dict[str, Overridden]) -> Config:
+        return load_with_defaults(
+            self._model, self._prefix, self._file, None, self._flags, defaults=self._defaults, overridden=overridden
+        )
 
     def _defaults(self, given: Mapping[str, Any]) -> Mapping[str, Any]:
         if self._chosen_defaults is None:

@@ -14,6 +14,7 @@ import os
 import re
 import tomllib
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from copy import deepcopy
 from datetime import timedelta
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar, get_args, get_origin
@@ -36,6 +37,7 @@ __all__ = [
     "ENTRY_MODELS",
     "ENVIRONMENT_PREFIX",
     "KeyDescription",
+    "Overridden",
     "describe_keys",
     "describe_old_keys",
     "load",
@@ -76,6 +78,14 @@ def load_config(
 T = TypeVar("T", bound=Table)
 
 
+class Overridden(NamedTuple):
+    """A config key that a variable or flag sets: the name of that ``source``, and the key's value ``in_file``, which is
+    None if the file has none."""
+
+    source: str
+    in_file: Any
+
+
 def load(
     model: type[T],
     prefix: str,
@@ -109,13 +119,16 @@ def load_with_defaults(
     overrides: Mapping[str, Any] | None = None,
     *,
     defaults: Callable[[Mapping[str, Any]], Mapping[str, Any]],
+    overridden: dict[str, Overridden] | None = None,
 ) -> T:
     """Load a config as :func:`load` does, with other defaults for top-level keys than those of the model.
 
     ``defaults`` receives the values that the file, variables and overrides set, before they are validated.
+    The keys that variables and overrides set are added to ``overridden``, under their current names.
     """
     path = path and expand_home(path)
     text, merged = _read_file(path)
+    in_file = deepcopy(merged)
     sources: dict[str, tuple[str, str]] = {}
     for key, variable, value in _from_environment(model, prefix, os.environ if env is None else env):
         _set_key(model, merged, key, value)
@@ -134,6 +147,8 @@ def load_with_defaults(
         raise _config_error(model, error, text, path, sources) from None
     if isinstance(config, HubConfig):
         _warn_of_single_token_patterns(config)
+    if overridden is not None:
+        overridden |= {key: Overridden(source, _get_key(model, in_file, key)) for key, (_, source) in sources.items()}
     return config
 
 
@@ -189,6 +204,13 @@ def _to_json_value(value: Any) -> Any:
     if isinstance(value, timedelta):
         return f"{value.total_seconds():f}s"
     return [_to_json_value(item) for item in value] if isinstance(value, list | tuple) else value
+
+
+def _get_key(model: type[BaseModel], table: Any, key: str) -> Any:
+    """Return the value that a dotted config key has in nested dicts under any of its names, or None."""
+    for names in _names_along(model, key.split(".")):
+        table = next((table[name] for name in names if isinstance(table, dict) and name in table), None)
+    return table
 
 
 def _set_key(model: type[BaseModel], table: dict[str, Any], key: str, value: Any) -> None:

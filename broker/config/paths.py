@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -19,11 +20,16 @@ log = logging.getLogger("broker.config")
 
 DATA_FILES: Final = ("hub.key", "admin.key", "hubs.key")
 """Files of which every data directory of a hub or relay has at least one."""
+UNEXPANDED: Final = re.compile(r"^~|\$[{A-Za-z_]")
+"""Matches the ``~USER`` of an unknown user, and a shell variable."""
 
 
 def expand_home(path: Path) -> Path:
-    """Replace a leading ``~`` or ``~USER`` with the home directory, unless the path is in use as it is written."""
+    """Replace a leading ``~`` or ``~USER`` with the home directory, unless the path is in use as it is written.
+    Warn of anything else that a shell would expand."""
     expanded = Path(os.path.expanduser(path))
+    if UNEXPANDED.search(str(expanded)):
+        log.warning("the path %s is taken literally: only ~, and ~USER for an existing user, are expanded", path)
     if expanded == path or not (os.path.isfile(path) or _is_data_directory(path)):
         return expanded
     log.warning(

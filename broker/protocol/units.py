@@ -96,9 +96,10 @@ def _with_unit(text: str, amount: str, units: dict[str, Decimal], forms: str) ->
         # Docker reads 512m as MiB and Kubernetes reads 512M as MB. Mb is the symbol of a megabit.
         if re.fullmatch(r"[kmgtpKMGTP]|[KMGTP]b", unit):
             prefix = number + unit[0].upper()
+            bits = f"{prefix}bit/s for bits, " if f"{unit[0].lower()}bit" in units else ""
             raise ValueError(
-                f"the unit of {_quote(text)} is ambiguous; write {prefix}B for bytes in powers of 1000, or {prefix}iB "
-                "for powers of 1024"
+                f"the unit of {_quote(text)} is ambiguous; write {bits}{prefix}B for bytes in powers of 1000, "
+                f"or {prefix}iB for powers of 1024"
             )
         if unit.lower() in units:
             return Decimal(number) * units[unit.lower()]

@@ -48,6 +48,10 @@ async def test_a_hub_reloads_its_sources_while_it_runs_and_drains(start, tmp_pat
         file.write_text(config + 'call = [">"]\n[store]\nbytes = "1GiB"\n')
         await reload("only after a restart: store.bytes\n")
         assert "reloaded the config: access.scopes: changed s\n" in hub.errors
+        assert "overrides it" not in hub.errors
+        file.write_text(file.read_text().replace("open = false", "").replace('["none"]', "[]"))
+        await reload("access.default has changed in the file, but BROKER_ACCESS_DEFAULT overrides it")
+        await until(lambda: "open has changed in the file, but --open overrides it" in hub.errors)
         call = asyncio.create_task(caller.call("work"))  # the flag and the variable still override the file
         await started.wait()
         hub.process.send_signal(signal.SIGTERM)

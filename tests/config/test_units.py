@@ -121,6 +121,17 @@ def test_every_path_may_start_with_a_tilde(home):
     assert (home / "me.key").exists()
 
 
+@pytest.mark.parametrize("path", ["$HOME/hub", "/srv/${NAME}", "~nobody-here/hub", "~/hub", "/srv/a~b$"])
+def test_a_path_that_only_a_shell_would_expand_gets_a_warning(path, caplog):
+    load_config(env={"BROKER_DATA": path})
+    assert caplog.text.count("is taken literally") == (path not in ("~/hub", "/srv/a~b$"))
+
+
+def test_an_ambiguous_rate_is_offered_in_bits():
+    with pytest.raises(ConfigError, match="write 100Mbit/s for bits, 100MB for bytes"):
+        load_config(env={"BROKER_TOPICS_UPLINK_BYTES": "100Mb/s"})
+
+
 def test_only_an_empty_path_counts_as_unset(home):
     (home / "hub.toml").write_text('open = true\ndata = "/srv/hub"')
     config = load_config(home / "hub.toml", {"BROKER_DATA": "", "BROKER_KEY": "", "BROKER_OPEN": ""})
