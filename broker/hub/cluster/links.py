@@ -94,6 +94,8 @@ class ClusterLinks(Component):
         self._own_address, self._on_change, self._join_refusal = own_address, on_change, join_refusal
         self._dialled: dict[str, Ticket] = {}
         """The addresses that the dialler was last given for each other hub."""
+        self._denied = admission.rules.deny
+        """The config's ``admission.deny`` to which the dials were last adjusted."""
         self._from_join: dict[str, Ticket] = {}
         """The other hubs' addresses according to the ticket in the config key ``join``."""
         self._from_others: dict[str, Ticket] = {}
@@ -199,6 +201,8 @@ class ClusterLinks(Component):
         """Give the dialler all that is known of each other hub's addresses, where that has changed."""
         for node_id, stored in self._cluster.others.items():
             if node_id in self._admission.policy.deny:
+                if self._dialled.pop(node_id, None) is not None:
+                    self._dialling.remove_target(node_id)
                 continue
             if not self._swarms.enabled:
                 self._swarms.topics.missing.add_hub(node_id, "no_gossip")
@@ -231,6 +235,9 @@ class ClusterLinks(Component):
             self._send_state(session)
 
     def on_access_changed(self, sessions: Sequence[Session]) -> None:
+        if (denied := self._admission.rules.deny) != self._denied:
+            self._denied = denied
+            self._dial_others()
         if not self._cluster.adopting:
             self.broadcast_state()
 

@@ -16,6 +16,7 @@ from broker.hub.gossip.swarm import TopicSwarm
 from broker.hub.session import Session
 from broker.protocol.gossip import overlay
 from broker.protocol.liveness import Liveness
+from broker.protocol.text import format_count
 from broker.protocol.topics.patterns import matches
 
 __all__ = ["SwarmMembers"]
@@ -211,6 +212,8 @@ class SwarmMembers(Component):
             {topic: swarm.overlay.generation for topic, swarm in self._swarms.items() if topic not in topics}
         )
         for swarm, leaving in affected:
-            log.info("%s gets a new swarm id, because %d NodeIds have lost access", swarm.topic, len(leaving))
+            log.info(
+                "%s gets a new swarm id, because %s lost access", swarm.topic, format_count(len(leaving), "NodeId")
+            )
             swarm.membership.step(overlay.Banned(leaving, generation), now)
             self._touch_swarm(swarm)

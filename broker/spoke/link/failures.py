@@ -94,7 +94,9 @@ def is_refusal(code: int | None, *, registered: bool) -> bool:
 def refusal_error(code: int | None, reason: str, node_id: str) -> Refused:
     """Build the Refused error for a hub's close code and reason, with advice if the spoke was not admitted."""
     text = f"the hub refused this spoke: {reason}"
-    if code in ADMISSION_CODES:
+    if "web.origins" in reason:
+        text += "; add the scheme, host and port of this URL to web.origins, such as http://HOST:PORT for ws://"
+    elif code in ADMISSION_CODES:
         # The transport words its reason for any kind of endpoint, and includes the NodeId.
         text = text.replace(f"NodeId {node_id} is not on this node's", "it is not on the hub's")
         text += f" (code {code}); its NodeId is {node_id}: ask whoever runs the hub to admit it"

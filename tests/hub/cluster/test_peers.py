@@ -7,14 +7,16 @@ from random import Random
 
 import pytest
 
+from broker import SpokeOptions, connect
 from broker import _gossip_ext as ext
 from broker.hub.cluster import joining, peers
 from broker.hub.cluster_state import Cluster
 from broker.protocol.ticket import Ticket
 from tests.discovery.rig import FakeResolver, address_of, port_of
+from tests.hub.access.test_reload import reload
 from tests.hub.cluster.rig import invite_ticket
 from tests.hub.cluster.test_cluster import two_hubs
-from tests.rig import a_hub, until
+from tests.rig import TIMEOUT, a_hub, until
 
 
 def peers_of(hub):
@@ -59,6 +61,27 @@ async def test_a_retired_hub_is_neither_reported_nor_dialled(tmp_path):
     async with a_hub(data=tmp_path / "one", admission={"deny": [two]}) as one:
         assert peers_of(one) == {}
         assert one.router.dialling.rows() == []
+
+
+async def test_a_reload_retires_a_hub_and_takes_it_back(tmp_path):
+    _, two = await form_cluster(tmp_path)
+    async with a_hub(data=tmp_path / "one") as one:
+        reload(one, admission={"deny": [two]})
+        assert (peers_of(one), one.router.dialling.rows()) == ({}, [])
+        reload(one, admission={})
+        assert [row["node_id"] for row in one.router.dialling.rows()] == [two]
+        async with a_hub(data=tmp_path / "two"):
+            await until(lambda: peers_of(one) == {two[:10]: 1})
+
+
+async def test_a_hub_whose_port_is_closed_does_not_delay_the_next(monkeypatch):
+    monkeypatch.setattr("broker.spoke.link.dialler.FAILOVER_DELAY", 1e6)
+    async with a_hub() as stopped:
+        first = Ticket.decode(stopped.ticket)
+    async with a_hub() as hub:
+        ticket = Ticket(first.node_id, first.addrs, others=(Ticket.decode(hub.ticket),))
+        async with connect(ticket, options=SpokeOptions(dial_timeout=600), timeout=TIMEOUT) as spoke:
+            assert spoke.hub_node_id == hub.node_id
 
 
 @pytest.mark.parametrize("given", ["ticket", "rewritten file"])
