@@ -311,8 +311,10 @@ class GroupManager(Component, StoreListener):
             raise TopicError(
                 f"consumer group {join.name} was created with other patterns or another in_order "
                 "(see `broker ls TICKET groups`): "
-                f"choose another group name, or run `broker group TICKET {join.name} --forget`, "
-                f"which drops its {group.progress.waiting} unacknowledged events",
+                "ask for the stored ones, and give new patterns a group of their own. To replace the group, see "
+                f"docs/consumer-groups.md before you run `broker group TICKET {join.name} --forget`, "
+                f"which drops its {group.progress.waiting} unacknowledged events (as of this refusal): a new group "
+                "repeats finished events with since='start', and skips waiting ones without",
                 code="NAME_TAKEN",
             )
 
