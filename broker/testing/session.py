@@ -57,7 +57,9 @@ class Session:
                 for service in services:
                     stack.callback(setattr, service, "network", service.network)
                     service.network = self._hub.bind
-                    await stack.enter_async_context(service.running(self.ticket, drain_timeout=DRAIN_TIMEOUT))
+                    # Through the class, because the program may have an attribute of that name.
+                    running = Spoke.running(service, self.ticket, drain_timeout=DRAIN_TIMEOUT)
+                    await stack.enter_async_context(running)
                     started.append((service.name or service.node_id[:10], service._runtime))
                     await service.wait_connected(CONNECT_TIMEOUT)
                     if self._raises_refusals:

@@ -14,6 +14,7 @@ from broker.events import Event
 from broker.protocol.calls.caller import StrictTimeout
 from broker.protocol.connect_timeout import CONNECT_TIMEOUT, StepTimeout
 from broker.protocol.progress_timeout import ProgressTimeout, time_left
+from broker.runtime.overridable import overridable
 from broker.runtime.owner_loop import OwnerLoop
 from broker.spoke.api.calling import DEFAULT_TIMEOUT, Calling
 from broker.spoke.api.lifecycle import Lifecycle
@@ -37,7 +38,7 @@ REGISTER_TIMEOUT: Final = 10.0
 class SyncAccess(Calling, Publishing, Subscribing, Lifecycle):
     """The part of `Spoke` that the blocking methods use, and the attribute that offers them."""
 
-    @property
+    @overridable
     def sync(self) -> Blocking:
         """This spoke's blocking methods, for ``def`` handlers, ``def`` routes and other threads.
 
