@@ -236,3 +236,9 @@ def test_a_wrong_url_is_refused_without_being_quoted(text):
 def test_a_wrong_web_table_is_refused(key, value):
     with pytest.raises(ConfigError, match=key.lower()):
         load_config(env={f"BROKER_WEB_{key}": value})
+
+
+async def test_a_host_that_the_hub_does_not_know_is_refused_with_advice_on_origins():
+    async with a_hub(http=HTTP) as hub:
+        with pytest.raises(Refused, match=r"add the scheme, host and port of this URL to web\.origins"):
+            await names(hub.url.replace("127.0.0.1", "127.1"))
