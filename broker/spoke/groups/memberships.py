@@ -135,6 +135,11 @@ class Memberships(Component):
 
     # Shutdown.
 
+    @property
+    def running(self) -> int:
+        """The number of jobs that have started and have no outcome yet."""
+        return sum(len(one.member.running) for one in self._subscriptions.values())
+
     async def drain(self, timeout: float) -> int:
         self.draining = True
         return sum(await asyncio.gather(*(one.drain(timeout) for one in self._subscriptions.values())))
