@@ -16,6 +16,7 @@ from __future__ import annotations
 import heapq
 import math
 from collections import deque
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from itertools import chain
 from typing import Final, NamedTuple
@@ -90,6 +91,9 @@ class GroupMember:
         self.running: dict[int, Job] = {}
         self.max_running = join.at_once
         """The most jobs that may run at a time. A program that wants only a few more events lowers it."""
+        self.choose: Callable[[Iterable[Job], Iterable[Job]], Job | None] | None = None
+        """Picks the job to start, if any, given the waiting jobs (oldest first) and those that occupy a slot. A member
+        whose slots are not all alike sets this. Jobs that are passed over count as prefetched."""
         self.finishing: dict[int, Job] = {}
         """The jobs whose event is already acknowledged or failed, but whose handler has not returned and still occupies
         a concurrency slot."""
@@ -238,7 +242,13 @@ class GroupMember:
             return None
         if now >= self._lease_until or len(self._unstored) >= MAX_UNSTORED:
             return None
-        job = heapq.heappop(self._free)
+        if self.choose is None:
+            job = heapq.heappop(self._free)
+        else:
+            self._free.sort()  # a sorted list is a heap
+            if (chosen := self.choose(self._free, chain(self.running.values(), self.finishing.values()))) is None:
+                return None
+            self._free.remove(job := chosen)
         del self._arrived_at[job.order]
         self.running[job.order] = job
         return job
@@ -352,6 +362,8 @@ class GroupMember:
         """
         finishing = 0 if self._join.in_order else len(self.finishing)  # no other member may take over
         ahead = len(self._arrived_at) + len(self.running) + finishing > self._join.at_once
+        if self.choose is not None:  # a free slot may not suit them
+            ahead = bool(self._arrived_at)
         return next(iter(self._arrived_at.values())) + MAX_PREFETCH_AGE if ahead else math.inf
 
     def _release_prefetched(self) -> None:

@@ -112,6 +112,8 @@ class _GroupEvent(Event):
 
     _job: Job
     _subscription: GroupSubscription
+    _has_next_handler = False
+    """Whether another handler gets the event after this one, so that it is too early to acknowledge it."""
 
     @property
     def group(self) -> str:
@@ -131,6 +133,8 @@ class _GroupEvent(Event):
         return self._job.failed_attempts
 
     async def ack(self, timeout: float | None = 30.0) -> None:
+        if self._has_next_handler:
+            return
         if self._subscription._owner_loop.is_foreign():
             return await self._subscription._owner_loop.run(partial(self.ack, timeout))
         self._subscription.ended(self._job, None)
@@ -143,7 +147,7 @@ class _GroupEvent(Event):
     def _replace(self, /, **changes: Any) -> Self:
         """Return a changed copy that stands for the same delivery, as a middleware may pass on."""
         event = super()._replace(**changes)
-        event._job, event._subscription = self._job, self._subscription
+        vars(event).update(vars(self))
         return event
 
 

@@ -6,14 +6,16 @@ patterns, or does not allow one of them. The worker then joins with as many of t
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Iterator, Sequence
+from collections import Counter, deque
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
+from functools import lru_cache
 from itertools import chain, combinations, zip_longest
-from typing import Final
+from typing import Any, Final
 
 from broker.errors import BrokerError, Closed
 from broker.events import Event
+from broker.protocol.groups.member import Job
 from broker.protocol.groups.messages import MAX_CONCURRENCY, MAX_PATTERNS
 from broker.protocol.topics.patterns import matches
 from broker.spoke.groups.memberships import Memberships
@@ -25,6 +27,8 @@ __all__ = ["GroupWorker"]
 
 MAX_COMBINED: Final = 6
 """The most sets of patterns of which a refused worker tries every combination. Of more it tries each alone."""
+MAX_CACHED_TOPICS: Final = 1_024
+"""The most topics for which a worker remembers the handlers that match."""
 
 
 class GroupWorker:
@@ -60,8 +64,12 @@ class GroupWorker:
         with suppress(Closed):
             if (member := await self._join()) is None:
                 return False
+            run = self._served[0].handler.run
+            if len(self._served) > 1:
+                router = _Router(self._served)
+                run, member.member.choose = router.run, router.choose
             try:
-                await member._dispatch(_route(self._served))
+                await member._dispatch(run)
             except BrokerError as error:
                 for one in self._served:
                     one.on_refused(error)
@@ -132,31 +140,42 @@ def _selections(declared: Sequence[Declared]) -> Iterator[list[Declared]]:
                 yield chosen
 
 
-def _route(chosen: Sequence[Declared]) -> Next:
-    """Return a function that passes an event to the handlers whose patterns match it, one after the other.
+class _Router:
+    """Passes each event to the handlers whose patterns match it, one after the other.
 
-    Handlers with the same patterns share the events, as two members would. No handler exceeds its own concurrency.
+    Handlers with the same patterns share the events, as two members would, and form a pool with one slot for each unit
+    of their concurrency. A job starts only when all its pools have a free slot, so it never waits as a running job.
     """
-    if len(chosen) == 1:
-        return chosen[0].handler.run
-    alike: dict[frozenset[str], list[Declared]] = {}
-    for one in chosen:
-        alike.setdefault(frozenset(one.patterns), []).append(one)
-    free: dict[frozenset[str], asyncio.Queue[Next]] = {patterns: asyncio.Queue() for patterns in alike}
-    for patterns, sharing in alike.items():
-        slots = zip_longest(*([one.handler.run] * _options(one).concurrency for one in sharing))
-        for slot in filter(None, chain.from_iterable(slots)):
-            free[patterns].put_nowait(slot)
 
-    async def run(event: Event) -> None:
-        matching = [slots for patterns, slots in free.items() if _wants(patterns, event.type)]
-        if not matching:
+    def __init__(self, chosen: Sequence[Declared]) -> None:
+        alike: dict[frozenset[str], list[Declared]] = {}
+        for one in chosen:
+            alike.setdefault(frozenset(one.patterns), []).append(one)
+        self._free: dict[frozenset[str], deque[Next]] = {}
+        for patterns, sharing in alike.items():
+            slots = zip_longest(*([one.handler.run] * _options(one).concurrency for one in sharing))
+            self._free[patterns] = deque(filter(None, chain.from_iterable(slots)))
+        self._sizes = {patterns: len(slots) for patterns, slots in self._free.items()}
+        self._pools = lru_cache(MAX_CACHED_TOPICS)(lambda topic: [one for one in alike if _wants(one, topic)])
+
+    def choose(self, waiting: Iterable[Job], running: Iterable[Job]) -> Job | None:
+        """Return the oldest waiting job that can start. It takes no slot for which an older job is waiting."""
+        used = Counter(pool for job in running for pool in self._pools(job.event.type))
+        closed = {pool for pool, count in used.items() if count >= self._sizes[pool]}
+        for job in waiting:
+            if closed.isdisjoint(pools := self._pools(job.event.type)):
+                return job
+            closed.update(pools)
+        return None
+
+    async def run(self, event: Event) -> None:
+        if not (pools := self._pools(event.type)):
             raise LookupError(f"no handler of this consumer group has a pattern that matches {event.type}")
-        for slots in matching:
-            handle = await slots.get()
+        for pool in pools:
+            copy: Any = event._replace()
+            copy._has_next_handler = pool is not pools[-1]
+            handle = self._free[pool].popleft()
             try:
-                await handle(event)
+                await handle(copy)
             finally:
-                slots.put_nowait(handle)
-
-    return run
+                self._free[pool].append(handle)

@@ -51,6 +51,22 @@ def converting(function):
     return wrapper
 
 
+def parsing(function):
+    @functools.wraps(function)
+    async def wrapper(*args, **named):
+        return await function(Order(**args[0].detail), **named)
+
+    return wrapper
+
+
+def prepending(function):
+    @functools.wraps(function)
+    async def wrapper(*args):
+        return await function(DEFAULT, *args)
+
+    return wrapper
+
+
 def injecting(function):
     @functools.wraps(function)
     async def wrapper(*args):
@@ -118,6 +134,17 @@ async def test_each_parameter_gets_what_it_declares():
     async def converted(order: Order):
         note("converted", order)
 
+    @expect(Order)
+    @passing_through
+    @parsing
+    async def parsed(order: Order):
+        note("parsed", order)
+
+    @expect(Refund, Event)
+    @prepending
+    async def prepended(refund: Refund, event):
+        note("prepended", refund if refund is DEFAULT else None, event)
+
     @expect(Event, Refund)
     @injecting
     async def injected(event: Event, refund: Refund):
@@ -152,6 +179,17 @@ def test_an_annotation_that_cannot_be_evaluated_is_warned_of(caplog):
 
     Spoke().on("orders")(handler)
     assert "order gets the Event, because its annotation cannot be evaluated" in caplog.text
+
+
+def test_a_model_that_cannot_be_supplied_is_warned_of(caplog):
+    async def typed(order: Order): ...
+    async def either(order: Order | dict): ...
+
+    for function in (passing_through(typed), parsing(typed), either):
+        Spoke().on("orders")(function)
+    first, second = caplog.messages
+    assert "typed is called with the Event, because its decorator" in first
+    assert "either: order gets the Event" in second
 
 
 def test_a_dependency_is_never_filled_from_the_payload(caplog):
