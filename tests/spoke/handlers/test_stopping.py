@@ -2,7 +2,7 @@
 
 import asyncio
 import threading
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 
 import pytest
@@ -12,7 +12,9 @@ from broker.errors import CallTimeout
 from broker.protocol.groups import member
 from broker.testing import in_memory
 from tests.groups.test_consumer_groups import idle, publish, stage
+from tests.hub.access.test_reload import access, pair, reload
 from tests.rig import FAST, TIMEOUT, take, until
+from tests.spoke.calls.test_call_server import Rig, offer
 from tests.spoke.handlers.rig import collect_errors, handlers, started
 
 
@@ -72,6 +74,7 @@ async def test_cancelling_all_tasks_ends_a_handler_once_and_is_no_failure(group)
         steps.append("cleaned up")
 
     async def main(ticket):
+        """Cancel the handlers' tasks as asyncio.run does, but not those of the hub, which shares the loop."""
         app.start(ticket)
         await until(lambda: app.ready)
         await app.publish("jobs", 1)
@@ -115,17 +118,26 @@ async def test_a_job_that_catches_the_spokes_cancellation_is_redelivered():
 
 
 async def test_an_operation_times_out_as_usual_after_a_failed_task_group():
-    app = Spoke()
-
-    @app.operation
-    async def slow() -> None:
+    async def slow(_input, _call):
         with suppress(ExceptionGroup):
             await fail_a_task_group()
         await asyncio.Event().wait()
 
-    async with in_memory(app) as client:
-        with pytest.raises(CallTimeout):
-            await client.call("slow", timeout=0.05)
+    rig = Rig(offer(slow))
+    await rig.ask("op", None, timeout=0.01)
+    assert (await rig.last())[1]["code"] == "TIMEOUT"
+
+
+async def test_a_revoked_subscription_is_not_complete():
+    async with pair() as (hub, own, other), own.subscribe("a") as events, own.subscribe("a", group="w") as jobs:
+        await other.publish("a", 1)
+        await take(events, 1)
+        await (await anext(jobs)).ack()
+        assert (await events.settle(), await jobs.settle()) == ("complete", "complete")
+        reload(hub, access=access(subscribe=[]))
+        await until(lambda: events.why and jobs.why)
+        assert (await events.settle(), events.verdicts[0].status) == ("unknown", "unknown")
+        assert jobs.verdict != "complete"
 
 
 @pytest.mark.parametrize("finishes", [True, False])
@@ -153,8 +165,10 @@ async def test_a_drain_reads_or_counts_the_backlog_at_the_hub(finishes):
 async def test_a_drain_without_a_hub_does_not_know_the_backlog():
     app = Spoke(options=FAST)
     app.on("jobs")(print)
-    async with stage() as (hub, _), started(hub, app):
-        await hub.aclose()
+    async with AsyncExitStack() as stack:
+        async with stage() as (hub, _):
+            await stack.enter_async_context(started(hub, app))
+            await hub.drain(0)
         await until(lambda: not app.connected)
         assert await app.drain(TIMEOUT) == 0
         assert handlers(app).unknown_backlogs == ["the handler print of jobs"]
