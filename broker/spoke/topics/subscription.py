@@ -279,7 +279,7 @@ class Subscription:
         * ``repaired(n)``: Everything arrived, n events of it after they had been noticed as missing.
         * ``complete``: Everything arrived.
 
-        The value no longer changes once the subscription has ended, and is never ``complete`` if an error ended it.
+        The value no longer changes once the subscription has ended, and is never ``complete`` if the hub refused it.
         Datagrams are not covered, so a subscription to datagrams only is always ``unknown``.
         """
         if self.only_datagrams:
@@ -483,7 +483,7 @@ class Subscription:
         if error is not None and error.code == "BAD_PATTERN" and (problem := _max_block_problem(self.patience)):
             error = TopicError(problem, code=error.code)  # the hub's message does not say which option is wrong
         if not self._ended:
-            if error is not None:  # the program still wants events, and nobody tells it of those that follow
+            if error is not None and not isinstance(error, SlowConsumer):  # the program has not chosen this end
                 self.handshake.unknown_reason = self.why or str(error)
                 self._sequences.doubt_all(())
             self._last_verdict = self.verdict
