@@ -7,6 +7,7 @@ grows without bound with functions that nobody waits for any more.
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 from collections import deque
 from collections.abc import Callable
@@ -17,6 +18,8 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary, WeakValueDictionary, finalize
 
 __all__ = ["MAX_THREADS", "busy_threads", "in_own_thread", "in_thread", "is_handler_thread", "operation_contexts"]
+
+log = logging.getLogger("broker.spoke")
 
 MAX_THREADS: Final = 40
 """Maximum number of worker threads for the operations of one event loop, the same as in FastAPI. Further jobs wait; the
@@ -40,6 +43,8 @@ class _ThreadPool:
         """The context of each job that is running or waiting, even if nobody waits for it, by its future's id."""
         self._idle: deque[SimpleQueue[Job | None]] = deque()
         self._count, self._max_threads = 0, max_threads
+        self._has_warned = False
+        """Whether a job that was given up for lack of a thread has been logged since a thread was last idle."""
         finalize(loop, _stop_idle_threads, self._idle)
 
     def start(self, job: Job) -> None:
@@ -64,6 +69,19 @@ class _ThreadPool:
             jobs.put(self.waiting.pop(next(iter(self.waiting))))
         else:
             self._idle.append(jobs)
+            self._has_warned = False
+
+    def withdraw(self, result: asyncio.Future[Any]) -> None:
+        """Forget a job that has not got a thread."""
+        del self.waiting[result]
+        self.contexts.pop(id(result), None)
+        if not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                "a call ended before its def operation could start, because all %d worker threads are busy; "
+                "operations that wait for other operations should be async def",
+                self._count,
+            )
 
 
 _pools: WeakKeyDictionary[asyncio.AbstractEventLoop, _ThreadPool] = WeakKeyDictionary()
@@ -81,8 +99,8 @@ async def in_thread(function: Callable[[], Any]) -> Any:
     try:
         return await result
     finally:
-        if threads.waiting.pop(result, None) is not None:
-            threads.contexts.pop(id(result), None)
+        if result in threads.waiting:
+            threads.withdraw(result)
 
 
 def in_own_thread(function: Callable[[], Any]) -> asyncio.Future[Any]:
