@@ -15,11 +15,13 @@ import sys
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Coroutine, Mapping
+from functools import partial
 from signal import Signals
 from time import monotonic
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from broker import _gossip_ext as ext
+from broker.runtime.executor_exit import shut_down_executor
 from broker.runtime.signals import exit_exception, install_handlers, listening, restore_handlers
 
 if TYPE_CHECKING:
@@ -195,6 +197,9 @@ def run(main: Coroutine[Any, Any, T], *, debug: bool | None = None) -> T:
     SIGTERM and Ctrl-C cancel ``main``, so that its ``async with`` blocks can flush and close; a second signal cancels
     that cleanup too. The garbage collector is set to run less often, unless the program has changed its threshold.
 
+    Like ``asyncio.run``, this finally waits for functions that run in ``asyncio.to_thread``. If that takes more than a
+    second, it logs a warning, and a signal then ends the process immediately.
+
     Args:
         main: The coroutine to run.
         debug: asyncio's debug mode. None takes it from the environment.
@@ -211,6 +216,9 @@ def run(main: Coroutine[Any, Any, T], *, debug: bool | None = None) -> T:
     handled = install_handlers()
     try:
         with asyncio.Runner(debug=debug, loop_factory=new_event_loop) as runner:
+            loop = runner.get_loop()
+            shutdown = partial(shut_down_executor, loop.shutdown_default_executor)
+            loop.shutdown_default_executor = shutdown  # type: ignore[method-assign]
             return runner.run(_run_until_signal(main))
     finally:
         restore_handlers(handled)
