@@ -30,7 +30,7 @@ def format_count(count: int, noun: str) -> str:
 
 
 def _python_escape(character: str) -> str:
-    return character.encode("unicode_escape").decode()
+    return ascii(character)[1:-1]  # unlike a codec, this needs no import, which fails while Python exits
 
 
 def _json_escape(character: str) -> str:
