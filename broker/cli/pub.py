@@ -215,7 +215,7 @@ async def _pub(
         try:
             status = await _publish(common, spoke, events, publishing, drain_timeout)
         except (CallTimeout, asyncio.CancelledError) as error:
-            trouble = spoke.trouble()
+            trouble = None if spoke.connected else spoke.trouble()
             await spoke.close(0)  # do not wait again: the timeout has passed, or the user interrupted
             if isinstance(error, CallTimeout):
                 raise publishing.unacknowledged_error(error, trouble) from None

@@ -89,14 +89,14 @@ class SilencePolicy:
     def on_lookup(self, now: float, reading: Reading, *, has_moved: bool) -> Disconnect | None:
         """Return what to do after a `LookUpHub`. ``reading`` must be new, because the hub may have spoken meanwhile."""
         self._next_search = now + LOOKUP_INTERVAL
-        if has_moved and self._is_silent(reading):
+        if has_moved and self.is_silent(reading):
             return Disconnect("idle timeout: the hub is silent, and has another address now")
         if has_moved and self._is_overdue(reading.unacknowledged):
             return Disconnect("idle timeout: the hub receives nothing, and has another address now")
         return None
 
     def _search(self, reading: Reading) -> Effect | None:
-        if not self._is_silent(reading):
+        if not self.is_silent(reading):
             return LookUpHub() if self._is_overdue(reading.unacknowledged) else None
         if reading.has_swarm and self._hears_other_peers(reading):
             return Disconnect("idle timeout: the hub is silent, and a swarm can go on without it")
@@ -104,7 +104,8 @@ class SilencePolicy:
             return Disconnect("idle timeout: the hub is silent, and there are others")
         return LookUpHub()
 
-    def _is_silent(self, reading: Reading) -> bool:
+    def is_silent(self, reading: Reading) -> bool:
+        """Return whether the hub has been silent for the timeout."""
         return self._is_overdue(max(reading.silence, reading.unheard))
 
     def _is_overdue(self, seconds: float) -> bool:

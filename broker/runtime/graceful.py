@@ -7,47 +7,69 @@ while they drain, and afterwards ends as it would have without them.
 from __future__ import annotations
 
 import asyncio
+import inspect
 import signal
 import threading
-from collections.abc import AsyncIterator, Callable
-from contextlib import ExitStack, asynccontextmanager
+import traceback
+from collections.abc import AsyncIterator
+from contextlib import ExitStack, asynccontextmanager, suppress
 from functools import partial
 from typing import Any
 
 from broker.runtime.signals import DEFAULT_HANDLERS, deliver, exit_exception, listening, on_signal
 
-__all__ = ["signals_cancel_first"]
+__all__ = ["HeldSignals", "signals_cancel_first"]
 
 _holds: dict[asyncio.AbstractEventLoop, _Hold] = {}
 
 
 @asynccontextmanager
-async def signals_cancel_first() -> AsyncIterator[Callable[[], bool]]:
+async def signals_cancel_first() -> AsyncIterator[HeldSignals]:
     """Make each SIGINT or SIGTERM cancel the block, and pass the first one on when all such blocks have ended.
 
     A signal that the application handles or ignores is left alone, and so is every signal outside the main thread.
-
-    Yields:
-        A function for the block's ``except CancelledError``. It withdraws the cancellations that signals have caused,
-        and returns whether there were no others.
     """
-    if threading.current_thread() is not threading.main_thread():
-        yield lambda: False
-        return
     loop, task = asyncio.get_running_loop(), asyncio.current_task()
     assert task is not None
-    hold = _holds.get(loop) or _holds.setdefault(loop, _Hold(loop))
+    if threading.current_thread() is threading.main_thread():
+        hold = _holds.get(loop) or _holds.setdefault(loop, _Hold(loop))
+    else:
+        hold = _Hold(loop)
     hold.add(task)
     try:
-        yield partial(hold.withdraw, task)
+        yield HeldSignals(hold, task)
     except asyncio.CancelledError:
         if not hold.withdraw(task):
             raise
+    except Exception:
+        hold.remove(task)
+        with suppress(asyncio.CancelledError):  # the error takes the place of the signal's cancellation
+            await hold.wait_passed_on()
+        raise
     finally:
         hold.remove(task)
-    if hold.first is not None:
-        await hold.released.wait()
-        await asyncio.sleep(0)  # the signal's usual effect comes before the code after the block
+    await hold.wait_passed_on()
+
+
+class HeldSignals:
+    """The hold that one `signals_cancel_first` block has on the signals."""
+
+    def __init__(self, hold: _Hold, task: asyncio.Task[Any]) -> None:
+        self._hold, self._task = hold, task
+
+    @property
+    def in_main_task(self) -> bool:
+        """Whether the block runs in the task whose end is the end of the event loop."""
+        return self._task is _find_main_task()
+
+    def withdraw(self) -> bool:
+        """Withdraw the cancellations that signals have caused, and return whether there were no others. Call this in
+        the block's ``except CancelledError``."""
+        return self._hold.withdraw(self._task)
+
+    def release(self) -> None:
+        """Stop holding the signal back for this block, as if it had ended."""
+        self._hold.remove(self._task)
 
 
 class _Hold:
@@ -58,12 +80,14 @@ class _Hold:
         self._tasks: dict[asyncio.Task[Any], int] = {}
         """The number of cancellations that signals have caused in each task."""
         self.first: signal.Signals | None = None
-        self.released = asyncio.Event()
+        self._released = asyncio.Event()
         self._loop_is_busy = False
         """Whether the event loop has not had a turn since the last signal."""
         self._stack = ExitStack()
         self._stack.enter_context(listening(self._on_signal))
         self._replaced: dict[signal.Signals, Any] = {}
+        if threading.current_thread() is not threading.main_thread():
+            return
         for number, default in DEFAULT_HANDLERS.items():
             if (handler := signal.getsignal(number)) == default or _main_task_of(handler) is not None:
                 self._replaced[number] = signal.signal(number, on_signal)
@@ -74,32 +98,38 @@ class _Hold:
             self._cancel(task)
 
     def withdraw(self, task: asyncio.Task[Any]) -> bool:
-        count, self._tasks[task] = self._tasks[task], 0
+        if count := self._tasks.get(task, 0):
+            self._tasks[task] = 0
         for _ in range(count):
             task.uncancel()
         return count > 0 and not task.cancelling()
 
     def remove(self, task: asyncio.Task[Any]) -> None:
         self.withdraw(task)
-        del self._tasks[task]
-        if self._tasks:
+        if self._tasks.pop(task, None) is None or self._tasks:
             return
-        del _holds[self._loop]
+        _holds.pop(self._loop, None)
         self._stack.close()
         for number, handler in self._replaced.items():
             if signal.getsignal(number) == on_signal:  # otherwise the application has set its own meanwhile
                 is_stale = (main := _main_task_of(handler)) is not None and main.done()
                 signal.signal(number, DEFAULT_HANDLERS[number] if is_stale else handler)
-        self.released.set()
+        self._released.set()
         if self.first is not None:
             self._pass_on(self.first)
+
+    async def wait_passed_on(self) -> None:
+        """Wait until the signal, if there was one, has had its usual effect."""
+        if self.first is not None:
+            await self._released.wait()
+            await asyncio.sleep(0)
 
     def _pass_on(self, number: signal.Signals) -> None:
         if number not in self._replaced:
             deliver(number)
         elif _main_task_of(handler := self._replaced[number]) is not None:
             handler(number, None)
-        else:  # unlike the default action, this lets the program run its finally blocks and flush its files
+        elif number == signal.SIGINT or not _cancel_then_exit(self._loop, number):
             self._loop.call_soon(_exit, number)
 
     def _on_signal(self, number: signal.Signals) -> None:
@@ -125,5 +155,38 @@ def _main_task_of(handler: object) -> asyncio.Task[Any] | None:
     return None
 
 
+def _find_main_task() -> asyncio.Task[Any] | None:
+    """Return the task until whose end the event loop runs, or None. asyncio has no interface for that, so it is read
+    from the stack."""
+    variables = {"BaseEventLoop.run_until_complete": "future", "Runner.run": "task"}
+    for frame, _ in traceback.walk_stack(inspect.currentframe()):
+        name = variables.get(frame.f_code.co_qualname)
+        if name is not None and isinstance(task := frame.f_locals.get(name), asyncio.Task):
+            return task
+    return None
+
+
+def _cancel_then_exit(loop: asyncio.AbstractEventLoop, number: signal.Signals) -> bool:
+    """Cancel the main task as Ctrl-C would, and exit when it has ended. Return False if that is not possible.
+
+    Exiting first would cancel all tasks together, including those that the main task's clean-up relies on.
+    """
+    if (main := _find_main_task()) is None or main.done():
+        return False
+
+    def exit_instead() -> None:  # after a real stop, an exception would abort asyncio's own clean-up
+        del loop.stop
+        if not main.done() or main.cancelled() or main.exception() is None:
+            _exit(number)
+        loop.stop()
+
+    try:
+        loop.stop = exit_instead  # type: ignore[method-assign]
+    except AttributeError:  # a loop class that is written in C may not allow it
+        return False
+    return main.cancel()
+
+
 def _exit(number: signal.Signals) -> None:
+    """End the program. Unlike a signal's default action, this lets it run its finally blocks and flush its files."""
     raise exit_exception(number)

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from random import Random
 from typing import Any, Final
 
@@ -28,7 +29,7 @@ from broker.spoke.calls.server import CallEndedListener, CallServer
 from broker.spoke.component import Acceptor, Component, ConnectedHub, HubRefusal, merge_controls
 from broker.spoke.direct.manager import DirectManager
 from broker.spoke.direct.shortcuts import Shortcuts
-from broker.spoke.draining import drain, flush_before_close
+from broker.spoke.draining import CallDrain, flush_before_close
 from broker.spoke.gossip.peer_repair import PeerRepair
 from broker.spoke.gossip.repairs import RepairResponder
 from broker.spoke.gossip.swarms import SpokeSwarms
@@ -57,6 +58,24 @@ INVITE_BYTES: Final = 512
 """Bytes of the ``hub.register`` message that are reserved for an invite's secret."""
 MAX_REASONS: Final = 5
 """The most reasons that are given for a spoke that is not ready. The rest are only counted."""
+SLOW_CANCEL: Final = 2.0
+"""Seconds after which a closing spoke logs the event handlers that it has cancelled and still waits for."""
+
+
+@contextmanager
+def _naming_slow_handlers() -> Iterator[None]:
+    """Warn of the cancelled tasks of event handlers if the block lasts for `SLOW_CANCEL` seconds."""
+
+    def warn() -> None:
+        names = {task.get_name() for task in asyncio.all_tasks() if task.cancelling()}
+        if slow := _summarize(sorted(name for name in names if name.startswith(("broker-group-", "broker-on-")))):
+            log.warning("closing waits for event handlers that were cancelled but have not ended: %s", slow)
+
+    timer = asyncio.get_running_loop().call_later(SLOW_CANCEL, warn)
+    try:
+        yield
+    finally:
+        timer.cancel()
 
 
 def _summarize(reasons: list[str]) -> str | None:
@@ -115,10 +134,12 @@ class SpokeRuntime:
         self.ticket_wait = TicketWait()
         stall = StallWatch(link, self.calls)
         self._resumption = ResumptionWatch(link, self.calls)
+        self._silence = SilenceWatch(link, stall, on_silent=self._on_hub_silent, has_swarm=self.swarms.needs_no_hub)
+        self._call_drain = CallDrain(link, self.calls, self.answers, self.directs)
         self.components: tuple[Component, ...] = (
             self.ticket_wait,
             stall,
-            SilenceWatch(link, stall, on_silent=self._on_hub_silent, has_swarm=self.swarms.needs_no_hub),
+            self._silence,
             self._resumption,
             self.groups,
             listeners,
@@ -143,6 +164,8 @@ class SpokeRuntime:
         self.on_datagram = self.datagrams.on_datagram
         self.batches = BatchSizes()
         self._draining = False
+        self.offers_again = False
+        """Whether the spoke offers its operations although it has drained; see `prepare_to_close`."""
         self.has_lifespan = False
         """Whether the spoke's lifespan has been entered for this run."""
         self.closing = 0
@@ -172,6 +195,8 @@ class SpokeRuntime:
             return self.link.failure_summary()
         if self._draining:
             return "draining"
+        if self._silence.is_silent:
+            return f"the hub has been silent for {self.link.options.idle_timeout:g} s or more"
         operations = [f"the hub does not allow the operation {id}" for id in sorted(self.answers.denied.copy())]
         if (excess := len(self._offers) - MAX_OPERATIONS) > 0:
             operations.append(f"the limit of {MAX_OPERATIONS} operations is exceeded by {excess}")
@@ -186,6 +211,19 @@ class SpokeRuntime:
         if not self.link.up:
             return f"no connection to the hub: {self.trouble() or 'connecting'}"
         return self.trouble() or _summarize(self.listeners.problems())
+
+    def count_running(self) -> int:
+        """Count the calls and the consumer groups' jobs whose handlers are running."""
+        return self.answers.running + self.directs.running + self.groups.running
+
+    def unconfirmed(self) -> list[str]:
+        """Describe what a drained and closed spoke may have dropped, because no confirmation came."""
+        descriptions = [f"any events that waited at the hub for {one}" for one in self.listeners.unknown_backlogs]
+        if self._call_drain.may_have_lost_results:
+            descriptions.append("the results of the last calls, if any were still on their way")
+        if count := self.groups.unconfirmed:
+            descriptions.append(f"the outcome of {format_count(count, 'job')}, which may be redelivered")
+        return descriptions
 
     def undelivered(self) -> list[str]:
         """Describe the published events that a closed spoke has given up."""
@@ -209,14 +247,35 @@ class SpokeRuntime:
         self.directs.on_offers_changed()
 
     async def drain(self, timeout: float) -> int:
-        self._draining = True
+        self.listeners.on_drain_started()
+        self._draining, self.offers_again = True, False
         self.link.control("hub.register", self.registration())
         now = asyncio.get_running_loop().time
         deadline = now() + timeout
-        calls_drained = drain(self.link, self.calls, self.answers, self.directs, timeout)
+        calls_drained = self._call_drain.run(timeout, has_offers=bool(self._offers))
         unfinished = sum(await asyncio.gather(calls_drained, self.groups.drain(timeout)))
+        if self.link.up and self.listeners.patterns:  # what the calls and jobs have published may be for a listener
+            await self.publisher.wait_acknowledged(max(deadline - now(), 0))
         # Last, because a call or a job may be waiting for an event that one of these handlers delivers.
-        return unfinished + await self.listeners.drain(max(deadline - now(), 0))
+        left = max(deadline - now(), 0)
+        return unfinished + sum(await asyncio.gather(self.listeners.drain(left), self.answers.finish_threads(left)))
+
+    async def prepare_to_close(self, timeout: float) -> None:
+        """After a drain, end the event handlers and wait up to ``timeout`` seconds for the published events, so that
+        little is left for a close that may be interrupted.
+
+        The spoke can still publish and call. If it calls an operation of its own, it offers them all again.
+        """
+        with _naming_slow_handlers():
+            await self.groups.leave()
+            await self.listeners.leave()
+        await self.publisher.wait_acknowledged(timeout)
+        self.calls.before_call = self._offer_if_own
+
+    def _offer_if_own(self, operation: str) -> None:
+        if operation in self._offers and not self.offers_again and not self.is_ending:
+            self.offers_again = True
+            self.link.control("hub.register", self.registration())
 
     async def close(self, timeout: float) -> None:
         """Close all components and the connection, allowing ``timeout`` seconds for published events to
@@ -225,9 +284,12 @@ class SpokeRuntime:
         self.controls.pop("call.requested", None)  # start no further calls
         flushed = False
         try:
-            for component in self.components:
-                await component.leave()
-            flushed = await flush_before_close(self.link, self.calls, self.publisher, self.datagrams, timeout)
+            with _naming_slow_handlers():
+                for component in self.components:
+                    await component.leave()
+            flushed = await flush_before_close(
+                self.link, self.calls, self.publisher, self.datagrams, self._call_drain, timeout
+            )
         finally:
             for component in self.components:
                 component.close()
@@ -244,7 +306,7 @@ class SpokeRuntime:
 
     def registration(self, *, offering: bool = True) -> dict[str, Any]:
         link, options = self.link, self.link.options
-        offers = list(self._offers.values()) if offering and not self._draining else []
+        offers = list(self._offers.values()) if offering and (self.offers_again or not self._draining) else []
         chosen = {GOSSIP: options.gossip, MANAGED_GOSSIP: options.gossip, DIRECT: options.introduced}
         gossip, endpoint = None, link.endpoint
         addrs = () if endpoint is None else tuple(endpoint.addrs())[:MAX_ADDRS]

@@ -12,7 +12,7 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontext
 from typing import Final
 
 from broker.errors import Closed, ConnectError
-from broker.runtime.graceful import signals_cancel_first
+from broker.runtime.graceful import HeldSignals, signals_cancel_first
 from broker.spoke.draining import LEAVE_TIMEOUT
 from broker.spoke.groups.presence import is_crash
 from broker.spoke.runtime import SpokeRuntime
@@ -50,6 +50,8 @@ class Service:
     ) -> None:
         self._runtime, self._lifespan, self._http, self._drain_timeout = runtime, lifespan, http, drain_timeout
         self._drains = True
+        self._stays_for: HeldSignals | None = None
+        """The signal whose effect on the program the spoke awaits, still connected, after its drain."""
         self.was_interrupted = False
         """Whether the drain was cut short, as by a second signal."""
         self.http_address: str | None = None
@@ -59,17 +61,20 @@ class Service:
     async def run(self, start: Callable[[], Awaitable[None]], insist: bool) -> None:
         """Await ``start()`` after the lifespan's start-up, and serve until a signal, a close or a cancellation.
 
-        Only a signal drains: a program that cancels this expects it to end promptly.
+        Only a signal drains: a program that cancels this expects it to end promptly. After a signal, a spoke in a
+        background task stays connected for the program's clean-up, unless it has a lifespan (docs/decisions/0027).
         """
-        async with signals_cancel_first() as withdraw_signals, self.running():
+        async with signals_cancel_first() as signals, self.running():
             self._drains = False
             try:
                 await start()
                 await self._runtime.link.wait_closed(insist)
             except asyncio.CancelledError:
-                if not withdraw_signals():
+                if not signals.withdraw():
                     raise
                 self._drains = True
+                if self._lifespan is None and not signals.in_main_task:
+                    self._stays_for = signals
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
@@ -130,18 +135,28 @@ class Service:
         try:
             if self._drains and not runtime.is_ending:
                 unfinished = await self._drain()
+            if self._stays_for is not None and not runtime.is_ending:
+                await runtime.prepare_to_close(max(deadline - now(), 0))
         except BaseException:
             self.was_interrupted = True
+            unfinished = unfinished or runtime.count_running() or None
             self.report(logging.WARNING, "the drain was interrupted; running handlers are cancelled")
             with suppress(TimeoutError):
                 async with asyncio.timeout(ABORT_TIMEOUT):
                     await self._close(0)
             raise
         else:
-            await self._close(max(deadline - now(), LEAVE_TIMEOUT))
+            try:
+                if self._stays_for is not None:
+                    self._stays_for.release()
+                    await runtime.link.wait_closed(insist=True)
+            finally:
+                if runtime.offers_again:  # the close cancels an unknown number of calls
+                    unfinished = unfinished or None
+                await self._close(max(deadline - now(), LEAVE_TIMEOUT))
         finally:
             handlers = [f"{unfinished} running call(s) or job(s), or queued event(s)"] if unfinished else []
-            if dropped := [*handlers, *runtime.undelivered()]:
+            if dropped := [*handlers, *runtime.unconfirmed(), *runtime.undelivered()]:
                 self.report(logging.WARNING, f"dropped: {'; '.join(dropped)}")
             elif unfinished == 0:
                 self.report(logging.INFO, "drained; nothing was dropped")

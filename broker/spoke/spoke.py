@@ -92,6 +92,8 @@ class Spoke(Declaring, SyncAccess, Calling, Publishing, Subscribing, Serving):
             raise WrongTypeError(f"lifespan must be a function that takes the spoke; got {lifespan!r:.80}")
         self._lifespan, self._blocks = lifespan, []
         self._process, self._has_generated_key = os.getpid(), not secret
+        if not isinstance(middleware, Iterable):
+            raise WrongTypeError(f"middleware must be a list, such as [OpenTelemetry()]; got {middleware!r:.80}")
         self._middleware = tuple(middleware)
         self._secret = secret or ext.generate_secret()
         self._presence = will.presence() if will else Presence() if presence else None

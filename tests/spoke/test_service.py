@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import logging
 import re
 import signal
@@ -13,9 +14,11 @@ import prometheus_client
 import pytest
 
 from broker import Hub, Spoke, SpokeOptions, Will, connect
-from broker.errors import Closed, Refused, TicketError, Unreachable
+from broker.errors import CallTimeout, Closed, Refused, TicketError, Unreachable
+from broker.testing import in_memory
 from tests.hub.access.rig import config_with
 from tests.rig import FAST, TIMEOUT, a_hub, details, spokes, take, until
+from tests.spoke.lifecycle_rig import stop_reading
 
 CLEAN = "drained; nothing was dropped"
 
@@ -105,6 +108,97 @@ async def test_handlers_that_outlast_the_drain_are_reported_and_cancelled_before
     assert steps == [BOTH_HALVES[0], "cancelled", BOTH_HALVES[1]]
     assert "dropped: 1 running call(s) or job(s), or queued event(s)" in caplog.messages
     assert CLEAN not in caplog.messages
+
+
+async def test_outcomes_that_the_hub_does_not_confirm_are_reported(caplog, monkeypatch):
+    for module in ("service", "groups.subscription"):
+        monkeypatch.setattr(f"broker.spoke.{module}.LEAVE_TIMEOUT", 0.3)
+    app, begun = Spoke(options=FAST), []
+
+    async def work():
+        begun.append(1)
+        await until(lambda: app.trouble() == "draining")
+
+    async def job(event):
+        await work()
+
+    app.operation("ask")(work)
+    app.on("jobs", group="busy")(job)
+    app.on("other", group="idle")(job)
+    app.on("plain")(job)
+    async with a_hub() as hub, spokes(hub.ticket, "client") as (client,):
+        async with app.running(hub.ticket, drain_timeout=0.2):
+            call = asyncio.create_task(client.call("ask"))
+            await client.publish("jobs", 1)
+            await until(lambda: len(begun) == 2)
+            stop_reading(app)
+        await asyncio.gather(call, return_exceptions=True)
+    assert CLEAN not in caplog.messages
+    (report,) = (line for line in caplog.messages if line.startswith("dropped:"))
+    assert "the results of the last calls" in report
+    assert "the outcome of 1 job" in report
+    assert "any events that waited at the hub" in report
+    assert "consumer group idle: the hub did not" not in caplog.text
+
+
+async def test_a_listener_gets_what_a_job_publishes_during_the_drain():
+    app, begun, audited = Spoke(options=FAST), asyncio.Event(), []
+
+    @app.on("jobs", group="workers")
+    async def job(event):
+        begun.set()
+        await until(lambda: app.trouble() == "draining")
+        for n in range(3000):
+            await app.publish("audit", n)
+
+    @app.on("audit")
+    async def audit(event):
+        audited.append(event.detail)
+
+    async with a_hub() as hub, app.running(hub.ticket):
+        await app.publish("jobs", 1)
+        await begun.wait()
+    assert audited == list(range(3000))
+
+
+async def test_a_handler_that_survives_its_cancellation_is_named(caplog, monkeypatch):
+    monkeypatch.setattr("broker.spoke.runtime.SLOW_CANCEL", 0.05)
+    app, begun = Spoke(options=FAST), asyncio.Event()
+
+    @app.on("jobs", group="stubborn")
+    async def job(event):
+        begun.set()
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await until(lambda: "have not ended" in caplog.text)
+
+    async with a_hub() as hub, app.running(hub.ticket, drain_timeout=0):
+        await app.publish("jobs", 1)
+        await begun.wait()
+    assert "have not ended: broker-group-stubborn" in caplog.text
+
+
+async def test_a_spoke_that_was_never_started_says_so(caplog):
+    app = Spoke()
+    await app.publish("lost", 1)
+    with pytest.raises(CallTimeout, match="has not been started"):
+        await app.flush(0.01)
+    with pytest.raises(CallTimeout, match="has not been started"):
+        await app.publish("lost", 2, confirm=True, timeout=0.01)
+    del app
+    await asyncio.sleep(0)  # the loop's timers refer to it
+    gc.collect()
+    assert "2 published events never sent" in caplog.text
+
+
+async def test_a_program_can_use_the_names_of_the_service_attributes_for_its_own():
+    app = Spoke(options=FAST)
+    app.ready, app.running, app.sync = own = asyncio.Event(), False, "yes"
+    async with in_memory(app), app:
+        assert (app.ready, app.running, app.sync) == own
+        del app.ready
+        assert app.ready is True
 
 
 async def test_a_lifespan_can_publish_at_start_up_but_not_at_shutdown():
@@ -308,6 +402,8 @@ async def test_bad_arguments_are_errors():
         await Spoke(lifespan=undecorated).run("@none")
     with pytest.raises(TypeError, match="lifespan must be a function"):
         Spoke(lifespan="pool")
+    with pytest.raises(TypeError, match="middleware must be a list"):
+        Spoke(middleware=undecorated)
     with pytest.raises(ValueError, match=r"drain_timeout must be .* got -1"):
         await Spoke().run("@none", drain_timeout=-1)
     with pytest.raises(ValueError, match="http: "):

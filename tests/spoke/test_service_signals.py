@@ -7,8 +7,9 @@ import signal
 
 import pytest
 
+from broker import Spoke
 from broker.runtime.signals import REPEAT_WINDOW
-from tests.rig import a_hub
+from tests.rig import a_hub, until
 from tests.runtime.test_signals import program
 
 WORKERS = """
@@ -19,7 +20,7 @@ async def lifespan(app):
     yield
     print("shutdown")
 
-def worker(topic, stuck=False):
+def worker(topic, stuck=False, lifespan=lifespan):
     app = broker.Spoke(lifespan=lifespan)
 
     @app.on(topic, group=topic, since="start")
@@ -75,6 +76,64 @@ async def main():
         assert not errors or (number == signal.SIGINT and errors.endswith("KeyboardInterrupt\n"))
 
 
+@pytest.mark.parametrize(
+    ("runner", "number", "status"),
+    [("broker", signal.SIGINT, 130), ("asyncio", signal.SIGTERM, 143), ("asyncio", signal.SIGINT, -signal.SIGINT)],
+)
+async def test_the_clean_up_of_a_program_can_use_a_spoke_that_runs_in_a_task(runner, number, status):
+    text = f"""{WORKERS}
+async def main():
+    app, other = worker("a", lifespan=None), worker("b")
+    app.operation("own")(lambda: "answered")
+    serving = asyncio.create_task(app.run(sys.argv[1]))
+    try:
+        async with other.running(sys.argv[1]):
+            await give_jobs(a=app, b=other)
+    finally:
+        print(await app.call("own"))
+        await app.publish("life", "goodbye", confirm=True)
+        print("published")
+{runner}.run(main())
+"""
+    async with a_hub() as hub, program(text, hub.ticket) as running:
+        running.send_signal(number)
+        assert await rest_of(running) == ["done", "done", "shutdown", "answered", "published"]
+        ended, errors = await running.end()
+        assert ended == status
+        assert not errors or (number == signal.SIGINT and errors.endswith("KeyboardInterrupt\n"))
+
+
+async def test_an_error_of_the_lifespan_after_a_signal_ends_the_program():
+    text = """
+import contextlib
+
+@contextlib.asynccontextmanager
+async def lifespan(app):
+    asyncio.get_running_loop().call_soon(ready)
+    yield
+    raise ValueError("close failed")
+
+asyncio.run(broker.Spoke(lifespan=lifespan).run(sys.argv[1]))
+"""
+    async with a_hub() as hub, program(text, hub.ticket) as running:
+        running.send_signal(signal.SIGTERM)
+        status, errors = await running.end()
+        assert (status, errors.splitlines()[-1]) == (1, "ValueError: close failed")
+
+
+async def test_a_signal_ends_the_wait_for_an_executor_thread():
+    text = """
+async def main():
+    await asyncio.to_thread(lambda: (ready(), time.sleep(1000)))
+broker.run(main())
+"""
+    async with program(text) as running:
+        running.send_signal(signal.SIGTERM)
+        assert b"still run in asyncio.to_thread" in await running.process.stderr.readline()
+        running.send_signal(signal.SIGTERM)
+        assert await running.end() == (143, "")
+
+
 async def test_a_second_signal_interrupts_the_drain():
     text = f"""{WORKERS}
 async def main():
@@ -90,7 +149,32 @@ asyncio.run(main())
         await asyncio.sleep(REPEAT_WINDOW)
         running.send_signal(signal.SIGTERM)
         assert await rest_of(running) == ["shutdown"]
-        assert await running.end() == (143, "the drain was interrupted; running handlers are cancelled\n")
+        status, errors = await running.end()
+        assert status == 143
+        assert errors.splitlines() == [
+            "the drain was interrupted; running handlers are cancelled",
+            "dropped: 1 running call(s) or job(s), or queued event(s)",
+        ]
+
+
+async def test_a_spoke_is_not_ready_while_its_hub_is_silent():
+    text = """
+async def main():
+    async with broker.Hub(broker.HubConfig(open=True, http="")) as hub:
+        ready()
+        print(hub.ticket, flush=True)
+        await asyncio.Event().wait()
+broker.run(main())
+"""
+    app = Spoke()
+    async with program(text) as hub, app.running(await hub.line()):
+        assert app.ready
+        hub.send_signal(signal.SIGSTOP)
+        await until(lambda: not app.ready)
+        assert app.connected
+        assert "silent" in app.trouble()
+        hub.send_signal(signal.SIGCONT)
+        await until(lambda: app.ready)
 
 
 async def test_a_signal_that_the_application_handles_is_left_to_it():

@@ -36,8 +36,9 @@ class Serving(Statistics):
         """Enter the lifespan, start the spoke unless it is running, and serve until it is stopped. Await the result.
 
         SIGTERM or Ctrl-C drains and closes the spoke, and then ends the program; a second signal skips the rest of the
-        drain. A signal for which the application has a handler is left to it. Cancelling this, like :meth:`close`,
-        closes the spoke without draining.
+        drain. If this runs in a task of its own and there is no lifespan, the drained spoke stays connected for the
+        program's clean-up. A signal for which the application has a handler is left to it. Cancelling this, like
+        :meth:`close`, closes the spoke without draining.
 
         Args:
             ticket: The hub's ticket or URL, as for :meth:`start`. None uses ``BROKER_TICKET``, unless the spoke has
@@ -91,7 +92,7 @@ class Serving(Statistics):
             yield
 
     async def __aenter__(self) -> Self:
-        block = self.running()
+        block = Serving.running(self)  # the program may have an attribute of that name
         await block.__aenter__()
         self._blocks.append(block)
         return self

@@ -145,6 +145,8 @@ class CallClient(Component):
         self._routes: dict[str, DirectRoute] = {}
         """The direct connection of each call that bypasses the hub, by request id."""
         self._ids = map(f"{link.rng.randbytes(4).hex()}-{{}}".format, count(1))
+        self.before_call: Callable[[str], None] | None = None
+        """A function that receives the operation of each call, before its request is sent."""
         self.started_count = 0
         """The number of calls, streams and scatter-gather calls started so far."""
         self._burst = 0
@@ -423,6 +425,8 @@ class CallClient(Component):
         route: DirectRoute | None = None,
         headers: dict[str, str] | None = None,
     ) -> None:
+        if self.before_call is not None:
+            self.before_call(operation)
         if headers and not self.hub_carries_headers:
             raise ExecutionFailed(
                 f"{operation} was not sent: this hub cannot carry the headers of calls; "

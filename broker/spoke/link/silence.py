@@ -41,6 +41,8 @@ class SilenceWatch(Component):
         self._on_silent, self._has_swarm = on_silent, has_swarm
         self._link, self._stall = link, stall
         self._task: asyncio.Task[None] | None = None
+        self.is_silent = False
+        """Whether the connected hub had been silent for ``idle_timeout`` at the last check. Any thread may read it."""
 
     def on_hub_connected(self, hub: ConnectedHub) -> None:
         link = self._link
@@ -53,6 +55,7 @@ class SilenceWatch(Component):
             self._task = asyncio.create_task(self._watch(ticket, answers), name="broker-silence")
 
     def on_hub_disconnected(self) -> None:
+        self.is_silent = False
         if self._task is not None:
             self._task.cancel()
             self._task = None
@@ -67,7 +70,8 @@ class SilenceWatch(Component):
         policy = SilencePolicy(link.options.idle_timeout)
         while True:
             await asyncio.sleep(POLL_INTERVAL)
-            for effect in policy.poll(link.clock.monotonic(), self._read()):
+            self.is_silent = policy.is_silent(reading := self._read())
+            for effect in policy.poll(link.clock.monotonic(), reading):
                 match effect:
                     case ReportSilence():
                         self._on_silent()

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import weakref
 from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -62,6 +63,7 @@ BACKLOG_NOTICE_DELAY = 0.25
 RECHECK_TIMEOUT = 5.0
 """Seconds that ``publish`` waits for the hub to answer whether it still refuses events on a topic. Without an answer
 the refusal stands."""
+NOT_STARTED = "this spoke has not been started; it needs running(), run() or start(), and a ticket"
 REFUSAL_CODES = ("BAD_TOPIC", "RESERVED_TOPIC", "ACCESS_DENIED")
 CARRIERS = ("auto", "stream", "gossip", "datagram")
 
@@ -70,6 +72,11 @@ def check_carrier(carrier: str) -> None:
     """Raise ValueError unless ``carrier`` is a known delivery mode."""
     if carrier not in CARRIERS:
         raise ValueError(f"carrier must be one of {', '.join(CARRIERS)}, not {carrier!r}")
+
+
+def _warn_never_started(boxes: Outboxes) -> None:
+    if count := sum(box.publication.unacked for box in boxes.unacked):
+        log.warning("%s never sent: %s", format_count(count, "published event"), NOT_STARTED)
 
 
 class SwarmSender(Protocol):
@@ -139,6 +146,8 @@ class Publisher(Component):
         """Whether the publisher has stopped accepting new events."""
         self._closed = False
         """Whether the publisher is closed: it neither accepts nor sends events any more."""
+        self._unstarted_warning: weakref.finalize[[Outboxes], Publisher] | None = None
+        """Logs the buffered events if the spoke is discarded, or the program exits, before it has started."""
         self.published = self.given_up = self.gone = 0
 
     async def publish(
@@ -237,6 +246,12 @@ class Publisher(Component):
                 f"the spoke was closed before the hub had acknowledged {format_count(self.unacknowledged, 'event')}"
             )
 
+    async def wait_acknowledged(self, timeout: float) -> None:
+        """Wait like `flush` for up to ``timeout`` seconds, but raise nothing. Refusals are reported later."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout):
+                await self._boxes.wait_acknowledged()
+
     def report_failure(self, topic: str, error: BrokerError) -> None:
         """Record that publishing one event has failed, so that the next flush raises the error. This is for an event
         whose ``publish`` call has already returned."""
@@ -271,7 +286,9 @@ class Publisher(Component):
                 self._send_head(box)
 
     def _timeout_error(self, message: str) -> CallTimeout:
-        if self._store_failure is not None:
+        if self._unstarted_warning is not None:
+            message = f"{format_count(self.unacknowledged, 'event')} not sent yet: {NOT_STARTED}"
+        elif self._store_failure is not None:
             message += f"\nthe hub's store is failing: {self._store_failure.message}"
         return CallTimeout(message, details={"unacknowledged": self.unacknowledged})
 
@@ -280,6 +297,14 @@ class Publisher(Component):
         return sum(box.publication.unacked for box in self._boxes.unacked if box.refused is None)
 
     # Notifications from the link.
+
+    def on_started(self) -> None:
+        self._cancel_unstarted_warning()
+
+    def _cancel_unstarted_warning(self) -> None:
+        if self._unstarted_warning is not None:
+            self._unstarted_warning.detach()
+            self._unstarted_warning = None
 
     def on_hub_connected(self, hub: ConnectedHub) -> None:
         """Send a newly connected hub the newest sequence number published on each topic. Its ``topic.ack`` replies then
@@ -458,6 +483,7 @@ class Publisher(Component):
                 self._sending[topic] = box
         self._pump()
         self._leaving = self._closed = True
+        self._cancel_unstarted_warning()
         self._boxes.release_waiters()
         if refused := self._refusals.unreported():
             log.warning("closing, and no flush has reported these refused events: %s", error_for(refused))
@@ -566,6 +592,8 @@ class Publisher(Component):
     def _new_box(self, topic: str) -> Outbox:
         epoch = self._link.rng.randbytes(8).hex()
         publisher = self._link.node_id or self._link.future_node_id  # a lifespan publishes before the start
+        if not self._link.node_id and self._unstarted_warning is None and not self._closed:
+            self._unstarted_warning = weakref.finalize(self, _warn_never_started, self._boxes)
         box = self._boxes[topic] = Outbox(self._publication(topic, publisher, epoch, self._limits))
         return box
 
