@@ -370,7 +370,9 @@ class SpokeRuntime:
 
     def _on_hub_error(self, detail: Any) -> None:
         error = HubError.read_leniently(detail)
-        log.warning("the hub reports %s: %s", error.code, error.message)
+        # Each further publish on a refused topic asks the hub again, and raises its answer.
+        if not (error.action == "publish" and self.publisher.is_refused(error.about or "")):
+            log.warning("the hub reports %s: %s", error.code, error.message)
         if error.about is not None:
             for component in self.components:
                 component.on_refusal(HubRefusal(error.code, error.message, error.about, error.action))

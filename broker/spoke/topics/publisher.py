@@ -219,7 +219,11 @@ class Publisher(Component):
         except TimeoutError:
             if not confirmation.cancelled():  # the outcome and the deadline came in the same turn of the loop
                 return confirmation.result()
-            cause = self._link.failure_summary() or "it is not answering, or a slow subscriber is delaying publishers"
+            cause = self._link.failure_summary() or (
+                "it cannot store it"
+                if self._store_failure is not None
+                else "it is not answering, the link is slow, or a slow subscriber is delaying publishers"
+            )
             raise self._timeout_error(
                 f"{topic}: the hub has not acknowledged event {seq} within {timeout:.3g} s: {cause}\n"
                 "the event may still arrive, because this spoke keeps sending it while it runs"
@@ -452,6 +456,10 @@ class Publisher(Component):
         otherwise None."""
         box = self._boxes.get(topic)
         return box.publication if box is not None and box.publication.epoch == epoch else None
+
+    def is_refused(self, topic: str) -> bool:
+        """Return whether the hub is known to refuse this spoke's events on a topic."""
+        return (box := self._boxes.get(topic)) is not None and box.refused is not None
 
     def on_refusal(self, refusal: HubRefusal) -> None:
         """Handle the hub's refusal to accept events on a topic. The refusal names no event, so all unacknowledged ones

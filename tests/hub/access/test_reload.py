@@ -74,7 +74,7 @@ async def test_a_revoked_subscription_ends_and_the_others_miss_nothing():
 
 
 @pytest.mark.parametrize("carrier", ["stream", "gossip"])
-async def test_publishing_is_revoked_and_granted_again(carrier):
+async def test_publishing_is_revoked_and_granted_again(carrier, caplog):
     async with pair() as (hub, own, other), other.subscribe("t", since="start") as events:
         await own.publish("t", 1, carrier=carrier)
         await own.flush()
@@ -83,6 +83,11 @@ async def test_publishing_is_revoked_and_granted_again(carrier):
         with pytest.raises(AccessDenied):  # noqa: PT012 - either call may report it
             await own.publish("t", 2, carrier=carrier)
             await own.flush(TIMEOUT)
+        logged = caplog.text.count("the hub reports")
+        for _ in range(3):
+            with pytest.raises(AccessDenied):
+                await own.publish("t", 2, carrier=carrier)
+        assert caplog.text.count("the hub reports") == logged > 0
         reload(hub, access=access())
         await own.publish("t", 3, carrier=carrier)
         await own.flush(TIMEOUT)
