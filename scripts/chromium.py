@@ -2,23 +2,44 @@
 
 from __future__ import annotations
 
+import os
 import shutil
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+import subprocess
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from playwright.async_api import Browser, async_playwright
+
+
+@contextmanager
+def _without_network_changes() -> Iterator[dict[str, str | float | bool]]:
+    """Yield an environment in which Chromium does not notice that the machine's addresses change.
+
+    Chromium would abort its requests with ERR_NETWORK_CHANGED, even on loopback, whenever a container starts or stops.
+    """
+    with TemporaryDirectory() as folder:
+        library = f"{folder}/no_netlink.so"
+        subprocess.run(["cc", "-shared", "-fPIC", "-o", library, Path(__file__).with_name("no_netlink.c")], check=True)
+        yield {**os.environ, "LD_PRELOAD": library}
 
 
 @asynccontextmanager
 async def chromium() -> AsyncIterator[Browser]:
     if (path := shutil.which("chromium")) is None:
         raise RuntimeError("chromium is not installed; run `make system-packages`")
-    async with (
-        async_playwright() as playwright,
-        await playwright.chromium.launch(
-            executable_path=path,
-            args=["--no-proxy-server", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE localhost"],
-            ignore_default_args=["--disable-back-forward-cache"],
-        ) as browser,
-    ):
-        yield browser
+    with _without_network_changes() as environment:
+        async with (
+            async_playwright() as playwright,
+            await playwright.chromium.launch(
+                executable_path=path,
+                args=[
+                    "--no-proxy-server",
+                    "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE localhost",
+                ],
+                env=environment,
+                ignore_default_args=["--disable-back-forward-cache"],
+            ) as browser,
+        ):
+            yield browser
