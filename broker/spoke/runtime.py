@@ -257,8 +257,8 @@ class SpokeRuntime:
         if self.link.up and self.listeners.patterns:  # what the calls and jobs have published may be for a listener
             await self.publisher.wait_acknowledged(max(deadline - now(), 0))
         # Last, because a call or a job may be waiting for an event that one of these handlers delivers.
-        left = max(deadline - now(), 0)
-        return unfinished + sum(await asyncio.gather(self.listeners.drain(left), self.answers.finish_threads(left)))
+        unfinished += await self.listeners.drain(max(deadline - now(), 0))  # in this task, which may be a listener's
+        return unfinished + await self.answers.finish_threads(max(deadline - now(), 0))
 
     async def prepare_to_close(self, timeout: float) -> None:
         """After a drain, end the event handlers and wait up to ``timeout`` seconds for the published events, so that
