@@ -151,7 +151,7 @@ async def test_a_drain_reads_or_counts_the_backlog_at_the_hub(finishes):
 
     async with stage(topics={"max_block": 0}) as (hub, admin), started(hub, app):
         await publish(admin, range(20))
-        await until(lambda: app.counts()["received"] >= 8)
+        await until(lambda: app.counts()["received"] > 8)  # a full queue, and one in the handler
         await app.call("hub.topics")  # the hub has the request to pause
         await publish(admin, range(20, 100))
         assert app.counts()["received"] <= 20
