@@ -7,6 +7,7 @@ import contextlib
 import logging
 import os
 import re
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, overload
 
@@ -113,8 +114,13 @@ class TicketFile:
         """Read and parse the file's current ticket. Raises TicketError if there is none."""
         return Ticket.read(read_ticket(self.argument))
 
-    async def wait(self, timeout: float | None, stop: asyncio.Event | None = None) -> None:
-        """Wait until the file contains a ticket or the event ``stop`` is set.
+    async def wait(
+        self,
+        timeout: float | None,
+        stop: asyncio.Event | None = None,
+        on_missing: Callable[[TicketNotWritten], None] = lambda _: None,
+    ) -> None:
+        """Wait until the file contains a ticket or the event ``stop`` is set. ``on_missing`` gets each failed read.
 
         Raises:
             TicketError: The file contains something else, or has no ticket after ``timeout`` seconds.
@@ -128,6 +134,7 @@ class TicketFile:
                         self.read()
                         return
                     except TicketNotWritten as error:
+                        on_missing(error)
                         if not warned:
                             log.warning("waiting for a ticket: %s", str(error).partition("\n")[0])
                         warned = True

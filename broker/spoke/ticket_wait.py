@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 
-from broker.discovery.ticket_file import POLL_INTERVAL, TicketNotWritten
+from broker.discovery.ticket_file import POLL_INTERVAL, TicketFile, TicketNotWritten
 from broker.errors import BrokerError
 from broker.spoke.component import Component
 
@@ -28,6 +28,17 @@ class TicketWait(Component):
         if self._task is None:
             self._task = asyncio.get_running_loop().create_task(self._retry(start), name="broker-ticket")
             self._record(error)
+
+    async def wait(self, file: TicketFile, stop: asyncio.Event) -> None:
+        """Wait until ``file`` holds a ticket or ``stop`` is set, for a caller that then starts the spoke itself."""
+
+        def on_missing(error: TicketNotWritten) -> None:
+            self.error = error
+
+        try:
+            await file.wait(None, stop, on_missing)
+        finally:
+            self.error = None
 
     async def _retry(self, start: Callable[[], None]) -> None:
         while self.error is not None:

@@ -352,6 +352,19 @@ async def test_a_service_starts_before_its_hub_and_serves_the_metrics_of_the_app
     assert len(lines) == len(set(lines)), "the process's metrics are in both registries"
 
 
+async def test_run_names_the_ticket_file_that_it_waits_for(tmp_path, caplog):
+    app, file = Spoke(options=FAST), tmp_path / "hub.ticket"
+    async with a_hub() as hub:
+        serving = asyncio.create_task(app.run(f"@{file}", http="127.0.0.1:0"))
+        await until(app.trouble)
+        assert "hub.ticket cannot be read" in app.trouble()
+        assert re.search(r"no connection to the hub: .*hub\.ticket", (await get(caplog, "/readyz"))[1])
+        file.write_text(hub.ticket)
+        await until(lambda: app.ready)
+        await app.close()
+        await serving
+
+
 async def test_closing_ends_the_background_wait_for_a_ticket(tmp_path):
     app = Spoke()
     app.start(f"@{tmp_path / 'none'}")

@@ -123,7 +123,7 @@ class Serving(Statistics):
         """Start the spoke once its ticket file exists. Unlike :meth:`start`, this raises what fails after the wait."""
         runtime = self._runtime
         if ticket is not None and (file := TicketFile.from_argument(ticket)):
-            await file.wait(None, runtime.closed)
+            await runtime.ticket_wait.wait(file, runtime.closed)
         if runtime is self._runtime:  # otherwise it was closed and run again meanwhile
             self._start_or_listen(ticket)
 
