@@ -49,8 +49,13 @@ fn drive_once(
     keep: bool,
 ) -> PyResult<bool> {
     if timeout != Some(Duration::ZERO) {
-        let _inside = runtime.enter();
-        if !signal::install_wakeup_fd(py)? {
+        let wakes_on_signals = {
+            let _inside = runtime.enter();
+            signal::install_wakeup_fd(py)?
+        };
+        // A signal that arrived before the descriptor was installed would not end the wait.
+        py.check_signals()?;
+        if !wakes_on_signals {
             timeout = Some(timeout.map_or(signal::RECHECK_INTERVAL, |limit| {
                 limit.min(signal::RECHECK_INTERVAL)
             }));
