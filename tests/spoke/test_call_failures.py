@@ -1,4 +1,4 @@
-"""What callers and the log learn when an operation fails, with and without ``hide_errors``."""
+"""The errors that callers and the log get when an operation fails, with and without ``hide_errors``."""
 
 from __future__ import annotations
 
