@@ -28,12 +28,12 @@ from broker.spoke import SpokeOptions
 __all__ = ["count_instructions", "summary_rows"]
 
 RECORDED: Final = {
-    "call": 294_000,
-    "call in a task": 325_000,
-    "delivery": 36_000,
-    "handled event": 39_100,
-    "handled event that waits": 54_800,
-    "job": 380_000,
+    "call": 292_000,
+    "call in a task": 329_000,
+    "delivery": 35_500,
+    "handled event": 38_500,
+    "handled event that waits": 54_600,
+    "job": 372_000,
 }
 """The instruction counts in README.md, measured with CPython 3.11.7 on x86-64. Update both together."""
 IN_FLIGHT, SUBSCRIBERS, TURNS = 64, 10, 20
