@@ -131,7 +131,11 @@ async def to_a_subscriber_that_drops(stage):
 
 
 async def from_trimmed_history(stage):
-    await publish(await stage.spoke(0, STREAM_ONLY), "prices", range(20))
+    publisher = await stage.spoke(0, STREAM_ONLY)
+    await publish(publisher, "prices", range(5))
+    # A hub that joined the topic only after the first one had trimmed it would have nothing to remove.
+    await shows(stage.hubs, {"events_published_total topic=prices": 5 * len(stage.hubs)})
+    await publish(publisher, "prices", range(5, 20))
     await shows(stage.hubs, {"store_removed_total": 15 * len(stage.hubs)})
     events = await stage.stack.enter_async_context(
         (await stage.spoke(-1, STREAM_ONLY)).subscribe("prices", since="start")
