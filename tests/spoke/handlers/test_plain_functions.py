@@ -37,7 +37,8 @@ async def test_a_blocking_job_outlasts_the_session_timeout():
 
     async with stage({"session_timeout": 1}) as (hub, admin), working(hub, work, "one"), working(hub, work, "two"):
         await publish(admin, [1])
-        await asyncio.sleep(1.5)
+        await until(lambda: runs)
+        await asyncio.sleep(1.5)  # the session timeout must pass while the job blocks
         release.set()
         await idle(hub)
         assert (runs, row(hub)["failed"]) == ([1], 0)
