@@ -216,6 +216,10 @@ class SpokeRuntime:
         """Count the calls and the consumer groups' jobs whose handlers are running."""
         return self.answers.running + self.directs.running + self.groups.running
 
+    def count_unacknowledged(self) -> int:
+        """Count the published events that the hub has not acknowledged, including those that other threads queued."""
+        return self.publisher.unacknowledged + len(self.deferred.queue)
+
     def unconfirmed(self) -> list[str]:
         """Describe what a drained and closed spoke may have dropped, because no confirmation came."""
         descriptions = [f"any events that waited at the hub for {one}" for one in self.listeners.unknown_backlogs]
@@ -228,7 +232,7 @@ class SpokeRuntime:
     def undelivered(self) -> list[str]:
         """Describe the published events that a closed spoke has given up."""
         descriptions = []
-        if count := self.publisher.unacknowledged + len(self.deferred.queue):
+        if count := self.count_unacknowledged():
             descriptions.append(f"{format_count(count, 'published event')} that the hub has not acknowledged")
         try:
             self.publisher.raise_unreported()

@@ -109,7 +109,7 @@ def _spoke_work(runtime: SpokeRuntime) -> Iterator[str]:
         yield "subscribing its handlers"
     if link._coalesced is not None:
         yield "announcing its operations"
-    if unsent := runtime.publisher.unacknowledged + len(runtime.deferred.queue):
+    if unsent := runtime.count_unacknowledged():
         yield f"{format_count(unsent, 'published event')} not acknowledged by the hub"
     for subscription in runtime.subscriptions._all:
         # A full queue that nobody reads is no work. That of a handler is listed below.

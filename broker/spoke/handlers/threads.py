@@ -84,18 +84,14 @@ class _ThreadPool:
             )
 
 
-_pools: WeakKeyDictionary[asyncio.AbstractEventLoop, _ThreadPool] = WeakKeyDictionary()
-_event_pools: WeakKeyDictionary[asyncio.AbstractEventLoop, _ThreadPool] = WeakKeyDictionary()
+_Pools = WeakKeyDictionary[asyncio.AbstractEventLoop, _ThreadPool]
+_pools, _event_pools = _Pools(), _Pools()
 
 
 async def in_thread(function: Callable[[], Any]) -> Any:
     """Run ``function`` in a worker thread and return its result. After a cancellation, a started function still runs to
     its end."""
-    loop = asyncio.get_running_loop()
-    if (threads := _pools.get(loop)) is None:
-        threads = _pools[loop] = _ThreadPool(loop, MAX_THREADS)
-    result: asyncio.Future[Any] = loop.create_future()
-    threads.start((function, copy_context(), result))
+    threads, result = _submit(function, _pools, MAX_THREADS)
     try:
         return await result
     finally:
@@ -108,12 +104,17 @@ def in_own_thread(function: Callable[[], Any]) -> asyncio.Future[Any]:
 
     There is no limit on these threads, because each event handler has one: its concurrency.
     """
+    return _submit(function, _event_pools, math.inf)[1]
+
+
+def _submit(function: Callable[[], Any], pools: _Pools, max_threads: float) -> tuple[_ThreadPool, asyncio.Future[Any]]:
+    """Give ``function`` to the running event loop's pool, and return that pool and the future for the result."""
     loop = asyncio.get_running_loop()
-    if (threads := _event_pools.get(loop)) is None:
-        threads = _event_pools[loop] = _ThreadPool(loop, math.inf)
+    if (threads := pools.get(loop)) is None:
+        threads = pools[loop] = _ThreadPool(loop, max_threads)
     result: asyncio.Future[Any] = loop.create_future()
     threads.start((function, copy_context(), result))
-    return result
+    return threads, result
 
 
 def busy_threads() -> int:

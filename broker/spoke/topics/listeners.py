@@ -94,11 +94,6 @@ class TopicListeners(Component):
         served = {one for runner in list(self._runners) for one in list(runner.declared) if runner.is_subscribed(one)}
         return [one for one in list(self._declared) if one not in served]
 
-    @property
-    def busy(self) -> bool:
-        """Whether an event is queued for a handler, or is being processed by one."""
-        return any(runner.busy() for runner in list(self._runners))
-
     def busy_handlers(self) -> list[str]:
         """Name the handlers for which an event is queued, or that are processing one."""
         return [str(one) for runner in list(self._runners) for one in runner.busy()]

@@ -46,7 +46,7 @@ async def test_each_handler_of_a_group_keeps_its_concurrency():
         assert len(handlers(app).busy_handlers()) == 2
         release.set()
         await idle(hub)
-        assert not handlers(app).busy
+        assert not handlers(app).busy_handlers()
 
 
 @pytest.mark.parametrize("stored", [("a",), ("b",), ("a", "c")])
@@ -100,13 +100,13 @@ async def test_a_drain_finishes_the_events_that_have_arrived_and_takes_no_more()
     async with stage() as (hub, admin), started(hub, app):
         await publish(admin, range(3))
         await until(lambda: app.counts()["received"] == 3)
-        assert handlers(app).busy
+        assert handlers(app).busy_handlers()
         assert await app.drain(0.01) == 3
         await publish(admin, ["late"])
         draining = asyncio.create_task(app.drain(TIMEOUT))
         await turns()
         release.set()
-        assert (await draining, done, handlers(app).busy) == (0, [0, 1, 2], False)
+        assert (await draining, done, handlers(app).busy_handlers()) == (0, [0, 1, 2], [])
 
 
 async def test_a_drain_counts_a_thread_that_it_cannot_cancel():
