@@ -9,7 +9,9 @@ The main names are::
     Event, Verdict         what a subscriber receives, and whether it missed anything
     Call                   the context of the call that an operation is serving
     Outgoing               what a middleware sees of an event or call that is being sent
-    Retry, Will            retry a consumer group's event later; an event for when a spoke dies
+    Retry, Postpone        have a consumer group's event redelivered, with or without using up an attempt
+    Reject                 make a consumer group's event a dead letter
+    Will                   an event for when a spoke dies
     run                    like asyncio.run, but runs the network on the same thread
 
 Exceptions are in ``broker.errors``, and the types that a spoke returns, such as `Subscription`, in ``broker.spoke``.
@@ -20,7 +22,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from broker import moved as _moved  # noqa: F401 - installs the old module paths
-from broker.errors import Retry
+from broker.errors import Postpone, Reject, Retry
 from broker.events import Event
 from broker.protocol.topics.sequence import Verdict
 from broker.runtime.loop import run
@@ -32,8 +34,8 @@ if TYPE_CHECKING:
     from broker.hub import Hub
 
 __all__ = [
-    "Call", "Client", "Event", "Hub", "HubConfig", "Outgoing", "Published", "Retry", "Spoke", "SpokeOptions", "Verdict",
-    "Will", "__version__", "connect", "run",
+    "Call", "Client", "Event", "Hub", "HubConfig", "Outgoing", "Postpone", "Published", "Reject", "Retry", "Spoke",
+    "SpokeOptions", "Verdict", "Will", "__version__", "connect", "run",
 ]  # fmt: skip
 
 _LAZY_NAMES = {"Hub": "broker.hub", "HubConfig": "broker.config"}

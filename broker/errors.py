@@ -21,6 +21,8 @@
     ├── EventTooLarge         an event exceeds the size limit of its delivery mode
     ├── SlowConsumer          a subscription with the policy ``disconnect`` fell behind
     ├── Retry                 raised by a consumer group's handler to have its event redelivered
+    │   └── Postpone            the same, without using up an attempt
+    ├── Reject                raised by a consumer group's handler to make its event a dead letter
     ├── StoreError            a hub's store cannot be used
     └── Closed                an object was used after it was closed
 
@@ -53,7 +55,9 @@ __all__ = [
     "KeyFileError",
     "NotJson",
     "OperationNotFound",
+    "Postpone",
     "Refused",
+    "Reject",
     "Retry",
     "SlowConsumer",
     "StoreError",
@@ -309,7 +313,7 @@ class Retry(BrokerError):
 
     Args:
         why: The failure reason that the hub stores, and puts into a dead letter.
-        after: Seconds until the next attempt, capped at a week. None uses the hub's backoff.
+        after: Seconds until the next attempt, capped at a week. None uses the group's backoff.
     Raises:
         ValueError: ``after`` is negative.
         TypeError: ``after`` is not a number.
@@ -325,6 +329,39 @@ class Retry(BrokerError):
             raise ValueError(f"after must be 0 or more seconds; got {after!r}")
         super().__init__(why)
         self.after = None if after is None else float(after)
+
+
+class Postpone(Retry):
+    """Raise this in a consumer group's handler to have the event redelivered later, without using up an attempt.
+
+    Later events with the same ordering key wait for it. It is not logged.
+
+    Args:
+        after: Seconds until the event is delivered again, capped at a week.
+    Raises:
+        ValueError: ``after`` is negative.
+        TypeError: ``after`` is not a number.
+    """
+
+    code = "POSTPONE"
+
+    def __init__(self, after: float):
+        if after is None:
+            raise TypeError("after must be a number of seconds; got None")
+        super().__init__("the handler postponed the event", after=after)
+
+
+class Reject(BrokerError):
+    """Raise this in a consumer group's handler to make the event a dead letter now, without further attempts.
+
+    Args:
+        reason: The reason that the hub logs, and puts into the dead letter.
+    """
+
+    code = "REJECT"
+
+    def __init__(self, reason: str = "the handler rejected the event"):
+        super().__init__(reason)
 
 
 class StoreError(BrokerError):

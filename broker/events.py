@@ -129,12 +129,33 @@ class Event(Message):
         """Fail this attempt to process the event, as if :class:`Retry` were raised (a negative acknowledgement).
 
         Args:
-            after: Seconds until the next attempt, capped at a week. None uses the hub's backoff.
+            after: Seconds until the next attempt, capped at a week. None uses the group's backoff.
         Raises:
             RuntimeError: The event was not delivered by a consumer group.
             ValueError: ``after`` is negative.
         """
         raise RuntimeError("only an event of a consumer group can be retried: subscribe with group=")
+
+    def postpone(self, after: float) -> None:
+        """Have this event redelivered later without using up an attempt, as if :class:`Postpone` were raised.
+
+        Args:
+            after: Seconds until it is delivered again, capped at a week.
+        Raises:
+            RuntimeError: The event was not delivered by a consumer group.
+            ValueError: ``after`` is negative.
+        """
+        raise RuntimeError("only an event of a consumer group can be postponed: subscribe with group=")
+
+    def reject(self, reason: str = "the handler rejected the event") -> None:
+        """Make this event a dead letter without further attempts, as if :class:`Reject` were raised.
+
+        Args:
+            reason: The reason that the hub logs, and puts into the dead letter.
+        Raises:
+            RuntimeError: The event was not delivered by a consumer group.
+        """
+        raise RuntimeError("only an event of a consumer group can be rejected: subscribe with group=")
 
     @property
     def again(self) -> bool:

@@ -25,6 +25,7 @@ from tests.releases import RELEASES, ROOT, extract
 
 PUBLIC: Final = (
     "broker",
+    "broker.admin",
     "broker.border",
     "broker.config",
     "broker.errors",

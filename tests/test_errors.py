@@ -30,9 +30,11 @@ class OutOfStock(CallError):
         super().__init__(f"{sku}: {pieces} left", details={"sku": sku})
 
 
-@pytest.mark.parametrize(
-    "error", [*(cls("it failed", **ARGUMENTS.get(cls, {})) for cls in CLASSES), OutOfStock("a1", 0)], ids=repr
-)
+def example(cls):
+    return cls(after=2) if cls is errors.Postpone else cls("it failed", **ARGUMENTS.get(cls, {}))
+
+
+@pytest.mark.parametrize("error", [*map(example, CLASSES), OutOfStock("a1", 0)], ids=repr)
 def test_an_error_is_pickled_and_copied_whole(error):
     error.add_note("a note")
     for twin in (pickle.loads(pickle.dumps(error)), copy.copy(error)):

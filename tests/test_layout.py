@@ -190,6 +190,13 @@ def test_importing_the_package_does_not_load_the_hub() -> None:
     assert {"broker.hub", "broker.config", "aiohttp", "prometheus_client"}.isdisjoint(loaded.split())
 
 
+def test_the_command_line_loads_the_hub_only_for_commands_that_need_it() -> None:
+    look = "import sys, broker.cli.app; print(*sys.modules)"
+    loaded = subprocess.run([sys.executable, "-c", look], cwd=ROOT, check=True, capture_output=True, text=True).stdout
+    assert "broker.cli.store" in loaded.split()
+    assert {"broker.hub", "aiohttp"}.isdisjoint(loaded.split())
+
+
 @pytest.mark.parametrize("name", ["broker.Hub", "broker.config.HubConfig", "broker.hub.Hub"])
 def test_lazy_names_need_no_further_import(name: str) -> None:
     subprocess.run([sys.executable, "-c", f"import broker; {name}"], cwd=ROOT, check=True)

@@ -19,7 +19,8 @@ PACKAGE = ROOT / "broker"
 IO_MODULES = {
     "hub/hub.py", "hub/relay_watch.py", "hub/addresses.py", "hub/cluster/joining.py",
     "hub/store/opening.py", "hub/store/redis.py", "hub/store/worker.py",
-    "hub/replication/replicator.py", "hub/replication/coordination.py",
+    "hub/store/sqlite.py", "hub/store/sqlite_format.py",
+    "hub/replication/replicator.py", "hub/replication/coordination.py", "hub/replication/translation.py",
 }  # fmt: skip
 """The hub's modules that do I/O, and so may use the real clock and asyncio."""
 

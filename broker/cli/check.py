@@ -34,7 +34,8 @@ def check(
     relay: Annotated[bool, typer.Option("--relay", help="Use the config of a relay instead of a hub.")] = False,
     json: Json = False,
 ) -> None:
-    """Validate a config file, and report a mistake with its key and line."""
+    """Validate a config file, and report a mistake with its key and line. Show the retention rules in full."""
+    from broker.hub.store.policies import describe_rules
     from broker.relay_server import RELAY_PREFIX, RelayConfig, check_files
 
     model: type[Table]
@@ -54,6 +55,9 @@ def check(
         elif isinstance(config, RelayConfig):
             check_files(config)
         typer.echo(dumps({"event": "valid", "file": str(file)}) if json else f"{file} is valid\n", nl=False)
+        if isinstance(config, HubConfig) and not json:
+            for line in describe_rules(config):
+                typer.echo(line, err=True)
 
 
 def _read_files(config: HubConfig) -> None:

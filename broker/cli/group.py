@@ -1,14 +1,12 @@
-"""``broker group``: rewinds or deletes a consumer group, redelivers its dead letters, or accepts lost events."""
+"""``broker group``: changes, rewinds or deletes a consumer group, handles its dead letters, or accepts lost events."""
 
 from __future__ import annotations
 
-import time
-from contextlib import suppress
-from datetime import datetime
 from typing import Annotated, Any
 
 import typer
 
+from broker.admin import Admin, change_group, encode_when
 from broker.cli.options import (
     ClientOptions,
     TicketArgument,
@@ -16,15 +14,13 @@ from broker.cli.options import (
 )
 from broker.cli.output import LineWriter
 from broker.cli.running import run
-from broker.errors import BrokerError, UsageError, ValidationFailed
+from broker.cli.times import PAST, parse_past
+from broker.errors import BrokerError, OperationNotFound, UsageError, ValidationFailed
 from broker.protocol.text import format_count
-from broker.protocol.units import parse_duration
 
 __all__ = ["group"]
 
-WHEN = "start, now, a duration ago (90s, 15m, 1h30m, 1d) or a time (2031-05-04T12:00)"
-RELEASED_USAGE = "the input has name, and one of"
-"""The start of the error message from an older hub that does not support ``acceptLoss``."""
+WHEN = f"start, now, {PAST}"
 TOO_OLD = "this hub is too old for --accept-loss: upgrade it, or stop the group's members and use --rewind"
 
 
@@ -49,31 +45,67 @@ def group(
     forget: Annotated[
         bool, typer.Option("--forget", help="Delete the group, and drop its unacknowledged events.")
     ] = False,
+    patterns: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--pattern",
+            metavar="PATTERN",
+            help="Replace the group's patterns, and keep its progress. Give it once for each pattern.",
+            show_default=False,
+        ),
+    ] = None,
+    since: Annotated[
+        str | None,
+        typer.Option(
+            metavar="WHEN",
+            help="Where the group starts in the topics that --pattern adds; by default where the group itself started.",
+            show_default=False,
+        ),
+    ] = None,
+    list_dead: Annotated[
+        bool, typer.Option("--list-dead", help="List the dead letters that are neither retried nor discarded.")
+    ] = False,
     retry_dead: Annotated[bool, typer.Option("--retry-dead", help="Redeliver the group's dead letters.")] = False,
+    discard_dead: Annotated[bool, typer.Option("--discard-dead", help="Dismiss the group's dead letters.")] = False,
+    ids: Annotated[
+        list[int] | None,
+        typer.Option(
+            "--id", metavar="N", help="Retry or discard only this dead letter; can be repeated.", show_default=False
+        ),
+    ] = None,
     accept_loss: Annotated[
         bool,
         typer.Option(
             "--accept-loss",
-            help="End the verdict `unknown` after the hub's store was lost or restored, or a group's topics were not "
-            "durable; progress is unchanged. "
+            help="End the verdicts `lost` and `unknown` for the losses reported so far; progress is unchanged. "
             "Without NAME: for all groups, future ones included.",
         ),
     ] = False,
     *,
     common: ClientOptions,
 ) -> int:
-    """Rewind or delete a consumer group, redeliver its dead letters, or accept a loss of stored events.
+    """Change, rewind or delete a consumer group, handle its dead letters, or accept a loss of events.
 
     Stop all its members before --rewind or --forget.
     """
-    flags = {"forget": forget, "retryDead": retry_dead, "acceptLoss": accept_loss}
-    input: dict[str, Any] = {key: True for key, given in flags.items() if given}
+    flags = {"forget": forget, "acceptLoss": accept_loss, "patterns": patterns}
+    flags |= {"listDead": list_dead, "retryDead": retry_dead, "discardDead": discard_dead}
+    input: dict[str, Any] = {key: value for key, value in flags.items() if value}
     if rewind is not None:
-        input["rewind"] = _parse_when(rewind)
+        input["rewind"] = _parse_when("--rewind", rewind)
     if len(input) != 1:
         raise UsageError(
-            "give one of --rewind WHEN, --forget, --retry-dead and --accept-loss\nsee `broker ls TICKET groups`"
+            "give one of --rewind WHEN, --forget, --pattern PATTERN, --list-dead, --retry-dead, --discard-dead and "
+            "--accept-loss\nsee `broker ls TICKET groups`"
         )
+    if since is not None:
+        if not patterns:
+            raise UsageError("--since goes with --pattern; to move the whole group, use --rewind")
+        input["since"] = _parse_when("--since", since)
+    if ids:
+        if not (retry_dead or discard_dead):
+            raise UsageError("--id goes with --retry-dead or --discard-dead")
+        input["ids"] = ids
     if which is not None:
         input["name"] = which
     elif not accept_loss:
@@ -81,35 +113,43 @@ def group(
     return run(_change(common, ticket, input))
 
 
-def _parse_when(text: str) -> Any:
+def _parse_when(option: str, text: str) -> str | float:
     if text in ("start", "now"):
         return text
-    if text[:1].isdigit() and text[-1].isalpha():  # a plain number could be a date or a Unix time
-        with suppress(ValueError):
-            return time.time() - parse_duration(text)
-    try:
-        at = datetime.fromisoformat(text).timestamp()
-    except (ValueError, OverflowError):
-        raise UsageError(f"--rewind {text[:80]}: give {WHEN}") from None
-    if at > time.time():
-        raise UsageError(f"--rewind {text}: that time is in the future; use --rewind now to skip all waiting events")
-    return at
+    return encode_when(parse_past(option, text, forms=WHEN, if_future=f"; use {option} now to skip all waiting events"))
 
 
 async def _change(common: ClientOptions, ticket: str, input: dict[str, Any]) -> int:
     writer = LineWriter()
     async with common.connect(ticket, "broker group") as spoke:
         try:
-            answer = await spoke.call("hub.name", input)
+            if "listDead" in input:
+                await _list_dead(Admin(spoke), input["name"], writer, as_json=common.plain(writer))
+                return 0
+            answer = await change_group(spoke, input)
+        except OperationNotFound as error:
+            raise BrokerError(TOO_OLD if "acceptLoss" in input else error.message) from None
         except ValidationFailed as error:  # the message has its own advice, so omit the usual hint about the schema
-            if "acceptLoss" in input and error.message.startswith(RELEASED_USAGE):
-                raise BrokerError(TOO_OLD) from None
             raise BrokerError(error.message) from None
     if common.plain(writer):
         await writer.json({"event": "name", **answer})
     else:
         await writer.text(_describe(answer))
     return 0
+
+
+async def _list_dead(admin: Admin, group: str, writer: LineWriter, *, as_json: bool) -> None:
+    count = 0
+    async for id, event, attempts, reason, at, truncated in admin.dead_letters(group):
+        count += 1
+        if as_json:
+            facts = {"id": id, "at": at.timestamp(), "attempts": attempts, "reason": reason, "truncated": truncated}
+            await writer.json({"event": "dead", **facts, **event._asdict()})
+        else:
+            when, failed = f"{at.astimezone():%Y-%m-%d %H:%M:%S}", format_count(attempts, "attempt")
+            await writer.text(f"{id}  {when}  {event.type!r}  {failed}: {reason!r}")
+    if not as_json:
+        await writer.text(f"{group} has {format_count(count, 'open dead letter')}; --json shows payloads too")
 
 
 def _describe(answer: dict[str, Any]) -> str:
@@ -121,6 +161,10 @@ def _describe(answer: dict[str, Any]) -> str:
             return f"the loss is accepted for {target}" if accepted else "the hub knows of no loss to accept"
         case {"retried": retried}:
             return f"{group} gets {format_count(retried, 'dead letter')} again"
+        case {"discarded": discarded}:
+            return f"discarded {format_count(discarded, 'dead letter')} of {group}"
+        case {"patterns": patterns, "added": added}:
+            return f"{group} now reads {' '.join(patterns)}, which adds {format_count(added, 'event')}{dropped}"
         case {"waiting": waiting}:
             undo = "; --rewind to an earlier time delivers them" if count else ""
             return f"{group} restarts with {waiting} event(s){dropped}{undo}"

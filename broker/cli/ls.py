@@ -16,6 +16,7 @@ from broker.cli.options import (
 from broker.cli.output import LineWriter, table
 from broker.cli.running import run
 from broker.errors import ExecutionFailed
+from broker.protocol.groups.policy import GroupPolicy
 
 if TYPE_CHECKING:
     from broker import Spoke
@@ -67,6 +68,7 @@ COLUMNS: dict[Kind, Columns] = {
         "in flight": itemgetter("out"),
         **{count: itemgetter(count) for count in ("failed", "dead", "lost")},
         "oldest s": lambda row: round(row["oldest"]),
+        "policy": lambda row: str(GroupPolicy.from_json(row.get("policy"))) or "default",
     },
 }
 

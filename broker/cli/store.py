@@ -18,7 +18,6 @@ from rich.console import Console
 from broker.cli.options import Json
 from broker.cli.output import dumps, print_stderr, table
 from broker.errors import ConfigError, StoreError, UsageError
-from broker.hub.data_dir import claim_data_dir, read_state
 from broker.protocol.text import format_count
 from broker.runtime.files import sync_directory
 
@@ -33,7 +32,9 @@ ON_REDIS = "this hub has stored events in Redis: check and back those up with th
 
 
 def store(
-    directory: Annotated[Path, typer.Argument(metavar="DIR", help="A hub's data directory.", show_default=False)],
+    directory: Annotated[
+        Path, typer.Argument(metavar="DIR", help="A hub's data directory, or a backup file.", show_default=False)
+    ],
     check: Annotated[
         bool, typer.Option("--check", help="Read every event, and exit with status 1 if any is damaged.")
     ] = False,
@@ -45,24 +46,30 @@ def store(
     json: Json = False,
 ) -> None:
     """List, check or back up the durable topics in a hub's data directory."""
+    from broker.hub.data_dir import claim_data_dir
+    from broker.hub.restoring import mark_file_restored
     from broker.hub.store import confirmed_commit as witness
     from broker.hub.store.sqlite import FILE, SqliteStore
 
     def report(text: str, **facts: object) -> None:
         typer.echo(dumps(facts) if json else f"{text}\n", nl=False)
 
-    path = directory / FILE
+    path = directory if directory.is_file() else directory / FILE
+    is_backup, directory = path.name != FILE, path.parent
     has_used_redis = (directory / witness.FILE).exists()
     if not path.is_file():
         advice = ON_REDIS if has_used_redis else "give the directory of `broker hub --data DIR`"
         raise UsageError(f"there is no {path}\n{advice}")
     if restored:
-        with claim_data_dir(directory):
-            _mark_restored(path)
+        with contextlib.nullcontext() if is_backup else claim_data_dir(directory):
+            try:
+                mark_file_restored(path)
+            except OSError as error:
+                raise UsageError(f"{path} cannot be written: {error.strerror}") from None
         report(f"{path} is marked as restored: the next hub reports `unknown`", event="restored", file=str(path))
     with contextlib.closing(SqliteStore(path, read_only=True)) as opened:
         state = opened.load()
-        if not restored and _is_stale(directory, state):
+        if not restored and not is_backup and _is_stale(directory, state):
             advice = ON_REDIS if has_used_redis else "it was restored since, or the hub ran with another store.engine"
             warning = f"{path} is not the store that the hub last ran with, and may lack newer events; {advice}"
             print_stderr(logging.WARNING, [warning])
@@ -87,6 +94,7 @@ def _is_stale(directory: Path, state: StoreState) -> bool:
     This compares the incarnation id (the id of a hub's unbroken history) that this hub recorded with the one in the
     store.
     """
+    from broker.hub.data_dir import read_state
     from broker.hub.store import INCARNATION_RECORD
 
     try:
@@ -150,18 +158,9 @@ def _check_space(source: Path, state: StoreState, target: Path) -> None:
         print_stderr(logging.WARNING, [warning])
 
 
-def _mark_restored(path: Path) -> None:
-    """Mark a copy of the store as a backup, so that a hub that starts from it knows that newer events may be missing.
-    This removes its incarnation ids, which identify a hub's unbroken history."""
-    from broker.hub.groups.manager import STORE_RECORD
-    from broker.hub.store import INCARNATION_RECORD, WriteBatch
-    from broker.hub.store.sqlite import SqliteStore
-
-    with contextlib.closing(SqliteStore(path)) as opened:
-        opened.write(WriteBatch(records={INCARNATION_RECORD: None, STORE_RECORD: None}))
-
-
 def _copy(opened: SqliteStore, state: StoreState, target: Path) -> None:
+    from broker.hub.restoring import mark_file_restored
+
     if target.exists():
         raise UsageError(f"{target} already exists and was not overwritten\ngive the name of a new file")
     try:
@@ -170,7 +169,7 @@ def _copy(opened: SqliteStore, state: StoreState, target: Path) -> None:
             part = Path(scratch, target.name)
             part.touch(0o600)
             opened.copy(part)
-            _mark_restored(part)
+            mark_file_restored(part)
             part.rename(target)
         sync_directory(target.parent)
     except OSError as error:

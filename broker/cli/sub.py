@@ -9,15 +9,15 @@ import math
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Mapping
+from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 from rich.text import Text
 
 from broker.cli.execute import Command
-from broker.cli.member import run_member
+from broker.cli.member import ExitStatuses, parse_policy, run_member
 from broker.cli.options import (
-    CarrierOption,
     ClientOptions,
     TicketArgument,
     client_command,
@@ -27,6 +27,7 @@ from broker.cli.running import INTERRUPTED, run, stop_signal
 from broker.cli.spoke_http import HttpOption, http_address, optional_spoke_http
 from broker.errors import UsageError
 from broker.protocol.text import format_count
+from broker.protocol.topics.times import parse_start_time
 
 if TYPE_CHECKING:
     from broker import Event, Verdict
@@ -74,13 +75,16 @@ def sub(
         str | None,
         typer.Option(
             "--since",
-            metavar="SEQ|start|last",
-            help="Replay from this sequence number of each publisher, from the start, or from each topic's last event."
-            " \\[default: now]",
+            metavar="WHEN",
+            help="Replay from: start, last (each topic's last event), a duration ago (90s, 15m, 1d), a time "
+            "(2031-05-04T12:00), or a sequence number of each publisher. \\[default: now]",
             show_default=False,
         ),
     ] = None,
-    carrier: CarrierOption = "auto",
+    carrier: Annotated[
+        Literal["auto", "stream", "gossip", "datagram", "log"],
+        typer.Option("--carrier", help="Delivery mode of the events. With log: stored events only, in one order."),
+    ] = "auto",
     policy: Annotated[
         Literal["block", "drop_oldest", "disconnect"],
         typer.Option("--policy", help="What happens when this subscriber is too slow."),
@@ -140,6 +144,66 @@ def sub(
             help="With --exec: maximum number of commands that run at the same time.",
         ),
     ] = 1,
+    max_attempts: Annotated[
+        str | None,
+        typer.Option(
+            "--max-attempts",
+            metavar="N|unlimited",
+            help="With --group: attempts after which an event becomes a dead letter. Stored with the group.",
+            show_default=False,
+        ),
+    ] = None,
+    backoff: Annotated[
+        str | None,
+        typer.Option(
+            "--backoff",
+            metavar="DURATION,...",
+            help="With --group: the delay before each retry, such as 10s or 1s,30s,5m; the last repeats. "
+            "Stored with the group.",
+            show_default=False,
+        ),
+    ] = None,
+    handler_timeout: Annotated[
+        str | None,
+        typer.Option(
+            "--handler-timeout",
+            metavar="DURATION|unlimited",
+            help="With --group: how long a job may run before its attempt fails and its command is killed. "
+            "Stored with the group.",
+            show_default=False,
+        ),
+    ] = None,
+    reject_status: Annotated[
+        int | None,
+        typer.Option(
+            "--reject-status",
+            metavar="N",
+            min=1,
+            max=255,
+            help="With --exec: the exit status that makes an event a dead letter without further attempts.",
+            show_default=False,
+        ),
+    ] = None,
+    postpone_status: Annotated[
+        int | None,
+        typer.Option(
+            "--postpone-status",
+            metavar="N",
+            min=1,
+            max=255,
+            help="With --exec: the exit status that has an event redelivered without using up an attempt.",
+            show_default=False,
+        ),
+    ] = None,
+    postpone_after: Annotated[
+        str | None,
+        typer.Option(
+            "--postpone-after",
+            metavar="DURATION",
+            help="With --postpone-status: the delay before the event is redelivered. \\[default: 10s]",
+            show_default=False,
+        ),
+    ] = None,
     http: HttpOption = None,
     *,
     common: ClientOptions,
@@ -152,14 +216,28 @@ def sub(
         raise UsageError(
             f"--carrier gossip takes the names of topics, not the pattern {wild[0]}; without it patterns work"
         )
-    common.check_carrier(carrier)
-    start, address = _parse_since(since), http_address(http)
+    start: Any = _parse_since(since)
+    if carrier != "log":
+        common.check_carrier(carrier)
+    elif isinstance(start, int) or policy != "block" or max_block is not None:
+        raise UsageError(
+            "--carrier log takes no --policy and no --max-block, and --since must be start, last or a time"
+        )
+    address = http_address(http)
     if group is None and (in_order or exec is not None):
         raise UsageError("--in-order and --exec need a consumer group: add --group NAME")
     if concurrency > 1 and (in_order or exec is None):
         raise UsageError("--concurrency needs --exec, and cannot be combined with --in-order")
     if group is not None and (isinstance(start, int) or policy != "block" or carrier not in ("auto", "stream")):
-        raise UsageError("--group cannot be combined with --policy or --carrier, and its --since must be start or last")
+        raise UsageError(
+            "--group cannot be combined with --policy or --carrier, and its --since must be start, last or a time"
+        )
+    group_policy = parse_policy(max_attempts, backoff, handler_timeout)
+    if group is None and group_policy:
+        raise UsageError("--max-attempts, --backoff and --handler-timeout need a consumer group: add --group NAME")
+    if exec is None and (reject_status or postpone_status):
+        raise UsageError("--reject-status and --postpone-status need a command: add --exec COMMAND")
+    statuses = ExitStatuses.parse(reject_status, postpone_status, postpone_after)
     command = None if exec is None else Command.from_command_line(str(group), exec, "--exec")
 
     async def main() -> int:
@@ -169,7 +247,7 @@ def sub(
             spoke.subscribe(*topics, since=start, policy=policy, max_block=max_block, carrier=carrier) as events,
         ):
             log.info("subscribed to %s", ", ".join(topics))
-            return await _EventPrinter(common, events, count, seconds).run(check)
+            return await _EventPrinter(common, events, count, seconds, carrier).run(check)
 
     async def member(name: str, since: Any) -> int:
         writer = LineWriter()
@@ -180,32 +258,42 @@ def sub(
         async with (
             common.connect(ticket, "broker sub") as spoke,
             optional_spoke_http(address, spoke),
-            spoke.subscribe(*topics, group=name, since=since, concurrency=concurrency, in_order=in_order) as events,
+            spoke.subscribe(
+                *topics, group=name, since=since, concurrency=concurrency, in_order=in_order, **group_policy
+            ) as events,
             writer.watch_reader(),
         ):
             log.info("subscribed to %s as %s", ", ".join(topics), name)
-            return await run_member(events, show, command, count=count, seconds=seconds, check=check)
+            return await run_member(events, show, command, statuses, count=count, seconds=seconds, check=check)
 
     return run(main() if group is None else member(group, start))
 
 
-def _parse_since(text: str | None) -> Literal["start", "last"] | int | None:
+def _parse_since(text: str | None) -> Literal["start", "last"] | datetime | timedelta | int | None:
     if text is None:
         return None
     if text == "start":
         return "start"
     if text == "last":
         return "last"
+    if (start := parse_start_time(text)) is not None:
+        return start
     if not text.isascii() or not text.isdigit() or int(text) < 1:
-        raise UsageError(f"--since {text}: give a sequence number from 1, start or last")
+        raise UsageError(
+            f"--since {text}: give a sequence number from 1, start or last, a duration ago (90s, 15m, 1d) or a time "
+            "(2031-05-04T12:00)"
+        )
     return int(text)
 
 
 class _EventPrinter:
     """Prints the events of one subscription until the count or the time limit is reached, or a signal arrives."""
 
-    def __init__(self, common: ClientOptions, events: Subscription, count: int | None, seconds: float | None) -> None:
+    def __init__(
+        self, common: ClientOptions, events: Subscription, count: int | None, seconds: float | None, carrier: str
+    ) -> None:
         self._events, self._count, self._printed = events, count, 0
+        self._reads_log = carrier == "log"
         self._printed_by_sequence: Counter[tuple[str, str, str]] = Counter()
         """The number of printed events by topic, publisher and epoch."""
         self._deadline = None if seconds is None else time.monotonic() + seconds
@@ -281,7 +369,7 @@ class _EventPrinter:
         """Return whether ``--count`` events have been printed or are known to be lost."""
         if self._count is None or self._printed >= self._count:
             return self._count is not None
-        return not self._events.queued and self._printed + _count_lost(self._events.verdicts) >= self._count
+        return not self._events.queued and self._printed + _count_lost(self._events) >= self._count
 
     async def _show_verdicts(self) -> bool:
         """Print for each topic and publisher whether events were missed, and return whether all events arrived
@@ -292,12 +380,13 @@ class _EventPrinter:
             status = "unknown"  # events after the count do not matter, but those that may have been missed before do
         if self._plain:
             overall = {"subscription": status, "why": events.why}
+            rows = [{"event": "verdict", "received": self._printed, "verdict": status}] if self._reads_log else rows
             await self._writer.lines([*(row | overall for row in rows), *_datagram_rows(events)])
         else:
-            await self._writer.text(_verdict_table(rows))
+            await self._writer.text(Text(f"Verdict: {status}") if self._reads_log else _verdict_table(rows))
             for row in _datagram_rows(events):
                 note(f"{row['datagrams']} datagrams arrived; {row['dropped']} were dropped for slow reading")
-        if lost := _count_lost(verdicts):
+        if lost := _count_lost(events):
             note(f"{format_count(lost, 'event')} lost: {LOSS_CAUSES}")
         elif status == "pending" and not self._count_reached():
             note("pending: the hub is disconnected or has not reported its newest events; more may have been sent")
@@ -308,7 +397,9 @@ class _EventPrinter:
         return events.only_datagrams or status.startswith(("complete", "repaired"))
 
 
-def _count_lost(verdicts: list[Verdict]) -> int:
+def _count_lost(events: Subscription) -> int:
+    if not (verdicts := events.verdicts):  # the log's losses are not listed by publisher
+        return events.summary.lost
     return sum(sum(last - first + 1 for first, last in one.lost) - one.merged for one in verdicts)
 
 

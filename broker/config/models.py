@@ -127,6 +127,9 @@ class RetentionConfig(Table):
     """Maximum bytes of events that one topic retains; 0 means no limit."""
     events: Amount = RetentionPolicy().events
     """Maximum number of events that one topic retains; 0 means no limit."""
+    until_acked: bool = False
+    """Never delete an event before the topic's consumer groups have acknowledged it, nor while the topic has no group.
+    At a limit, publishers wait instead."""
 
 
 class StoreConfig(Table):
@@ -136,12 +139,13 @@ class StoreConfig(Table):
     """Storage engine: ``sqlite``, ``memory`` or a Redis URL. If unset, it is ``sqlite`` for a hub with ``data`` and
     ``memory`` otherwise."""
     bytes: Size = bounded(10_240 * MIB, ge=MIB)
-    """Maximum bytes of stored events in all topics. Above it, the largest topics lose their oldest events."""
+    """Maximum bytes of stored events in all topics. Above it, the largest topics lose their oldest events, first
+    those that no consumer group waits for."""
     free_bytes: Size = bounded(512 * MIB, ge=0)
-    """Bytes to leave free on the disk. While less is free, the largest topics lose their oldest events."""
+    """Bytes to leave free on the disk. While less is free, events are deleted as for ``bytes``."""
     waiting_bytes: Size = bounded(256 * MIB, ge=MIB)
-    """Maximum bytes of events that wait to be stored. A spoke that publishes beyond it is disconnected, and resends
-    its events. The default is lower under a cgroup memory limit."""
+    """Maximum bytes of events that wait to be stored. Beyond it, publishers of stored topics wait, and the hub holds
+    up to a quarter as much again for them. The default is lower under a cgroup memory limit."""
     unsafe: bool = False
     """Accept a Redis server that confirms writes before they are on disk. Acknowledged events can then be lost."""
 
@@ -161,8 +165,9 @@ class TopicsConfig(Table):
     retention: Annotated[
         dict[TopicPattern, Annotated[RetentionConfig | None, TableOrBoolean]], renamed("keep", to="retention")
     ] = Field(default={})
-    """Retention policies by topic pattern: a table with ``age``, ``bytes`` and ``events``, ``true`` for the defaults,
-    or ``false`` to buffer the topic in memory without storing it. The longest matching pattern applies."""
+    """Retention policies by topic pattern: a table with ``age``, ``bytes``, ``events`` and ``until_acked``, ``true``
+    for the defaults, or ``false`` to buffer the topic in memory without storing it. The longest matching pattern
+    applies, and takes the keys that it omits from the defaults, not from other rules."""
     max_block: Annotated[Duration, renamed("patience", to="max_block")] = bounded(2.0, ge=0, le=3_600)
     """Default backpressure budget: seconds, capped at 60, for which a slow subscriber with policy "block" may delay
     publishers. A subscriber can set a value of its own."""

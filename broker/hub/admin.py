@@ -1,7 +1,7 @@
-"""The hub's administrative operations: invites, bans, kicks and outgoing connections to spokes.
+"""The hub's administrative operations: invites, bans, kicks, outgoing connections to spokes, and purges.
 
 They are ordinary operations that only an administrator's NodeId may call: ``hub.invite``, ``hub.ban``, ``hub.unban``,
-``hub.kick``, ``hub.admissions``, ``hub.dial``, ``hub.undial`` and ``hub.dials``.
+``hub.kick``, ``hub.admissions``, ``hub.dial``, ``hub.undial``, ``hub.dials`` and ``hub.purge``.
 """
 
 from __future__ import annotations
@@ -22,6 +22,8 @@ from broker.hub.calls.operations import HubOperations
 from broker.hub.cluster_state import Cluster
 from broker.hub.sessions import Sessions
 from broker.hub.spokes.dialling import Dialler
+from broker.hub.store.purge import PURGE_INPUT, Purge, PurgeRequest
+from broker.hub.topics.topics import Topics
 from broker.protocol.registration import Kind
 from broker.protocol.ticket import Ticket
 
@@ -65,6 +67,7 @@ def add_admin_operations(
     admission: Admission,
     dialling: Dialler,
     cluster: Cluster,
+    topics: Topics,
     *,
     disconnect: Callable[[str, str], int],
     ticket: Callable[[str | None], Ticket],
@@ -138,6 +141,10 @@ def add_admin_operations(
         listings.check_size(len(orjson.dumps(listing)))
         return listing
 
+    def purge(request: PurgeRequest, _: str) -> Any:
+        names = [state.topic for state in topics.matching([request.topic]) if state.stored]
+        return Purge(topics.store, request, names).result
+
     def add(
         id: str,
         description: str,
@@ -169,6 +176,7 @@ def add_admin_operations(
     add("hub.kick", "Disconnect a NodeId, which may reconnect", kick, _NODE_INPUT, _parse_node_id)
     add("hub.dial", "Connect to a listening spoke and stay connected", dial, _DIAL_INPUT, resolve_target)
     add("hub.undial", "Stop dialling a spoke and disconnect it", undial, _NODE_INPUT, _parse_node_id)
+    add("hub.purge", "Delete the stored events of a topic or pattern", purge, PURGE_INPUT, PurgeRequest.read)
     add("hub.dials", "List the spokes that this hub dials", dials)
     add("hub.admissions", "List admitted NodeIds, banned NodeIds and unspent invites", admissions)
 

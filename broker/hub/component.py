@@ -88,6 +88,13 @@ class Scheduler:
         self.dirty.pop(component, None)
         self.dirty[component] = None
 
+    def flush_now(self, component: Component) -> None:
+        """Flush a component, and all others that have pending work, without waiting for the next turn of the event
+        loop. Call this only at the end of a callback of the loop."""
+        self.dirty.pop(component, None)
+        self.dirty[component] = None
+        self.flush()
+
     def flush(self) -> None:
         """Call ``flush`` on every component that has pending work, set their timers, and send their output."""
         if self._stopped:

@@ -548,6 +548,7 @@ class Hub:
 
         The hub's next run can then tell what they have received.
         """
+        self.router.groups.close()
         await wait_until_stored(self.router.topics.store)
         if self.config.data is None:
             return

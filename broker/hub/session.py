@@ -60,6 +60,8 @@ class Session:
     shares_key: bool = False
     """Whether the hub has already logged a warning that another program uses the same key (NodeId) as this
     connection."""
+    log_patterns: int = 0
+    """Number of patterns in this connection's subscriptions to the log."""
     times_queue_full: int = 0
     """Number of times that this connection's send queue was full when the hub had events for it."""
     dropped: int = 0

@@ -16,6 +16,7 @@ from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.session import Session
 from broker.protocol.access.policy import Action
 from broker.protocol.codec import decode, encode
+from broker.protocol.topics.publication import ACK_LISTS
 from broker.protocol.wire import CloseCode
 from broker.transport import CALLS, Transport
 
@@ -31,6 +32,8 @@ MAX_ERROR_CHARS = 300
 FLUSH_BYTES = 262_144
 """Bytes queued for one connection above which the hub sends them immediately, instead of after the current batch of
 input. The replies to a whole batch are thus never in memory together."""
+MAX_ACKS_PER_MESSAGE = 256
+"""Maximum number of acknowledgements in one ``topic.acks`` message, which then has less than 128 KiB."""
 MAX_BACKLOG_BYTES = 2 * 1024 * 1024
 """Maximum bytes that may wait for a connection whose send queue for calls and control messages (the CALLS lane) is
 full. Beyond that, the connection is closed."""
@@ -64,6 +67,8 @@ class Sessions(dict[int, Session]):
         self._out: dict[int, list[bytes]] = {}
         """The call and control frames queued during the current batch of input, by connection id."""
         self._out_bytes: dict[int, int] = {}
+        self._acks: dict[int, list[dict[str, Any]]] = {}
+        """The acknowledgements that are to follow the frames in ``_out`` as one message, by connection id."""
         self.backlog: dict[int, list[bytes]] = {}
         """Call and control frames that wait because their connection's send queue was full, by connection id."""
 
@@ -78,7 +83,7 @@ class Sessions(dict[int, Session]):
         it had none."""
         if (session := self.pop(conn, None)) is None:
             return None
-        for waiting in (self._out, self._out_bytes, self.backlog):
+        for waiting in (self._out, self._out_bytes, self._acks, self.backlog):
             waiting.pop(conn, None)
         of_node = self.by_node[session.node_id]
         del of_node[conn]
@@ -145,8 +150,31 @@ class Sessions(dict[int, Session]):
         """Encode a message and queue it for a connection. It is sent at the end of the batch."""
         self.queue(peer, encode(type, detail))
 
+    def acknowledge(self, peer: int, ack: dict[str, Any]) -> None:
+        """Queue the detail of a ``topic.ack`` for a connection. Consecutive ones are sent as one ``topic.acks`` if the
+        spoke supports that."""
+        if (acks := self._acks.get(peer)) is not None:
+            acks.append(ack)
+            if len(acks) >= MAX_ACKS_PER_MESSAGE:
+                self._queue_acks(peer, self._acks.pop(peer))
+        elif (session := self.get(peer)) is not None and ACK_LISTS in session.registration.capabilities:
+            self._acks[peer] = [ack]
+        else:
+            self.send(peer, "topic.ack", ack)
+
+    def _queue_acks(self, peer: int, acks: list[dict[str, Any]]) -> None:
+        if len(acks) == 1:
+            self.send(peer, "topic.ack", acks[0])
+        elif len(frame := encode("topic.acks", {"acks": acks})) <= self.max_frame_bytes:
+            self.queue(peer, frame)
+        else:
+            self._queue_acks(peer, acks[: len(acks) // 2])
+            self._queue_acks(peer, acks[len(acks) // 2 :])
+
     def queue(self, peer: int, frame: bytes) -> None:
         """Queue an encoded frame for a connection. A frame above the size limit is replaced by a ``hub.error``."""
+        if peer in self._acks:
+            self._queue_acks(peer, self._acks.pop(peer))
         if (frames := self._out.get(peer)) is None:
             if peer not in self:
                 return
@@ -197,6 +225,8 @@ class Sessions(dict[int, Session]):
 
     def flush(self) -> None:
         """Hand the frames queued for all connections to the transport."""
+        while self._acks:
+            self._queue_acks(*self._acks.popitem())
         while self._out:
             self._flush_peer(next(iter(self._out)))
 

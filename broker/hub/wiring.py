@@ -36,6 +36,7 @@ from broker.hub.groups.handler import NEEDS_SHARED_STORE, GroupHandler
 from broker.hub.groups.manager import GroupManager
 from broker.hub.groups.presence import PresenceTracker
 from broker.hub.groups.publisher import HubPublisher
+from broker.hub.log.service import LogService
 from broker.hub.metrics.groups import GroupMetrics, GroupWorkMetrics
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.reports.receipts import ReceiptService
@@ -49,10 +50,12 @@ from broker.hub.spokes.introductions import Introductions
 from broker.hub.spokes.registrations import Registrations
 from broker.hub.spokes.shortcuts import ShortcutGrants
 from broker.hub.spokes.silence import SilenceWatch
+from broker.hub.store.log_history import LogHistory
 from broker.hub.store.metrics import StoreMetrics
 from broker.hub.store.opening import open_memory_store
 from broker.hub.store.topic_store import OpenedStore, TopicStore
 from broker.hub.topics.datagrams import DatagramForwarder
+from broker.hub.topics.holding import Holding
 from broker.hub.topics.messages import TopicMessages
 from broker.hub.topics.topics import Topics
 from broker.hub.topics.watermarks import Watermarks
@@ -171,7 +174,7 @@ class HubRouter(Router):
         topic_store = TopicStore(
             opened, config, clock,
             get_watermark=lambda: topics.watermarks.number,
-            after_callbacks=lambda: topics.schedule_flush(),
+            after_callbacks=lambda: scheduler.flush_now(topics),
             on_required=lambda pattern: topics.on_pattern_required(pattern),
         )  # fmt: skip
         topics: Topics = Topics(
@@ -184,20 +187,31 @@ class HubRouter(Router):
         )  # fmt: skip
         self.topics, self.swarms = topics, swarms
         topics.set_listener(swarms)
+        history = LogHistory(
+            topic_store, opened.state.topics,
+            lambda patterns: [state.stored for state in topics.matching(patterns) if state.stored], rng,
+        )  # fmt: skip
+        topics.on_events_missed = history.record_gap
+        log = LogService(transport, sessions, topics, history, cluster, limits, metrics, scheduler, clock)
         topics.restore(opened, saved_state)
         metrics.registry.register(StoreMetrics(topic_store, clock))
         self.datagrams = DatagramForwarder(transport, subscriptions, limits, metrics, sessions)
         swarm_messages = SwarmMessages(sessions, swarms, metrics, clock, factories.open_batch)
         self.throttle = IngressThrottle(transport, sessions, swarms, metrics, scheduler, clock)
+        holding = Holding(
+            topics, sessions, scheduler, clock, waiting_bytes=config.store.waiting_bytes, throttle=self.throttle
+        )
+        metrics.registry.register(holding)
         topic_messages = TopicMessages(
-            sessions, topics, limits, swarm_messages, self.throttle, rng, default_max_block=config.topics.max_block,
+            sessions, topics, limits, swarm_messages, self.throttle, holding, rng,
+            default_max_block=config.topics.max_block,
             on_subscribe=lambda: receipts.on_subscribe(),
             on_unsubscribe=lambda session, patterns: receipts.on_unsubscribe(session, patterns),
         )  # fmt: skip
 
         # Consumer groups, presence and wills.
         publisher = HubPublisher(transport.node_id, topics, rng, config.topics.max_topics)
-        groups = self.groups = GroupManager(config, topics, publisher, scheduler, clock, rng)
+        groups = self.groups = GroupManager(config, topics, history, publisher, scheduler, clock, rng)
         self.coordinator = CoordinatorProxy(groups, sessions, scheduler)
         if not cluster.shares_store:  # with a shared store, a lease selects the group coordinator
             self.coordinator.begin_term()
@@ -228,9 +242,9 @@ class HubRouter(Router):
         metrics.registry.register(silence)
 
         # The hub's own operations.
-        listings = self.listings = Listings(transport, sessions, calls, topics, operations, clock)
+        listings = self.listings = Listings(transport, sessions, calls, topics, operations, clock, log.count_waiting)
         add_admin_operations(
-            operations, listings, sessions, admission, dialling, cluster, disconnect=self.kick, ticket=ticket
+            operations, listings, sessions, admission, dialling, cluster, topics, disconnect=self.kick, ticket=ticket
         )
         self.introductions = Introductions(
             transport, sessions, calls, admission, operations, metrics, scheduler, clock, rng, sign
@@ -262,6 +276,8 @@ class HubRouter(Router):
             topics,
             topics.reservations,
             topic_messages,
+            log,
+            holding,
             groups,
             self.coordinator,
             group_messages,

@@ -26,10 +26,11 @@ from broker.protocol.values import describe_validation_error, type_adapter
 from broker.protocol.wire import CloseCode
 
 __all__ = [
-    "LENIENT", "AccessMessage", "AckMessage", "BeginMessage", "ClusterHubsMessage", "Contact", "Flag", "HeadMessage",
+    "LENIENT", "AccessMessage", "AckListMessage", "AckMessage", "BeginMessage", "ClusterHubsMessage", "Contact", "Flag",
+    "FlushMessage", "HeadMessage",
     "HubError", "InvitationMessage", "LostMessage", "Mode", "PauseMessage", "PeerList", "PendingMessage", "PingMessage",
-    "PongMessage", "ProgressMessage", "RepairMessage", "ResumeMessage", "Schema", "SignedBatch", "SubscribeMessage",
-    "SwarmStateMessage", "SyncMessage", "UnsubscribeMessage",
+    "PongMessage", "ProgressMessage", "RepairMessage", "ResumeMessage", "Schema", "SignedBatch", "StartsMessage",
+    "SubscribeMessage", "SwarmStateMessage", "SyncMessage", "UnsubscribeMessage",
 ]  # fmt: skip
 
 MAX_PATTERNS_PER_MESSAGE: Final = 10_000
@@ -213,6 +214,29 @@ class BeginMessage(Schema):
     """
     asked: Flag = False
     more: Flag = False
+    durable: Annotated[dict[str, StrictBool] | None, LENIENT] = None
+    """Present if no event that the hub has sent lies after ``mark``, and saved positions may rely on that. It says by
+    pattern whether topics are durable. The longest matching pattern counts, and a topic without one is durable."""
+    unsure: Annotated[list[tuple[str, str, str]], Field(fail_fast=True)] | None = None
+    """The sequences (topic, publisher, epoch) that alone are the reason for ``gap``. A subscriber that knows how far it
+    has read each of them may ignore it."""
+    unlisted: Flag = False
+    """Whether ``at`` lacks sequences whose stored events the hub sends all the same, followed by a ``mark`` with the
+    same ``tag``. A subscriber that waits for that may ignore the ``gap`` code ``unlisted``."""
+
+
+@dataclass(frozen=True)
+class StartsMessage(Schema):
+    """The hub's notice that it leaves departed publishers out of its replies to one subscription, or the later
+    addition of some.
+
+    ``subscription`` is the tag of its requests, up to the first colon. Each row of ``at`` is a topic, a publisher, an
+    epoch, and the sequence number at which the subscription starts if it does not know that sequence yet.
+    """
+
+    TYPE = "topic.starts"
+    subscription: Tag
+    at: Annotated[list[tuple[str, Name, Name, Seq]], Field(fail_fast=True)]
 
 
 # Sequences.
@@ -262,6 +286,21 @@ class AckMessage(Schema):
 
 
 @dataclass(frozen=True)
+class AckListMessage(Schema):
+    """Several acknowledgements for one connection, to be applied in order."""
+
+    TYPE = "topic.acks"
+    acks: Annotated[list[AckMessage], Field(fail_fast=True)]
+
+
+@dataclass(frozen=True)
+class FlushMessage(Schema):
+    """A publisher's request to acknowledge its events without waiting for more, because a caller waits for them."""
+
+    TYPE = "topic.flush"
+
+
+@dataclass(frozen=True)
 class _RangeMessage(Schema):
     """Base class of the messages about an inclusive range of sequence numbers of one publisher on a topic."""
 
@@ -308,6 +347,16 @@ class SyncMessage(Schema):
     """
 
     TYPE = "topic.sync"
+
+
+@dataclass(frozen=True)
+class RewindMessage(Schema):
+    """The hub's request for the events that it discarded while its store was full.
+
+    The publisher replies with the same message, followed by all its unacknowledged events.
+    """
+
+    TYPE = "topic.rewind"
 
 
 # Gossip.

@@ -30,11 +30,15 @@ its progress, and accepts large events in chunks.
 """
 SYNC: Final = "topic.sync"
 """A message type and hub capability: the hub answers ``topic.sync`` after everything that it has sent before."""
+REWIND: Final = "topic.rewind"
+"""A message type and the capability of a publisher that sends its unacknowledged events again when the hub asks."""
 PENDING: Final = "topic.pending"
 """The type of the hub's reply that the events which a subscriber asks for are still on their way from their publisher.
 
 A subscriber announces the same string as a capability if it understands the reply and keeps waiting.
 """
+STARTS: Final = "topic.starts"
+"""A message type and the capability of a subscriber that need not be told of departed publishers until they matter."""
 CLUSTER_CAPABILITY: Final = "realm/1"
 """The capability by which a peer identifies itself as another hub of the same cluster."""
 BEGIN: Final = "topic.begin"
@@ -42,6 +46,11 @@ BEGIN: Final = "topic.begin"
 and of a spoke that wants those reports."""
 GROUPS_CAPABILITY: Final = "lasting/1"
 """The capability of a hub that supports consumer groups, presence, ``ttl`` and ``since="last"``."""
+GROUP_POLICY: Final = "group.policy/1"
+"""The capability of a hub that stores a retry policy with each consumer group, and lets members reject and postpone
+events."""
+SINCE_TIME: Final = "since.time/1"
+"""The capability of a hub that can start a subscription or a consumer group at a time."""
 DIRECT: Final = "direct/1"
 """The capability of a spoke that accepts direct connections from other spokes, and of a hub that introduces them."""
 DIRECT_STREAMS: Final = "direct.streams/1"

@@ -19,7 +19,8 @@ from broker.protocol.registration import MAX_ADDRS, MAX_OPERATIONS, MAX_RELAYS, 
 from broker.protocol.reports.message import REPORTS
 from broker.protocol.text import format_count
 from broker.protocol.ticket import Ticket
-from broker.protocol.wire import BEGIN, DIRECT, GOSSIP, MANAGED_GOSSIP, PENDING, PROTOCOL_VERSION
+from broker.protocol.topics.publication import ACK_LISTS
+from broker.protocol.wire import BEGIN, DIRECT, GOSSIP, MANAGED_GOSSIP, PENDING, PROTOCOL_VERSION, REWIND, STARTS
 from broker.runtime.batch_sizes import BatchSizes
 from broker.runtime.clock import Clock
 from broker.runtime.owner_loop import OwnerLoop
@@ -40,6 +41,7 @@ from broker.spoke.link.network import Network
 from broker.spoke.link.resumption import ResumptionWatch
 from broker.spoke.link.silence import SilenceWatch
 from broker.spoke.link.stall import StallWatch
+from broker.spoke.log.manager import LogSubscriptions
 from broker.spoke.options import SpokeOptions
 from broker.spoke.reports.reporter import Reporter
 from broker.spoke.ticket_wait import TicketWait
@@ -53,7 +55,7 @@ __all__ = ["SpokeRuntime"]
 
 log = logging.getLogger("broker.spoke")
 
-CAPABILITIES: Final = ("topic.ack", "topic.repair", "call.credit", BEGIN, REPORTS, PENDING)
+CAPABILITIES: Final = ("topic.ack", ACK_LISTS, "topic.repair", "call.credit", BEGIN, REPORTS, PENDING, REWIND, STARTS)
 INVITE_BYTES: Final = 512
 """Bytes of the ``hub.register`` message that are reserved for an invite's secret."""
 MAX_REASONS: Final = 5
@@ -128,6 +130,7 @@ class SpokeRuntime:
         self.repairs = RepairResponder(link, self.swarms, self.publisher)
         self.members: PeerRepair = PeerRepair(link, self.swarms, self.repairs)
         self.groups = Memberships(link, listeners.pipeline)
+        self.log = LogSubscriptions(link)
         self.reporter = Reporter(link, self.subscriptions, lambda: self.publisher.published)
         self.subscriptions.observer = self.reporter
         self.presence = PresenceAnnouncer(link, self.calls, presence)
@@ -144,6 +147,7 @@ class SpokeRuntime:
             self.groups,
             listeners,
             self.presence,
+            self.log,
             self.subscriptions,
             self.reporter,  # after the subscriptions: the hub ignores reports on other topics
             self.calls,

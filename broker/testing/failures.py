@@ -7,7 +7,7 @@ import threading
 import traceback
 from typing import Final
 
-from broker.errors import Retry
+from broker.errors import Reject, Retry
 
 __all__ = ["Failures"]
 
@@ -26,7 +26,7 @@ class Failures:
 
     def add(self, spoke: str, error: BaseException) -> None:
         """Record that a handler of the spoke with this name has raised ``error``. Any thread may call this."""
-        if self._enabled and not isinstance(error, Retry):
+        if self._enabled and not isinstance(error, Retry | Reject):
             with self._lock:
                 self._count += 1
                 if len(self._held) < MAX_FAILURES:

@@ -456,6 +456,14 @@ groups:
         annotations:
           summary: "hub {{ $labels.instance }} evicted {{ printf \"%.0f\" $value }} stored event{{ if ne (printf \"%.0f\" $value) \"1\" }}s{{ end }} early in the last 3 minutes"
           runbook: docs/runbook.md#storefull
+      - alert: PublishersBlocked
+        expr: |-
+          broker_store_blocked_publishers > 0
+        for: 1m
+        labels: {severity: warn, product: broker}
+        annotations:
+          summary: "{{ printf \"%.0f\" $value }} publisher{{ if ne (printf \"%.0f\" $value) \"1\" }}s{{ end }} must wait for the store of hub {{ $labels.instance }}"
+          runbook: docs/runbook.md#publishersblocked
       - alert: ClockJumped
         expr: |-
           broker_store_clock_jumped > 0

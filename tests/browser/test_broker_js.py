@@ -15,6 +15,7 @@ from tests.browser.pages import IN_A_BROWSER, run, wait_for_value
 from tests.docs.blocks import parse
 from tests.rig import MetricValues, a_hub, conn_of, cut, details, serving, spokes, take, until
 from tests.spoke.test_headers import HEADERS, echo, echoes
+from tests.spoke.topics.test_publish_order import numbers
 
 pytestmark = IN_A_BROWSER
 
@@ -295,6 +296,19 @@ async def test_a_restart_of_the_hub(page, site, tmp_path, remembers, verdict):
         assert await python.call("page.title") == "app"
         async with python.subscribe("t.a", since="start") as refilled:
             assert details(await take(refilled, 2)) == [1, 2]
+
+
+async def test_events_keep_their_order_across_topics_and_a_restart_of_the_hub(page, site, tmp_path):
+    # The first topic gets more events than its credit.
+    send = "window.sent = given.map(n => hub.publish(n % 100 < 98 ? 't.b' : 't.a', [n]));"
+    async with joined(page, site, data=tmp_path) as (hub, _):
+        await run(page, send + "await Promise.all(sent);", list(range(400)))
+        assert await numbers(hub) == list(range(400))
+    await wait_for_value(page, "hub.state", "connecting")
+    await run(page, send, list(range(400, 600)))
+    async with hub_for(site, data=tmp_path, http=hub.http_address) as hub:
+        await run(page, "await Promise.all(sent);")
+        assert await numbers(hub) == list(range(600))
 
 
 async def test_the_back_button(page, site):

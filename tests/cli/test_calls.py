@@ -141,7 +141,7 @@ def test_a_draining_spoke_finishes_its_calls(start: Start, hub: Running, tmp_pat
 
 
 def test_a_draining_hub_finishes_calls(start: Start, tmp_path: Path) -> None:
-    hub = start("hub", "--open", "--http", "off", "--json")
+    hub = start("hub", "--open", "--http", "off", "--json", "--drain-timeout", "60")
     hub.ready = hub.row()
     flag, go = tmp_path / "began", tmp_path / "go"
     serve(start, hub, "--exec", f"slow.one=sh -c 'touch {flag}; until [ -e {go} ]; do sleep 0.05; done; echo 7'")

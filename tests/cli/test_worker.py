@@ -127,3 +127,27 @@ async def test_printing_jobs_into_a_pipe_warns_that_they_are_acknowledged_unread
         ended = await asyncio.to_thread(broker, *member(hub), "--count", 1)
         assert ended.returncode == 0
         assert "--exec" in ended.stderr
+
+
+async def test_a_command_can_reject_postpone_and_time_out_under_the_policy_of_its_flags(tmp_path):
+    script = f"n=$(cat); case $n in 75) mkdir {tmp_path}/once || exit 0;; 9) sleep 100;; esac; exit $n"
+    policy = "--max-attempts", 2, "--backoff", "0,1m", "--handler-timeout", "1s"
+    statuses = "--reject-status", 65, "--postpone-status", 75, "--postpone-after", "10ms"
+    async with stage() as (hub, admin), admin.subscribe("hub.dead.w") as letters:
+        await publish(admin, [65, 75, 1, 9, 0], key="k")
+        ended = await asyncio.to_thread(
+            broker, *member(hub), "--count", 2, *policy, *statuses, "--exec", f"sh -c '{script}'"
+        )
+        assert ended.returncode == 0
+        assert "attempt 1 of an event of jobs failed: w: sh ended with status 75" not in ended.stderr
+        dead = await take(letters, 3)
+        assert [(one.detail, one.meta["dead"]["tries"]) for one in dead] == [(65, 1), (1, 2), (9, 2)]
+        assert row(hub)["policy"] == {"maxAttempts": 2, "backoff": [0, 60], "timeout": 1}
+
+
+@pytest.mark.parametrize("group", [(), ("--group", "w")])
+async def test_since_takes_a_duration(group):
+    async with stage() as (hub, admin):
+        await publish(admin, ["stored"])
+        ended = await asyncio.to_thread(broker, "sub", hub.ticket, "jobs", *group, "--since", "1h", "--count", 1)
+        assert "stored" in ended.stdout

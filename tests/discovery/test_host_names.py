@@ -254,8 +254,10 @@ async def test_a_rewritten_file_brings_a_spoke_to_another_address_family(key, tm
         async with a_hub(key=key, bind="[::1]:0", ticket_file=file):
             await hub.__aexit__(None, None, None)
             await until(lambda: spoke.counts()["connects"] == caller.counts()["connects"] == 2)
-            with suppress(Unreachable):  # this can join a dial to the former address that is still in progress
-                await caller.direct("follows")
-            await caller.direct("follows")
+            async with asyncio.timeout(TIMEOUT):
+                while True:
+                    with suppress(Unreachable):  # the former socket refuses dials until it has closed
+                        await caller.direct("follows")
+                        break
             assert await caller.call("ping") == "pong"
             assert caller.direct_counts()["asked"] == 1

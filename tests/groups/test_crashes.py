@@ -5,10 +5,11 @@ import pytest
 
 from broker.protocol.codec import decode, encode
 from broker.protocol.groups.dispatcher import GroupRules
-from broker.protocol.groups.group import ConsumerGroup, restore
+from broker.protocol.groups.group import ConsumerGroup, TopicBounds, restore
 from broker.protocol.groups.member import BATCHING_PAUSE, MAX_ACK_DELAY, GroupMember
 from broker.protocol.groups.messages import GroupJoin, GroupStatus, Work
-from broker.protocol.groups.progress import EventRun
+from broker.protocol.groups.records import TopicLog, by_group, unfold
+from broker.protocol.groups.tracks import EventRun, Location
 
 
 class Group:
@@ -18,7 +19,9 @@ class Group:
         self.rules, self.concurrency = GroupRules(max_attempts=attempts, delay=0.01, grace=1.0), concurrency
         self.frames = [encode("jobs", detail) for detail in details]
         self.consumer_group = ConsumerGroup("w", ["jobs"], self.rules, 1, in_order=False)
-        self.consumer_group.progress.grow(self.consumer_group.track("jobs"), len(self.frames))
+        self.bounds = TopicBounds("jobs", 0, 0, len(self.frames), len(self.frames) - 1, "")
+        self.consumer_group.start_topic(self.bounds, 0)
+        self.consumer_group.progress.reread()
         self.now, self.workers, self.reports = 0.0, 0, 0
         self.records, self.dead = {}, []
         self.start_worker()
@@ -34,7 +37,11 @@ class Group:
         self.consumer_group.dispatcher.expire(self.now)
         self.commit()
         if restart_hub:
-            ((self.consumer_group, _),) = restore(self.records, self.rules, self.now, self.now)
+            records, topics = by_group(self.records)["w"], {"jobs": self.bounds}
+            cursor = records[">"]["offset"]  # offsets equal indexes here
+            unfolded = unfold(records, {"jobs": TopicLog(0, len(self.frames), Location(cursor, cursor), "", ())})
+            self.consumer_group = restore("w", unfolded, topics, len(self.frames), self.rules, self.now, self.now)
+            self.consumer_group.replace_records(records)
         self.now += 10  # past the retry delay
         self.start_worker()
 
@@ -51,9 +58,9 @@ class Group:
             self.reports += 1
             dispatcher.on_report(self.state, report, self.now)
             self.member.on_status(GroupStatus(self.state.id, report.ref))
-        if (wanted := progress.next_read(wants_more=True)) is not None:
-            run = EventRun(wanted.start, 0.0, 0.0, self.frames[wanted.start :])
-            progress.on_read(wanted, [run], len(self.frames), has_members=True)
+        if (wanted := progress.next_read()) is not None:
+            run = EventRun(0, 0.0, 0.0, self.frames, range(len(self.frames)))
+            progress.on_read(wanted, [(wanted.tracks[0], run)], len(self.frames))
         for events in dispatcher.dispatch(self.now, self.now).values():
             self.member.on_work(Work(self.state.id, self.state.last_report, events), 4096, self.now)
         self.commit()
@@ -108,6 +115,19 @@ def start_batch(group):
 
 def test_quick_jobs_share_reports():
     assert run_quick_jobs(Group(range(2_000), concurrency=1), 1_000) < 100
+
+
+def test_a_member_whose_hub_is_slow_asks_for_more_only_at_half_and_at_the_end():
+    group = Group(range(2_000), concurrency=1)
+    run_quick_jobs(group, 100)
+    group.member.request_report()
+    member, (job,), reports = group.member, group.exchange(), []
+    while job is not None:
+        group.finish(job, MAX_ACK_DELAY / 10_000)
+        reports += filter(None, [member.take_report(group.now)])
+        job = member.start_next(group.now)
+    half, rest = (len(report.done) for report in reports)
+    assert 50 < rest <= half <= rest + 1
 
 
 def test_a_batch_does_not_wait_for_a_slow_job():

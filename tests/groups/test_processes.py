@@ -25,7 +25,7 @@ at, when = os.environ["DIE"].split()
 write = SqliteStore.write
 
 def dying(self, batch):
-    settles = b"[0,1]" in (batch.records.get(("name", "w jobs")) or b"")
+    settles = b'"settled":1' in (batch.records.get(("name", "w >")) or b"")
     fatal = settles or (at == "dead" and any(run.topic == "hub.dead.w" for run in batch.runs))
     if not fatal or when == "after":
         write(self, batch)

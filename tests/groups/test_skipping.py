@@ -6,7 +6,7 @@ import time
 import pytest
 
 from broker.errors import TopicError
-from broker.hub.groups import manager as names
+from broker.protocol.groups import records
 from tests.groups.test_consumer_groups import handle, publish, stage
 from tests.groups.test_store_loss import command
 from tests.rig import TIMEOUT, details, take
@@ -51,7 +51,8 @@ async def test_the_command_prints_how_many_events_it_drops(tmp_path, caplog, cha
         await publish(admin, range(4), "jobs.b")
         await acknowledge(admin, 2)
         with pytest.raises(TopicError, match="--forget`, which drops its 7 unacknowledged events"):
-            await handle(admin, 0, "jobs.>")
+            async with admin.subscribe("jobs.*", group="w", in_order=True):
+                pass
         output = await command("group", hub.ticket, "w", *change, "--key", tmp_path / "admin.key")
         assert json.loads(output)["dropped"] == 7
         assert warnings(caplog, "broker.hub", "7 unacknowledged events")
@@ -85,8 +86,8 @@ async def test_events_are_not_matched_against_unrelated_groups(tmp_path, monkeyp
             async with admin.subscribe("jobs.*", "jobs.>", group=group):
                 pass
         await admin.call("hub.name", {"name": "twin", "forget": True})
-        matched, matches = [], names.matches
-        monkeypatch.setattr(names, "matches", lambda pattern, topic: matched.append(topic) or matches(pattern, topic))
+        matched, matches = [], records.matches
+        monkeypatch.setattr(records, "matches", lambda pattern, topic: matched.append(topic) or matches(pattern, topic))
         await publish(admin, ["unrelated"], "logs.a")
         await publish(admin, ["job"], "jobs.a")
         assert "logs.a" not in matched

@@ -98,8 +98,9 @@ class Peer:
             while len(found) < count:
                 if self._reader.done():
                     raise EOFError(f"the connection is over: {self.connection.close_reason()}")
+                checked = len(self.received)
                 await self._more.wait()
-                found = [message for message in self.received if predicate(message)]
+                found += filter(predicate, self.received[checked:])
             return found[0] if count == 1 else found[:count]
 
     async def wait_for_type(self, type: str, count: int = 1) -> Any:

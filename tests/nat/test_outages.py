@@ -153,13 +153,24 @@ def test_calls_avoid_a_dead_device_and_its_will_is_published_before_it_times_out
         assert command.status(START_TIMEOUT) == 0, command.errors
         return command.rows()
 
-    wills = wan.start("office", "sub", public, "wills", "--since", "start", "--count", 1, "--json")
+    # One program that is already running does the checks, which must all precede the connection's timeout.
+    checks = (
+        "import json, sys, broker\n"
+        "async def main():\n"
+        "    async with broker.connect(sys.argv[1]) as app, app.subscribe('wills', since='start') as wills:\n"
+        "        print('{}', flush=True)\n"
+        "        will = (await anext(wills)).detail\n"
+        "        answers = [await app.call('who') for _ in range(2)]\n"
+        "        silent = [row['name'] for row in await app.call('hub.spokes') if row['silent_for'] >= 6]\n"
+        "        print(json.dumps({'will': will, 'answers': answers, 'silent': silent}))\n"
+        "broker.run(main())"
+    )
+    watcher = wan.start("office", public, script=["-c", checks])
+    until(watcher.rows, START_TIMEOUT)
     until(lambda: {"device", "office"} <= {row["name"] for row in ask("call", "hub.spokes")[0]}, START_TIMEOUT)
     link.is_down = True
-    assert wills.status(START_TIMEOUT) == 0, wills.errors
-    assert wills.rows()[0]["detail"] == "device"
-    assert [ask("call", "who") for _ in range(2)] == [["office"]] * 2
-    assert [row["name"] for row in ask("call", "hub.spokes")[0] if row["silent_for"] >= 6] == ["device"]
+    assert watcher.status(START_TIMEOUT) == 0, watcher.errors
+    assert watcher.rows()[1] == {"will": "device", "answers": ["office"] * 2, "silent": ["device"]}
 
 
 def test_devices_on_48_kbit_with_800_ms_connect_by_relay_to_a_hub_behind_nat(wan: NatNetwork) -> None:

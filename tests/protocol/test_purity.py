@@ -30,7 +30,8 @@ ALLOWED = frozenset(
         ),
         *("enum", "functools", "hashlib", "heapq", "hmac", "ipaddress", "itertools", "json", "math", "operator", "re"),
         *("string", "struct", "types", "typing", "typing_extensions", "urllib.parse", "zlib"),
-        *("datetime.date", "datetime.datetime", "datetime.time", "uuid.UUID"),  # as types; see CLOCKS
+        *("datetime.date", "datetime.datetime", "datetime.time", "datetime.timedelta"),  # as types; see CLOCKS
+        "uuid.UUID",
         *("orjson", "pydantic", "pydantic_core", "broker.errors", "broker.protocol"),
     }
 )

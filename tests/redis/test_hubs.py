@@ -7,6 +7,7 @@ from contextlib import ExitStack, asynccontextmanager
 import pytest
 
 from broker import Hub, HubConfig, connect, keys
+from broker.admin import Admin
 from broker.errors import CallTimeout, ConfigError, ValidationFailed
 from broker.hub.store.redis import COORDINATOR_KEY
 from tests.redis.servers import DURABLE, PASSWORD, RedisServer
@@ -175,6 +176,24 @@ async def test_members_at_two_hubs_share_a_group_and_survive_its_coordinator(hub
         await publish(near, [70])
         assert await handle(near_work, 1) == [70]
     assert sorted((await history(a, 71))[0]) == list(range(71))
+
+
+async def test_dead_letters_that_a_retry_left_out_stay_open_after_a_failover(hubs):
+    a = await hubs.start("a")
+    b = await hubs.start("b", joins=a)
+    async with at(b) as far:
+        async with far.subscribe("jobs", group="w") as work:
+            await publish(far, range(3))
+            for _ in range(3):
+                (await take(work, 1))[0].reject()
+            assert await work.settle(TIMEOUT) == "complete"
+        assert await Admin(far).retry_dead_letters("w", [1]) == 1
+        await asyncio.to_thread(a.end, signal.SIGTERM)
+        async with far.subscribe("jobs", group="w") as work:
+            assert await handle(work, 1) == [1]
+            assert await work.settle(TIMEOUT) == "complete"
+            assert await Admin(far).retry_dead_letters("w") == 2
+            assert await handle(work, 2) == [0, 2]
 
 
 async def test_large_events_dead_letters_and_administration_pass_through_another_hub(hubs):

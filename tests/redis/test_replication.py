@@ -6,10 +6,11 @@ import pytest
 
 from broker import connect, keys
 from broker.hub.groups.coordinator_proxy import WINDOW_BYTES
-from broker.hub.store import SequenceRow, StoredRun, TopicRow, WriteBatch
+from broker.hub.store import SequenceRow, StoredRun
+from broker.hub.store.blocks import assign_offsets
 from broker.hub.store.redis import RedisStore
 from broker.protocol.codec import encode
-from tests.hub.store.contract import ANN, BOB, EPOCH
+from tests.hub.store.contract import ANN, BOB, EPOCH, batch_of
 from tests.redis.rig import unsent_proxy_bytes
 from tests.rig import TIMEOUT, a_hub, a_peer, details, not_reading, spokes, take, until
 
@@ -22,10 +23,10 @@ def write_dead_hub(server, hub, events, *, ago=0, topic="t", **more):
     runs, now = [], float(server.client.time()[0]) - ago
     for at, (publisher, seq) in enumerate(events):
         frame = encode(topic, seq, {"author": publisher, "epoch": EPOCH, "seq": seq, "ttl": 3600})
-        runs.append(StoredRun(topic, at, publisher, EPOCH, seq, 1, len(frame), 1, now, now + 3600, [frame]))
+        runs.append(StoredRun(topic, at, publisher, EPOCH, seq, 1, len(frame), 1, now, now + 3600, [frame], [at]))
     with closing(RedisStore(server.url, hub=hub)) as store:
-        store.load()
-        store.write(WriteBatch(topics={topic: TopicRow(next=runs[-1].end)}, runs=runs, **more))
+        head = store.load().head
+        store.write(batch_of(*assign_offsets(runs, head)[0], **more))
 
 
 @pytest.fixture
@@ -64,6 +65,18 @@ async def test_a_copied_event_is_as_old_as_it_was(server, hub_on):
     write_dead_hub(server, "y", [(ANN, 2)])
     async with hub_on() as hub, spokes(hub.ticket, "s") as [spoke], spoke.subscribe("t", since="start") as events:
         assert details(await take(events, 1)) == [2]
+
+
+async def test_a_new_hub_copies_topics_in_the_order_of_the_log(server, hub_on):
+    async with hub_on("a") as hub, spokes(hub.ticket, "p") as [publisher]:
+        for number in range(12):
+            await publisher.publish(f"orders.{'cba'[number % 3]}", number, confirm=number % 6 == 5)
+    async with (
+        hub_on("b") as hub,
+        spokes(hub.ticket, "s") as [spoke],
+        spoke.subscribe("orders.*", group="g", since="start") as events,
+    ):
+        assert details(await take(events, 12)) == list(range(12))
 
 
 async def test_events_of_forgotten_publishers_are_not_copied_twice(server, hub_on, monkeypatch):

@@ -1,13 +1,15 @@
 """The Redis store engine: the store contract, the settings that it refuses, and a server that loses data."""
 
+import random
 from contextlib import ExitStack, closing
 
 import pytest
 
 from broker.hub.store import StoreError, StoreLost, StoreState, TopicRow, WriteBatch
+from broker.hub.store.blocks import frames_in_order
 from broker.hub.store.redis import COORDINATOR_KEY, LEASE_KEY, TERM_RECORD, RedisStore
 from tests.cli.processes import eventually
-from tests.hub.store.contract import ALL, RUNS, Contract, batch_of, run
+from tests.hub.store.contract import ALL, RUNS, Contract, batch_of, interleaved, run
 from tests.redis.servers import DURABLE, PASSWORD, RedisServer
 
 pytestmark = pytest.mark.system
@@ -39,10 +41,10 @@ class TestRedis(Contract):
             opened().load()
 
     def test_a_newer_format_is_refused_and_left_alone(self, opened, server):
-        server.client.hset("broker:hub:h:head", "format", 2)
+        server.client.hset("broker:hub:h:head", "format", 3)
         with pytest.raises(StoreError, match="newer format"):
             opened().load()
-        assert server.client.hgetall("broker:hub:h:head") == {b"format": b"2"}
+        assert server.client.hgetall("broker:hub:h:head") == {b"format": b"3"}
 
     def test_of_two_hubs_with_one_identity_only_the_later_writes(self, store, opened):
         (later := opened()).load()
@@ -73,13 +75,26 @@ class TestRedis(Contract):
             (store := opened(server.url, unsafe=True)).load()
             store.write(batch_of(*RUNS, run(0, 1, 1, topic="u"), records={("will", "w"): b"1"}))
             server.client.save()
-            store.write(batch_of(run(0, 50, 1), deleted={"t", "u"}, records={("will", "w"): None}))
+            store.write(batch_of(run(0, 50, 1, block=100), deleted={"t", "u"}, records={("will", "w"): None}))
             server.kill()
             server.start()
             with pytest.raises(StoreLost):
-                store.write(batch := batch_of(run(1, 51, 1)))
+                store.write(batch := batch_of(run(1, 51, 1, block=101)))
             store.write(batch)
-            assert (store.read("t", 0, ALL), store.load()) == (batch.runs, StoreState(batch.topics))
+            assert (store.read("t", 0, ALL), store.load()) == (batch.runs, StoreState(batch.topics, head=batch.head))
+
+    def test_a_few_topics_are_read_without_scanning_the_whole_log(self, store):
+        batches, frames = interleaved(random.Random(1), names := [f"t.{number}" for number in range(500)], 40)
+        for batch in batches:
+            store.write(batch)
+        runs, end = store.read_log({names[7], names[9]}, 0, batches[-1].head, ALL)
+        assert end == batches[-1].head
+        assert frames_in_order(runs) == [frame for frame in frames if frame.startswith((b"t.7 ", b"t.9 "))]
+
+    def test_deleted_and_cut_runs_leave_the_log(self, store, server):
+        store.write(batch_of(*RUNS, run(0, 1, 1, topic="u")))
+        store.write(WriteBatch(deleted={"u"}, cuts={"t": 6}, topics={"t": TopicRow(6, 10)}))
+        assert server.client.zrange("broker:hub:h:log", 0, -1) == [b"10 t"]
 
     def test_nothing_is_confirmed_that_a_replica_lacks(self, store, server, tmp_path, monkeypatch):
         with RedisServer(tmp_path / "replica", *DURABLE, f"replicaof 127.0.0.1 {server.port}") as replica:

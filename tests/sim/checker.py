@@ -18,6 +18,7 @@ from typing import Any, Protocol
 from broker.protocol.topics.patterns import matches
 from broker.protocol.topics.sequence import Sequences, Since, Verdict
 from broker.protocol.topics.tracker import REPAIR_WAITS
+from tests.sim.resume_checker import ResumeChecker
 from tests.sim.verdict_checker import SubscribeReply, VerdictChecker
 from tests.sim.world import Failure, World
 
@@ -169,6 +170,7 @@ class Checker:
         self.waiting: dict[Key, set[int]] = {}
         """Events that reached a hub and may be held there behind a gap."""
         self.verdicts = VerdictChecker(world, self.published_at, self.accepted)
+        self.resumes: ResumeChecker | None = None
         self.records: list[SubscriptionRecord] = []
         self.by_tag: dict[tuple[str, str], SubscriptionRecord] = {}
         self.may_be_late = False
@@ -265,13 +267,18 @@ class Checker:
         record.reported_lost.setdefault(key, set()).update(range(a, b + 1))
         record.newest_reported[key] = max(b, record.newest_reported.get(key, 0))
 
+    @property
+    def last_request_time(self) -> float:
+        """When a subscription that gives up a gap now sent its last repair request."""
+        return self.world.now - REPAIR_WAITS[-1] * TIMER_SLACK
+
     def on_expired(self, record: SubscriptionRecord, known_at_hub: Iterable[tuple[Key, int]]) -> None:
         """Record the gaps that a subscription gave up because its repair requests went unanswered.
 
         ``known_at_hub`` lists the events that its hub knows of. Giving up one of those is a failure, unless no hub had
         it yet at the time of the last request.
         """
-        asked = self.world.now - REPAIR_WAITS[-1] * TIMER_SLACK
+        asked = self.last_request_time
         known_at_hub = set(known_at_hub)
         for key, lost in lost_numbers(record.sequences.verdicts()).items():
             explained = (
@@ -303,6 +310,8 @@ class Checker:
             raise Failure(
                 f"{record.name}: {_describe(event.key)} {event.seq} is older than a subscription to new events"
             )
+        if self.resumes:
+            self.resumes.on_read(record, event.key, event.seq)
         read.append(event.seq)
 
     def on_dropped(self, record: SubscriptionRecord, event: Event) -> None:
@@ -336,6 +345,8 @@ class Checker:
         """Check every subscription after the run has settled."""
         for record in self.records:
             self.check(record)
+            if self.resumes and not record.ended:
+                self.resumes.check_final(record)
             if not record.ended and record.small_table:
                 self._check_status(record, final)
             elif not record.ended:

@@ -17,6 +17,7 @@ __all__ = ["SimEndpoint"]
 
 
 CONTROL = (b'{"type":"topic.', b'{"type":"hub.', b'{"type":"call.', b'{"type":"__')
+LOG_BATCH = b'{"type":"topic.log",'
 LOST = b'{"type":"topic.lost"'
 
 
@@ -65,6 +66,8 @@ class SimEndpoint:
             if payload.startswith(LOST):
                 detail = orjson.loads(payload)["detail"]
                 self.reported_lost_events += detail["to"] - detail["from"] + 1
+            elif payload.startswith(LOG_BATCH):  # simulated events are too small for a text to be cut into chunks
+                self.sent_events += len(orjson.loads(orjson.loads(payload)["detail"].get("text", "[[]]"))[0])
             else:
                 self.sent_events += not payload.startswith(CONTROL)
         return took

@@ -13,7 +13,6 @@ from broker.protocol.topics.patterns import matches
 from broker.protocol.wire import DEAD_LETTER_PREFIX
 from broker.spoke.groups.memberships import Memberships
 from broker.spoke.handlers.pipeline import Pipeline
-from tests.sim.network import CALLS
 from tests.sim.world import Failure
 
 __all__ = ["GroupWorkload"]
@@ -45,14 +44,14 @@ class GroupWorkload:
         topics.publish_own = published
 
     def spoke_started(self, spoke):
-        rng, link, publish = self._run.world.rng("names", spoke.name), spoke.link, spoke.publisher.publish
+        rng, publish = self._run.world.rng("names", spoke.name), spoke.publisher.publish
         keys = ({}, {"key": "x"}, {"key": "y"}, {"key": "z"})
         spoke.publisher.publish = lambda *args, **options: publish(*args, **options, extra_meta=rng.choice(keys))
-        link.send_control_frame = lambda frame: link.connection.out(spoke).send([frame], CALLS)
-        memberships = Memberships(link, Pipeline())
-        spoke._components += (memberships,)
-        spoke._receivers |= memberships.controls
-        for name, (patterns, in_order) in GROUPS.items():
+        self._join_groups(spoke, GROUPS, rng)
+
+    def _join_groups(self, spoke, groups, rng):
+        spoke.add_component(memberships := Memberships(spoke.link, Pipeline()))
+        for name, (patterns, in_order) in groups.items():
             if spoke.host == "s1" or (spoke.host in ("s2", "s3", "s4") and rng.random() < 0.6):
                 concurrency = 1 if in_order else rng.choice((1, 4))
                 one = memberships.subscribe(patterns, name, since="start", in_order=in_order, concurrency=concurrency)
@@ -72,13 +71,19 @@ class GroupWorkload:
                 spoke.later(seconds, lambda job=job: end(job))
 
         def end(job):
-            fails = job.event.meta["seq"] == POISON or rng.random() < 0.03
+            fails = self._is_poison(job.event) or rng.random() < 0.03
             if not fails:
-                self._handled.add((one.name, *_origin(job.event.type, job.event.meta)))
+                self._on_job_handled(one, job)
                 self._checker.count("group events handled")
             one.ended(job, Retry(after=0.05) if fails else None)
 
         one.moved = work
+
+    def _is_poison(self, event):
+        return event.meta["seq"] == POISON
+
+    def _on_job_handled(self, one, job):
+        self._handled.add((one.name, *_origin(job.event.type, job.event.meta)))
 
     def _on_job_start(self, spoke, one, job):
         sequence, seq = _origin(job.event.type, job.event.meta)

@@ -20,6 +20,7 @@ from broker.config import (
     LimitsConfig,
     MetricsConfig,
     ScopeConfig,
+    StoreConfig,
     TopicsConfig,
 )
 from broker.hub.cluster_state import Cluster
@@ -33,6 +34,7 @@ from broker.protocol.ticket import MESSAGE_BYTES, Ticket
 from broker.protocol.topics.positions import WATERMARKS_KEY
 from broker.protocol.topics.sequence_table import SequenceTableLimits
 from broker.protocol.wire import CloseCode
+from broker.spoke.topics.publisher import REWIND_FRAME
 from tests.sim.call_checker import CallChecker
 from tests.sim.checker import Checker
 from tests.sim.endpoint import SimEndpoint
@@ -46,6 +48,7 @@ from tests.sim.world import Failure, Process
 __all__ = ["SimHub"]
 
 REPLAY = b'"since":"start"'
+LOG_OPEN_PREFIX = b'{"type":"topic.log.open"'
 REPAIR_PREFIX = b'{"type":"topic.repair"'
 
 
@@ -62,11 +65,13 @@ def config(hub_spec: HubSpec, scopes: Mapping[str, ScopeConfig], nodes: Mapping[
     }
     assert values.keys() <= TopicsConfig.model_fields.keys(), "model_construct silently ignores unknown keys"
     topics = TopicsConfig.model_construct(**TopicsConfig().model_dump() | values)
+    waiting = hub_spec.waiting_bytes
     return HubConfig.model_construct(
         **{
             **dict(HubConfig()),
             "open": True,
             "topics": topics,
+            "store": StoreConfig().model_copy(update={"waiting_bytes": waiting} if waiting else {}),
             # Bypass validation: the simulator's NodeIds are plain numbers, not public keys.
             "access": AccessConfig(scopes=dict(scopes)).model_copy(update={"nodes": dict(nodes)}),
             "admission": AdmissionConfig(),
@@ -134,6 +139,8 @@ class SimHub(Process):
         self.disk = disk if previous is None else previous.disk
         self.repairs = 0
         """Number of repair requests received."""
+        self._log_readers: set[int] = set()
+        """The connections that have subscribed to the log."""
         self.endpoint = HubEndpoint(self, node_id, gossip)
         self.endpoint.dials = lambda token, peer: dial(self, token, peer)
         self.ticket = Ticket(node_id, tuple(self.endpoint.addrs()))
@@ -179,6 +186,7 @@ class SimHub(Process):
             else HubState(),
         )
         self.admission = router.admission
+        router.topics.abridger.max_listed = 0
         if previous is not None:
             router.topics.reservations.expect_reconnects(config.topics.max_block)
         self._checker.verdicts.on_hub_started(self.name, router.topics.watermarks.incarnation)
@@ -210,6 +218,10 @@ class SimHub(Process):
             self.repairs += sum(frame.startswith(REPAIR_PREFIX) for frame in frames)
             if any(REPLAY in frame for frame in frames):
                 self.endpoint.replaying.add(connection.id)
+            if REWIND_FRAME in frames:
+                self._checker.count("rewinds")
+            if any(frame.startswith(LOG_OPEN_PREFIX) for frame in frames):
+                self._log_readers.add(connection.id)
             self.run(self.router.frames, connection.id, frames)
             self.run(self.router.batch_done, 1)
 
@@ -289,7 +301,8 @@ class SimHub(Process):
         sent = self.endpoint.sent_to_spokes + sum(counts.delivered for counts in self.router.groups.counts.values())
         if published != taken:
             raise Failure(f"{self.name} counts {published} published, but accepted {taken}")
-        if delivered != sent:
+        # A page of the log is counted when it is queued, and is never sent if its reader's connection ends first.
+        if delivered < sent or (delivered > sent and self._log_readers <= self.endpoint.connections.keys()):
             raise Failure(f"{self.name} counts {delivered} delivered, but sent {sent}")
         # A subscriber that lags behind retention is told the whole removed range, but only what it missed is counted.
         removed = self.disk is not None and any(self.router.topics.store.rules.values())

@@ -16,17 +16,19 @@ from broker.hub.gossip.messages import SwarmMessages
 from broker.hub.topics import watermarks
 from broker.hub.topics.backlog import Backlog
 from broker.hub.topics.lagging import LaggingSubscribers
+from broker.hub.topics.omissions import Omissions
 from broker.protocol.calls.answering import IncomingCalls
 from broker.protocol.calls.caller import OutgoingCalls
 from broker.protocol.calls.table import CallTable
 from broker.protocol.gossip.heartbeat import HeadSchedule
-from broker.protocol.topics.cursor import AppendOutcome, RepairResult, SequenceHead
+from broker.protocol.topics.checkpoints import Checkpoints
+from broker.protocol.topics.cursor import AppendOutcome, RepairResult, RingSequence, SequenceHead
 from broker.protocol.topics.publication import Publication, ResumeResult
 from broker.protocol.topics.ring import Ring
 from broker.protocol.topics.sequence import Sequences
 from broker.protocol.topics.tracker import Tracker
 
-__all__ = ["MUTATIONS", "STORE_BUGS"]
+__all__ = ["MUTATIONS", "RESUME_BUGS", "STORE_BUGS"]
 
 Patch = Callable[[pytest.MonkeyPatch], None]
 
@@ -36,7 +38,7 @@ def the_ring_forgets_a_number(patch: pytest.MonkeyPatch) -> None:
 
     def forgetful(self: Ring, publisher: str, epoch: str, seq: int, frame: bytes) -> AppendOutcome:
         if seq % 7 == 3 and seq > self.newest(publisher, epoch):
-            (self.sequences.current.get((publisher, epoch)) or self.sequences.admit(publisher, epoch, seq)).newest = seq
+            (self.sequences.active.get((publisher, epoch)) or self.sequences.admit(publisher, epoch, seq)).newest = seq
             return AppendOutcome.DUPLICATE
         return append(self, publisher, epoch, seq, frame)
 
@@ -207,6 +209,19 @@ STORE_BUGS = {
     "history that is not durable counts as known": (watermarks, "all_durable", lambda _rules, _pattern: True),
 }
 """Bugs in a hub with a store, as arguments for ``MonkeyPatch.setattr`` (test_disks.py)."""
+
+RESUME_BUGS = {
+    "the hub does not look up where sequences continue": (watermarks.Watermarks, "compact_watermark", lambda *_: None),
+    "a repeated watermark covers new events": (
+        Checkpoints,
+        "note",
+        lambda self, _watermark, now: setattr(self, "_newest_at", now),
+    ),
+    "a forgotten publisher that returns starts late": (watermarks, "_may_have_returned", lambda *_: False),
+    "a departed publisher that returns is not named": (Omissions, "name_returned", lambda *_: None),
+    "removed events count as read": (RingSequence, "first_after_removed", lambda self, _watermark: self.removed + 1),
+}
+"""Bugs in resuming from saved positions, as arguments for ``MonkeyPatch.setattr`` (test_resumes.py)."""
 
 MUTATIONS: dict[str, Patch] = {
     one.__name__: one

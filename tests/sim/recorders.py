@@ -164,6 +164,8 @@ class RecordedRing(Ring):
         super().__init__(*args, **options)
         self.log: dict[tuple[str, str, int], int] = {}
         self.topic = ""
+        self._skips: dict[tuple[str, str], list[tuple[float, range]]] = {}
+        self._newest: dict[tuple[str, str], int] = {}
 
     def append(self, publisher: str, epoch: str, seq: int, frame: bytes) -> AppendOutcome:
         at = self.next_index
@@ -182,7 +184,15 @@ class RecordedRing(Ring):
     def _record_accepted(self, publisher: str, epoch: str, seq: int, frame: bytes, at: int) -> None:
         self.topic = self.topic or orjson.loads(frame)["type"]
         self.log[publisher, epoch, seq] = at
+        if skipped := range(self._newest.get((publisher, epoch), 0) + 1, seq):
+            self._skips.setdefault((publisher, epoch), []).append((self.checker.world.now, skipped))
+        self._newest[publisher, epoch] = seq
         self.checker.on_accepted(self.process(), self.topic, publisher, epoch, seq)
+
+    def has_just_skipped(self, publisher: str, epoch: str, seq: int) -> bool:
+        """Return whether the hub gave up on an event only after a subscriber that does so now last asked for it."""
+        skips = self._skips.get((publisher, epoch), ())
+        return any(at >= self.checker.last_request_time and seq in skipped for at, skipped in skips)
 
     def read_range(self, publisher: str, epoch: str, a: int, b: int, max_events: int = 10_000) -> RepairResult:
         found = super().read_range(publisher, epoch, a, b, max_events)
@@ -190,8 +200,8 @@ class RecordedRing(Ring):
             self._check_gone(publisher, epoch, first, last)
         return found
 
-    def read(self, reader: Peer, max_events: int, max_bytes: int, now: float) -> ReadResult:
-        found = super().read(reader, max_events, max_bytes, now)
+    def read(self, reader: Peer, max_events: int, max_bytes: int, now: float, end: int = 2**63) -> ReadResult:
+        found = super().read(reader, max_events, max_bytes, now, end)
         for publisher, epoch, a, b in found.lost:
             self._check_gone(publisher, epoch, a, b)
         return found

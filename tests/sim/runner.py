@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from broker.config import ScopeConfig
+from broker.hub.topics.resends import RETURN_TIMEOUT
 from broker.protocol.ticket import Ticket
 from broker.protocol.topics.sequence_table import SequenceTableLimits
 from tests.sim.call_checker import CallChecker
@@ -18,10 +19,23 @@ from tests.sim.checker import Checker, Key, lost_numbers
 from tests.sim.gossip import Gossip
 from tests.sim.groups import GroupWorkload
 from tests.sim.hub import SimHub, config
+from tests.sim.log_workload import LogWorkload
 from tests.sim.network import Network
-from tests.sim.scenario import TOPICS, WITH_GROUPS, Action, HubSpec, Scenario, SpokeSpec, SubSpec, draw
+from tests.sim.resume_checker import ResumeChecker
+from tests.sim.scenario import (
+    TOPICS,
+    WITH_GROUPS,
+    WITH_LOG,
+    WITH_RESUMES,
+    Action,
+    HubSpec,
+    Scenario,
+    SpokeSpec,
+    SubSpec,
+    draw,
+)
 from tests.sim.spoke import SimSpoke
-from tests.sim.store import Disk
+from tests.sim.store import Disk, RestorableDisk
 from tests.sim.world import Failure, World
 from tests.unlogged import unlogged
 
@@ -59,6 +73,8 @@ class Run:
         self.checker.may_be_late = self.call_checker.may_be_late = bool(stalls) or scenario.profile.loss > 0.1
         disk = scenario.hub_spec.disk
         self.checker.stores_all = bool(disk) and all(rule for _, rule in disk.retention) and self.no_topic_evicted()
+        if disk and WITH_RESUMES <= scenario.seed < WITH_GROUPS:
+            self.checker.resumes = ResumeChecker(self.checker.verdicts, dict(disk.retention))
         self.specs = {one.name: one for one in scenario.spokes}
         self.node_ids = {one.name: f"{int(one.name[1:]):064x}" for one in scenario.spokes}
         self.names = {node_id: name for name, node_id in self.node_ids.items()}
@@ -69,7 +85,8 @@ class Run:
         """NodeId of the hub to which each spoke last connected."""
         self.spokes: dict[str, SimSpoke] = {}
         self.incarnations: dict[str, int] = {}
-        self.groups = GroupWorkload(self) if scenario.seed >= WITH_GROUPS else None
+        self.log = LogWorkload(self) if scenario.seed >= WITH_LOG else None
+        self.groups = self.log or (GroupWorkload(self) if scenario.seed >= WITH_GROUPS else None)
 
     # -- processes
 
@@ -93,10 +110,16 @@ class Run:
             sequence_limits=SequenceTableLimits(*self.scenario.hub_spec.sequence_limits),
             dial=self._hub_dials,
             cluster=cluster,
-            disk=(spec := self.scenario.hub_spec.disk) and Disk(spec, self.world.rng("disk", name), self.checker),
+            disk=self._new_disk(name),
         )
         if self.groups:
             self.groups.hub_started(self.hubs[name])
+
+    def _new_disk(self, name: str) -> Disk | None:
+        if (spec := self.scenario.hub_spec.disk) is None:
+            return None
+        args = spec, self.world.rng("disk", name), self.checker
+        return RestorableDisk(*args, self.log.checker) if self.log else Disk(*args)
 
     def _start_spoke(self, spec: SpokeSpec, before: SimSpoke | None = None, *, resume: bool = False) -> None:
         """Start a spoke process. It repeats the subscriptions of ``before``, with ``resume`` from their saved
@@ -177,6 +200,26 @@ class Run:
         if (spoke := self._running(who)) is not None:
             spoke.publish(topic, ["x" * size] * count)
 
+    def do_publish_keyed(self, who: str, count: int, topics: int) -> None:
+        """Publish ``count`` events without a flush, at random over that many topics and with a few keys."""
+        if self.log and (spoke := self._running(who)) is not None:
+            self.log.publish(spoke, count, topics)
+
+    def do_replay(self, who: str) -> None:
+        """Start an ordinary subscription to all stored events."""
+        if self.log and (spoke := self._running(who)) is not None:
+            self.log.replay(spoke)
+
+    def do_back_up(self, who: str) -> None:
+        if self.log and self.log.has_groups:
+            self.hubs[who].disk.back_up()
+
+    def do_restore(self, who: str, down: float, detection_delay: float) -> None:
+        """Kill a hub, and start it again from the latest backup of its disk, if there is one."""
+        if (disk := self.hubs[who].disk).backup is not None:
+            self.do_crash(who, down, detection_delay, False)
+            disk.restore()
+
     def do_slow(self, who: str, speed: int, pause: float) -> None:
         if (spoke := self._running(who)) is not None:
             spoke.speed, spoke.pause = speed, pause
@@ -247,6 +290,11 @@ class Run:
             self.call_checker.hub_ended_calls += len(process.router.calls)  # they end with the process; callers notice
             self.world.after(down, lambda: self._start_hub(who))
 
+    def do_depart(self, who: str) -> None:
+        """Replace a spoke's process by a new one, unless it still has work in progress."""
+        if (spoke := self._running(who)) is not None and not spoke.busy:
+            self.do_crash(who, 0.01, 0.0, False)
+
     def do_restart(self, who: str, down: float) -> None:
         """Restart a hub cleanly: subscribers get a final watermark, from which the next process continues."""
         hub = self.hubs.get(who)
@@ -270,6 +318,12 @@ class Run:
         """End the subscription with index ``at`` of a spoke."""
         if (spoke := self._running(who)) is not None and at < len(spoke.subs):
             spoke.leave(spoke.subs[at])
+
+    def do_settle(self, who: str) -> None:
+        """Send the requests with which `Subscription.settle` asks the hub what exists."""
+        for _, sub in spoke.wanted() if (spoke := self._running(who)) is not None else ():
+            if not sub._ended:
+                spoke.run(spoke.subscriptions.resubscribe, sub)
 
     def do_partition(self, _who: str, seconds: float, names: tuple[str, ...]) -> None:
         self.net.partition({name: 1 for name in names if name in self.specs or name in self.hub_ids}, seconds)
@@ -295,7 +349,8 @@ class Run:
         if isinstance(hub, SimHub):
             for topic, state in hub.router.topics.by_name.items():
                 for publisher, epoch, seq in state.ring.heads():
-                    yield from (((topic, publisher, epoch), at) for at in range(1, seq + 1))
+                    known = (at for at in range(1, seq + 1) if not state.ring.has_just_skipped(publisher, epoch, at))
+                    yield from (((topic, publisher, epoch), at) for at in known)
 
     def publisher_is_alive(self, key: Key) -> bool:
         spoke = self.spokes[self.names[key[1]]]
@@ -309,7 +364,7 @@ class Run:
 
     def nothing_forgotten(self) -> bool:
         """Return whether no process crashed, restarted, joined or was banned, and no hub has evicted any state."""
-        broken = {one.kind for one in self.scenario.actions} & {"crash", "restart", "ban", "join"}
+        broken = {one.kind for one in self.scenario.actions} & {"crash", "restart", "restore", "ban", "join"}
         return not broken and not any(hub.forgot for hub in self.hubs.values())
 
     def no_topic_evicted(self) -> bool:
@@ -362,15 +417,17 @@ class Run:
         Idle checks are counted per process. In a large and lossy swarm, some member has always just lost its neighbours
         and is asking the hub for its position, which must not reset the count of the others.
         """
+        # The events that a killed publisher had announced stay pending for as long as it may return.
+        timeout = SETTLE_TIMEOUT + (RETURN_TIMEOUT if self.log else 0.0)
         until, needed = (
-            self.world.now + SETTLE_TIMEOUT,
+            self.world.now + timeout,
             QUIET_CHECKS_WITH_GOSSIP if self.scenario.hub_spec.gossips else QUIET_CHECKS,
         )
         quiet: dict[str, int] = {}
         asking = True
         while asking or min(quiet.values(), default=0) < needed:
             if self.world.now > until:
-                raise Failure(f"livelock: after {SETTLE_TIMEOUT:g} s, {self._busy() or 'spokes keep querying the hub'}")
+                raise Failure(f"livelock: after {timeout:g} s, {self._busy() or 'spokes keep querying the hub'}")
             for spoke in self.spokes.values():
                 if spoke.alive:
                     spoke.hurry()
@@ -423,6 +480,7 @@ class Run:
         if (
             (disk := self.scenario.hub_spec.disk)
             and not disk.retention
+            and not (self.log and self.log.checker.restores)
             and len(self.hubs) == 1
             and self.nothing_evicted()
         ):

@@ -12,6 +12,8 @@ from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 from broker.protocol.topics.patterns import Policy
+from broker.protocol.topics.publication import ACK_LISTS
+from broker.protocol.wire import REWIND
 from tests.sim.network import NetworkProfile
 
 __all__ = ["Action", "HubSpec", "Scenario", "SpokeSpec", "SubSpec", "draw"]
@@ -25,8 +27,14 @@ CLUSTER_SHARE = 0.25
 """Share of the small runs with gossip that have two hubs."""
 WITH_DISKS = 1_000_000
 """First seed whose hubs have a persistent store."""
+WITH_DEPARTURES = 1_400_000
+"""First seed, up to `WITH_RESUMES`, in which all subscriptions start when the publishers seem to have departed."""
+WITH_RESUMES = 1_500_000
+"""First seed, up to `WITH_GROUPS`, in which publishers restart often and subscribers resume from saved positions."""
 WITH_GROUPS = 2_000_000
 """First seed with consumer groups. These runs have a single hub with a persistent store."""
+WITH_LOG = 3_000_000
+"""First seed in which keyed events on many topics meet retention and restores (log_workload.py)."""
 BURSTS = ((60, 2_000), (100, 2_000), (20, 10_000))
 """The possible bursts, as number of events and bytes per event."""
 RELEASED_SHARES = (0.0, 0.0, 0.0, 0.3, 0.3, 1.0)
@@ -47,6 +55,8 @@ class SubSpec:
     bound: int = 1_000
     sequences: int = 16_384
     """Number of sequences that the subscription tracks at once (`SequenceLimits.trackers`)."""
+    covered: int = 64
+    """Number of sequences that its positions name although their watermark covers them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -72,6 +82,8 @@ class SpokeSpec:
     """Whether the spoke behaves like a released version, without ``gossip/2`` and ``topic.sync``."""
     ticket: tuple[str, ...] = ("h1",)
     """The hubs in the spoke's ticket."""
+    capabilities: tuple[str, ...] = ()
+    """Capabilities that the spoke announces besides those of every simulated spoke."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,6 +123,8 @@ class HubSpec:
     gossips: bool = False
     disk: DiskSpec | None = None
     topics: int = 100_000
+    waiting_bytes: int | None = None
+    """The config key ``store.waiting_bytes``, if it is set."""
     sequence_limits: tuple[int, int, int] = (1_024, 4_096, 64)
     """The arguments for `SequenceTableLimits`."""
 
@@ -153,13 +167,19 @@ class Scenario:
 
     def fault_kinds(self) -> set[str]:
         """Return the kinds of actions in this scenario that can disrupt a connection to a hub."""
-        return {one.kind for one in self.actions} & {"cut", "freeze", "crash", "restart", "partition", "ban"}
+        return {one.kind for one in self.actions} & {"cut", "freeze", "crash", "restart", "restore", "partition", "ban"}
 
 
 def draw(seed: int) -> Scenario:
     """Generate the scenario of a seed."""
+    if seed >= WITH_LOG:
+        return _draw_log(seed)
     if WITH_BURSTS <= seed < WITH_DISKS:
         return _draw_bursts(seed)
+    if WITH_DEPARTURES <= seed < WITH_RESUMES:
+        return _draw_departures(seed)
+    if WITH_RESUMES <= seed < WITH_GROUPS:
+        return _with_returns(random.Random(f"returns/{seed}"), _draw_resumes(seed))
     one = _with_churn(random.Random(f"more/{seed}"), _draw_base(seed))
     rng = random.Random(f"realm/{seed}")
     several = one.hub_spec.gossips and len(one.spokes) < 100 and rng.random() < CLUSTER_SHARE and seed < WITH_GROUPS
@@ -349,6 +369,158 @@ def _draw_bursts(seed: int) -> Scenario:
         spokes=(*subscribers, *others),
         actions=tuple(sorted(actions, key=lambda one: one.at)),
         length=max(one.at for one in actions) + 1.0,
+    )
+
+
+def _draw_resumes(seed: int) -> Scenario:
+    """Generate a scenario with durable topics, short-lived publishers, and subscribers that restart and resume."""
+    rng = random.Random(f"resumes/{seed}")
+    length, topics = rng.choice((8.0, 20.0)), ("t.a", "t.b")
+    subscribers = [
+        SpokeSpec(
+            name=f"s{n}",
+            subs=(
+                SubSpec(
+                    patterns=("t.>",),
+                    since=rng.choice((None, "start")),
+                    bound=rng.choice((2, 1_000)),
+                    covered=rng.choice((0, 0, 1)),
+                ),
+            ),
+            speed=rng.choice((1, 5, 1_000_000)),
+            pause=rng.choice((0.01, 0.1)),
+        )
+        for n in (1, 2)
+    ]
+
+    def some(counts: tuple[int, ...]) -> list[float]:
+        return [rng.uniform(0.0, length) for _ in range(rng.choice(counts))]
+
+    actions = [Action(at, "publish", "s3", (rng.choice(topics), rng.choice((1, 3)), 0)) for at in some((3, 10))]
+    for at in some((4, 16)):
+        who = rng.choice(("s4", "s5"))
+        actions.append(Action(at, "publish", who, (rng.choice(topics), rng.choice((1, 1, 4)), 0)))
+        actions.append(Action(at + 0.3, "depart", who))
+    for one in subscribers:
+        actions += [Action(at, "crash", one.name, (rng.choice((0.1, 2.0, 6.0)), 0.0, True)) for at in some((1, 4))]
+        actions += [Action(at, "cut", one.name, (0.0, 0.1)) for at in some((0, 2))]
+    actions += [Action(at, "restart", "h1", (0.1,)) for at in some((0, 1, 2))]
+    actions += [Action(at, "crash", "h1", (0.1, 0.1, False)) for at in some((0, 0, 1))]
+    retention = rng.choice(((), (), ((">", {"events": 5}),), (("t.a", False),)))
+    return Scenario(
+        seed=seed,
+        lossless=False,
+        profile=replace(_draw_profile(rng), loss=0.0),
+        hub_spec=HubSpec(
+            events=rng.choice((3, 10, 10_000)),
+            disk=DiskSpec(seconds=rng.choice((0.001, 0.05)), fails=0.0, retention=retention),
+            sequence_limits=rng.choice(((2, 2, 1), HubSpec().sequence_limits)),
+        ),
+        spokes=(*subscribers, *(SpokeSpec(name=f"s{n}") for n in (3, 4, 5))),
+        actions=tuple(sorted(actions, key=lambda one: one.at)),
+        length=length + 1.0,
+    )
+
+
+def _draw_departures(seed: int) -> Scenario:
+    """Generate a scenario of another kind, which begins after its spokes have published and the hub has restarted."""
+    rng, delay = random.Random(f"departures/{seed}"), 6.0
+    kind = WITH_BURSTS if rng.random() < 0.25 else 0
+    one = _with_disks(rng, draw(seed - WITH_DEPARTURES + kind))
+    topics = sorted({it.args[0] for it in one.actions if it.kind == "publish"})
+    actions = [Action(1.0, "publish", it.name, (topic, 2, 0)) for it in one.spokes[-4:] for topic in topics]
+    actions.append(Action(2.5, "restart", "h1", (0.1,)))
+    actions += [Action(delay - 0.5, "subscribe", it.name, (sub,)) for it in one.spokes for sub in it.subs]
+    actions += [replace(it, at=it.at + delay) for it in one.actions]
+    spokes = tuple(replace(it, subs=()) for it in one.spokes)
+    return replace(one, seed=seed, lossless=False, spokes=spokes, actions=tuple(actions), length=one.length + delay)
+
+
+def _with_returns(rng: random.Random, one: Scenario) -> Scenario:
+    """In half of the scenarios, add a publisher that is cut off and returns, and subscriptions that start late."""
+    if rng.random() < 0.5:
+        return one
+    actions: list[Action] = []
+
+    def some(*counts: int) -> list[float]:
+        return [rng.uniform(0.0, one.length - 1.0) for _ in range(rng.choice(counts))]
+
+    for at in some(1, 3):
+        actions += [Action(at, "partition", "", (rng.choice((1.0, 3.0)), ("s3",))), Action(at, "cut", "s3", (0.0, 0.0))]
+    for at in some(1, 4):
+        # The events of forgotten sequences reach all subscriptions of a spoke.
+        if one.hub_spec.sequence_limits == HubSpec().sequence_limits:
+            sub = SubSpec(patterns=(rng.choice(("t.>", "t.b")),), since=rng.choice((None, None, "start")), covered=0)
+            actions.append(Action(at, "subscribe", who := rng.choice(("s1", "s6", "s6")), (sub,)))
+            if rng.random() < 0.4:
+                actions.append(Action(at + rng.choice((-0.01, 0.01, 2.0)), "leave", who, (rng.choice((0, 1)),)))
+            if rng.random() < 0.4:
+                actions.append(Action(at, "settle", who))
+    actions += [Action(at, "cut", "s6", (0.0, 0.1)) for at in some(0, 3)]
+    actions += [Action(at, "settle", rng.choice(("s1", "s2", "s6"))) for at in some(0, 3)]
+    actions = sorted((it for it in (*one.actions, *actions) if it.at >= 0.0), key=lambda it: it.at)
+    return replace(one, spokes=(*one.spokes, SpokeSpec(name="s6")), actions=tuple(actions))
+
+
+def _draw_log(seed: int) -> Scenario:
+    """Generate a scenario for log_workload.py.
+
+    s1 to s3 consume, s5 and s6 publish for long, s7 to s9 publish briefly, and s10 replays everything at the end.
+    """
+    rng = random.Random(f"log/{seed}")
+    length = rng.choice((6.0, 15.0))
+    consumers, lasting, brief = ("s1", "s2", "s3"), ("s5", "s6"), ("s7", "s8", "s9")
+    spokes = tuple(
+        SpokeSpec(
+            name=name,
+            unacked=rng.choice((2, 4_096, 4_096)),
+            retained=rng.choice((0, 2, 10_000)),
+            speed=rng.choice((1, 5, 1_000_000)),
+            pause=rng.choice((0.01, 0.1)),
+            capabilities=(ACK_LISTS, REWIND),
+        )
+        for name in (*consumers, *lasting, *brief)
+    )
+
+    def some(counts: tuple[int, ...]) -> list[float]:
+        return [rng.uniform(1.0, length) for _ in range(rng.choice(counts))]
+
+    def burst(at: float, who: str, counts: tuple[int, ...]) -> Action:
+        return Action(at, "publish_keyed", who, (rng.choice(counts), rng.choice((3, 8, 36))))
+
+    def near_a_burst() -> float:
+        return rng.choice(bursts).at + rng.choice((-0.05, 0.0, 0.0, 0.1)) + rng.uniform(0.0, 0.02)
+
+    bursts = [burst(at, rng.choice(lasting), (5, 20, 40)) for at in some((4, 7))]
+    actions = [Action(one.at + rng.uniform(-0.05, 0.05), "cut", one.who, (0.0, 0.1)) for one in bursts[::2]]
+    for at in some((4, 10)):
+        bursts.append(burst(at, who := rng.choice(brief), (2, 6)))
+        killed = Action(at + rng.uniform(0.0, 0.05), "crash", who, (0.1, 0.1, False))
+        actions.append(killed if rng.random() < 0.25 else Action(at + 0.4, "depart", who))
+    for who in consumers:
+        actions += [Action(near_a_burst(), "cut", who, (0.0, rng.choice((0.1, 4.0)))) for _ in some((0, 1))]
+        actions += [Action(near_a_burst(), "crash", who, (rng.choice((0.1, 3.0)), 0.1, True)) for _ in some((0, 1))]
+    actions += [Action(near_a_burst(), "crash", "h1", (rng.choice((0.1, 1.0)), 0.1, False)) for _ in some((0, 1, 2))]
+    actions += [Action(at, "restart", "h1", (0.1,)) for at in some((0, 0, 1))]
+    for at in some((0, 0, 1, 1, 2)):
+        actions += [Action(at, "back_up", "h1"), Action(at + rng.uniform(0.2, 4.0), "restore", "h1", (0.1, 0.1))]
+    end = max(one.at for one in (*bursts, *actions)) + 0.5
+    actions.append(Action(end, "replay", "s10"))
+    trimmed = rng.choice(({"events": 2}, {"events": 2}, {"age": 1}, {"bytes": 900}, True))
+    protected = rng.choice(({"events": 2}, {"events": 2}, {"age": 1}, {"bytes": 1_500}, None))
+    retention = (("t.logs.>", trimmed), ("t.jobs.>", {**protected, "until_acked": True} if protected else True))
+    return Scenario(
+        seed=seed,
+        lossless=False,
+        profile=replace(_draw_profile(rng), loss=rng.choice((0.0, 0.0, 0.02))),
+        hub_spec=HubSpec(
+            events=rng.choice((3, 10_000)),
+            disk=DiskSpec(seconds=rng.choice((0.001, 0.02)), fails=rng.choice((0.0, 0.0, 0.05)), retention=retention),
+            waiting_bytes=rng.choice((None, 4_000)) if protected else None,
+        ),
+        spokes=(*spokes, SpokeSpec(name="s10")),
+        actions=tuple(sorted((*bursts, *actions), key=lambda one: one.at)),
+        length=end + 0.5,
     )
 
 

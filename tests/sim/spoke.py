@@ -23,7 +23,7 @@ from broker.protocol.registration import GossipAddress, Operation, Registration,
 from broker.protocol.ticket import Ticket
 from broker.protocol.topics.publication import PublicationLimits
 from broker.protocol.topics.sequence import SequenceLimits
-from broker.protocol.wire import BEGIN, GOSSIP, MANAGED_GOSSIP, PENDING, RESERVED_PREFIXES, SYNC, CloseCode
+from broker.protocol.wire import BEGIN, GOSSIP, MANAGED_GOSSIP, PENDING, RESERVED_PREFIXES, STARTS, SYNC, CloseCode
 from broker.spoke.component import ConnectedHub, HubRefusal, merge_controls
 from broker.spoke.gossip.repairs import RepairResponder
 from broker.spoke.gossip.swarms import SpokeSwarms
@@ -42,13 +42,13 @@ from tests.sim.recorders import RecordedPublication, RecordedSequences, recorder
 from tests.sim.scenario import SpokeSpec, SubSpec
 from tests.sim.world import Failure, Process
 
-__all__ = ["SimSpoke"]
+__all__ = ["SimSpoke", "run_now"]
 
 BACKOFF_FIRST, BACKOFF_MAX = 0.1, 5.0
 REFUSAL_CODES = (CloseCode.BANNED, CloseCode.NOT_ADMITTED)
 RESPONSE_TYPES = ("call.responded", "call.completed", "call.error")
 REQUEST_TYPES = ("call.requested", "call.aborted", "call.credit")
-UNRELEASED = (MANAGED_GOSSIP, PENDING, SYNC)
+UNRELEASED = (MANAGED_GOSSIP, PENDING, STARTS, SYNC)
 """Capabilities that released spokes lack."""
 RETRY_DELAY = 0.02
 """Seconds after which an application retries a publish that found the buffer full."""
@@ -68,6 +68,10 @@ class SimLink:
     def control(self, type: str, detail: Any) -> None:
         if self.connection is not None:
             self.connection.out(cast(Any, self._process)).send([encode(type, detail)], CALLS)
+
+    def send_control_frame(self, frame: bytes) -> None:
+        assert self.connection is not None
+        self.connection.out(cast(Any, self._process)).send([frame], CALLS)
 
     def send(self, type: str, detail: Any) -> bool:
         """Send a call message, or return False before registration, when the call would not learn of a disconnect."""
@@ -122,6 +126,8 @@ class SimSpoke(Process):
         self.hubs.set_ticket(ticket)
         self._to_publish: dict[str, deque[Any]] = {}
         self._retrying = False
+        self.on_read: Callable[[Event], None] = lambda _event: None
+        """Called with each event that the application reads from ``subs``."""
         self.subs: list[Subscription] = []
         self.specs: list[SubSpec | None] = []
         """The options of each subscription in ``subs``, or None once the application has ended it."""
@@ -159,6 +165,11 @@ class SimSpoke(Process):
 
     # -- the application
 
+    def add_component(self, component: Any) -> None:
+        """Attach a further component of a real spoke, before the first connection."""
+        self._components += (component,)
+        self._receivers |= component.controls
+
     def subscribe(self, spec: SubSpec, before: Subscription | None = None) -> None:
         """Start a subscription, resuming from the positions of ``before`` if given."""
         since = (before.positions() if before is not None else None) or spec.since
@@ -173,6 +184,7 @@ class SimSpoke(Process):
             sequences=partial(self._recorders["Sequences"], limits=SequenceLimits(trackers=spec.sequences)),
             under_way=self._max_in_transit,
         )
+        sub._checkpoints.max_covered = spec.covered
         sequences = cast(RecordedSequences, sub._sequences)
         record = SubscriptionRecord(
             f"{self.name}/{len(self.subs) + 1}", spec.patterns, since, spec.policy, sequences, sub
@@ -204,15 +216,15 @@ class SimSpoke(Process):
     def _publish_queued(self) -> None:
         """Publish the queued events of each topic until its buffer is full, and schedule a retry for the rest."""
         for topic, details in self._to_publish.items():
-            while details and self._has_room(topic):
-                _run_now(self.publisher.publish(topic, details.popleft(), timeout=None))
+            while details and self.has_room(topic):
+                run_now(self.publisher.publish(topic, details.popleft(), timeout=None))
             if (outbox := self.publisher._boxes.get(topic)) is not None and outbox.refused is not None:
                 details.clear()  # the application would get AccessDenied
         if any(self._to_publish.values()) and not self._retrying:
             self._retrying = True
             self.later(RETRY_DELAY, self._retry)
 
-    def _has_room(self, topic: str) -> bool:
+    def has_room(self, topic: str) -> bool:
         outbox = self.publisher._boxes.get(topic)
         return outbox is None or (outbox.refused is None and not outbox.publication.full)
 
@@ -249,10 +261,11 @@ class SimSpoke(Process):
         self._reading = False
         for sub in self.subs:
             for _ in range(min(self.speed, sub.queued)):
-                event = _run_now(sub.__anext__())
+                event = run_now(sub.__anext__())
                 meta = event.meta
                 read = Event(event.type, meta["author"], meta["epoch"], meta["seq"], event.detail)
                 self.checker.on_read(self.record_of(sub), read)
+                self.on_read(read)
         self._schedule_read()
 
     def hurry(self) -> None:
@@ -280,10 +293,11 @@ class SimSpoke(Process):
         self.link.connection = self.endpoint.connections[connection.id] = connection
         operations = tuple(Operation(id, OPERATIONS[id]) for id in self.spec.offers)  # type: ignore[arg-type]
         gossips = self.spec.gossips
+        capabilities = (BEGIN, PENDING, STARTS, *((GOSSIP, MANAGED_GOSSIP) if gossips else ()))
         registration = Registration(
             operations=operations,
             name=self.name,
-            capabilities=self._supported((BEGIN, PENDING, GOSSIP, MANAGED_GOSSIP) if gossips else (BEGIN, PENDING)),
+            capabilities=self._supported((*capabilities, *self.spec.capabilities)),
             gossip=GossipAddress(addrs=tuple(self.endpoint.addrs())) if gossips else None,
         )
         self.link.control("hub.register", to_detail(registration))
@@ -304,6 +318,8 @@ class SimSpoke(Process):
                 receiver = self._receivers.get(message.type)
                 if message.type == "topic.begin" and (tag := message.detail.get("tag")):
                     self.checker.by_tag[self.name, tag.partition(":")[0]].replied_on = connection.id
+                if message.type == STARTS:
+                    self.checker.count("abridged replies and starts")
                 if receiver is not None:
                     receiver(message.detail)
                 elif not message.type.startswith(RESERVED_PREFIXES):
@@ -393,7 +409,7 @@ class SimSpoke(Process):
         self.callee.check()
 
 
-def _run_now(waiting: Any) -> Any:
+def run_now(waiting: Any) -> Any:
     """Run a coroutine that must not suspend, and return its result."""
     try:
         waiting.send(None)

@@ -3,12 +3,15 @@
 A crash loses exactly what was not committed, because a process's timers end with it.
 """
 
-from broker.hub.store import StoreError
+import pickle
+
+from broker.hub.groups.manager import STORE_RECORD
+from broker.hub.store import FORMER_INCARNATION_RECORD, INCARNATION_RECORD, StoreError, WriteBatch
 from broker.hub.store.early import EARLY_RECORDS
 from broker.hub.store.memory import MemoryStore
 from broker.hub.store.topic_store import OpenedStore
 
-__all__ = ["Disk"]
+__all__ = ["Disk", "RestorableDisk"]
 
 
 class Disk(MemoryStore):
@@ -58,3 +61,50 @@ class Disk(MemoryStore):
         ]
         for at in (done, self._free_at):  # the shared list keeps the order when a frozen process wakes
             process.later(at - process.now, lambda: steps.pop(0)())
+
+
+class RestorableDisk(Disk):
+    """A `Disk` that can be backed up and restored, and reports to a `LogChecker` which events it gains and loses."""
+
+    def __init__(self, spec, rng, checker, log_checker):
+        super().__init__(spec, rng, checker)
+        self._log_checker = log_checker
+        self.backup = None
+
+    def write(self, batch):
+        topics = [*batch.topics, *batch.deleted]
+        before = self._retained(topics)
+        super().write(batch)
+        after = self._retained(topics)
+        self._log_checker.on_stored([frame for at, frame in after.items() if at not in before])
+        self._log_checker.on_deleted([frame for at, frame in before.items() if at not in after])
+
+    def _retained(self, topics):
+        """Return the frames that the disk retains of some topics. A row stays until all its events are deleted."""
+        return {
+            (topic, index): frame
+            for topic in topics
+            for run in self._runs.get(topic, ())
+            for index, frame in enumerate(run.frames, run.start)
+            if index >= self._state.topics[topic].first
+        }
+
+    def read_log(self, topics, start, end, max_bytes):
+        self._checker.count("log reads")
+        return super().read_log(topics, start, end, min(max_bytes, 2_000))
+
+    def back_up(self):
+        self.backup = pickle.dumps({name: getattr(self, name) for name in vars(MemoryStore())})
+        self._log_checker.on_backed_up()
+
+    def restore(self):
+        """Go back to the latest backup, marked as broker/hub/restoring.py marks it. No hub may be running."""
+        vars(self).update(pickle.loads(self.backup))
+        self.mark_restored()
+        self._log_checker.on_restored()
+
+    def mark_restored(self):
+        records = {INCARNATION_RECORD: None, STORE_RECORD: None}
+        if incarnation := MemoryStore.load(self).records.get(INCARNATION_RECORD):
+            records[FORMER_INCARNATION_RECORD] = incarnation
+        MemoryStore.write(self, WriteBatch(records=records))

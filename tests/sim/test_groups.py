@@ -2,14 +2,14 @@
 
 import pytest
 
-from broker.protocol.groups.dispatcher import Dispatcher
+from broker.protocol.groups.group import ConsumerGroup
 from broker.protocol.groups.progress import GroupProgress
 from tests.sim.scenario import WITH_GROUPS, draw
 from tests.sim.shrink import find_failure
 from tests.sim.test_sim import sim
 
 BUGS = {
-    "unmarked": (Dispatcher, "expect", lambda *_: None),
+    "unmarked": (ConsumerGroup, "mark_all_dispatched", lambda *_: None),
     "never handled": (GroupProgress, "fail", lambda self, track, index, _: self.settle(track, index)),
 }
 

@@ -17,6 +17,7 @@ from collections.abc import Collection
 from typing import Any, Final
 
 from broker.config import LimitsConfig
+from broker.errors import TopicError
 from broker.hub.component import Component, Scheduler
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.session import Session
@@ -39,6 +40,8 @@ send buffers for 16 topics (protocol/topics/publication.py)."""
 QUEUE_CHECK_INTERVAL: Final = 1.0
 """Seconds between checks of the limit on the bytes that wait to be sent to each NodeId. Every single queue is bounded,
 so their sum is bounded between checks too."""
+
+SUBSCRIPTION_LIMIT = "this NodeId has {} subscriptions, which is the limit (limits.subscriptions_per_node)"
 
 
 class TokenBucket:
@@ -89,7 +92,7 @@ class NodeLimits(Component):
     def tick(self, now: float) -> None:
         for node_id in [one for one in self._held_acks if not self._buckets[one].take(0, now)]:
             for (peer, _, _), detail in self._held_acks.pop(node_id).items():
-                self._sessions.send(peer, "topic.ack", detail)
+                self._sessions.acknowledge(peer, detail)
         if now >= self._next_queue_check:
             self._next_queue_check = now + QUEUE_CHECK_INTERVAL
             self._check_queues(now)
@@ -163,7 +166,7 @@ class NodeLimits(Component):
         """Return the patterns that fit within the NodeId's subscription limit, and send an error for each of the
         others."""
         limit, table = self._config.subscriptions_per_node, self._subscriptions
-        capacity = limit - sum(map(table.count, self._sessions.open_peers(session.node_id)))
+        capacity = limit - self._count_subscriptions(session)
         if len(patterns) <= capacity:
             return patterns
         known = set(table.patterns(session.peer))
@@ -172,9 +175,18 @@ class NodeLimits(Component):
         if refused:
             self._metrics.record_limit("subscriptions")
         for pattern in refused:
-            message = f"this NodeId has {limit} subscriptions, which is the limit (limits.subscriptions_per_node)"
-            self._sessions.send_error(session.peer, "LIMIT", message, pattern, "subscribe")
+            self._sessions.send_error(session.peer, "LIMIT", SUBSCRIPTION_LIMIT.format(limit), pattern, "subscribe")
         return [pattern for pattern in patterns if pattern not in refused]
+
+    def check_subscriptions(self, session: Session, count: int) -> None:
+        """Raise TopicError unless ``count`` more patterns fit within the NodeId's subscription limit."""
+        if self._count_subscriptions(session) + count > (limit := self._config.subscriptions_per_node):
+            self._metrics.record_limit("subscriptions")
+            raise TopicError(SUBSCRIPTION_LIMIT.format(limit), code="LIMIT")
+
+    def _count_subscriptions(self, session: Session) -> int:
+        peers = self._sessions.open_peers(session.node_id)
+        return sum(self._subscriptions.count(peer) + self._sessions[peer].log_patterns for peer in peers)
 
     # The publish rate.
 
@@ -219,12 +231,12 @@ class NodeLimits(Component):
     def send(self, peer: int, type: str, detail: Any) -> None:
         """Send a topic message to a peer, but hold back acknowledgements for a NodeId that is above its
         publish rate."""
-        if self._held_acks and type == "topic.ack" and (session := self._sessions.get(peer)) is not None:
-            held = self._held_acks.get(session.node_id)
-            if held is not None:
-                held[peer, detail["topic"], detail["epoch"]] = detail
-                return
-        self._sessions.send(peer, type, detail)
+        if type != "topic.ack":
+            self._sessions.send(peer, type, detail)
+        elif self._held_acks and (session := self._sessions.get(peer)) and session.node_id in self._held_acks:
+            self._held_acks[session.node_id][peer, detail["topic"], detail["epoch"]] = detail
+        else:
+            self._sessions.acknowledge(peer, detail)
 
     # Queued bytes.
 

@@ -79,8 +79,9 @@ class Listings:
         topics: Topics,
         operations: HubOperations,
         clock: Clock,
+        log_lag_of: Callable[[int], int],
     ) -> None:
-        self._clock = clock
+        self._clock, self._log_lag_of = clock, log_lag_of
         self._transport, self._sessions, self._calls, self._topics = transport, sessions, calls, topics
         self._topic_names = SortedNames()
         self._max_bytes = sessions.max_frame_bytes - ENVELOPE_BYTES
@@ -194,13 +195,13 @@ class Listings:
             "gossip_topics": gossip_topics,
             "dropped": max(session.dropped, session.reported_lost) + session.reported_dropped,
             "slow": session.times_queue_full,
-            "lagging": self._topics.lagging.lag_of(session.peer),
+            "lagging": self._topics.lagging.lag_of(session.peer) + self._log_lag_of(session.peer),
             "operations": len(session.registration.operations),
         }
 
     def _topic_rows(self, after: str) -> Iterator[tuple[str, Row]]:
         topics = self._topics
-        patterns = dict(topics.subscriptions.rows())
+        patterns = Counter(dict(topics.subscriptions.rows())) + Counter(dict(topics.log_subscriptions.rows()))
         for name in self._topic_names.after(after, topics.by_name, patterns):
             if (state := topics.by_name.get(name)) is None:
                 nothing = {"by_gossip": 0, "carrier": "stream", "authors": 0, "events": 0, "kept": 0, "stored": None}
@@ -211,7 +212,7 @@ class Listings:
                     name,
                     {
                         "topic": name,
-                        "subscribers": len(subscribers),
+                        "subscribers": len(subscribers) + len(topics.log_subscriptions.match(name)),
                         "by_gossip": len(state.gossip_subscribers.intersection(subscribers)),  # not other hubs
                         "carrier": state.ingress.name,
                         "authors": len({author for author, _, _ in state.ring.heads()}),

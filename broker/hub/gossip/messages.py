@@ -143,8 +143,8 @@ class SwarmMessages(Component):
         """Tell a spoke that a topic has no gossip swarm (error ``NO_SWARM`` and a dismissal), so that it leaves any and
         continues by stream."""
         reason = (
-            "this hub delivers the topic by stream: check topics.carrier, topics.carriers and gossip.enabled, "
-            "and whether too many topics have a swarm"
+            "this hub delivers the topic by stream: check topics.carrier, topics.carriers, gossip.enabled, "
+            "whether its retention rule has until_acked, and whether too many topics have a swarm"
         )
         self._sessions.send_error(session.peer, "NO_SWARM", reason, topic)
         self._dismiss(session, topic)

@@ -185,6 +185,8 @@ class SwarmManager(Component):
         """Return a topic's configured delivery mode. Of several matching patterns, the longest applies."""
         if topic in self._stream_only or topic.startswith(HUB_TOPIC_PREFIXES):
             return "stream"
+        if self.topics.store.retention.is_protected(topic):  # the hub could not make a swarm's publishers wait
+            return "stream"
         patterns = [pattern for pattern in self._config.carriers if matches(pattern, topic)]
         return self._config.carriers[max(patterns, key=len)] if patterns else self._config.carrier
 

@@ -5,6 +5,9 @@ What a stream has been given cannot be taken back. A burst therefore waits here,
 invisible to subscribers, as if it were still in transit. It is released to the streams as fast as the hub's uplink
 carries it (protocol/gossip/uplink.py). The topic moves to gossip when the uplink is saturated, or when the size of the
 burst shows that it will be. From then on the burst is released as fast as the swarm takes it. Nothing is dropped here.
+
+The store's log keeps each publisher's order across topics. So while events of a stored topic are held, the publisher's
+later events on other stored topics wait behind them.
 """
 
 from __future__ import annotations
@@ -56,6 +59,9 @@ topic's gossip swarm. The others stay on the stream."""
 MAX_JOIN_WAIT: Final = 20.0
 """The most seconds in total for which the hub holds a burst of events so that subscribers can join the topic's gossip
 swarm."""
+MAX_ORDER_WAIT: Final = 20.0
+"""The most seconds for which a publisher's events wait behind its throttled events on another stored topic. Those are
+then released unthrottled, so the order still holds."""
 MIN_BURST_TO_MOVE: Final = 0.25
 """The size from which a burst of events is sent by gossip, if the topic's swarm has already formed. It is measured in
 the seconds that delivery by stream would take."""
@@ -86,10 +92,20 @@ class _Backlog:
     forming_since: float | None = None
 
 
+@dataclass(slots=True)
+class _Waiting:
+    """The stored topic on which a publisher's events are throttled, and its later events that must not overtake them,
+    as (deadline, topic, peer, epoch, seq, frame)."""
+
+    topic: str
+    behind: deque[tuple[float, str, int, str, int, bytes]] = field(default_factory=deque)
+
+
 class IngressThrottle(Component, IngressHandler):
     """Delays a topic's incoming events while the hub's outgoing bandwidth or the topic's gossip swarm is saturated.
 
-    Events bypass it until the topic has used up its allowance of unchecked bytes (`TopicState.credit`).
+    Events bypass it until the topic has used up its allowance of unchecked bytes (`TopicState.credit`), unless their
+    publisher is in `waiting`.
     """
 
     def __init__(
@@ -104,21 +120,65 @@ class IngressThrottle(Component, IngressHandler):
         self._transport, self._sessions, self._swarms, self._topics = transport, sessions, swarms, swarms.topics
         self._metrics, self._scheduler, self._clock = metrics, scheduler, clock
         self._backlogs: dict[str, _Backlog] = {}
+        self.waiting: dict[str, _Waiting] = {}
+        """The publishers that have throttled events on a stored topic."""
         self.bytes = 0
         """The total size in bytes of the incoming events that are being throttled, over all topics."""
 
     def ingest(self, state: TopicState, peer: int, publisher: str, epoch: str, seq: int, frame: bytes) -> None:
-        backlog = self._backlogs.get(state.topic) or self._renew_credit(state, len(frame))
-        if backlog is None:
-            state.credit -= len(frame)
-            state.ingress.ingest(state, peer, publisher, epoch, seq, frame)
+        waiting = self.waiting.get(publisher)
+        if waiting is not None and state.stored and (waiting.behind or waiting.topic != state.topic):
+            waiting.behind.append((self._clock.monotonic() + MAX_ORDER_WAIT, state.topic, peer, epoch, seq, frame))
+            self.bytes += len(frame)
+        elif not self._admit(state, peer, publisher, epoch, seq, frame):
             return
+        if self.bytes > MAX_BACKLOG_BYTES:
+            self._metrics.record_limit("line")
+            if (backlog := self._backlogs.get(state.topic)) is not None:
+                self._close_backlog(backlog, UNTHROTTLED_BYTES)
+            self._advance(publisher, math.inf)
+
+    def _admit(self, state: TopicState, peer: int, publisher: str, epoch: str, seq: int, frame: bytes) -> bool:
+        """Pass an event on to its topic, or add it to the topic's backlog. Return whether it is held."""
+        backlog = self._backlogs.get(state.topic)
+        if backlog is None and state.credit < 0 and (backlog := self._renew_credit(state, len(frame))) is None:
+            state.credit -= len(frame)
+        if backlog is None:
+            state.ingress.ingest(state, peer, publisher, epoch, seq, frame)
+            return False
         backlog.queues.setdefault(publisher, deque()).append((peer, epoch, seq, frame))
         backlog.bytes += len(frame)
         self.bytes += len(frame)
-        if self.bytes > MAX_BACKLOG_BYTES:
-            self._metrics.record_limit("line")
-            self._close_backlog(backlog, UNTHROTTLED_BYTES)
+        if state.stored:
+            self.waiting.setdefault(publisher, _Waiting(state.topic)).topic = state.topic
+        return True
+
+    def _advance(self, publisher: str, now: float) -> None:
+        """Admit the events that wait behind a publisher's throttled ones, as far as that keeps their order. Those that
+        are overdue at ``now`` force out the ones ahead of them."""
+        if (waiting := self.waiting.get(publisher)) is None:
+            return
+        behind = waiting.behind
+        while behind:
+            deadline, topic, peer, epoch, seq, frame = behind[0]
+            if topic != waiting.topic and (ahead := self._backlog_of(publisher, waiting.topic)) is not None:
+                if now < deadline:
+                    return
+                self._release(ahead, publisher, math.inf)
+            behind.popleft()
+            self.bytes -= len(frame)
+            try:
+                self._admit(self._topics.get_or_open(topic), peer, publisher, epoch, seq, frame)
+            except TopicError as error:
+                self._sessions.send_error(peer, error.code, str(error), topic)
+            self._topics.schedule_flush()
+        if self._backlog_of(publisher, waiting.topic) is None:
+            del self.waiting[publisher]
+
+    def _backlog_of(self, publisher: str, topic: str) -> _Backlog | None:
+        """Return a topic's backlog if it holds events of the publisher."""
+        backlog = self._backlogs.get(topic)
+        return backlog if backlog is not None and publisher in backlog.queues else None
 
     # -- Component. A publisher's held events are released before its connection or access changes take effect.
 
@@ -134,7 +194,7 @@ class IngressThrottle(Component, IngressHandler):
     def flush(self, now: float) -> float | None:
         backlogs = self._backlogs.values()
         intervals = (STREAM_POLL_INTERVAL if backlog.state.uplink else SWARM_POLL_INTERVAL for backlog in backlogs)
-        return min((now + interval for interval in intervals), default=None)
+        return min((now + interval for interval in intervals), default=now if self.waiting else None)
 
     def tick(self, now: float) -> None:
         for topic, backlog in list(self._backlogs.items()):
@@ -145,6 +205,8 @@ class IngressThrottle(Component, IngressHandler):
             capacity -= self._release_fairly(backlog, list(backlog.queues), capacity)
             if not backlog.queues:
                 self._close_backlog(backlog, capacity)
+        for publisher in list(self.waiting):
+            self._advance(publisher, now)
 
     # -- choosing between stream and gossip
 
@@ -274,6 +336,9 @@ class IngressThrottle(Component, IngressHandler):
         return released
 
     def _release_matching(self, matches: Callable[[str, str], bool]) -> None:
+        for publisher, waiting in list(self.waiting.items()):
+            if any(matches(publisher, topic) for topic in {topic for _, topic, *_ in waiting.behind}):
+                self._advance(publisher, math.inf)
         for topic, backlog in self._backlogs.items():
             self._release_fairly(
                 backlog, [publisher for publisher in backlog.queues if matches(publisher, topic)], math.inf

@@ -20,12 +20,14 @@ import orjson
 from broker.errors import CallError, ExecutionFailed, FrameError, ValidationFailed
 from broker.hub.component import Component, Scheduler
 from broker.hub.groups import administration
-from broker.hub.groups.manager import SEND_RETRY_DELAY, GroupManager, MemberConnection
+from broker.hub.groups.manager import MAX_MEMBERS, SEND_RETRY_DELAY, GroupManager, MemberConnection
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
+from broker.hub.store import StoreReader
 from broker.protocol.chunks import MORE, split_message
 from broker.protocol.groups.dispatcher import WorkCounts
-from broker.protocol.groups.messages import REJOIN, GroupJoin, GroupStatus, MemberReport
+from broker.protocol.groups.messages import REJOIN, UNSUPPORTED, GroupJoin, GroupStatus, MemberReport
+from broker.protocol.groups.records import GroupRecords
 from broker.protocol.messages import Schema
 from broker.protocol.values import type_adapter
 from broker.protocol.wire import CloseCode
@@ -132,9 +134,18 @@ class CoordinatorProxy(Component):
 
     # This hub as the coordinator.
 
-    def begin_term(self, translate: Callable[[MemberReport], MemberReport] = lambda report: report) -> None:
+    def prepare_term(self) -> Callable[[StoreReader], dict[str, GroupRecords]]:
+        """Return the read of this hub's store that gives `begin_term` the groups as this hub last stored them."""
+        return self._groups.log.prepare_loading()
+
+    def begin_term(
+        self,
+        translate: Callable[[MemberReport], MemberReport] = lambda report: report,
+        unfolded: dict[str, GroupRecords] | None = None,
+    ) -> None:
+        """Start coordinating the consumer groups. ``unfolded`` is as for `GroupManager.start`."""
         self._translate = translate
-        self._groups.start()
+        self._groups.start(unfolded)
         self._choose_coordinator(force=True)
         self.announce()
 
@@ -164,6 +175,16 @@ class CoordinatorProxy(Component):
         this hub takes over the consumer groups."""
         self._groups.accept_loss(loss)
 
+    def on_events_missed(self, topic: str) -> None:
+        """Record that a hub has acknowledged events of a topic, or of any if it is ">", that the consumer groups may
+        never get. This has no effect unless this hub coordinates them."""
+        self._groups.on_events_missed(topic)
+
+    @property
+    def has_groups(self) -> bool:
+        """Whether this hub coordinates at least one consumer group."""
+        return len(self._groups) > 0
+
     def _choose_coordinator(self, *, force: bool = False) -> None:
         coordinator = None if self._translate else next(reversed(self._coordinators), None)
         if force or coordinator is not self._coordinator:
@@ -179,6 +200,15 @@ class CoordinatorProxy(Component):
     # Requests from this hub's spokes.
 
     def join(self, peer: MemberConnection, join: GroupJoin) -> None:
+        if self._coordinator and (why := join.unsupported(self._coordinator.session.registration.capabilities)):
+            why = f"another hub of the cluster coordinates consumer groups, and {why.replace('this hub', 'that hub')}"
+            unsent = self._unsent.setdefault(self._number(peer), deque())
+            if len(unsent) > MAX_MEMBERS:  # the spoke goes on joining, and does not read the refusals
+                self._rejoin(peer)
+            else:
+                unsent.append(GroupStatus(join.member, code=UNSUPPORTED, why=why).frame())
+            self._scheduler.schedule_flush(self)
+            return
         self._forward(peer, "join", join)
         if self._translate:
             self._groups.join(peer, join)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from broker.protocol.topics.trie import TopicTrie
+from broker.protocol.wire import DEAD_LETTER_PREFIX
 
 __all__ = ["GroupIndex"]
 
@@ -30,5 +31,8 @@ class GroupIndex:
                 self._patterns.remove(pattern)
 
     def matching(self, topic: str) -> Iterable[str]:
-        """Return the name of each consumer group that has a pattern matching the topic, once."""
-        return {group: None for pattern in self._patterns.patterns_matching(topic) for group in self._groups[pattern]}
+        """Return the name of each consumer group that consumes the topic, once. None consumes its own dead letters."""
+        found = {group: None for pattern in self._patterns.patterns_matching(topic) for group in self._groups[pattern]}
+        if topic.startswith(DEAD_LETTER_PREFIX):
+            found.pop(topic.removeprefix(DEAD_LETTER_PREFIX), None)
+        return found

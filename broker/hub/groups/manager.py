@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import math
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from random import Random
@@ -17,12 +17,12 @@ from typing import Any, Final, Protocol
 from broker.config import HubConfig
 from broker.errors import TopicError
 from broker.hub.component import Component, Scheduler, earliest
-from broker.hub.groups.index import GroupIndex
+from broker.hub.groups.listing import describe_group
+from broker.hub.groups.log import GroupLog, Starts, bounds_of
 from broker.hub.groups.publisher import HubPublisher
-from broker.hub.store import StoredRun
+from broker.hub.store.log_history import ACCEPTED_LOSS, LogHistory
 from broker.hub.store.topic_store import StoredTopic, StoreListener
 from broker.hub.topics.topics import Topics
-from broker.protocol.codec import decode
 from broker.protocol.groups.dispatcher import GroupRules, MemberState, WorkCounts
 from broker.protocol.groups.durability import hides_events, rules_for
 from broker.protocol.groups.group import KIND, ConsumerGroup, restore
@@ -35,15 +35,15 @@ from broker.protocol.groups.messages import (
     describe_skipped,
     work_frames,
 )
-from broker.protocol.groups.progress import EventRun, StoreRead
+from broker.protocol.groups.records import GroupRecords, by_group
 from broker.protocol.pauses import PauseDetector
 from broker.protocol.reconnect import RECONNECT_TIME
-from broker.protocol.topics.patterns import matches
 from broker.protocol.topics.retention import any_durable
+from broker.protocol.topics.times import StartTime
 from broker.protocol.wire import DEAD_LETTER_PREFIX
 from broker.runtime.clock import Clock
 
-__all__ = ["ACCEPTED_LOSS", "KIND", "STORE_RECORD", "GroupManager", "MemberConnection"]
+__all__ = ["KIND", "STORE_RECORD", "GroupManager", "MemberConnection"]
 
 log = logging.getLogger("broker.hub")
 
@@ -51,11 +51,6 @@ STORE_RECORD: Final = KIND, ""
 """The key of the stored record by which the hub detects that its store has lost consumer group progress.
 
 The record holds the store's random id and the number of its last commit of group progress. A backup lacks it.
-"""
-ACCEPTED_LOSS: Final = "loss", "accepted"
-"""The key of the stored record that says up to what time an operator has accepted that the store lost data.
-
-The acceptance applies to all consumer groups, future ones included.
 """
 LOST_STORE: Final = (
     "the hub's store was lost, restored from a backup or out of use for a run, so acknowledged events may be missing; "
@@ -66,12 +61,12 @@ UNUSED_STORE: Final = (
     "`broker group TICKET --accept-loss` accepts that for this run"
 )
 NOT_DURABLE: Final = (
-    "topics.retention has stopped storing topics of this group, now or in an earlier run, so it may miss acknowledged "
-    "events; `broker group TICKET {} --accept-loss` accepts that"
+    "topics.retention has stopped storing topics of this group, now or in an earlier run, or a hub removed events "
+    "before the hub that runs the group could count them, so it may miss acknowledged events; "
+    "`broker group TICKET {} --accept-loss` accepts that"
 )
 MAX_MEMBERS: Final = 1_000
 """The most members of one consumer group, including those expected back, and the most members on one connection."""
-MAX_LISTED_MEMBERS: Final = 20
 SEND_RETRY_DELAY: Final = 0.02
 """Seconds after which the hub tries again to send to a consumer group member whose connection was congested."""
 
@@ -91,12 +86,11 @@ class MemberConnection(Protocol):
 
 @dataclass(slots=True, eq=False)
 class _ActiveGroup:
-    """A consumer group with the state that is not stored: its connected members, timer and pending read."""
+    """A consumer group with the state that is not stored: its connected members and its timer."""
 
     group: ConsumerGroup
     members: dict[MemberState, _ConnectedMember] = field(default_factory=dict)
     due: float | None = None
-    reading: bool = False
     reported_lost: int = 0
     """The number of a consumer group's lost events that its members have been told about."""
 
@@ -109,6 +103,10 @@ class _ConnectedMember:
     id: str
     active: _ActiveGroup
     state: MemberState
+    join: GroupJoin
+    patterns: list[str]
+    """The group's patterns when this member joined. If they have changed, it gets no more events, and is refused once
+    it has finished those it holds."""
     unsent: deque[bytes] = field(default_factory=deque)
     """Frames for a consumer group member that its connection has not accepted yet. Nothing more is dispatched to the
     member while any wait here."""
@@ -136,16 +134,13 @@ class GroupManager(Component, StoreListener):
         self,
         config: HubConfig,
         topics: Topics,
+        history: LogHistory,
         publisher: HubPublisher,
         scheduler: Scheduler,
         clock: Clock,
         rng: Random,
     ) -> None:
-        self.store, self._matching_topics, self._dropped_at_start = (
-            topics.store,
-            topics.matching,
-            topics.dropped_at_start,
-        )
+        self.store, self._dropped_at_start = topics.store, topics.dropped_at_start
         self._topics = topics.by_name
         self._publisher, self._scheduler, self._clock, self._rng = publisher, scheduler, clock, rng
         self._missing, self._reconnects_until = topics.missing, clock.monotonic() + RECONNECT_TIME
@@ -168,7 +163,9 @@ class GroupManager(Component, StoreListener):
         self.counts: dict[str, WorkCounts] = {}
         """The work that this hub has dispatched, by group. The counts outlast `stop`, so that the sum over a cluster's
         hubs does not fall when another hub takes over."""
-        self._index = GroupIndex()
+        self.log = GroupLog(topics, history, self.schedule)
+        self._starting: dict[str, set[tuple[MemberConnection, str]]] = {}
+        """The groups whose start time is being looked up in the log, each with the members that wait to join it."""
         self._pauses = PauseDetector()
         self._connections: dict[MemberConnection, dict[str, _ConnectedMember]] = {}
         self._changed: dict[_ActiveGroup, None] = {}
@@ -187,31 +184,41 @@ class GroupManager(Component, StoreListener):
     def __len__(self) -> int:
         return len(self._groups)
 
-    def start(self) -> None:
-        """Load the consumer groups from the store, bring them up to date with their topics, and wait for
-        their members."""
+    def start(self, unfolded: Mapping[str, GroupRecords] | None = None) -> None:
+        """Load the consumer groups, bring them up to date with their topics, and wait for their members.
+
+        ``unfolded`` has the groups' records, as from `GroupLog.prepare_loading`. Without it the store is read here,
+        which blocks and is allowed only while the hub starts.
+        """
+        if unfolded is None:
+            unfolded = self.store.query_now(self.log.prepare_loading())
         records, now = self.store.records(KIND), self._clock.monotonic()
         self._store_id, last = records.get("", ("", 0))
         self._commit = max(last, int(self.store.now() * 1e6))
         self._skipped_commits = range(last + 1, self._commit)
-        for group, members in restore(records, self._rules, now, self.store.now()):
+        for name, stored in by_group(records).items():
+            group, saved = self._restore(name, unfolded[name], now), stored[""]
+            group.replace_records(stored)
             self._add(group)
             self._check_durability(group)
-            for topic in filter(partial(_consumes, group), self._dropped_at_start):
-                group.progress.grow(group.track(topic), self._dropped_at_start[topic])
-            for topic in [topic for topic in group.progress.tracks if topic not in self.store.topics]:
-                group.on_topic_deleted(topic)
-            lost = group.progress.lost
-            self.catch_up(group)
-            self.store.retention.count_unacknowledged(group.name, group.progress.lost - lost)
+            self.store.retention.count_unacknowledged(name, group.progress.lost - saved["lost"])
             if not self._store_id or last < _commit_at(self.store.last_loss):
                 group.mark_restored(self._rng.getrandbits(40))
-            group.dispatcher.expect(members, now, self._reconnects_until)
+            if saved["members"] and not saved.get("closed"):
+                group.mark_all_dispatched()
+            group.dispatcher.expect(saved["members"], now, self._reconnects_until)
         self.counts = {name: self.counts[name] for name in self._groups}
         if self._groups:
             self._write_store_record()
         self._dropped_at_start.clear()
+        self.store.retention.set_consumers(self.log.first_unfinished)
         self._warn_of_loss()
+
+    def _restore(self, name: str, records: GroupRecords, now: float) -> ConsumerGroup:
+        topics = [*self.log.topics_of(name, records[""]["patterns"]), self.store.topics.get(DEAD_LETTER_PREFIX + name)]
+        bounds = {topic.name: bounds_of(topic) for topic in topics if topic is not None}
+        records = self.log.refresh(name, records, bounds)
+        return restore(name, records, bounds, self.store.head, self._rules, now, self.store.now())
 
     def _check_durability(self, group: ConsumerGroup) -> None:
         """Flag a consumer group as possibly missing events if changed retention rules mean that some of them are not
@@ -224,9 +231,18 @@ class GroupManager(Component, StoreListener):
         old = rules if group.durability_rules is None else group.durability_rules
         group.durability_rules = rules_for(rules, group.patterns)
         group.bypassed |= any(hides_events(old, rules, pattern) for pattern in group.patterns)
-        group.bypassed |= any(_consumes(group, topic) for topic in self._dropped_at_start)
+        group.bypassed |= any(map(group.consumes, self._dropped_at_start))
         if group.bypassed:
             log.warning("consumer group %s reports `unknown`: %s", group.name, NOT_DURABLE.format(group.name))
+
+    def on_events_missed(self, topic: str) -> None:
+        """Make the verdict `unknown` for the groups that consume a topic, or for all if it is ">", because another hub
+        has acknowledged events that this one does not have."""
+        for name, active in self._groups.items():
+            if not active.group.bypassed and (topic == ">" or active.group.consumes(topic)):
+                active.group.bypassed = True
+                self._notify_members(active)
+                log.warning("consumer group %s reports `unknown` for %s: %s", name, topic, NOT_DURABLE.format(name))
 
     def _write_store_record(self) -> None:
         self._store_id = self._store_id or self._rng.randbytes(8).hex()
@@ -236,10 +252,21 @@ class GroupManager(Component, StoreListener):
     def _lacks_commit(self, commit: int) -> bool:
         return commit in self._skipped_commits or commit > self._commit
 
+    def close(self) -> None:
+        """Dispatch nothing more, because the hub shuts down, and have the next commit store which events members have
+        received. After the restart only those are marked as redelivered."""
+        for active in self._groups.values():
+            active.group.is_closed = True
+            active.group.progress.remember_deliveries(list(active.group.dispatcher.unstarted()))
+            self._touch(active)
+            self.store.schedule_commit()
+
     def stop(self) -> None:
         """Drop all consumer groups from memory without writing to the store."""
+        self.store.retention.set_consumers(None)
         for active in list(self._groups.values()):
             self._remove(active)
+        self._starting.clear()
 
     # Members.
 
@@ -255,6 +282,8 @@ class GroupManager(Component, StoreListener):
             if len(self._connections.get(connection, ())) >= MAX_MEMBERS:
                 raise TopicError(f"this connection already has {MAX_MEMBERS} group members, the limit", code="LIMIT")
             self._check_patterns(join)
+            if join.name not in self._groups and self._wait_for_start(connection, join):
+                return
             skipped = 0 if join.name in self._groups else self._create_for(join)
             active = self._groups[join.name]
             if id not in active.group.dispatcher.members and len(active.group.dispatcher.members) >= MAX_MEMBERS:
@@ -267,17 +296,35 @@ class GroupManager(Component, StoreListener):
         was_removed = bool(join.store) and id not in active.group.dispatcher.members
         state = active.group.dispatcher.join(id, join.at_once, self._clock.monotonic())
         state.was_removed |= was_removed
+        self._adopt_policy(active, state, join)
         if state in active.members:  # still attached to a connection whose end has not been noticed
             self._detach(active.members[state])
         lost_commit = join.commit if self._lacks_commit(join.commit) else 0
-        member = _ConnectedMember(connection, join.member, active, state, lost_commit=lost_commit, skipped=skipped)
+        member = _ConnectedMember(
+            connection,
+            join.member,
+            active,
+            state,
+            join,
+            active.group.patterns,
+            lost_commit=lost_commit,
+            skipped=skipped,
+        )
         active.members[state] = self._connections.setdefault(connection, {})[join.member] = member
         self._touch(active)
+
+    def _adopt_policy(self, active: _ActiveGroup, state: MemberState, join: GroupJoin) -> None:
+        dispatcher, before = active.group.dispatcher, active.group.dispatcher.policy
+        if note := dispatcher.adopt_policy(state, join):
+            log.warning("consumer group %s: %s", join.name, note)
+        if dispatcher.policy != before:
+            self._notify_members(active)
 
     def on_report(self, connection: MemberConnection, report: MemberReport) -> None:
         member = self._connections.get(connection, {}).get(report.member)
         if member is None or not _is_active(member):
-            if member is None and not report.more:
+            is_waiting = any((connection, report.member) in members for members in self._starting.values())
+            if member is None and not report.more and not is_waiting:
                 connection.send([GroupStatus(report.member, code=REJOIN).frame()])
             return
         member.active.group.dispatcher.on_report(member.state, report, self._clock.monotonic())
@@ -290,63 +337,102 @@ class GroupManager(Component, StoreListener):
         may rejoin. This is also used when they have to join again."""
         for member in list(self._connections.get(connection, {}).values()):
             self._disconnect(member)
+        for members in self._starting.values():
+            members -= {member for member in members if member[0] is connection}
 
     def on_silence_changed(self, connection: MemberConnection) -> None:
         """Stop or resume dispatching to the members on a connection whose ``is_silent`` has changed."""
         for member in self._connections.get(connection, {}).values():
             self._touch(member.active)
 
-    def _check_patterns(self, join: GroupJoin) -> None:
-        for pattern in join.topics:
+    def check_durable(self, patterns: Sequence[str]) -> None:
+        """Raise TopicError if the retention rules store no topic of one of a consumer group's patterns."""
+        for pattern in patterns:
             if not any_durable(self.store.rules, pattern):
                 raise TopicError(
                     f"a consumer group needs durable topics, but topics.retention stores none that match {pattern}",
                     code="NOT_KEPT",
                 )
-        group = self.get(join.name)
-        if group is not None and (group.patterns, group.dispatcher.in_order) != (
-            sorted(set(join.topics)),
-            join.in_order,
-        ):
+
+    def _check_patterns(self, join: GroupJoin) -> None:
+        self.check_durable(join.topics)
+        if (group := self.get(join.name)) is None:
+            return
+        if group.dispatcher.in_order != join.in_order:
             raise TopicError(
-                f"consumer group {join.name} was created with other patterns or another in_order "
-                "(see `broker ls TICKET groups`): "
-                "ask for the stored ones, and give new patterns a group of their own. To replace the group, see "
-                f"docs/consumer-groups.md before you run `broker group TICKET {join.name} --forget`, "
-                f"which drops its {group.progress.waiting} unacknowledged events (as of this refusal): a new group "
-                "repeats finished events with since='start', and skips waiting ones without",
+                f"consumer group {join.name} was created with in_order={group.dispatcher.in_order}: ask for that, or "
+                "use a group of your own. To replace the group, see docs/consumer-groups.md before you run "
+                f"`broker group TICKET {join.name} --forget`, which drops its {group.progress.waiting} unacknowledged "
+                "events (as of this refusal): a new group repeats finished events with since='start', and skips "
+                "waiting ones without",
                 code="NAME_TAKEN",
             )
+        if group.patterns != sorted(set(join.topics)):
+            raise _other_patterns(join)
 
-    def _create_for(self, join: GroupJoin) -> int:
-        """Create a consumer group when its first member joins. Return how many stored events it skips because that
-        member gave no ``since``."""
+    def _wait_for_start(self, connection: MemberConnection, join: GroupJoin) -> bool:
+        """Check that a member may create a group. If the group starts at a time, look that up and return True: the
+        member will be asked to join again when the group exists."""
         if join.store and join.store == self._store_id and not self._lacks_commit(join.commit):
             raise TopicError(
                 f"consumer group {join.name} was deleted while this member was disconnected", code="NAME_FORGOTTEN"
             )
-        if len(self._groups) >= self._max_groups:
-            raise TopicError(
-                f"the hub already has {self._max_groups} consumer groups; delete one, or raise groups.max_groups",
-                code="LIMIT",
-            )
+        if (members := self._starting.get(join.name)) is None:
+            if len(self._groups) + len(self._starting) >= self._max_groups:
+                raise TopicError(
+                    f"the hub already has {self._max_groups} consumer groups; delete one, or raise groups.max_groups",
+                    code="LIMIT",
+                )
+            if join.store or (start := StartTime.from_wire(join.time)) is None:
+                return False
+            members, time = self._starting.setdefault(join.name, set()), start.resolve(self._clock.time())
+            on_found = partial(self._on_start_found, join, members, time)
+            self.log.find_starts(self.log.topics_of(join.name, join.topics), time, on_found)
+        if len(members) < MAX_MEMBERS:
+            members.add((connection, join.member))
+        return True
+
+    def _on_start_found(
+        self, join: GroupJoin, members: set[tuple[MemberConnection, str]], time: float, offset: int, starts: Starts
+    ) -> None:
+        if self._starting.get(join.name) is members:
+            del self._starting[join.name]
+            self._create_new(join, starts, min(time, self._clock.time()), offset)
+            for connection, member in sorted(members, key=lambda one: (one[0].node_id, one[1])):
+                connection.send([GroupStatus(member, code=REJOIN).frame()])
+
+    def _create_for(self, join: GroupJoin) -> int:
+        """Create a consumer group when its first member joins. Return how many stored events it skips because that
+        member gave no ``since``."""
+        if join.store or join.since == "start":  # a member from another store has missed all of this one
+            self._create_new(join, {}, 0.0, 0)
+            return 0
+        for pattern in join.topics:
+            self.store.require(pattern)  # a store in memory takes up the topics' buffered events now
+        starts = {topic: self._start_index(topic, join.since) for topic in self.log.topics_of(join.name, join.topics)}
+        self._create_new(join, starts, self._clock.time(), None)
+        for pattern in join.topics:
+            self.store.release(pattern)
+        if skipped := 0 if join.since else sum(start - topic.first for topic, start in starts.items()):
+            log.warning("%s", describe_skipped(join.name, skipped))
+        return skipped
+
+    def _start_index(self, topic: StoredTopic, since: str | None) -> int:
+        if since is None and topic.policy.until_acked:  # the topic has kept them for a worker to come
+            return self.store.retention.first_needed(topic)
+        if since == "last" and not 0 < topic.expires <= self.store.now():
+            return max(topic.first, topic.next - 1)
+        return topic.next
+
+    def _create_new(self, join: GroupJoin, starts: Starts, since: float, cursor: int | None) -> None:
         self._write_store_record()
         if not self.store.persistent:
             log.warning(
                 "consumer group %s is in memory and is lost when the hub stops: %s", join.name, self._memory_advice
             )
-        group = self.create(join.name, join.topics, in_order=join.in_order)
-        since = "start" if join.store else join.since  # a member from another store has missed all of this one
-        topics = self.topics_of(group)
-        for topic in topics:
-            group.progress.skip(group.track(topic.name), self.start_index(topic, since))
-        letters = self.store.topics.get(DEAD_LETTER_PREFIX + group.name)
-        if letters is not None:  # left by a deleted group of the same name
-            group.progress.skip(group.track(letters.name), letters.next)
-        self.catch_up(group)
-        if skipped := 0 if since else sum(topic.next - topic.first for topic in topics):
-            log.warning("%s", describe_skipped(group.name, skipped))
-        return skipped
+        group = self.create(join.name, join.topics, starts, since, cursor, in_order=join.in_order)
+        if (letters := self.store.topics.get(group.dead_letter_topic)) is not None:  # of a deleted group of this name
+            group.start_topic(bounds_of(letters), letters.next)
 
     def _disconnect(self, member: _ConnectedMember) -> None:
         self._detach(member)
@@ -365,14 +451,23 @@ class GroupManager(Component, StoreListener):
     def get(self, name: str) -> ConsumerGroup | None:
         return active.group if (active := self._groups.get(name)) else None
 
-    def create(self, name: str, patterns: Sequence[str], *, in_order: bool) -> ConsumerGroup:
-        """Create a consumer group that does not read any topic yet.
+    def create(
+        self, name: str, patterns: Sequence[str], starts: Starts, since: float, cursor: int | None, *, in_order: bool
+    ) -> ConsumerGroup:
+        """Create a consumer group that begins at ``starts``.
 
-        The caller must set the event at which it starts in each topic, and then call `catch_up`.
+        Args:
+            since: The system time that corresponds to ``starts``; 0 for the start of the log.
+            cursor: The offset that corresponds to ``starts``, or None if there is no such offset.
         """
-        group = ConsumerGroup(name, patterns, self._rules, self._rng.getrandbits(40), in_order=in_order)
-        group.durability_rules, group.progress.began = rules_for(self.store.rules, patterns), self.store.now()
+        offset = self.store.head if cursor is None else cursor
+        group = ConsumerGroup(name, patterns, self._rules, self._rng.getrandbits(40), in_order=in_order, cursor=offset)
+        group.durability_rules, group.since = rules_for(self.store.rules, patterns), since
+        group.progress.began = self.store.now()
         self._add(group)
+        for topic in self.log.topics_of(name, patterns):
+            group.start_topic(bounds_of(topic), starts.get(topic, 0), at_cursor=cursor is not None)
+        group.progress.reread()
         return group
 
     def delete(self, group: ConsumerGroup) -> None:
@@ -382,6 +477,11 @@ class GroupManager(Component, StoreListener):
         del self.counts[group.name]
         for key in group.record_keys():
             self.store.put(KIND, key, None)
+        self.store.when_stored(partial(self._report_consumed, [*group.progress.tracks, group.dead_letter_topic]))
+
+    def _report_consumed(self, topics: Iterable[str]) -> None:
+        for topic in topics:
+            self.store.retention.on_consumed(topic)
 
     def count_members(self, group: ConsumerGroup) -> int:
         return sum(map(_is_active, self._groups[group.name].members.values()))
@@ -393,81 +493,18 @@ class GroupManager(Component, StoreListener):
     def _add(self, group: ConsumerGroup) -> None:
         self._groups[group.name] = _ActiveGroup(group, reported_lost=group.progress.lost)
         group.dispatcher.counts = self.counts.setdefault(group.name, group.dispatcher.counts)
-        self._index.add(group.name, group.patterns)
-        for pattern in (*group.patterns, DEAD_LETTER_PREFIX + group.name):
-            self.store.require(pattern)
+        self.log.add(group)
+        self.schedule(group)
 
     def _remove(self, active: _ActiveGroup) -> None:
         for member in list(active.members.values()):
             self._detach(member)
-        for pattern in (*active.group.patterns, DEAD_LETTER_PREFIX + active.group.name):
-            self.store.release(pattern)
+        self.log.remove(active.group)
         del self._groups[active.group.name]
-        self._index.remove(active.group.name, active.group.patterns)
         self._changed.pop(active, None)
         self._unwritten.pop(active, None)
 
-    def topics_of(self, group: ConsumerGroup) -> list[StoredTopic]:
-        return [
-            one.stored for one in self._matching_topics(group.patterns) if one.stored and _consumes(group, one.topic)
-        ]
-
-    def start_index(self, topic: StoredTopic, since: str | None) -> int:
-        if since == "last" and not 0 < topic.expires <= self.store.now():
-            return max(topic.first, topic.next - 1)
-        return topic.first if since == "start" else topic.next
-
-    def catch_up(self, group: ConsumerGroup) -> None:
-        """Update a consumer group's progress with the events that have been stored in its topics or deleted
-        from them."""
-        for topic in self.topics_of(group):
-            group.progress.grow(group.track(topic.name), topic.stored)
-        for topic in map(self.store.topics.__getitem__, group.progress.tracks):
-            group.on_events_removed(topic.name, topic.first, topic.removal_reason)
-        self.schedule(group)
-
-    def _consumers_of(self, topic: str) -> list[_ActiveGroup]:
-        return [self._groups[group] for group in self._index.matching(topic) if topic != DEAD_LETTER_PREFIX + group]
-
-    def _trackers_of(self, topic: str) -> list[_ActiveGroup]:
-        """Return the consumer groups that record their progress through a topic.
-
-        A group also does so for its own dead-letter topic, if some of its dead letters were redelivered.
-        """
-        among = self._consumers_of(topic)
-        if (
-            topic.startswith(DEAD_LETTER_PREFIX)
-            and (owner := self._groups.get(topic.removeprefix(DEAD_LETTER_PREFIX))) is not None
-        ):
-            among.append(owner)
-        return [active for active in among if topic in active.group.progress.tracks]
-
     # The store.
-
-    def on_stored(self, topic: str, runs: list[StoredRun]) -> None:
-        for active in self._consumers_of(topic) if self._groups else ():
-            group = active.group
-            group.progress.grow(
-                group.track(topic), runs[-1].end, _readable_runs(runs), has_members=bool(active.members)
-            )
-            self._touch(active)
-
-    def on_events_removed(self, topic: str) -> None:
-        for active in self._trackers_of(topic):
-            lost = active.group.progress.lost
-            active.group.on_events_removed(
-                topic, self.store.topics[topic].first, self.store.topics[topic].removal_reason
-            )
-            self.store.retention.count_unacknowledged(active.group.name, active.group.progress.lost - lost)
-            self._touch(active)
-
-    def on_topic_deleted(self, topic: str) -> None:
-        # events that were not stored yet are acknowledged too, so they count as lost
-        for active in self._consumers_of(topic):
-            active.group.progress.grow(active.group.track(topic), self.store.topics[topic].next)
-        for active in self._trackers_of(topic):
-            active.group.on_topic_deleted(topic)
-            self._touch(active)
 
     def on_loss(self) -> None:
         self._warn_of_loss()
@@ -476,12 +513,15 @@ class GroupManager(Component, StoreListener):
 
     def on_commit_starting(self) -> None:
         changed = False
+        self.log.check_numbering()
         while self._unwritten:
             active, _ = self._unwritten.popitem()
             self._publish_dead_letters(active.group)
             for key, value in active.group.take_changes(self._clock.monotonic(), self.store.now()):
                 self.store.put(KIND, key, value)
                 changed = True
+            advanced, active.group.progress.advanced = active.group.progress.advanced, {}
+            self._report_consumed(advanced)
         if changed:
             self._write_store_record()
         self._writing_commit = self._commit
@@ -515,21 +555,6 @@ class GroupManager(Component, StoreListener):
             member.stored_ref, member.commit, member.needs_status = ref, self._writing_commit, True
             self._touch(member.active)
 
-    def _on_read(self, active: _ActiveGroup, request: StoreRead, runs: list[StoredRun]) -> None:
-        group, active.reading = active.group, False
-        if self._groups.get(group.name) is not active:
-            return
-        if (
-            request.track.topic == DEAD_LETTER_PREFIX + group.name
-            and group.progress.tracks.get(request.track.topic) is request.track
-        ):
-            for index in _truncated_dead_letters(runs):
-                group.progress.lose(request.track, index, index + 1, "size")
-        group.progress.on_read(
-            request, _readable_runs(runs), runs[-1].end if runs else request.end, has_members=bool(active.members)
-        )
-        self._touch(active)
-
     # Losses of the store. A group's verdict is `unknown` from when one is found until an operator accepts it.
 
     def accept_loss(self, loss: float) -> bool:
@@ -544,27 +569,24 @@ class GroupManager(Component, StoreListener):
         return True
 
     def accept_all_losses(self) -> bool:
-        """Record that an operator accepts all of the store's data losses so far. Return False if there was nothing to
-        accept.
-
-        Consumer groups then stop reporting that they may have missed events (`unknown`) because of those losses.
-        """
-        bypassed = [active.group for active in self._groups.values() if active.group.bypassed]
-        for group in bypassed:
+        """Record that an operator accepts all losses so far, of the store and of each consumer group, so that none
+        reports `unknown` or `lost` for them. Return False if there was nothing to accept."""
+        affected = [one.group for one in self._groups.values() if one.group.bypassed or one.group.progress.lost]
+        for group in affected:
             self.accept_loss_for(group)
-        return self.accept_loss(self.store.last_loss) or bool(bypassed)
+        return self.accept_loss(self.store.last_loss) or bool(affected)
 
     def accept_loss_for(self, group: ConsumerGroup) -> bool:
-        """Record that an operator accepts the store's data losses so far for one consumer group. Return False if there
-        was nothing to accept.
-
-        The group then stops reporting that it may have missed events (`unknown`) because of those losses.
-        """
-        was_unknown, group.accepted_loss = self._is_unknown(group), max(group.accepted_loss, self.store.last_loss)
+        """Record that an operator accepts all losses so far for one consumer group, so that it does not report
+        `unknown` or `lost` for them. Return False if there was nothing to accept."""
+        active, had_loss = self._groups[group.name], self._is_unknown(group) or group.progress.lost > 0
+        group.accepted_loss = max(group.accepted_loss, self.store.last_loss)
+        group.progress.lost = active.reported_lost = 0
+        group.progress.losses.clear()
         if group.bypassed:  # a member ends its `unknown` when this number rises
             group.bypassed, group.accepted_loss = False, self._accepted_for(group) + 1e-6
-        self._notify_members(self._groups[group.name])
-        return was_unknown
+        self._notify_members(active)
+        return had_loss
 
     def _accepted_for(self, group: ConsumerGroup) -> float:
         return max(group.accepted_loss, self._accepted_loss)
@@ -634,14 +656,26 @@ class GroupManager(Component, StoreListener):
             member.needs_status |= lost or (member.idle and progress.waiting > 0)
             if member.needs_status and member.stored_ref and not member.unsent:
                 self._send_status(member)
-        if not active.reading and (request := progress.next_read(wants_more=dispatcher.wants_more)) is not None:
-            active.reading = True
-            self.store.read(request.track.topic, request.start, partial(self._on_read, active, request))
+            if member.patterns != group.patterns:
+                self._dismiss_if_idle(member, now)
+        read_due = self.log.read(group, now, has_members=any(map(_is_active, members.values())))
         self._unwritten[active] = None
         if expired or lost or dispatcher.dead_letters:
             self.store.schedule_commit()
         waits = any(member.unsent or (member.needs_status and member.stored_ref) for member in members.values())
-        active.due = earliest(dispatcher.next_due(), now + SEND_RETRY_DELAY if waits else None)
+        active.due = earliest(dispatcher.next_due(), read_due, now + SEND_RETRY_DELAY if waits else None)
+
+    def _dismiss_if_idle(self, member: _ConnectedMember, now: float) -> None:
+        """Refuse a member whose patterns are no longer the group's, if it holds no event and its reports are
+        confirmed."""
+        state = member.state
+        if state.in_flight or member.needs_status or member.stored_ref != state.last_report or not _is_active(member):
+            return
+        error = _other_patterns(member.join)
+        if member.connection.send([GroupStatus(member.id, code=error.code, why=str(error)).frame()]):
+            self._detach(member)
+            member.active.group.dispatcher.on_report(state, MemberReport(member.id, 0, leaves=True), now)
+            self.store.schedule_commit()
 
     def _send_status(self, member: _ConnectedMember) -> None:
         group = member.active.group
@@ -657,6 +691,7 @@ class GroupManager(Component, StoreListener):
             progress.waiting, progress.lost, why,
             commit=member.commit, unsure=unknown or not_copied or member.lost_commit > _commit_at(accepted),
             accepted=accepted or None, skipped=member.skipped or None, removed=member.state.was_removed or None,
+            policy=group.dispatcher.policy if member.state.knows_policy else None,
         )  # fmt: skip
         member.needs_status, member.idle = not member.connection.send([status.frame()]), not status.waiting
         member.state.was_removed &= member.needs_status
@@ -670,40 +705,8 @@ class GroupManager(Component, StoreListener):
         return {name: self._row(active) for name, active in self._groups.items()}
 
     def _row(self, active: _ActiveGroup) -> dict[str, Any]:
-        group, now = active.group, self.store.now()
-        progress, topics = group.progress, self.store.topics
-        ages = {
-            topic: max(now - at, 0.0) for topic, at in group.dispatcher.oldest_unsettled().items() if topic in topics
-        }
-        shares = [age / max_age for topic, age in ages.items() if (max_age := topics[topic].policy.age)]
         members = [member.connection.label for member in active.members.values() if _is_active(member)]
-        out = sum(len(state.in_flight) for state in group.dispatcher.members.values())
-        return {
-            "name": group.name,
-            "patterns": group.patterns,
-            "inOrder": group.dispatcher.in_order,
-            "members": members[:MAX_LISTED_MEMBERS],
-            "connected": len(members),
-            "waiting": max(progress.waiting - out, 0),
-            "out": out,
-            "failed": progress.failed,
-            "dead": group.dead_count,
-            "unhandled": self._count_unhandled_dead_letters(group),
-            "lost": progress.lost,
-            "losses": [loss._asdict() for loss in progress.losses],
-            "unknown": self._is_unknown(group),
-            "oldest": round(max(ages.values(), default=0.0), 3),
-            "aged": round(max(shares, default=0.0), 3),
-        }
-
-    def _count_unhandled_dead_letters(self, group: ConsumerGroup) -> int:
-        """Return how many of a consumer group's dead letters are stored and not settled, either by the group itself
-        after a redelivery or by a group that consumes them."""
-        if (letters := self.store.topics.get(DEAD_LETTER_PREFIX + group.name)) is None:
-            return 0
-        tracks = (active.group.progress.tracks[letters.name] for active in self._trackers_of(letters.name))
-        unsettled = (track.settled.count_missing(letters.first, letters.stored) for track in tracks)
-        return min(unsettled, default=max(letters.stored - letters.first, 0))
+        return describe_group(active.group, members, self.store, self.log, unknown=self._is_unknown(active.group))
 
 
 def _commit_at(loss: float) -> int:
@@ -715,8 +718,15 @@ def _commit_at(loss: float) -> int:
     return math.ceil(loss * 1e6)
 
 
-def _consumes(group: ConsumerGroup, topic: str) -> bool:
-    return topic != DEAD_LETTER_PREFIX + group.name and any(matches(pattern, topic) for pattern in group.patterns)
+def _other_patterns(join: GroupJoin) -> TopicError:
+    """Return the refusal for a member that asks for other patterns than its group has."""
+    asked = " ".join(f"--pattern '{pattern}'" for pattern in join.topics)
+    return TopicError(
+        f"consumer group {join.name} was created with other patterns, or has had them changed: ask for those that "
+        "`broker ls TICKET groups` shows, use a group of your own, or change the group's patterns, which keeps its "
+        f"progress: `broker group TICKET {join.name} {asked if len(asked) < 300 else '--pattern PATTERN ...'}`",
+        code="NAME_TAKEN",
+    )
 
 
 def _is_active(member: _ConnectedMember) -> bool:
@@ -730,17 +740,6 @@ def _is_active(member: _ConnectedMember) -> bool:
 def _send_unsent(member: _ConnectedMember) -> None:
     while member.unsent and member.connection.send([member.unsent[0]]):
         member.unsent.popleft()
-    member.state.is_congested, member.state.is_silent = bool(member.unsent), member.connection.is_silent
-
-
-def _readable_runs(runs: list[StoredRun]) -> list[EventRun]:
-    return [EventRun(run.start, run.at, run.expires, run.frames) for run in runs if run.frames]
-
-
-def _truncated_dead_letters(runs: list[StoredRun]) -> Iterator[int]:
-    """Find the stored dead letters whose payload was left out because it was too large, and yield their indexes in the
-    topic."""
-    for run in runs:
-        for index, frame in enumerate(run.frames, run.start):
-            if "cut" in (decode(frame).meta or {}).get("dead", ()):
-                yield index
+    member.state.is_congested = bool(member.unsent)
+    group = member.active.group
+    member.state.is_silent = member.connection.is_silent or group.is_closed or member.patterns != group.patterns

@@ -37,6 +37,7 @@ from broker.protocol.messages import LENIENT, Schema
 from broker.protocol.pauses import PauseDetector
 from broker.protocol.reconnect import RECONNECT_TIME
 from broker.protocol.topics.patterns import check_topic
+from broker.protocol.topics.retention import RetentionPolicy
 from broker.protocol.wire import PRESENCE_PREFIX
 from broker.runtime.clock import Clock
 from broker.transport import Transport
@@ -52,6 +53,8 @@ NodeId is recognised."""
 MAX_PRESENT: Final = 20_000
 """The most NodeIds whose presence the hub tracks, online or expected to reconnect: as many as there can be
 connections."""
+OFFLINE_AGE: Final = RetentionPolicy().age
+"""Seconds for which the hub retains the event which says that a spoke is offline."""
 CLUSTER_QUERY_TIMEOUT: Final = 1.0
 """Seconds for other hubs to answer that a missing spoke is connected to them."""
 QUERIES_AFTER_OUTAGE: Final = 5
@@ -132,6 +135,8 @@ class PresenceTracker(Component):
             self._disconnected[node_id] = clock.monotonic() + max(after, RECONNECT_TIME)
             if identity is not None:
                 self._restarts.add(identity, node_id, first_seen=False)
+        for state in topics.matching([f"{PRESENCE_PREFIX}*"]):
+            self._update_expiry(state.topic)
         self.controls = {"hub.presence": self._on_presence}
         if self._disconnected:
             scheduler.schedule_flush(self)
@@ -357,6 +362,14 @@ class PresenceTracker(Component):
         """
         if self._publisher.ensure_capacity(PRESENCE_PREFIX + node_id, self._is_offline):
             self._publish(PRESENCE_PREFIX + node_id, {"id": node_id, "name": name, "online": online})
+            self._update_expiry(PRESENCE_PREFIX + node_id)
+
+    def _update_expiry(self, topic: str) -> None:
+        """Let a presence topic's last event age out only while its spoke is offline, unless a rule says otherwise."""
+        retention = self._store.retention
+        if (stored := self._store.topics.get(topic)) is not None and not retention.policies.has_own_rule(topic):
+            stored.policy = stored.policy._replace(age=OFFLINE_AGE if self._is_offline(topic) else 0)
+            retention.review(stored)
 
     def _is_offline(self, topic: str) -> bool:
         return topic.startswith(PRESENCE_PREFIX) and topic.removeprefix(PRESENCE_PREFIX) not in self._present

@@ -205,6 +205,10 @@ class HubMetrics(Collector):
         label if one is free."""
         return self._topics.expect(name).counters(carrier)
 
+    def other_topics(self) -> TopicCounters:
+        """Return the stream counters of the label value ``other``, for events whose topic is not known."""
+        return self._topics.other.counters("stream")
+
     def topic_totals(self, name: str) -> TopicTotals:
         """Return a topic's metric counters that are shared by all its delivery modes."""
         return self.topic(name).totals

@@ -1,4 +1,4 @@
-"""Carries consumer groups' stored progress (protocol/groups/group.py) over to another hub at a failover.
+"""Carries consumer groups' stored progress (protocol/groups/records.py) over to another hub at a failover.
 
 Progress refers to events by their index in a hub's log of a topic, and each hub stores events in its own order. So the
 indexes are converted, by matching events on their publisher, epoch (run of the publisher) and sequence number.
@@ -9,17 +9,23 @@ old hub, or that the old hub never had, is unsettled at the new one. An unsettle
 
 from __future__ import annotations
 
+import asyncio
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Set
 from dataclasses import replace
 from operator import attrgetter
 from typing import Any, NamedTuple
 
-from broker.hub.store import SequenceRow, StoredRun, TopicRow
+import orjson
+
+from broker.hub.groups.loading import unfold_all
+from broker.hub.store import LogPage, SequenceRow, StoredRun, TopicRow
+from broker.hub.store.log_history import deleted_in
 from broker.hub.store.redis import History
-from broker.protocol.groups.messages import EventId, MemberReport
-from broker.protocol.groups.progress import IndexRanges
+from broker.protocol.groups.messages import EventId, Failure, MemberReport
+from broker.protocol.groups.records import CURSOR, TopicRecord, by_group
+from broker.protocol.groups.tracks import IndexRanges
 
 __all__ = ["ProgressTranslator"]
 
@@ -85,14 +91,16 @@ class ProgressTranslator:
         self, records: dict[str, Any], old: History, new: History, catch_up: Callable[[], Awaitable[None]]
     ) -> dict[str, Any]:
         """Return the consumer groups' stored records with their positions converted from one hub's event log, ``old``,
-        to another's, ``new``. Both logs may go on growing.
+        to another's, ``new``. Both logs may go on growing. The result is unfolded, and has no cursors.
 
         ``catch_up`` must return when ``new`` has copied all that it can from ``old``.
         """
+        records = await _unfold(records, old)
         begins: dict[str, list[int]] = defaultdict(list)
         for key, record in records.items():
             if len(fields := key.split()) == 2:
-                begins[fields[1]].append(IndexRanges(record[1]).first_missing(0))
+                track = TopicRecord(*record)
+                begins[fields[1]] += [IndexRanges(track.settled).first_missing(0), *track.parked[:1]]
         before = {topic: await old.snapshot(topic) for topic in begins}
         await catch_up()
         index_maps = {topic: await _compare(topic, min(begins[topic]), old, before[topic], new) for topic in begins}
@@ -105,15 +113,15 @@ class ProgressTranslator:
                     translated[key] = record | {"generation": self._generation}
                 case [name, topic]:
                     self._index_maps[topic, record[0]] = index_maps[topic]
-                    translated[key] = self._translate_track(translated[name], topic, index_maps[topic], *record[1:])
+                    translated[key] = self._translate_track(translated[name], topic, index_maps[topic], record)
                 case [name, topic, index] if (new_index := index_maps[topic].new_index(int(index))) is not None:
                     translated[f"{name} {topic} {new_index}"] = record
         return translated
 
-    def _translate_track(
-        self, head: dict[str, Any], topic: str, index_map: _IndexMap, edges: list[int], end: int, dispatched: int
-    ) -> list[Any]:
-        was_open = list(_complement(zip(edges[::2], edges[1::2], strict=True), index_map.old.next))
+    def _translate_track(self, head: dict[str, Any], topic: str, index_map: _IndexMap, record: list[Any]) -> list[Any]:
+        edges, end, dispatched = record[1:4]
+        old_end = max(index_map.old.next, end)  # the old hub may have deleted the topic just now
+        was_open = list(_complement(zip(edges[::2], edges[1::2], strict=True), old_end))
         is_open = [one for span in was_open for one in index_map.ranges(*span)]
         if lost := _count(was_open) - _count(is_open) + index_map.removed:
             head["lost"] += lost
@@ -125,7 +133,11 @@ class ProgressTranslator:
             max((high for _, high in index_map.ranges(0, old)), default=settled.first_missing(0))
             for old in (end, dispatched)
         )
-        return [self._generation, settled.edges, *ends]
+        parked = IndexRanges()
+        for span in IndexRanges(TopicRecord(*record).parked).spans():
+            for one in index_map.ranges(*span):
+                parked.add(*one)
+        return [self._generation, settled.edges, *ends, *((0, [], None, parked.edges) if parked.edges else ())]
 
     def translate_report(self, report: MemberReport) -> MemberReport:
         """Convert the event ids in a consumer group member's progress report from the previous hub's numbering to this
@@ -138,13 +150,45 @@ class ProgressTranslator:
         return replace(
             report,
             done=list(map(self._translate_id, report.done)),
-            failed=[one._replace(id=self._translate_id(one.id)) for one in report.failed],
+            failed=self._translate_failures(report.failed),
+            rejected=self._translate_failures(report.rejected),
+            postponed=self._translate_failures(report.postponed),
             holds=[(self._translate_id(id), key) for id, key in report.holds],
         )
+
+    def _translate_failures(self, failures: list[Failure]) -> list[Failure]:
+        return [one._replace(id=self._translate_id(one.id)) for one in failures]
 
     def _translate_id(self, id: EventId) -> EventId:
         index = index_map.new_index(id[2]) if (index_map := self._index_maps.get(id[:2])) else None
         return id if index is None else (id[0], self._generation, index)
+
+
+async def _unfold(records: dict[str, Any], history: History) -> dict[str, Any]:
+    """Replace the cursors among another hub's records, which are offsets in its log, by a record for each topic."""
+    groups = by_group(records)
+    # In this order, a topic that the other hub deletes meanwhile is counted twice instead of not at all.
+    topics = await history.topics()
+    deleted = deleted_in({key: orjson.loads(value) for key, value in (await history.records("records")).items()})
+    if deleted.events or any(CURSOR in one for one in groups.values()):
+        reader = _BlockingHistory(history, asyncio.get_running_loop())
+        groups = await asyncio.to_thread(unfold_all, groups, topics, deleted, reader)
+    unfolded = {f"{name} {key}".rstrip(): value for name, one in groups.items() for key, value in one.items()}
+    others = {key: value for key, value in records.items() if not key}
+    return {key: value for key, value in (others | unfolded).items() if not key.endswith(f" {CURSOR}")}
+
+
+class _BlockingHistory(NamedTuple):
+    """Lets another thread read a hub's log in Redis through the event loop. It implements `LogReader`."""
+
+    history: History
+    loop: asyncio.AbstractEventLoop
+
+    def rows_from(self, topics: Set[str], offset: int) -> dict[str, StoredRun]:
+        return asyncio.run_coroutine_threadsafe(self.history.rows_from(topics, offset), self.loop).result()
+
+    def read_log(self, topics: Set[str], start: int, end: int, max_bytes: int) -> LogPage:
+        return asyncio.run_coroutine_threadsafe(self.history.read_log(topics, start, end, None), self.loop).result()
 
 
 async def _compare(topic: str, begin: int, old: History, before: Snapshot, new: History) -> _IndexMap:

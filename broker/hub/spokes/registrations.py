@@ -20,11 +20,14 @@ from broker.hub.session import Session
 from broker.hub.sessions import MAX_ERROR_CHARS, Sessions
 from broker.hub.spokes.dialling import Dialler
 from broker.protocol.calls.table import HUB, CallTable
+from broker.protocol.codec import encode
+from broker.protocol.log.messages import LOG_CAPABILITY
 from broker.protocol.messages import HubError, PingMessage
 from broker.protocol.registration import (
     HISTORY,
     MAX_ADDRS,
     MAX_RELAYS,
+    Operation,
     Registration,
     RegistrationCredentials,
     parse,
@@ -34,15 +37,18 @@ from broker.protocol.reports.message import REPORTS
 from broker.protocol.shortcuts import SHORTCUT
 from broker.protocol.ticket import is_host
 from broker.protocol.topics.patterns import MAX_BLOCK_SECONDS
+from broker.protocol.topics.publication import ACK_LISTS
 from broker.protocol.wire import (
     BEGIN,
     CALL_HEADERS,
     CLUSTER_CAPABILITY,
     DIRECT,
     GOSSIP,
+    GROUP_POLICY,
     GROUPS_CAPABILITY,
     MANAGED_GOSSIP,
     PROTOCOL_VERSION,
+    SINCE_TIME,
     SYNC,
     CloseCode,
 )
@@ -56,6 +62,7 @@ UNNAMED = "hub"
 """The name under which a hub registers if its config gives it none."""
 CAPABILITIES = (
     "topic.ack",
+    ACK_LISTS,
     "topic.repair",
     SYNC,
     BEGIN,
@@ -64,7 +71,10 @@ CAPABILITIES = (
     CALL_HEADERS,
     DIRECT,
     SHORTCUT,
+    GROUP_POLICY,
     GROUPS_CAPABILITY,
+    LOG_CAPABILITY,
+    SINCE_TIME,
     REPORTS,
 )
 GOSSIP_CAPABILITIES = (GOSSIP, MANAGED_GOSSIP, CLUSTER_CAPABILITY, HISTORY)
@@ -167,8 +177,12 @@ class Registrations(Component):
             relays=(*home, *map(str, others))[:MAX_RELAYS],
             **self._swarms.registration(),
         )
-        detail = to_detail(registration)
-        self._sessions.send(session.peer, "hub.register", detail if invite is None else {**detail, "invite": invite})
+        extra = {} if invite is None else {"invite": invite}
+        frame = encode("hub.register", to_detail(registration) | extra)
+        if len(frame) > self._sessions.max_frame_bytes:  # descriptions and schemas only inform
+            bare = tuple(Operation(one.id, one.kind) for one in registration.operations)
+            frame = encode("hub.register", to_detail(replace(registration, operations=bare)) | extra)
+        self._sessions.queue(session.peer, frame)
 
     def update_operations(self, session: Session) -> None:
         """Make the RPC operations that a spoke has registered callable, as far as its permissions and the limits allow.

@@ -1,6 +1,15 @@
 """The store for durable topics: the interface between the hub and its storage engines.
 
 memory, sqlite, redis   the engines, which block, make no decisions, and are used by one thread at a time
+redis_history           reads a hub's keys in Redis
+redis_migration         upgrades those keys from format 1
+blocks                  gives events their offsets, and restores their order after a read
+by_time                 finds the offset at which a time was reached
+sqlite_format           the tables of topics.db, and its upgrade from format 1
+sqlite_reader           its queries
+sqlite_writer           its commits
+sqlite_space            shrinks it after deletions
+compaction              decides when an engine recovers the space of deleted events
 damage                  reads the intact rows of a damaged SQLite file
 confirmed_commit        a local file that detects a rollback of Redis
 worker                  runs an engine's calls outside the event loop
@@ -12,14 +21,19 @@ retention               deletes events according to them
 timeline                the clock by which events age
 early                   events that wait behind a gap, and have no topic index yet
 
-The hub numbers the events of a topic 0, 1, 2, ... in the order in which it accepts them. This *topic index* is the same
-in the ring and in the store, and never changes once the event is stored.
+A stored event has three numbers, none of which ever changes:
+
+- Its *offset* orders it among all stored events, by arrival at the hub. The commit assigns it, leaving gaps.
+- Its *topic index* counts losses. The hub numbers the events of a topic 0, 1, 2, ..., in the ring as in the store.
+- Its *sequence number*, with publisher and epoch, detects duplicates.
 """
 
 from __future__ import annotations
 
 import struct
 import zlib
+from bisect import bisect_left
+from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from itertools import accumulate, pairwise
 from typing import Final, NamedTuple, Protocol
@@ -27,7 +41,12 @@ from typing import Final, NamedTuple, Protocol
 from broker.errors import StoreError
 
 __all__ = [
+    "BLOCK_BYTES",
+    "BLOCK_OFFSETS",
+    "FORMER_INCARNATION_RECORD",
     "INCARNATION_RECORD",
+    "LogPage",
+    "PlainPage",
     "SequenceRow",
     "StoreEngine",
     "StoreError",
@@ -37,16 +56,25 @@ __all__ = [
     "StoredRun",
     "TopicRow",
     "WriteBatch",
+    "as_offsets",
     "pack",
     "unpack",
+    "unpack_frames",
 ]
 
+BLOCK_OFFSETS: Final = 512
+"""Number of offsets in a block of the log. Block n begins at offset n * BLOCK_OFFSETS, and one commit fills it."""
+BLOCK_BYTES: Final = 262_144
+"""Maximum bytes of the events in a block of the log, unless it holds a single event."""
 INCARNATION_RECORD: Final = ("marks", "life")
 """The (kind, key) of the stored record that lets subscribers resume after a hub restart.
 
 It holds the id of the hub's unbroken history (incarnation id), and the state of the hub-wide counter from which
 subscribers resume (watermark).
 """
+FORMER_INCARNATION_RECORD: Final = ("marks", "former")
+"""The (kind, key) to which `INCARNATION_RECORD` is moved when a store is marked as restored, until a hub starts from
+that store."""
 
 
 class StoreLost(StoreError):
@@ -60,6 +88,8 @@ class StoreLost(StoreError):
 class StoredRun(NamedTuple):
     """Consecutive events of one publisher on one topic (a *run*), which are stored as one row.
 
+    They lie in one block of the log, where events of other topics may lie between them.
+
     Attributes:
         start: Position of the first event in the topic's log (its topic index).
         first: The publisher's sequence number of the first event.
@@ -69,6 +99,7 @@ class StoredRun(NamedTuple):
         at: Arrival time, in seconds since 1970.
         expires: Expiry time, in seconds since 1970; 0 for never.
         frames: The events as wire frames. Empty if they are damaged or were not requested.
+        offsets: The offset of each event, rising, in the form that `as_offsets` gives.
     """
 
     topic: str
@@ -82,6 +113,7 @@ class StoredRun(NamedTuple):
     at: float
     expires: float
     frames: list[bytes]
+    offsets: Sequence[int] = ()
 
     @property
     def end(self) -> int:
@@ -103,7 +135,53 @@ class StoredRun(NamedTuple):
         than ``end``."""
         if (cut := index - self.start) <= 0:
             return self
-        return self._replace(start=index, first=self.first + cut, events=self.events - cut, frames=self.frames[cut:])
+        return self._replace(
+            start=index,
+            first=self.first + cut,
+            events=self.events - cut,
+            frames=self.frames[cut:],
+            offsets=as_offsets(self.offsets[cut:]),
+        )
+
+    def index_at(self, offset: int) -> int:
+        """Return the topic index of the first of these events whose offset is at least ``offset``, or else ``end``."""
+        return self.start + bisect_left(self.offsets, offset)
+
+
+def as_offsets(offsets: Sequence[int]) -> Sequence[int]:
+    """Return rising offsets in their one form: a range if they are consecutive, otherwise a list."""
+    if offsets and offsets[-1] - offsets[0] == len(offsets) - 1:
+        return range(offsets[0], offsets[-1] + 1)
+    return list(offsets)
+
+
+class LogPage(NamedTuple):
+    """The result of reading the log across topics.
+
+    Attributes:
+        runs: The rows, in the order of their last offsets. blocks.py puts their events in order.
+        end: The offset at which the next read starts. ``runs`` has every stored event of the topics that lies between
+            the start of the read and this offset, and none beyond.
+    """
+
+    runs: list[StoredRun]
+    end: int
+
+
+class PlainPage(NamedTuple):
+    """A `LogPage` without its rows: its events are all intact, none has an expiry, and no topic lacks any in between.
+
+    Attributes:
+        frames: The events, in the order of the log.
+        starts: By topic, the topic index of its first event in the page.
+        ends: By topic, the topic index after its last.
+        end: The offset at which the next read starts.
+    """
+
+    frames: list[bytes]
+    starts: dict[str, int]
+    ends: dict[str, int]
+    end: int
 
 
 class TopicRow(NamedTuple):
@@ -116,6 +194,9 @@ class TopicRow(NamedTuple):
         removal_reason: Why retention last removed events.
         forgot: Topic index of the newest event whose publisher and epoch the hub no longer tracks; -1 if none.
         expires: When the newest event expires, in seconds since 1970; 0 for never.
+        last_offset: Offset of the newest event, even if it was removed; -1 if the topic has had none.
+        removed_offset: No event with a higher offset was removed from the topic; -1 if none was removed.
+        created_offset: The log's head when the topic was created, which tells it from an earlier topic of that name.
     """
 
     first: int = 0
@@ -124,6 +205,9 @@ class TopicRow(NamedTuple):
     removal_reason: str = ""
     forgot: int = -1
     expires: float = 0.0
+    last_offset: int = -1
+    removed_offset: int = -1
+    created_offset: int = 0
 
 
 class SequenceRow(NamedTuple):
@@ -156,6 +240,8 @@ class StoreState:
     topics: dict[str, TopicRow] = field(default_factory=dict)
     sequences: dict[tuple[str, str, str], SequenceRow] = field(default_factory=dict)
     records: dict[tuple[str, str], bytes] = field(default_factory=dict)
+    head: int = 0
+    """The first offset of the log's first unused block. It never decreases, whatever is deleted."""
 
 
 @dataclass(slots=True)
@@ -176,6 +262,9 @@ class WriteBatch:
     runs: list[StoredRun] = field(default_factory=list)
     sequences: dict[tuple[str, str, str], SequenceRow | None] = field(default_factory=dict)
     records: dict[tuple[str, str], bytes | None] = field(default_factory=dict)
+    head: int = 0
+    """The log's new `StoreState.head`, which lies beyond the offsets of ``runs``. A lower value than the stored one
+    changes nothing."""
 
 
 class StoreReader(Protocol):
@@ -192,6 +281,33 @@ class StoreReader(Protocol):
     def oldest(self, topic: str, index: int, count: int) -> list[StoredRun]:
         """Return the headers, without the events' frames, of a topic's first ``count`` stored rows that end after log
         position ``index``."""
+
+    def read_log(self, topics: Set[str], start: int, end: int, max_bytes: int) -> LogPage:
+        """Read the rows of some topics in the order of the log, from the offset ``start`` up to the block that begins
+        at ``end``.
+
+        Rows are whole, so the first ones may have events before ``start``. Reading stops at the end of a block, when
+        the rows total ``max_bytes`` or when much work has been done. So a page may be empty and end before ``end``, but
+        it always ends after ``start`` if that is less than ``end``.
+        """
+
+    def read_plain(self, topics: Set[str], start: int, end: int, max_bytes: int) -> PlainPage | None:
+        """Read the events that `read_log` would, at less cost for each row. Return None if they are not a `PlainPage`,
+        or if the engine has no cheaper way."""
+
+    def rows_at(self, indexes: Mapping[str, int], max_bytes: int | None) -> dict[str, StoredRun | None]:
+        """Return, for each topic, its first row that ends after the given topic index, or None if it has none.
+
+        With ``max_bytes``, the rows have their frames, and the topics after the one whose row brings the total to that
+        size are left out. With None, all topics are answered with headers alone.
+        """
+
+    def rows_from(self, topics: Set[str], offset: int) -> dict[str, StoredRun]:
+        """Return the header of each topic's first row that has an event at ``offset`` or later. Topics without such a
+        row are left out."""
+
+    def next_row(self, offset: int) -> StoredRun | None:
+        """Return the header of the row, of any topic, with the lowest last offset that is at least ``offset``."""
 
     def free_space(self, reserve: int) -> int | None:
         """Return the free bytes on the store's disk beyond ``reserve``, negative if there are fewer. None if the engine
@@ -211,24 +327,39 @@ class StoreEngine(StoreReader, Protocol):
     def write(self, batch: WriteBatch) -> None:
         """Commit a transaction to the store atomically. Once this returns, it survives a power cut."""
 
+    def compact(self) -> bool:
+        """Do a short step of recovering the disk space of deleted events, and return whether more remain."""
+
     def close(self) -> None: ...
 
 
 def pack(run: StoredRun) -> bytes:
     """Serialise a group of consecutive events for storage: a CRC-32, the frame lengths, and the frames."""
-    body = b"".join([struct.pack(f"<{run.events}I", *map(len, run.frames)), *run.frames])
-    return _crc(run, body) + body
+    _, start, publisher, epoch, first, events, _, _, _, _, frames, _ = run
+    if events == 1:
+        body = len(frames[0]).to_bytes(4, "little") + frames[0]
+    else:
+        body = b"".join([struct.pack(f"<{events}I", *map(len, frames)), *frames])
+    return _crc(body, start, publisher, epoch, first, events) + body
 
 
 def unpack(run: StoredRun, packed: bytes) -> StoredRun:
     """Decode the bytes from `pack`, and return ``run`` with those event frames, or with none if the checksum does not
     match."""
-    if packed[:4] != _crc(run, memoryview(packed)[4:]):
-        return run._replace(frames=[])
-    ends = accumulate(struct.unpack_from(f"<{run.events}I", packed, 4), initial=4 + 4 * run.events)
-    return run._replace(frames=[packed[begin:end] for begin, end in pairwise(ends)])
+    return run._replace(frames=unpack_frames(packed, run.start, run.publisher, run.epoch, run.first, run.events))
 
 
-def _crc(run: StoredRun, body: bytes | memoryview) -> bytes:
-    head = f"{run.start} {run.publisher} {run.epoch} {run.first} {run.events}"
+def unpack_frames(packed: bytes, start: int, publisher: str, epoch: str, first: int, events: int) -> list[bytes]:
+    """Return the frames in the bytes from `pack`, or none if the checksum does not match. The other arguments are those
+    fields of the `StoredRun`."""
+    if packed[:4] != _crc(packed[4:], start, publisher, epoch, first, events):
+        return []
+    if events == 1:
+        return [packed[8:]]
+    ends = accumulate(struct.unpack_from(f"<{events}I", packed, 4), initial=4 + 4 * events)
+    return [packed[begin:end] for begin, end in pairwise(ends)]
+
+
+def _crc(body: bytes, start: int, publisher: str, epoch: str, first: int, events: int) -> bytes:
+    head = f"{start} {publisher} {epoch} {first} {events}"
     return zlib.crc32(body, zlib.crc32(head.encode())).to_bytes(4, "little")

@@ -1,25 +1,20 @@
-"""Reads the intact rows of a damaged SQLite store, singly or into a new file.
+"""Recognises damage to an SQLite store, and finds the rows that it has spared.
 
 A row that is left out is a gap in its topic, which readers report as lost.
 """
 
 from __future__ import annotations
 
-import contextlib
 import sqlite3
 from collections.abc import Iterator
-from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
-from broker.hub.store import StoredRun, unpack
+__all__ = ["MAX_ROWID", "intact_rowids", "is_corrupt", "is_damage"]
 
-__all__ = ["copy_intact_rows", "intact_runs", "is_corrupt", "is_damage"]
-
-CHUNK_ROWS: Final = 4_096
-"""Number of row ids that one SQL statement copies when a damaged SQLite store is rebuilt."""
-ROW_TYPES: Final = (str, int, str, str, int, int, int, int, int | float, int | float)
-"""The expected Python types of the columns of the SQLite event table ``run``, without ``frames``, used to detect
-damaged rows."""
+MAX_ROWID: Final = 2**63 - 1
+STEP_SHARE: Final = 64
+"""The search for the end of a damaged range of row ids advances by the distance covered, divided by this. So it takes
+at most some thousand steps, and passes over intact rows only between two damaged ranges that are much wider."""
 
 
 def is_corrupt(error: BaseException) -> bool:
@@ -34,67 +29,30 @@ def is_damage(error: BaseException) -> bool:
     return is_corrupt(error) or (isinstance(error, sqlite3.DatabaseError) and code in (None, sqlite3.SQLITE_NOTADB))
 
 
-def intact_runs(db: sqlite3.Connection, where: str, values: tuple[Any, ...], *, frames: bool) -> Iterator[StoredRun]:
-    """Yield the rows of stored events that an SQL condition selects, skipping unreadable ones. Each row takes a query
-    of its own.
+def intact_rowids(db: sqlite3.Connection, table: str, start: int) -> Iterator[int]:
+    """Yield a table's row ids from ``start`` on, passing over unreadable pages. This needs no index, and takes a query
+    for each row."""
 
-    The condition must use one index only. Raises sqlite3.DatabaseError if that index is damaged.
-    """
-    with contextlib.closing(db.execute(f"SELECT rowid FROM run WHERE {where}", values)) as rowids:
-        for (rowid,) in rowids:
-            row = _columns(db, "topic, next, author, epoch, last, events, size, mark, at, expires", rowid)
-            if row and all(map(isinstance, row, ROW_TYPES)):
-                topic, end, publisher, epoch, last, events, size, watermark, at, expires = row
-                run = StoredRun(
-                    topic, end - events, publisher, epoch, last - events + 1, events, size, watermark, at, expires, []
-                )
-                packed = _columns(db, "CAST(frames AS BLOB)", rowid) if frames else None
-                yield unpack(run, packed[0]) if packed and packed[0] else run
-
-
-def _columns(db: sqlite3.Connection, columns: str, rowid: int) -> Any:
-    try:
-        return db.execute(f"SELECT {columns} FROM run WHERE rowid = ?", (rowid,)).fetchone()
-    except sqlite3.DatabaseError as error:
-        if is_damage(error):
-            return None
-        raise
-
-
-def copy_intact_rows(damaged: Path, db: sqlite3.Connection) -> None:
-    """Copy the readable rows of a damaged SQLite store into an empty one. Only rows of events may be left out: damage
-    to another table raises sqlite3.DatabaseError."""
-    db.execute("ATTACH ? AS damaged", (f"{damaged.resolve().as_uri()}?mode=ro",))
-    for table in ("topic", "sequence", "record"):
-        db.execute(f"INSERT INTO main.{table} SELECT * FROM damaged.{table} WHERE true")  # WHERE: builds new indexes
-    end = _max_rowid(db) + 1
-    for begin in range(0, end, CHUNK_ROWS):
-        _copy_runs(db, begin, min(begin + CHUNK_ROWS, end))
-    db.execute("DETACH damaged")
-
-
-def _max_rowid(db: sqlite3.Connection) -> int:
-    """Return the highest row id of the damaged file's ``run`` table, reading an index if the table itself
-    is damaged."""
-    for source in ("NOT INDEXED", "INDEXED BY run_by_place", "INDEXED BY run_by_number"):
+    def seek(rowid: int) -> list[int] | None:
+        """Return the first row id from ``rowid`` on in a list, which is empty at the end; None on a damaged page."""
         try:
-            return int(db.execute(f"SELECT max(rowid) FROM damaged.run {source}").fetchone()[0] or 0)
+            rows = db.execute(f"SELECT rowid FROM {table} WHERE rowid >= ? ORDER BY rowid LIMIT 1", (rowid,)).fetchall()
         except sqlite3.DatabaseError as error:
             if not is_corrupt(error):
                 raise
-    raise sqlite3.DatabaseError("the table of events and both its indexes are damaged")
+            return None
+        return None if rows and rows[0][0] < rowid else [found for (found,) in rows]
 
-
-def _copy_runs(db: sqlite3.Connection, begin: int, end: int) -> None:
-    """Copy the event rows with ids from ``begin`` to before ``end`` out of a damaged SQLite file, halving the range on
-    failure until the unreadable rows are isolated."""
-    # A range is read up to the row after it, which may be unreadable.
-    where, values = ("rowid = ?", [begin]) if end - begin == 1 else ("rowid >= ? AND rowid < ?", [begin, end])
-    try:
-        db.execute(f"INSERT OR IGNORE INTO main.run SELECT * FROM damaged.run WHERE {where}", values)
-    except sqlite3.DatabaseError as error:
-        if not is_corrupt(error):
-            raise
-        if end - begin > 1:
-            _copy_runs(db, begin, (begin + end) // 2)
-            _copy_runs(db, (begin + end) // 2, end)
+    while start < MAX_ROWID:
+        low = high = start
+        while (found := seek(high)) is None and high < MAX_ROWID:
+            low, high = high, min(MAX_ROWID, high + 1 + (high - start) // STEP_SHARE)
+        while high - low > 1:
+            if (earlier := seek(middle := (low + high) // 2)) is None:
+                low = middle
+            else:
+                high, found = middle, earlier
+        if not found:
+            return
+        yield found[0]
+        start = found[0] + 1

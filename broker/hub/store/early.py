@@ -63,7 +63,7 @@ def append_early_events(opened: OpenedStore, store: TopicStore, watermark: int) 
     ``watermark``, a value of the hub-wide counter from which subscribers resume.
     """
     engine, _, state = opened
-    batch, now = WriteBatch(), store.now()
+    batch, now, runs = WriteBatch(), store.now(), list[StoredRun]()
     for name, (topic, publisher, epoch, seq, text, at) in sorted(
         store.records(EARLY_RECORDS).items(), key=lambda one: one[1]
     ):
@@ -76,13 +76,17 @@ def append_early_events(opened: OpenedStore, store: TopicStore, watermark: int) 
         if seq <= known.newest:
             continue
         expires = 0.0 if (ttl := ttl_of(decode(frame).meta or {})) is None else at + store.now.previous_correction + ttl
-        batch.runs.append(
-            StoredRun(topic, row.next, publisher, epoch, seq, 1, len(frame), watermark, now, expires, [frame])
-        )
+        where = topic, row.next, publisher, epoch, seq
+        runs.append(StoredRun(*where, 1, len(frame), watermark, now, expires, [frame], [len(runs)]))
         batch.sequences[key] = state.sequences[key] = known._replace(
             newest=seq, newest_index=row.next, watermark=watermark
         )
         row = row._replace(next=row.next + 1, size=row.size + len(frame), expires=expires)
-        batch.topics[topic] = state.topics[topic] = row
+        state.topics[topic] = row
+    batch.runs = store.assign_offsets(runs, batch)
+    for run in batch.runs:
+        batch.topics[run.topic] = state.topics[run.topic] = state.topics[run.topic]._replace(
+            last_offset=run.offsets[-1]
+        )
     if batch.runs:
         engine.write(batch)

@@ -3,19 +3,21 @@ hub to the next, in place of a disk."""
 
 from __future__ import annotations
 
-from bisect import bisect_right
-from collections.abc import Iterable, Iterator, Mapping
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator, Mapping, Set
 from itertools import islice
 from operator import attrgetter
-from typing import TypeVar
+from typing import Final, TypeVar
 
-from broker.hub.store import StoredRun, StoreState, WriteBatch
+from broker.hub.store import BLOCK_OFFSETS, LogPage, PlainPage, StoredRun, StoreState, WriteBatch
 
 __all__ = ["MemoryStore", "take_bytes"]
 
 K = TypeVar("K")
 V = TypeVar("V")
 _END, _LAST = attrgetter("end"), attrgetter("last")
+MAX_SCANNED_ROWS: Final = 20_000
+"""Number of rows after which a read of the log stops at the end of the block, because it runs on the event loop."""
 
 
 class MemoryStore:
@@ -27,9 +29,14 @@ class MemoryStore:
         self._state = StoreState()
         self._runs: dict[str, list[StoredRun]] = {}
         self._by_publisher: dict[tuple[str, str, str], list[StoredRun]] = {}
+        self._rows: dict[int, StoredRun] = {}
+        """All rows, by their last offset."""
+        self._log: list[int] = []
+        """The keys of ``_rows`` in order, among those of deleted rows until these are the majority."""
 
     def load(self) -> StoreState:
-        return StoreState(dict(self._state.topics), dict(self._state.sequences), dict(self._state.records))
+        state = self._state
+        return StoreState(dict(state.topics), dict(state.sequences), dict(state.records), state.head)
 
     def write(self, batch: WriteBatch) -> None:
         state = self._state
@@ -41,10 +48,13 @@ class MemoryStore:
         for topic, index in batch.cuts.items():
             self._cut(topic, index)
         state.topics.update(batch.topics)
-        for run in batch.runs:
+        state.head = max(state.head, batch.head)
+        for run in sorted(batch.runs, key=_last_offset):
             runs = self._runs.setdefault(run.topic, [])
             if not runs or runs[-1].end <= run.start:
                 runs.append(run)
+                self._rows[run.offsets[-1]] = run
+                self._log.append(run.offsets[-1])
                 self._by_publisher.setdefault((run.topic, run.publisher, run.epoch), []).append(run)
         _update(state.sequences, batch.sequences)
         _update(state.records, batch.records)
@@ -57,7 +67,11 @@ class MemoryStore:
             del own[: bisect_right(own, index, key=_END)]
             if not own:
                 del self._by_publisher[key]
+        for run in runs[:count]:
+            del self._rows[run.offsets[-1]]
         del runs[:count]
+        if len(self._log) > 2 * len(self._rows):
+            self._log = list(self._rows)
 
     def read(self, topic: str, index: int, max_bytes: int) -> list[StoredRun]:
         return take_bytes(max_bytes, self._runs_after(topic, index))
@@ -69,6 +83,47 @@ class MemoryStore:
     def oldest(self, topic: str, index: int, count: int) -> list[StoredRun]:
         return [run._replace(frames=[]) for run in islice(self._runs_after(topic, index), count)]
 
+    def read_log(self, topics: Set[str], start: int, end: int, max_bytes: int) -> LogPage:
+        found: list[StoredRun] = []
+        block = -1
+        for scanned, run in enumerate(self._rows_from(start)):
+            if run.offsets[-1] >= end:
+                break
+            if run.offsets[-1] // BLOCK_OFFSETS != block:
+                block = run.offsets[-1] // BLOCK_OFFSETS
+                if scanned and (max_bytes <= 0 or scanned >= MAX_SCANNED_ROWS):
+                    return LogPage(found, block * BLOCK_OFFSETS)
+            if run.topic in topics:
+                found.append(run)
+                max_bytes -= run.size
+        return LogPage(found, max(start, end))
+
+    def read_plain(self, topics: Set[str], start: int, end: int, max_bytes: int) -> PlainPage | None:
+        return None
+
+    def rows_at(self, indexes: Mapping[str, int], max_bytes: int | None) -> dict[str, StoredRun | None]:
+        found: dict[str, StoredRun | None] = {}
+        for topic, index in indexes.items():
+            run = next(self._runs_after(topic, index), None)
+            found[topic] = run._replace(frames=[]) if run and max_bytes is None else run
+            if run and max_bytes is not None and (max_bytes := max_bytes - run.size) <= 0:
+                break
+        return found
+
+    def rows_from(self, topics: Set[str], offset: int) -> dict[str, StoredRun]:
+        return {
+            topic: runs[at]._replace(frames=[])
+            for topic in topics
+            if (at := bisect_left(runs := self._runs.get(topic, []), offset, key=_last_offset)) < len(runs)
+        }
+
+    def next_row(self, offset: int) -> StoredRun | None:
+        return next((run._replace(frames=[]) for run in self._rows_from(offset)), None)
+
+    def _rows_from(self, offset: int) -> Iterator[StoredRun]:
+        log = self._log
+        return filter(None, (self._rows.get(log[at]) for at in range(bisect_left(log, offset), len(log))))
+
     def _runs_after(self, topic: str, index: int) -> Iterator[StoredRun]:
         runs = self._runs.get(topic, [])
         return (runs[at] for at in range(bisect_right(runs, index, key=_END), len(runs)))
@@ -76,8 +131,15 @@ class MemoryStore:
     def free_space(self, reserve: int) -> None:
         return None
 
+    def compact(self) -> bool:
+        return False
+
     def close(self) -> None:
         """Do nothing, because this engine holds no resources."""
+
+
+def _last_offset(run: StoredRun) -> int:
+    return run.offsets[-1]
 
 
 def take_bytes(max_bytes: int, runs: Iterable[StoredRun]) -> list[StoredRun]:

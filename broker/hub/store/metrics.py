@@ -27,6 +27,16 @@ class StoreMetrics(Collector):
         for name, text, value in (
             ("bytes", "Bytes of the events in the store.", store.size),
             (
+                "protected_bytes",
+                "Bytes of the events of topics with until_acked, acknowledged or not.",
+                store.retention.consumption.protected_bytes,
+            ),
+            (
+                "protected_limit_bytes",
+                "Bytes of topics with until_acked at which their publishers must wait.",
+                store.retention.protected_limit,
+            ),
+            (
                 "waiting_bytes",
                 "Bytes of events that wait for a commit and are not yet acknowledged.",
                 store.waiting_bytes,
@@ -47,10 +57,11 @@ class StoreMetrics(Collector):
         yield CounterMetricFamily(
             "broker_store_damaged", "Store reads that found damaged or missing events.", value=store.damaged
         )
-        removed = [((reason,), store.retention.removed[reason]) for reason in ("age", "size", "expired", "room")]
+        removed = [((why,), store.retention.removed[why]) for why in ("age", "size", "expired", "room", "purged")]
         text = (
             "Events removed from the store. The label why is age or size (the topic's retention policy), expired (the "
-            "event's ttl) or room (evicted because a limit of the whole store was reached)."
+            "event's ttl), room (evicted because a limit of the whole store was reached) or purged (by an "
+            "administrator)."
         )
         yield CounterTable("broker_store_removed", text, ("why",), removed)
         yield HistogramMetricFamily(

@@ -17,10 +17,10 @@ import orjson
 
 from broker.config import HubConfig
 from broker.hub.store import StoreState
-from broker.protocol.topics.retention import RetentionPolicy, matching_rule
+from broker.protocol.topics.retention import RetentionPolicy, any_protected, matching_rule
 from broker.protocol.wire import DEAD_LETTER_PREFIX, PRESENCE_PREFIX
 
-__all__ = ["SETTINGS_RECORD", "Policies", "StoreLimits"]
+__all__ = ["SETTINGS_RECORD", "Policies", "StoreLimits", "describe_rules"]
 
 log = logging.getLogger("broker.hub")
 
@@ -45,9 +45,7 @@ class Policies:
 
     def __init__(self, config: HubConfig, state: StoreState, *, persistent: bool) -> None:
         self._default = RetentionPolicy() if persistent else RetentionPolicy(bytes=config.topics.ring_bytes)
-        self._configured: Rules = {
-            pattern: RetentionPolicy(**dict(one)) if one else None for pattern, one in config.topics.retention.items()
-        }
+        self._configured = _configured_rules(config)
         self._rules = self._configured
         """The retention rules in force, by topic pattern: the configured ones, and those removed from the config that
         still apply."""
@@ -63,6 +61,11 @@ class Policies:
             self.shortened = list(state.topics)
         self.stored_patterns = {pattern: one is not None for pattern, one in self._rules.items()}
         """For the pattern of each retention rule in force, whether the matching topics are stored."""
+        self._protected_patterns = {pattern: bool(one and one.until_acked) for pattern, one in self._rules.items()}
+        self.has_protection = any(self._protected_patterns.values())
+        """Whether some rule in force has ``until_acked``."""
+        for line in describe_rules(config):
+            log.info("%s", line)
 
     def record(self) -> dict[str, Any]:
         """Return the retention rules and store limits in force, as JSON to store for comparison at the hub's next
@@ -73,6 +76,14 @@ class Policies:
         """Return whether a topic has an explicit retention policy, from a rule or as one of the hub's own topics,
         rather than the default one."""
         return topic.startswith("hub.") or _effective_rule(self._rules, topic) is not None
+
+    def has_own_rule(self, topic: str) -> bool:
+        """Return whether a topic's retention policy comes from a rule other than the catch-all ``">"``."""
+        return _effective_rule(self._rules, topic) not in (None, ">")
+
+    def protects(self, pattern: str) -> bool:
+        """Return whether a rule with ``until_acked`` may apply to some topic that matches a pattern."""
+        return self.has_protection and any_protected(self._protected_patterns, pattern)
 
     def policy_for(self, topic: str) -> RetentionPolicy | None:
         """Return a topic's retention policy, or None if a rule says not to store it. The hub's own topics are always
@@ -121,6 +132,21 @@ class Policies:
             )
 
 
+def describe_rules(config: HubConfig) -> list[str]:
+    """Return a line for each retention rule of a config, with all its values, including those left to the defaults."""
+    lines = []
+    for pattern, policy in _configured_rules(config).items():
+        line = f'retention of "{pattern}": {_describe(policy)}'
+        if (rule := config.topics.retention[pattern]) and "age" not in rule.model_fields_set:
+            line += f"; the age is the default of {rule.age / 86_400:g} days, and age = 0 removes that limit"
+        lines.append(line)
+    return lines
+
+
+def _configured_rules(config: HubConfig) -> Rules:
+    return {pattern: RetentionPolicy(**dict(one)) if one else None for pattern, one in config.topics.retention.items()}
+
+
 def _effective_rule(rules: Rules, topic: str) -> str | None:
     """Return the pattern of the retention rule that applies to a topic, or None. The hub's own topics need a rule that
     names and stores them."""
@@ -148,10 +174,12 @@ def _limits(config: HubConfig, last: Mapping[str, Any]) -> StoreLimits:
 
 def _loosest(*policies: RetentionPolicy) -> RetentionPolicy:
     """Return the strictest retention policy that keeps every event that any of the given policies keeps."""
-    return RetentionPolicy._make(max(bounds) if all(bounds) else 0 for bounds in zip(*policies, strict=True))
+    *limits, until_acked = zip(*policies, strict=True)
+    return RetentionPolicy._make([*(max(bounds) if all(bounds) else 0 for bounds in limits), any(until_acked)])
 
 
 def _describe(policy: RetentionPolicy | None) -> str:
     if policy is None:
         return "false"
-    return f"{{age = {policy.age:.15g}, bytes = {policy.bytes}, events = {policy.events}}}"
+    protection = ", until_acked = true" if policy.until_acked else ""
+    return f"{{age = {policy.age:.15g}, bytes = {policy.bytes}, events = {policy.events}{protection}}}"

@@ -1,18 +1,24 @@
 """Deletes stored events: a topic's oldest when they exceed its retention policy, and those of the largest topics when
-the whole store is out of space. topics/backlog.py reports the loss to subscribers."""
+the whole store is out of space.
+
+For space, events that no consumer group waits for go first. A topic whose policy has ``until_acked`` (a *protected*
+topic) gives up a needed event only when its own ttl has passed; topics/holding.py makes its publishers wait instead.
+"""
 
 from __future__ import annotations
 
 import heapq
 import logging
 import math
-from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from itertools import islice
 from typing import Final, Protocol, TypeVar
 
 from broker.hub.store import StoredRun, StoreReader, TopicRow
-from broker.hub.store.policies import StoreLimits
+from broker.hub.store.consumers import Consumption, FirstUnfinished
+from broker.hub.store.policies import Policies
 from broker.hub.store.stored_topic import StoredTopic
 from broker.hub.store.timeline import Timeline
 from broker.protocol.wire import DEAD_LETTER_PREFIX
@@ -26,6 +32,15 @@ T = TypeVar("T")
 
 CHECK_INTERVAL: Final = 1.0
 """Seconds between retention checks, and so the time for which a topic may exceed its limits."""
+URGENT_INTERVAL: Final = 0.02
+"""Seconds until the next retention check when publishers may have to wait for the space that it frees."""
+PROTECTED_SHARE: Final = 0.9
+"""The share of the store that protected topics may fill. The rest lets the other topics go on."""
+HEADROOM_SHARE: Final = 0.9
+"""The share of a byte limit from which protected topics lose acknowledged events, so that their publishers do not
+wait for that at the limit itself."""
+MAX_FIRST_ROWS_PER_STEP: Final = 512
+"""Maximum number of topics of which one retention check reads only the oldest row, to learn when it is due."""
 MAX_TOPICS_PER_STEP, MAX_RUNS_PER_STEP = 16, 200
 """Maximum number of topics, and of stored rows per topic, that one check for events to delete reads, so that commits do
 not wait long behind it."""
@@ -47,7 +62,6 @@ class _Store(Protocol):
     """The attributes and methods of `broker.hub.store.topic_store.TopicStore` that the deletion of old events needs."""
 
     topics: dict[str, StoredTopic]
-    limits: StoreLimits
     now: Timeline
     size: int
 
@@ -57,20 +71,37 @@ class _Store(Protocol):
     def on_trimmed(self, topic: StoredTopic, size: int, /) -> None: ...
 
 
+@dataclass(slots=True)
+class _Shortage:
+    """The ``bytes`` that one retention check should free, and the ``topics`` to take them from, largest first.
+
+    No topic is trimmed below ``min_size``, because larger ones go first. Events that a consumer group waits for are
+    deleted only with ``takes_awaited``.
+    """
+
+    bytes: int
+    topics: list[str]
+    min_size: int
+    takes_awaited: bool
+
+
 class Retention:
     """Enforces the retention policies and the store's size limit in small periodic steps.
 
     Args:
         max_bytes: Maximum size of all stored events.
         stored: The stored topics at startup.
-        shortened: Topics whose policy may be stricter than at the last start.
     """
 
     def __init__(
-        self, store: _Store, max_bytes: int, stored: Mapping[str, TopicRow], shortened: Iterable[str], clock: Clock
+        self, store: _Store, max_bytes: int, stored: Mapping[str, TopicRow], policies: Policies, clock: Clock
     ) -> None:
         self._store, self._max_bytes, self._clock = store, max_bytes, clock
-        self._shortened = set(shortened)
+        self.policies, self.limits = policies, policies.limits
+        self.consumption = Consumption(store.topics)
+        self._capacity = max_bytes
+        """The most bytes that the store may hold, given the free disk space at the last check."""
+        self._shortened = set(policies.shortened)
         """The topics whose retention policy may have become stricter at this start, until each has been trimmed to it.
         Their deletions are logged."""
         self._unreported = Counter[str]()
@@ -78,6 +109,7 @@ class Retention:
         reason."""
         self._unacknowledged = Counter[str]()
         """Deleted events that a consumer group had not acknowledged, by group; not logged yet."""
+        self._most_unacknowledged = 0
         self._unchecked = set(stored)
         """The topics whose events from before the hub's start have not all been checked against their retention policy
         yet."""
@@ -87,95 +119,201 @@ class Retention:
         self._stored_at_start = sum(row.next - row.first for row in stored.values())
         self._report_at = 0.0
         self.alarm = Alarm(clock, self._step)
-        self._soon: dict[str, None] = {}
+        self._soon: OrderedDict[str, None] = OrderedDict()
+        """The topics that probably have events to delete."""
+        self._unread: OrderedDict[str, None] = OrderedDict()
+        """The topics whose oldest row must be read to learn when they have events to delete."""
         self._later: list[tuple[float, str]] = []
         """A heap of (time, topic): when each topic's oldest stored events become too old or expire."""
         self._due: dict[str, float] = {}
         """The time of each topic's next retention check. Entries of the heap ``_later`` that differ from it
         are stale."""
-        self._reading = False
-        self._excess_bytes = 0
-        """Bytes that must still be deleted because the store is out of space."""
+        self._reading = self._step_again = False
         self.removed = Counter[str]()
         """Number of stored events that have been deleted, by reason."""
 
-    def on_appended(self, topic: StoredTopic) -> None:
-        policy = topic.policy
-        if (
-            topic.name not in self._due
-            or 0 < policy.bytes < topic.size
-            or 0 < policy.events < topic.stored - topic.first
-        ):
-            self._soon[topic.name] = None
+    # What the store and the consumer groups report.
+
+    def on_appended(self, topic: StoredTopic, run: StoredRun | None = None) -> None:
+        """Handle a topic that was loaded, or whose new events were committed, beginning with the row ``run``."""
+        self.consumption.on_resized(topic)
+        if topic.name not in self._due:
+            if run is not None and run.start == topic.first:
+                self._schedule_check(topic, run)
+            else:
+                self._unread[topic.name] = None
+        self._check_size(topic)
         self.wake()
 
+    def _check_size(self, topic: StoredTopic) -> None:
+        policy = topic.policy
+        if not self.consumption.is_pinned(topic.name):
+            if topic.size > _byte_limit(topic) or 0 < policy.events < topic.stored - topic.first:
+                self._soon[topic.name] = None
+            if policy.until_acked and (topic.size > _byte_limit(topic) or self._protected_excess() > 0):
+                self.wake(URGENT_INTERVAL)
+
     def forget(self, topic: StoredTopic) -> None:
-        self._due.pop(topic.name, None)
-        self._soon.pop(topic.name, None)
+        """Drop a topic that is being deleted."""
+        self._cancel_check(topic.name)
+        self.consumption.forget(topic.name)
+
+    def _cancel_check(self, name: str) -> None:
+        self._due.pop(name, None)
+        self._soon.pop(name, None)
+        self._unread.pop(name, None)
+
+    def review(self, topic: StoredTopic) -> None:
+        """Schedule a retention check of a topic whose policy has changed."""
+        self._unread[topic.name] = None
+        self.wake()
 
     def review_all(self) -> None:
         """Schedule a retention check of every stored topic, because the age of its events has changed."""
-        self._soon |= dict.fromkeys(self._store.topics)
+        self._unread.update(dict.fromkeys(self._store.topics))
         self.wake()
+
+    def set_consumers(self, first_unfinished: FirstUnfinished | None) -> None:
+        """Set the source of the consumer groups' progress, or None while that is unknown."""
+        self.consumption.first_unfinished = first_unfinished
+        for name in self._store.topics if first_unfinished else ():
+            self.on_consumed(name)
+
+    def on_consumed(self, name: str) -> None:
+        """Handle a topic whose oldest unfinished event may be a later one than before."""
+        if (topic := self._store.topics.get(name)) is None:
+            return
+        was_pinned = self.consumption.is_pinned(name)
+        self.consumption.on_advanced(topic)
+        if was_pinned:
+            self.review(topic)
+            self._check_size(topic)
+
+    def first_needed(self, topic: StoredTopic) -> int:
+        """Return the index of a topic's first event that is still needed; see `Consumption.first_needed`."""
+        return self.consumption.first_needed(topic)
+
+    def protects(self, pattern: str) -> bool:
+        """Return whether a rule with ``until_acked`` may apply to some topic that matches a pattern."""
+        return self.policies.protects(pattern)
+
+    def is_protected(self, name: str) -> bool:
+        """Return whether a topic's retention policy has ``until_acked``."""
+        if not self.policies.has_protection:
+            return False
+        policy = topic.policy if (topic := self._store.topics.get(name)) else self.policies.policy_for(name)
+        return policy is not None and policy.until_acked
 
     def count_unacknowledged(self, group: str, events: int) -> None:
         """Note for the log that a consumer group had not acknowledged some deleted events."""
         if events:
             self._unacknowledged[group] += events
+            self._most_unacknowledged = max(self._most_unacknowledged, events)
             self.wake()
+
+    # The periodic check.
+
+    @property
+    def protected_limit(self) -> int:
+        """The bytes of all protected topics at which their publishers must wait."""
+        return int(self._capacity * PROTECTED_SHARE)
+
+    @property
+    def is_disk_short(self) -> bool:
+        """Whether the store's capacity is set by the free disk space rather than by ``store.bytes``."""
+        return self._capacity < self._max_bytes
+
+    def _protected_excess(self) -> int:
+        return self.consumption.protected_bytes - int(self.protected_limit * HEADROOM_SHARE)
 
     def wake(self, after: float | None = None) -> None:
         self.alarm.set(self._clock.monotonic() + (CHECK_INTERVAL if after is None else after))
 
     def _step(self) -> None:
         if self._reading:
-            self.wake()
+            self._step_again = True
             return
         topics, now = self._store.topics, self._store.now()
         while self._later and self._later[0][0] <= now:
             due, name = heapq.heappop(self._later)
             if self._due.get(name) == due:
                 self._soon[name] = None
-        selected = [topics[name] for name in islice(self._soon, MAX_TOPICS_PER_STEP)]
-        if self._excess_bytes:
-            selected = heapq.nlargest(MAX_TOPICS_PER_STEP, topics.values(), key=lambda topic: topic.size)
-        positions = [(topic.name, topic.first) for topic in selected]
+        shortage = self._find_shortage()
+        names = shortage.topics if shortage else list(islice(self._soon, MAX_TOPICS_PER_STEP))
+        selected = [(topics[name], topics[name].first, topics[name].stored) for name in names]
+        unread = {name: topics[name] for name in islice(self._unread, MAX_FIRST_ROWS_PER_STEP)}
+        firsts = {name: topic.first for name, topic in unread.items()}
+        for name in unread:
+            del self._unread[name]
 
-        def read_oldest(store: StoreReader) -> tuple[list[list[StoredRun]], int | None]:
-            return [store.oldest(*position, MAX_RUNS_PER_STEP) for position in positions], store.free_space(
-                self._store.limits.free_bytes
-            )
+        def read(store: StoreReader) -> tuple[list[list[StoredRun]], dict[str, StoredRun | None], int | None]:
+            oldest = [store.oldest(topic.name, first, MAX_RUNS_PER_STEP) for topic, first, _ in selected]
+            return oldest, store.rows_at(firsts, None) if firsts else {}, store.free_space(self.limits.free_bytes)
 
-        self._reading = True
-        self._store.query(read_oldest, lambda found: self._on_read(selected, *found))
+        def on_read(found: tuple[list[list[StoredRun]], dict[str, StoredRun | None], int | None]) -> None:
+            oldest, first_rows, free = found
+            self._reading, size_on_disk = False, self._store.size + self._store.freeing_bytes
+            for name, run in first_rows.items():
+                if topics.get(name) is unread[name]:
+                    self._on_first_row(unread[name], run)
+            for (topic, _, stored), runs in zip(selected, oldest, strict=True):
+                if topics.get(topic.name) is topic:
+                    self._trim(topic, runs, stored, shortage)
+            self._finish_step(free, size_on_disk)
 
-    def _on_read(self, selected: list[StoredTopic], oldest: list[list[StoredRun]], free: int | None) -> None:
-        store, self._reading = self._store, False
-        excess, min_size = self._excess_bytes, max((topic.size for topic in selected), default=0) // 2
-        for topic, runs in zip(selected, oldest, strict=True):
-            if store.topics.get(topic.name) is topic:
-                self.forget(topic)
-                self._trim(topic, [run for run in runs if run.end <= topic.stored], min_size)
-                if topic.name not in self._soon:
-                    self._shortened.discard(topic.name)
-                    self._unchecked.discard(topic.name)
-        if self._unchecked.isdisjoint(self._soon):
+        self._reading, self._step_again = True, False
+        self._store.query(read, on_read)
+
+    def _find_shortage(self) -> _Shortage | None:
+        """Return which topics must give up events for lack of space, or None if none must or none can."""
+        topics, consumption = self._store.topics, self.consumption
+        excess = self._store.size - self._capacity
+        for wanted, indexes in (
+            (self._protected_excess(), [consumption.spare_protected]),
+            (excess, [consumption.spare, consumption.spare_protected]),
+            (excess, [consumption.awaited]),
+        ):
+            if wanted > 0 and any(indexes):
+                names = [name for index in indexes for name in islice(index.largest_first(), MAX_TOPICS_PER_STEP)]
+                names = heapq.nlargest(MAX_TOPICS_PER_STEP, names, key=lambda name: topics[name].size)
+                return _Shortage(wanted, names, topics[names[0]].size // 2, consumption.awaited in indexes)
+        return None
+
+    def _on_first_row(self, topic: StoredTopic, run: StoredRun | None) -> None:
+        """Schedule a topic's next check from its oldest stored row."""
+        if run is None:
+            self._due.pop(topic.name, None)
+            if topic.size:
+                self._soon[topic.name] = None
+        else:
+            self._schedule_check(topic, run)
+            if self._due[topic.name] <= self._store.now():
+                self._soon[topic.name] = None
+        self._on_checked(topic.name)
+
+    def _on_checked(self, name: str) -> None:
+        if name not in self._soon:
+            self._shortened.discard(name)
+            self._unchecked.discard(name)
+
+    def _finish_step(self, free: int | None, size_on_disk: int) -> None:
+        store = self._store
+        if self._unchecked and self._unchecked.isdisjoint(self._soon) and self._unchecked.isdisjoint(self._unread):
+            self._unchecked.clear()
+        if not self._unchecked:
             self._report_overdue()
-        if excess:
-            # Free space is measured again once these deletions have been committed.
-            self._excess_bytes = self._excess_bytes if 0 < self._excess_bytes < excess else 0
-            self.wake(0 if self._excess_bytes else CHECK_INTERVAL)
-            return
-        max_bytes = self._max_bytes
+        self._capacity = self._max_bytes
         if free is not None:
-            max_bytes = min(max_bytes, max(MIN_RETAINED_BYTES, store.size + store.freeing_bytes + free))
-        self._excess_bytes = max(0, store.size - max_bytes)
-        if self._soon or self._excess_bytes:
+            self._capacity = min(self._max_bytes, max(MIN_RETAINED_BYTES, size_on_disk + free))
+        is_short = self._find_shortage() is not None
+        if self._soon or self._unread or is_short or self._step_again:
             self.wake(0)
+        elif self.is_disk_short and self._protected_excess() > 0:
+            self.wake()  # publishers may be waiting for someone to free disk space
         elif self._later or self._unreported or self._unacknowledged:
             due = self._later[0][0] if self._later else math.inf
             self.wake(min(max(due - store.now(), CHECK_INTERVAL), MAX_SLEEP))
-        if self._clock.monotonic() >= self._report_at and not (self._excess_bytes or self._unchecked):
+        if self._clock.monotonic() >= self._report_at and not (is_short or self._unchecked):
             self.report()
 
     def report(self) -> None:
@@ -204,56 +342,92 @@ class Retention:
                 *(overdue.total(), self._stored_at_start, _format_largest(overdue)),
             )
 
-    def _trim(self, topic: StoredTopic, runs: list[StoredRun], min_size: int) -> None:
-        """Delete those of a topic's oldest stored events, given as ``runs``, that exceed its retention policy or must
-        go to free space.
+    def _trim(self, topic: StoredTopic, runs: list[StoredRun], stored: int, shortage: _Shortage | None) -> None:
+        """Delete those of a topic's oldest stored events that exceed its retention policy or must go to free space.
 
-        The topic is not trimmed for space below ``min_size`` bytes, because larger topics go first.
+        ``runs`` are its oldest rows, read when its committed events ended at the index ``stored``.
         """
         policy, now, first, size = topic.policy, self._store.now(), topic.first, topic.size
+        needed = self.first_needed(topic)
+        self._cancel_check(topic.name)
         for run in runs:
-            too_old_at = run.at + (policy.age or math.inf)
-            end = run.end
-            if 0 < run.expires <= now:
-                reason = "expired"
-            elif too_old_at <= now:
-                reason = "age"
-            elif 0 < policy.bytes < topic.size and end < topic.stored:
-                reason = "size"
-            elif self._excess_bytes > size - topic.size and topic.size > min_size:
-                reason = "room"
-            else:
-                reason, end = "size", min(end, topic.stored - policy.events) if policy.events else 0
+            if run.end <= topic.first or run.end > stored:
+                continue
+            is_short = shortage is not None and shortage.bytes > size - topic.size and topic.size > shortage.min_size
+            takes_awaited = shortage is not None and shortage.takes_awaited
+            reason, end = _verdict(topic, run, now, for_space=is_short and (run.end <= needed or takes_awaited))
+            is_kept = policy.until_acked and end > needed and reason != "expired"
+            if is_kept:
+                end = needed
             if (count := end - max(topic.first, run.start)) > 0:
-                self.removed[reason] += count
-                label = f"{topic.name} ({reason})"
-                if (
-                    reason == "room"
-                    or topic.name.startswith(DEAD_LETTER_PREFIX)
-                    or (reason != "expired" and topic.name in self._shortened)
-                ):
-                    self._unreported[label] += count
-                elif reason != "size" and topic.name in self._unchecked:
-                    self._overdue[label] += count
+                self._count_removed(topic, count, reason)
                 topic.remove(run, end, reason)
             if end < run.end:
-                self._schedule_check(min(too_old_at, run.expires or math.inf), topic.name)
+                if is_kept or (is_short and run.end > needed):
+                    self.consumption.on_awaited(topic)
+                self._schedule_check(topic, run)
                 break
         else:
-            if len(runs) == MAX_RUNS_PER_STEP:
+            if len(runs) == MAX_RUNS_PER_STEP or topic.stored != stored:
                 self._soon[topic.name] = None
-            else:
-                topic.size = 0  # also correct if the engine has lost runs
-        self._excess_bytes -= size - topic.size
+            elif topic.size:  # the engine has lost the topic's last rows
+                topic.size, topic.removed_offset = 0, topic.last_offset
+        if shortage is not None:
+            shortage.bytes -= size - topic.size
         if (topic.first, topic.size) != (first, size):
-            self._store.on_trimmed(topic, size - topic.size)
+            self.on_trimmed(topic, size - topic.size)
+        self._on_checked(topic.name)
 
-    def _schedule_check(self, due: float, name: str) -> None:
-        self._due[name] = due
+    def on_trimmed(self, topic: StoredTopic, size: int) -> int:
+        """Have the store commit the deletion of ``size`` bytes of a topic's oldest events, and return the most of those
+        events that one consumer group had not acknowledged."""
+        self._most_unacknowledged = 0
+        self.consumption.on_resized(topic)
+        if topic.first == topic.next:
+            self.consumption.on_advanced(topic)
+        self._store.on_trimmed(topic, size)
+        return self._most_unacknowledged
+
+    def _count_removed(self, topic: StoredTopic, count: int, reason: str) -> None:
+        self.removed[reason] += count
+        label = f"{topic.name} ({reason})"
+        if (
+            reason == "room"
+            or topic.name.startswith(DEAD_LETTER_PREFIX)
+            or (reason != "expired" and topic.name in self._shortened)
+        ):
+            self._unreported[label] += count
+        elif reason != "size" and topic.name in self._unchecked:
+            self._overdue[label] += count
+
+    def _schedule_check(self, topic: StoredTopic, oldest: StoredRun) -> None:
+        """Schedule a topic's next check for when its oldest stored row becomes too old or expires."""
+        age = 0 if self.consumption.is_pinned(topic.name) else topic.policy.age
+        due = self._due[topic.name] = min(oldest.at + (age or math.inf), oldest.expires or math.inf)
         if len(self._later) > 2 * len(self._due):
             self._later = sorted((at, name) for name, at in self._due.items())
         else:
-            heapq.heappush(self._later, (due, name))
+            heapq.heappush(self._later, (due, topic.name))
+
+
+def _byte_limit(topic: StoredTopic) -> float:
+    """Return the size to which a topic's retention policy trims it."""
+    return topic.policy.bytes * (HEADROOM_SHARE if topic.policy.until_acked else 1) or math.inf
+
+
+def _verdict(topic: StoredTopic, run: StoredRun, now: float, *, for_space: bool) -> tuple[str, int]:
+    """Return why, and up to which topic index, a topic's oldest stored row exceeds a limit. With ``for_space``, the
+    store needs its bytes."""
+    policy = topic.policy
+    if 0 < run.expires <= now:
+        return "expired", run.end
+    if policy.age and run.at + policy.age <= now:
+        return "age", run.end
+    if topic.size > _byte_limit(topic) and run.end < topic.stored:
+        return "size", run.end
+    if for_space:
+        return "room", run.end
+    return "size", min(run.end, topic.stored - policy.events) if policy.events else 0
 
 
 def _format_largest(counts: Counter[str]) -> str:

@@ -4,11 +4,11 @@ next commit. topic_store.py decides when to commit."""
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from itertools import groupby
 from typing import Final
 
-from broker.hub.store import SequenceRow, StoredRun, TopicRow, WriteBatch
+from broker.hub.store import BLOCK_BYTES, BLOCK_OFFSETS, SequenceRow, StoredRun, TopicRow, WriteBatch
 from broker.protocol.codec import decode
 from broker.protocol.topics.cursor import RingSequence
 from broker.protocol.topics.retention import RetentionPolicy, ttl_of
@@ -16,8 +16,7 @@ from broker.protocol.topics.ring import Ring
 
 __all__ = ["MAX_RUN_BYTES", "StoredTopic", "any_expires"]
 
-MAX_RUN_EVENTS: Final = 512
-MAX_RUN_BYTES: Final = 262_144
+MAX_RUN_BYTES: Final = BLOCK_BYTES
 """Maximum bytes of consecutive events that are stored as one database row, and so the most that one damaged row loses.
 A row for each event would cost a third of the speed and of the space."""
 
@@ -31,13 +30,17 @@ class StoredTopic:
         "_changed",
         "_cut",
         "_expiring",
+        "_new",
         "_runs",
         "_writing",
+        "created_offset",
         "expires",
         "first",
+        "last_offset",
         "name",
         "policy",
         "removal_reason",
+        "removed_offset",
         "ring",
         "size",
         "waiting_bytes",
@@ -46,8 +49,12 @@ class StoredTopic:
     def __init__(self, name: str, ring: Ring, policy: RetentionPolicy, row: TopicRow) -> None:
         self.name, self.ring, self.policy = name, ring, policy
         self.first, self.size, self.removal_reason, self.expires = row.first, row.size, row.removal_reason, row.expires
+        self.last_offset, self.removed_offset = row.last_offset, row.removed_offset
+        self.created_offset = row.created_offset
         self.waiting_bytes = 0
         """Bytes of this topic's events that are not committed yet, as last added to the store's total."""
+        self._new: list[StoredRun] = []
+        """The topic's events that have no offsets yet, grouped into runs whose ``offsets`` hold arrival numbers."""
         self._runs: list[StoredRun] = []
         """The topic's new events, grouped into database rows, whose commit has not been confirmed yet."""
         self._changed: dict[RingSequence, None] = {}
@@ -74,14 +81,29 @@ class StoredTopic:
         ``watermark`` is the current value of the hub-wide counter from which subscribers resume.
         """
         ring = self.ring
-        taken = self._runs[-1].end if self._runs else ring.stored
-        for index, sequence, first, all_frames in ring.runs(taken, MAX_RUN_EVENTS, MAX_RUN_BYTES):
+        taken = collected[-1].end if (collected := self._new or self._runs) else ring.stored
+        arrivals = ring.arrivals(taken, ring.next_index)
+        for start, sequence, first, all_frames in ring.runs(taken, BLOCK_OFFSETS, MAX_RUN_BYTES):
             self._changed[sequence] = None
-            for offset, frames, size, ttl in _by_ttl(all_frames):
-                sequence.watermark = ring.watermark_before(index + offset + len(frames) - 1, watermark)
-                self.expires = 0.0 if ttl is None else at + ttl
-                where = self.name, index + offset, sequence.publisher, sequence.epoch, first + offset
-                self._runs.append(StoredRun(*where, len(frames), size, sequence.watermark, at, self.expires, frames))
+            for frames, size, ttl in _by_ttl(all_frames):
+                end = start + (events := len(frames))
+                mark = sequence.watermark = ring.watermark_before(end - 1, watermark)
+                expires = self.expires = 0.0 if ttl is None else at + ttl
+                row = (
+                    self.name, start, sequence.publisher, sequence.epoch, first, events, size, mark, at, expires,
+                    frames, arrivals[start - taken : end - taken],
+                )  # fmt: skip
+                self._new.append(tuple.__new__(StoredRun, row))  # three times as fast as the constructor
+                start, first = end, first + events
+
+    def take_collected(self) -> list[StoredRun]:
+        """Return the runs from `collect_runs`. The caller gives them offsets, and passes them to `add_row`."""
+        new, self._new = self._new, []
+        return new
+
+    def add_row(self, run: StoredRun) -> None:
+        """Add the topic's next events, which now have their offsets, to the next commit."""
+        self._runs.append(run)
 
     def mark_changed(self, sequences: Iterable[RingSequence]) -> None:
         """Have the next commit store the sequence number ranges of these publishers, or delete those that the topic no
@@ -89,20 +111,24 @@ class StoredTopic:
         self._changed.update(dict.fromkeys(sequences))
 
     def write(self, batch: WriteBatch) -> None:
-        """Add the topic's new events, deletions and metadata to a store transaction. Call it right after
-        `collect_runs`, and then `on_committed` or `on_commit_failed`."""
+        """Add the topic's new events, deletions and metadata to a store transaction. Call it when all its events
+        have offsets, and then `on_committed` or `on_commit_failed`."""
         table = self.ring.sequences
-        size = self.size + sum(run.size for run in self._runs)
-        batch.topics[self.name] = TopicRow(
-            self.first, self.next, size, self.removal_reason, table.newest_evicted_index, self.expires
-        )
+        size, last_offset = self.size, self._runs[-1].offsets[-1] if self._runs else self.last_offset
+        for run in self._runs:
+            size += run.size
+        fields = (
+            self.first, self.ring.next_index, size, self.removal_reason, table.newest_evicted_index, self.expires,
+            last_offset, self.removed_offset, self.created_offset,
+        )  # fmt: skip
+        batch.topics[self.name] = tuple.__new__(TopicRow, fields)
         batch.runs += self._runs
         if self._cut:
             batch.cuts[self.name] = self._cut
         for sequence in self._changed:
             one, row = table.get(sequence.publisher, sequence.epoch), None
-            if one is not None and one.newest_index >= 0:
-                row = SequenceRow(one.first, one.newest, one.removed, one.newest_index, one.watermark)
+            if one is not None and (index := one.newest_index) >= 0:
+                row = tuple.__new__(SequenceRow, (one.first, one.newest, one.removed, index, one.watermark))
             batch.sequences[self.name, sequence.publisher, sequence.epoch] = row
         self._writing, self._changed, self._cut = (len(self._runs), self._changed, self._cut), {}, 0
 
@@ -118,8 +144,10 @@ class StoredTopic:
         runs, self._runs = self._runs[:count], self._runs[count:]
         for run in runs:
             self.size += run.size
-            self._expiring = min(self._expiring, run.expires or math.inf)
+            if run.expires:
+                self._expiring = min(self._expiring, run.expires)
         if runs:
+            self.last_offset = runs[-1].offsets[-1]
             self.ring.on_stored(runs[-1].end)
         return runs
 
@@ -127,10 +155,11 @@ class StoredTopic:
         """Delete the events in ``run``, the topic's oldest stored row, that lie before log position ``end``. A partly
         deleted row keeps its bytes until the rest is deleted."""
         self.first, self.removal_reason = end, reason
+        self.removed_offset = max(self.removed_offset, *run.offsets[end - 1 - run.start : end - run.start], -1)
         if end == run.end:
             self.size, self._cut = self.size - run.size, end
         if (sequence := self.ring.sequences.get(run.publisher, run.epoch)) is not None:
-            sequence.removed = max(sequence.removed, run.last - (run.end - end))
+            sequence.on_removed(run.first, run.last - (run.end - end), run.watermark)
             self._changed[sequence] = None
 
     def expire(self, now: float) -> None:
@@ -150,14 +179,9 @@ def any_expires(frames: list[bytes]) -> bool:
     return any(ttl is not None for *_, ttl in _by_ttl(frames))
 
 
-def _by_ttl(frames: list[bytes]) -> Iterator[tuple[int, list[bytes], int, float | None]]:
-    """Split frames into consecutive groups with the same ttl, and yield (offset, frames, bytes, ttl in seconds) for
-    each."""
+def _by_ttl(frames: list[bytes]) -> list[tuple[list[bytes], int, float | None]]:
+    """Split frames into consecutive groups with the same ttl, and return (frames, bytes, ttl in seconds) for each."""
     if b'"ttl"' not in (text := b"".join(frames)):
-        yield 0, frames, len(text), None
-        return
-    offset = 0
-    for ttl, same in groupby(frames, key=lambda frame: ttl_of(decode(frame).meta or {})):
-        some = list(same)
-        yield offset, some, sum(map(len, some)), ttl
-        offset += len(some)
+        return [(frames, len(text), None)]
+    groups = groupby(frames, key=lambda frame: ttl_of(decode(frame).meta or {}))
+    return [(some := list(same), sum(map(len, some)), ttl) for ttl, same in groups]

@@ -10,12 +10,12 @@ from __future__ import annotations
 import logging
 import math
 from bisect import bisect_left
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence, Set
 from typing import Any, Final
 
 import orjson
 
-from broker.hub.store import StoredRun, StoreEngine, StoreState
+from broker.hub.store import LogPage, PlainPage, StoredRun, StoreEngine, StoreState
 from broker.runtime.clock import Clock
 
 __all__ = ["JUMPS_RECORD", "CorrectedReader", "Corrections", "Timeline"]
@@ -49,6 +49,7 @@ class Corrections:
     def __init__(self, processes: Sequence[Process], today: float) -> None:
         self._starts = [start for start, _ in processes]
         self._seconds = [0.0, *(_correction(dates, today) for _, dates in processes)]
+        self.are_zero = not any(self._seconds)
 
     def seconds(self, watermark: float) -> float:
         """Return the seconds to add to a stored event's timestamps to correct for jumps of the system clock.
@@ -151,6 +152,10 @@ class Timeline:
         candidates, latest = (date, date - self.jump), self() + MAX_STEP
         return max((one for one in candidates if one <= latest), default=min(candidates))
 
+    def correct_all(self, runs: list[StoredRun]) -> list[StoredRun]:
+        """Do what `correct` does, for many rows."""
+        return runs if self._corrections.are_zero and not self._trusted else list(map(self.correct, runs))
+
     def correct(self, run: StoredRun) -> StoredRun:
         """Return stored events with their arrival and expiry times corrected for jumps of the system clock. May be
         called from the store's thread."""
@@ -165,16 +170,33 @@ class CorrectedReader:
     clock."""
 
     def __init__(self, store: StoreEngine, timeline: Timeline) -> None:
-        self._store, self._correct = store, timeline.correct
+        self._store, self._correct, self._correct_all = store, timeline.correct, timeline.correct_all
 
     def read(self, topic: str, index: int, max_bytes: int) -> list[StoredRun]:
-        return list(map(self._correct, self._store.read(topic, index, max_bytes)))
+        return self._correct_all(self._store.read(topic, index, max_bytes))
 
     def find(self, topic: str, publisher: str, epoch: str, first: int, max_bytes: int) -> list[StoredRun]:
-        return list(map(self._correct, self._store.find(topic, publisher, epoch, first, max_bytes)))
+        return self._correct_all(self._store.find(topic, publisher, epoch, first, max_bytes))
 
     def oldest(self, topic: str, index: int, count: int) -> list[StoredRun]:
-        return list(map(self._correct, self._store.oldest(topic, index, count)))
+        return self._correct_all(self._store.oldest(topic, index, count))
+
+    def read_log(self, topics: Set[str], start: int, end: int, max_bytes: int) -> LogPage:
+        runs, end = self._store.read_log(topics, start, end, max_bytes)
+        return LogPage(self._correct_all(runs), end)
+
+    def read_plain(self, topics: Set[str], start: int, end: int, max_bytes: int) -> PlainPage | None:
+        return self._store.read_plain(topics, start, end, max_bytes)
+
+    def rows_at(self, indexes: Mapping[str, int], max_bytes: int | None) -> dict[str, StoredRun | None]:
+        return {topic: run and self._correct(run) for topic, run in self._store.rows_at(indexes, max_bytes).items()}
+
+    def rows_from(self, topics: Set[str], offset: int) -> dict[str, StoredRun]:
+        return {topic: self._correct(run) for topic, run in self._store.rows_from(topics, offset).items()}
+
+    def next_row(self, offset: int) -> StoredRun | None:
+        run = self._store.next_row(offset)
+        return run and self._correct(run)
 
     def free_space(self, reserve: int) -> int | None:
         return self._store.free_space(reserve)

@@ -17,6 +17,8 @@ import orjson
 
 from broker.config import HubConfig
 from broker.hub.store import (
+    BLOCK_OFFSETS,
+    LogPage,
     StoredRun,
     StoreEngine,
     StoreError,
@@ -26,6 +28,9 @@ from broker.hub.store import (
     TopicRow,
     WriteBatch,
 )
+from broker.hub.store.blocks import assign_offsets
+from broker.hub.store.by_time import LATE_RECORD, LateRanges, find_first_offset
+from broker.hub.store.compaction import Compaction
 from broker.hub.store.policies import SETTINGS_RECORD, Policies
 from broker.hub.store.retention import Retention
 from broker.hub.store.stored_topic import MAX_RUN_BYTES, StoredTopic
@@ -39,7 +44,14 @@ from broker.protocol.topics.ring import Ring
 from broker.protocol.topics.trie import TopicTrie
 from broker.runtime.clock import Alarm, Clock
 
-__all__ = ["LOSS_RECORD", "OpenedStore", "StoreListener", "StoredTopic", "TopicStore", "find_first_index"]
+__all__ = [
+    "LOSS_RECORD",
+    "OpenedStore",
+    "StoreListener",
+    "StoredTopic",
+    "TopicStore",
+    "find_first_offset",
+]
 
 log = logging.getLogger("broker.hub")
 
@@ -78,6 +90,12 @@ class StoreListener:
 
     def on_stored(self, topic: str, runs: list[StoredRun]) -> None:
         """Handle events of a topic that have just been committed to the store."""
+
+    def on_log_advanced(self, runs: list[StoredRun]) -> None:
+        """Handle all the events that a commit has added to the log, after `on_stored` for each of their topics.
+
+        `TopicStore.head` has advanced past them. The rows of one topic are in order.
+        """
 
     def on_store_failed(self, topic: str) -> None:
         """Handle a failed commit of a topic's events, which will be retried. `TopicStore.failure` has the error."""
@@ -126,6 +144,9 @@ class TopicStore:
         self.rules, self.limits = self._policies.stored_patterns, self._policies.limits
         self._required_counts, self._required_index = Counter[str](), TopicTrie()
         self.topics: dict[str, StoredTopic] = {}
+        self.head = self._unassigned = state.head
+        """The offset at which the committed log ends. All committed events lie before it, and all others will lie at or
+        after it."""
         self._records = state.records
         self.last_loss = float(state.records.get(LOSS_RECORD, 0))
         """When the store was last found to have lost events that cannot be identified, in seconds since 1970; 0 for
@@ -139,10 +160,13 @@ class TopicStore:
         )
         """The clock by which stored events age and expire."""
         self._reader = CorrectedReader(self._engine, self.now)
+        self._late = LateRanges(orjson.loads(state.records.get(LATE_RECORD, b"[]")), 0.0)
         max_bytes = self.limits.bytes if self.persistent else min(self.limits.bytes, config.topics.log_bytes_total)
-        self.retention: Retention = Retention(self, max_bytes, state.topics, self._policies.shortened, clock)
+        self.retention: Retention = Retention(self, max_bytes, state.topics, self._policies, clock)
         self._next, self._writing = _Changes(), _Changes()
         self._alarm = Alarm(clock, self._commit)
+        self._compaction = Compaction(self._engine, self._worker, clock)
+        self._compaction.request()
         self._due: float | None = None
         self.commit_started: float | None = None
         """The monotonic time at which the commit in progress started, or None if there is none."""
@@ -178,6 +202,10 @@ class TopicStore:
         for jumps of the system clock. This blocks."""
         self.put(*SETTINGS_RECORD, self._policies.record())
         self.now.begin()
+        last = max((row.last_offset for row in state.topics.values() if row.first < row.next), default=None)
+        if last is not None and (run := self._reader.next_row(last)):
+            is_late = any(begin <= last < end for begin, end in self._late.ranges)
+            self._late = LateRanges(self._late.ranges, max(run.at, self.now()) if is_late else run.at)
         for name, row in state.topics.items() if self.now.has_jumps else ():
             if row.expires and (newest := self._reader.oldest(name, row.next - 1, 1)):
                 state.topics[name] = row._replace(expires=newest[0].expires)
@@ -217,7 +245,8 @@ class TopicStore:
         """Start storing a topic's events. If the topic is already in the store, pass its stored metadata as ``row``."""
         if row is None:
             ring.make_durable()
-        topic = self.topics[name] = StoredTopic(name, ring, policy, row or TopicRow(first=ring.first_index))
+            row = TopicRow(first=ring.first_index, created_offset=self.head)
+        topic = self.topics[name] = StoredTopic(name, ring, policy, row)
         self.size += topic.size
         if topic.size:
             self.retention.on_appended(topic)
@@ -260,7 +289,13 @@ class TopicStore:
             and idle_since is not None
             and (not fanned_out or self._clock.monotonic() - idle_since < REPLY_TIME)
         )
-        self.schedule_commit(0.0 if immediately else COMMIT_DELAY)
+        if immediately or self._due is None:
+            self.schedule_commit(0.0 if immediately else COMMIT_DELAY)
+
+    def hurry(self) -> None:
+        """Commit the new events without waiting for more, because a publisher waits for their acknowledgement."""
+        if self._next.topics:
+            self.schedule_commit(0.0)
 
     def _count_waiting(self, topic: StoredTopic, waiting: int) -> None:
         self.waiting_bytes += waiting - topic.waiting_bytes
@@ -337,14 +372,31 @@ class TopicStore:
         for listener in reversed(self._listeners):  # the first is Topics, to which the others may still publish
             listener.on_commit_starting()
         now, watermark = self.now(), self._get_watermark()  # a jump of the clock is recorded in this commit
-        self._alarm.cancel()
-        changes = self._writing = self._next
-        self._next, self._due = _Changes(), None
-        batch = WriteBatch(deleted=changes.deleted, records={key: self._records.get(key) for key in changes.records})
-        for topic in self._existing(changes.topics):
+        changes = self._next
+        batch = WriteBatch(deleted=changes.deleted)
+        topics, new = list(self._existing(changes.topics)), list[StoredRun]()
+        for topic in topics:
             topic.collect_runs(now, watermark)
+            new += topic.take_collected()
+        for run in self.assign_offsets(new, batch):
+            self.topics[run.topic].add_row(run)
+        for topic in topics:
             topic.write(batch)
+        changes.head, batch.records = batch.head, {key: self._records.get(key) for key in changes.records}
+        self._alarm.cancel()
+        self._writing, self._next, self._due = changes, _Changes(), None
         return batch
+
+    def assign_offsets(self, runs: list[StoredRun], batch: WriteBatch) -> list[StoredRun]:
+        """Return the rows for new events, whose ``offsets`` hold arrival numbers, with the log's next offsets. The
+        caller must write them with ``batch``, or with a repetition of it."""
+        if runs:
+            begin = self._unassigned
+            runs, self._unassigned = assign_offsets(runs, begin)
+            if self._late.add(runs, begin, self._unassigned):
+                self.put(*LATE_RECORD, self._late.ranges)
+        batch.head = self._unassigned
+        return runs
 
     def _existing(self, topics: Iterable[StoredTopic]) -> Iterable[StoredTopic]:
         return (topic for topic in topics if self.topics.get(topic.name) is topic)
@@ -366,15 +418,23 @@ class TopicStore:
         if self.failure:
             self.failure = ""
             log.warning("the store has recovered and accepts events again")
-        written = {topic: topic.on_committed() for topic in self._existing(changes.topics)}
-        for topic, runs in written.items():
-            self.size += sum(run.size for run in runs)
-            self._count_waiting(topic, topic.ring.bytes_from(topic.stored))
+        self.head = changes.head
+        if changes.freed or changes.deleted:
+            self._compaction.request()
+        written: dict[StoredTopic, list[StoredRun]] = {}
+        for topic in self._existing(changes.topics):
+            self.size -= topic.size
+            written[topic] = topic.on_committed()
+            self.size += topic.size
+            self._count_waiting(topic, topic.ring.bytes_from(topic.ring.stored))
         for topic in self._existing(written):
             if runs := written[topic]:
-                self.retention.on_appended(topic)
+                self.retention.on_appended(topic, runs[0])
                 for listener in self._listeners:
                     listener.on_stored(topic.name, runs)
+        if added := [run for topic in self._existing(written) for run in written[topic]]:
+            for listener in self._listeners:
+                listener.on_log_advanced(added)
         for then in changes.waiters:
             then()
 
@@ -425,18 +485,71 @@ class TopicStore:
                 self.read(topic, index, then)
             else:
                 first = max(index, one.first)
-                self._report_missing(topic, first, end, runs)
+                returned = sum(run.from_index(first).events for run in runs if run.end > first)
+                self.report_missing(topic, (runs[-1].end if runs else end) - first - returned)
                 then([run.from_index(first) for run in self.report_damaged(runs) if first < run.end <= one.stored])
 
         self.query(lambda store: store.read(topic, begin, MAX_RUN_BYTES), found)
 
-    def _report_missing(self, topic: str, begin: int, end: int, runs: list[StoredRun]) -> None:
-        """Count and log the events that a store read should have returned and did not, from log position ``begin`` on.
-        If the read returned nothing, all up to ``end`` are missing."""
-        found = sum(run.from_index(begin).events for run in runs if run.end > begin)
-        if (missing := (runs[-1].end if runs else end) - begin - found) > 0:
+    def read_log(
+        self, topics: Iterable[StoredTopic], start: int, max_bytes: int, then: Callable[[LogPage], object]
+    ) -> None:
+        """Read about ``max_bytes`` of some topics' events in the order of the log, and pass them to ``then``.
+
+        The page has only events from the offset ``start`` on that are still retained when ``then`` is called, and ends
+        at the present `head` at the latest. Damaged rows have no frames. A row that is missing altogether shows as a
+        gap in its topic's indexes.
+        """
+        wanted = {topic.name: topic for topic in topics if topic.last_offset >= start}
+        end = min(self.head, max((topic.last_offset for topic in wanted.values()), default=-1) + 1)
+        end, head = -(-end // BLOCK_OFFSETS) * BLOCK_OFFSETS, max(start, self.head)
+
+        def found(page: LogPage) -> None:
+            runs: list[StoredRun] = []
+            for run in page.runs:
+                topic = wanted[run.topic]
+                if self.topics.get(run.topic) is not topic:
+                    continue
+                if run.start >= topic.first and run.offsets[0] >= start:
+                    runs.append(run)
+                elif (first := max(topic.first, run.index_at(start))) < run.end:
+                    runs.append(run.from_index(first))
+            then(LogPage(self.report_damaged(runs), head if page.end >= end else page.end))
+
+        self.query(lambda store: store.read_log(wanted.keys(), start, end, max_bytes), found)
+
+    def indexes_at(self, topics: Iterable[StoredTopic], offset: int, then: Callable[[dict[str, int]], object]) -> None:
+        """Find, in one query, the index of each topic's first retained event from ``offset`` on, and pass these to
+        ``then`` by topic. A topic without such an event gets the index of its next one.
+
+        The answer describes the topics as they were at the time of the call, except that events removed since may be
+        passed over.
+        """
+        bounds = {topic.name: (topic.first, topic.stored, topic.last_offset >= offset) for topic in topics}
+        later = {name for name, (*_, has_later) in bounds.items() if has_later}
+
+        def found(rows: dict[str, StoredRun]) -> None:
+            then({
+                name: min(max(first, rows[name].index_at(offset)), stored) if name in rows else stored
+                for name, (first, stored, _) in bounds.items()
+            })  # fmt: skip
+
+        self.query(lambda store: store.rows_from(later, offset), found)
+
+    def offset_at(self, time: float, then: Callable[[int], object]) -> None:
+        """Find the offset before which all events arrived before the system time ``time``, and pass it to ``then``.
+
+        Older events follow it only where they were stored late (see by_time.py).
+        """
+        self.now()
+        time, head, late = time - self.now.jump, self.head, tuple(self._late.ranges)
+        self.query(lambda store: find_first_offset(store, head, lambda run: run.at >= time, late), then)
+
+    def report_missing(self, topic: str, count: int) -> None:
+        """Count and log a number of events that a store read should have returned, if it is positive."""
+        if count > 0:
             self.damaged += 1
-            log.error("%s: %d stored event(s) missing or unreadable, and reported as lost", topic, missing)
+            log.error("%s: %d stored event(s) missing or unreadable, and reported as lost", topic, count)
 
     def report_damaged(self, runs: list[StoredRun]) -> list[StoredRun]:
         """Count and log the damaged ones among rows of events read from the store, and return all rows unchanged."""
@@ -446,19 +559,15 @@ class TopicStore:
                 log.error("%s: events %d to %d of %.10s are damaged", run.topic, run.first, run.last, run.publisher)
         return runs
 
-    def index_at(self, topic: str, time: float, then: Callable[[int], object]) -> None:
-        """Find the log position of a topic's first stored event that arrived at or after the system time ``time``, and
-        pass it to ``then``."""
-        self.now()
-        time -= self.now.jump
-        first, end = (one.first, one.stored) if (one := self.topics.get(topic)) else (0, 0)
-        self.query(lambda store: find_first_index(store, topic, first, end, lambda run: run.at >= time), then)
-
     def query(self, read: Callable[[StoreReader], T], then: Callable[[T], object]) -> None:
         """Run ``read`` on the store's worker, retrying until it succeeds, and pass its result to ``then`` on the event
         loop."""
         self._queries.append((read, then))
         self._submit_queries()
+
+    def query_now(self, read: Callable[[StoreReader], T]) -> T:
+        """Run ``read`` synchronously. Use it only at startup, before the worker has any job. Raises StoreError."""
+        return read(self._reader)
 
     def _submit_queries(self) -> None:
         while self._queries and self._reads_in_flight < MAX_CONCURRENT_READS and not self._stopped:
@@ -487,6 +596,7 @@ class TopicStore:
         """Stop all commits and reads. Changes that have not been written by now are discarded."""
         self._stopped = True
         self._alarm.cancel()
+        self._compaction.stop()
         self.retention.alarm.cancel()
         self.retention.report()
 
@@ -495,14 +605,14 @@ class _Changes:
     """The pending changes of one store commit: changed and deleted topics, key-value records, and the callbacks that
     wait for it."""
 
-    __slots__ = ("deleted", "freed", "records", "topics", "waiters")
+    __slots__ = ("deleted", "freed", "head", "records", "topics", "waiters")
 
     def __init__(self) -> None:
         self.deleted: set[str] = set()
         self.topics: dict[StoredTopic, None] = {}
         self.records: dict[tuple[str, str], None] = {}
         self.waiters: list[Callable[[], object]] = []
-        self.freed = 0
+        self.freed = self.head = 0
 
     def include(self, earlier: _Changes) -> None:
         self.deleted |= earlier.deleted
@@ -510,20 +620,3 @@ class _Changes:
         self.records |= earlier.records
         self.waiters[:0] = earlier.waiters
         self.freed += earlier.freed
-
-
-def find_first_index(store: StoreReader, topic: str, low: int, high: int, reached: Callable[[StoredRun], bool]) -> int:
-    """Binary-search a topic's stored log between the positions ``low`` and ``high``, and return the position of the
-    first row of events for which ``reached`` is true.
-
-    Once true for a run, ``reached`` must be true for all later runs.
-    """
-    probe = low
-    while low < high:
-        runs = store.oldest(topic, probe, 1)
-        if runs and not reached(runs[0]):
-            low = runs[0].end
-        else:
-            high = min(probe, runs[0].start) if runs else probe
-        probe = (low + high) // 2
-    return low

@@ -4,11 +4,18 @@ state          the state of one topic
 registry       the table of topics, their memory accounting and eviction
 fan_out        delivery to subscribers that keep up, and acknowledgements to publishers
 lagging        delivery to subscribers that are behind, from the topic's ring; repairs
-backlog        the same from the store, for events that have left the ring
+stored_frames  turns stored rows into the frames for a subscriber
+seeks          finds a subscriber's start in the store
+log_reader     replays the topics of a subscription in the order of arrival
+backlog        runs the replays, and all other reads from the store for subscribers
 ingress        appends incoming events to the ring
 inherited      history that other hubs of the cluster no longer know
+compact_positions  finds where the sequences continue that saved positions leave out
 watermarks     tells subscribers where sequences begin and how far they are up to date
+requests       subscribe requests that wait for the store
+start_times    finds the start of a subscription with a time as its since
 missing        topics whose events at other hubs do not reach this one
+replies        looks up where a subscriber starts, and tells it
 metrics        the gauges that are read from the table of topics
 replays        the history that subscribers asked to have replayed
 resends        events that a reconnected publisher is sending again

@@ -1,31 +1,39 @@
-"""Reads from the store the events that have left a topic's in-memory ring buffer, for subscribers that are behind or
-that request missing events (repairs).
+"""Serves subscribers from the store: replays, topics on which a live subscriber was overtaken, last values, and
+requests for missing events (repairs).
 
-Each connection has at most one store read in flight. Its topics and gaps take turns, and only while its send queue has
-capacity. lagging.py has the part that is common to stored and unstored topics.
+A replay has a `LogReader`, which keeps the order of events across its topics. The rest is read topic by topic, so that
+a busy topic never delays a quiet one. Each connection has at most one store read in flight. Its reads take turns, and
+only while its send queue has capacity. lagging.py has the part that is common to stored and unstored topics.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, NamedTuple, TypeVar
+from itertools import islice, takewhile
+from typing import Any, Final, NamedTuple
 
-from broker.hub.store import StoredRun, StoreReader
+from broker.hub.store import StoredRun
 from broker.hub.store.stored_topic import MAX_RUN_BYTES, StoredTopic
-from broker.hub.store.topic_store import TopicStore, find_first_index
-from broker.hub.topics.lagging import LaggingSubscribers, Span
-from broker.hub.topics.state import ReadBatch, TopicState, lost_frame
+from broker.hub.store.topic_store import TopicStore
+from broker.hub.topics.lagging import LaggingSubscribers
+from broker.hub.topics.log_reader import LogReader
+from broker.hub.topics.state import ReadBatch, TopicState
+from broker.hub.topics.stored_frames import StoredFrames
 from broker.protocol.topics.cursor import Cursor, RingSequence
 from broker.protocol.topics.positions import RingSince
+from broker.protocol.topics.trie import TopicTrie
 
 __all__ = ["Backlog"]
-
-T = TypeVar("T")
 
 MAX_QUEUED_GAPS: Final = 8_192
 """Maximum number of one subscriber's requests for missing events that wait for a store read: enough for one for each
 publisher of a topic. The subscriber repeats any further ones."""
+MAX_LAST_VALUES: Final = 1_024
+"""Maximum number of topics whose last events one store read fetches."""
+MAX_LIVE_DELAY: Final = 2.0
+"""Seconds after which a topic leaves a replay if its new events wait, and another subscription of the same connection
+wants them live."""
 
 
 class _Gap(NamedTuple):
@@ -38,43 +46,112 @@ class _Gap(NamedTuple):
 
 
 @dataclass(slots=True)
-class _SeekTarget:
-    """The point at which a subscriber asked to start on a topic, while its position in the stored log has yet to be
-    looked up.
+class _Connection:
+    """The replays of one connection, and its queued and running store reads."""
 
-    If the fields give several starting points, the earliest is used.
-    """
-
-    watermark: tuple[int, int] | None = None
-    """The value of the hub-wide resume counter (watermark) after which a subscriber wants to start, paired with a lower
-    bound for the matching position in the topic's log."""
-    first_seqs: dict[tuple[str, str], int] = field(default_factory=dict)
-    """The sequence number at which a subscriber starts, by (publisher, epoch)."""
-
-
-@dataclass(slots=True)
-class _StoreReads:
-    """The queued and running store reads of one connection."""
-
-    queue: dict[TopicState | _Gap, int] = field(default_factory=dict)
-    """A subscriber's pending store reads, in the order in which they are served: topics to catch up on, and requests
-    for missing events, each with its first sequence number."""
-    seeks: dict[TopicState, _SeekTarget] = field(default_factory=dict)
-    seeking: TopicState | None = None
+    queue: dict[LogReader | TopicState | _Gap, int] = field(default_factory=dict)
+    """The pending store reads, in the order in which they are served. A gap has its first sequence number."""
+    running: LogReader | TopicState | _Gap | None = None
     last_read: TopicState | None = None
-    """The topic that was last read from the store for this connection."""
-    busy: bool = False
+    """The topic that was last read by itself."""
     queue_full: bool = False
+    readers: dict[LogReader, set[str]] = field(default_factory=dict)
+    """The replays, each with its patterns. A new topic that matches one joins that replay."""
+    by_topic: dict[TopicState, LogReader] = field(default_factory=dict)
+    by_name: dict[str, LogReader] = field(default_factory=dict)
+    by_pattern: dict[str, LogReader] = field(default_factory=dict)
+    patterns: TopicTrie = field(default_factory=TopicTrie)
 
 
 class Backlog(LaggingSubscribers):
-    """Extends `LaggingSubscribers` to send subscribers older events from the store, once those have left the topic's
-    in-memory ring buffer."""
+    """Extends `LaggingSubscribers` with replays, and with events that have left their topic's ring buffer.
 
-    def __init__(self, store: TopicStore, *args: Any) -> None:
+    ``schedule_flush`` must arrange for a call of `run_replays`.
+    """
+
+    def __init__(self, store: TopicStore, schedule_flush: Callable[[], None], *args: Any) -> None:
         super().__init__(*args)
-        self._store = store
-        self._reads: dict[int, _StoreReads] = {}
+        self._store, self._schedule_flush = store, schedule_flush
+        self._connections: dict[int, _Connection] = {}
+        self.ready: dict[LogReader, None] = {}
+        """The replays that may be able to continue."""
+
+    def _connection(self, peer: int) -> _Connection:
+        return self._connections.get(peer) or self._connections.setdefault(peer, _Connection())
+
+    # Replays.
+
+    def replay(self, peer: int, name: str, patterns: Sequence[str], states: Sequence[TopicState]) -> None:
+        """Send a subscriber that lags on the topics ``states`` their unread events in the order of arrival.
+
+        A subscriber has one cursor in each topic, so replays that share a topic become one. So do those with the same
+        ``name``, unless it is empty.
+        """
+        connection = self._connection(peer)
+        found = [connection.by_name.get(name), *map(connection.by_topic.get, states)]
+        reader, *others = dict.fromkeys(filter(None, found)) or [self._new_reader(connection, peer, name)]
+        for other in others:
+            patterns = [*patterns, *connection.readers[other]]
+            self._move(connection, list(other.topics), other, reader)
+        self._forget_patterns(connection, patterns)
+        for pattern in dict.fromkeys(patterns):
+            connection.by_pattern[pattern] = reader
+            connection.patterns.add(pattern)
+        connection.readers[reader].update(patterns)
+        for state in states:
+            connection.by_topic[state] = reader
+            reader.add(state)
+        self._wake(reader)
+
+    def _new_reader(self, connection: _Connection, peer: int, name: str = "") -> LogReader:
+        reader = LogReader(self._store, self, peer, name)
+        connection.readers[reader] = set()
+        if name:
+            connection.by_name[name] = reader
+        return reader
+
+    def _move(self, connection: _Connection, states: list[TopicState], source: LogReader, to: LogReader) -> None:
+        for state in states:
+            source.move(state, to)
+            connection.by_topic[state] = to
+        self._drop_if_empty(connection, source)
+        self._wake(to)
+
+    def _release(self, connection: _Connection, state: TopicState) -> None:
+        """Take a topic out of its replay, if it is in one."""
+        if reader := connection.by_topic.pop(state, None):
+            reader.remove(state)
+            self._wake(reader)
+            self._drop_if_empty(connection, reader)
+
+    def _drop_if_empty(self, connection: _Connection, reader: LogReader) -> None:
+        if not reader.topics:
+            self._forget_patterns(connection, list(connection.readers[reader]))
+            del connection.readers[reader]
+            connection.by_name.pop(reader.name, None)
+            connection.queue.pop(reader, None)
+            self.ready.pop(reader, None)
+
+    def _forget_patterns(self, connection: _Connection, patterns: Iterable[str]) -> None:
+        for pattern in patterns:
+            if reader := connection.by_pattern.pop(pattern, None):
+                connection.readers[reader].remove(pattern)
+                connection.patterns.remove(pattern)
+
+    def on_unsubscribed(self, peer: int, patterns: Iterable[str]) -> None:
+        """Stop adding the new topics that match some patterns to a connection's replays."""
+        if connection := self._connections.get(peer):
+            self._forget_patterns(connection, patterns)
+
+    def adopt(self, state: TopicState, peer: int) -> bool:
+        """Add a new topic to the subscriber's replay of a matching pattern, and return whether there is one. The caller
+        then makes the subscriber lag on the topic."""
+        connection = self._connections.get(peer)
+        if not (connection and connection.by_pattern and (found := connection.patterns.patterns_matching(state.topic))):
+            return False
+        reader = connection.by_topic[state] = connection.by_pattern[found[0]]
+        reader.add_new(state)
+        return True
 
     def rewind_into_store(
         self, state: TopicState, peer: int, since: RingSince, after: int | None, watermark: int | None
@@ -83,31 +160,83 @@ class Backlog(LaggingSubscribers):
         in-memory ring buffer.
 
         The caller has set its read position in the ring from ``since``, or else to the log position ``after``. If it
-        resumes from a ``watermark`` (a value of the hub-wide resume counter), ``after`` is only a lower bound.
+        resumes from a ``watermark``, ``after`` is only a lower bound. Unless the start is ``after`` itself, the topic
+        must be in a replay.
         """
-        ring = state.ring
+        ring, reader = state.ring, self._connection(peer).by_topic.get(state)
+        if reader:
+            reader.add(state)
         if not ring.durable:
             return
         if since == "start" or (since is None and watermark is None):
             ring.move_cursor(peer, after or 0, back=True)
-        elif since is not None:
-            for sequence, received in ring.received_up_to(since).items():
-                if (first := max(received + 1, sequence.first)) <= sequence.removed:
-                    ring.move_cursor(peer, 0, back=True)
-                elif first < ring.oldest_seq(sequence):
-                    first_seqs, key = self._seek_target(state, peer).first_seqs, (sequence.publisher, sequence.epoch)
-                    first_seqs[key] = min(first, first_seqs.get(key, first))
-        elif watermark is not None and after is not None and after < ring.first_index:
-            start = self._seek_target(state, peer)
-            start.watermark = min((watermark, after), start.watermark or (watermark, after))
+            return
+        assert reader, "only a replay looks up its start"
+        for sequence, received in ring.received_up_to(since).items() if since is not None else ():
+            if (first := max(received + 1, sequence.first)) <= sequence.removed:
+                ring.move_cursor(peer, 0, back=True)
+            elif first < ring.oldest_seq(sequence):
+                first_seqs, key = reader.target(state).first_seqs, (sequence.publisher, sequence.epoch)
+                first_seqs[key] = min(first, first_seqs.get(key, first))
+        # Positions say nothing of the sequences that the ring has forgotten, but the store still has their events.
+        if since is None or ring.sequences.newest_evicted_index >= (after or 0):
+            if not watermark:
+                ring.move_cursor(peer, 0, back=True)
+            elif after is not None and after < ring.first_index:
+                target = reader.target(state)
+                target.watermark = min((watermark, after), target.watermark or (watermark, after))
 
-    def _reads_of(self, peer: int) -> _StoreReads:
-        return self._reads.get(peer) or self._reads.setdefault(peer, _StoreReads())
+    def _wake(self, reader: LogReader) -> None:
+        if not self.ready:
+            self._schedule_flush()
+        self.ready[reader] = None
 
-    def _seek_target(self, state: TopicState, peer: int) -> _SeekTarget:
-        return self._reads_of(peer).seeks.setdefault(state, _SeekTarget())
+    def run_replays(self) -> None:
+        """Continue the replays that are `ready`. Call it after each batch of input, so that a replay begins with all
+        its topics."""
+        while self.ready:
+            del self.ready[reader := next(iter(self.ready))]
+            connection = self._connections[reader.peer]
+            if reader is not connection.running and reader not in connection.queue:
+                self._run(connection, reader)
+
+    def _run(self, connection: _Connection, reader: LogReader) -> None:
+        peer = reader.peer
+        if reader.waiting and (overdue := self._take_overdue(connection, reader)):
+            self._move(connection, overdue, reader, self._new_reader(connection, peer))
+        if self.is_waiting(peer) or not (states := reader.active()):
+            return
+        if not all(self.send_batch(state, peer) for state in states if state.lagging[peer]):
+            return
+        if reader.needs_store(states):
+            if unstored := [state for state in reader.topics if not state.stored]:
+                # These have no place in the log, and would be overwritten while they waited.
+                self._move(connection, unstored, reader, self._new_reader(connection, peer))
+            connection.queue[reader] = 0
+            self._start_next_read(peer)
+        elif reader.read_rings(states, self._clock.monotonic()):
+            for state in states:
+                self._release(connection, state)
+                self.feed(state, peer)
+
+    def _take_overdue(self, connection: _Connection, reader: LogReader) -> list[TopicState]:
+        """Return the topics of a replay whose new events have waited for `MAX_LIVE_DELAY`, and that match a pattern of
+        the connection which no replay has."""
+        waiting, before = reader.waiting, self._clock.monotonic() - MAX_LIVE_DELAY
+        overdue = list(takewhile(lambda state: waiting[state] <= before, waiting))
+        for state in overdue:
+            del waiting[state]
+        subscribed, replayed = self._subscriptions.count_matching, connection.patterns.patterns_matching
+        return [state for state in overdue if subscribed(reader.peer, state.topic) > len(replayed(state.topic))]
 
     # Overrides of LaggingSubscribers.
+
+    def feed_all(self, state: TopicState) -> None:
+        for peer in state.lagging:
+            connection = self._connections.get(peer)
+            if connection and (reader := connection.by_topic.get(state)) and connection.readers[reader]:
+                reader.waiting.setdefault(state, self._clock.monotonic())
+        super().feed_all(state)
 
     def announce_forgotten_sequences(self, state: TopicState) -> None:
         if state.stored:
@@ -115,15 +244,19 @@ class Backlog(LaggingSubscribers):
         super().announce_forgotten_sequences(state)
 
     def feed(self, state: TopicState, peer: int) -> bool:
+        if (connection := self._connections.get(peer)) and (reader := connection.by_topic.get(state)):
+            self._wake(reader)
+            if state.lagging[peer] and peer not in state.paused and not state.swarm_first:
+                self.send_batch(state, peer)
+            return True
         if state.stored is None or peer not in state.lagging:
             return super().feed(state, peer)
         state.stored.expire(self._store.now())
-        reads = self._reads_of(peer)
-        is_seeking = state in reads.seeks or state is reads.seeking
-        still_lagging = is_seeking or super().feed(state, peer)
-        if is_seeking or state.ring.store_cursor(peer):
-            reads.queue.setdefault(state, 0)
-        self._start_next_read(peer)
+        still_lagging = super().feed(state, peer)
+        if state.ring.store_cursor(peer):
+            self._connection(peer).queue.setdefault(state, 0)
+        if peer in self._connections:
+            self._start_next_read(peer)
         return still_lagging
 
     def _repair(self, peer: int, topic: str, publisher: str, epoch: str, first: int, last: int) -> None:
@@ -131,7 +264,7 @@ class Backlog(LaggingSubscribers):
         if state and state.stored and (sequence := state.ring.sequences.get(publisher, epoch)):
             state.stored.expire(self._store.now())
             if max(first, sequence.first) <= min(last, state.ring.oldest_seq(sequence) - 1):
-                queue = self._reads_of(peer).queue
+                queue = self._connection(peer).queue
                 if len(queue) >= MAX_QUEUED_GAPS:
                     self._metrics.record_limit("repairs")
                     return
@@ -141,41 +274,47 @@ class Backlog(LaggingSubscribers):
         super()._repair(peer, topic, publisher, epoch, first, last)
 
     def _has_pending_repairs(self, peer: int) -> bool:
-        queue = self._reads[peer].queue if peer in self._reads else ()
+        queue = self._connections[peer].queue if peer in self._connections else ()
         return super()._has_pending_repairs(peer) or any(isinstance(entry, _Gap) for entry in queue)
 
     def on_drained(self, peer: int) -> None:
         super().on_drained(peer)
-        if (reads := self._reads.get(peer)) is not None:
-            reads.queue_full = False
+        if (connection := self._connections.get(peer)) is not None:
+            connection.queue_full = False
+            for reader in connection.readers:
+                self._wake(reader)
             self._start_next_read(peer)
 
     def remove(self, state: TopicState, peer: int) -> None:
         super().remove(state, peer)
-        if (reads := self._reads.get(peer)) is not None:
-            reads.seeks.pop(state, None)
+        if (connection := self._connections.get(peer)) is not None:
+            self._release(connection, state)
+
+    def on_topic_evicted(self, state: TopicState) -> None:
+        for peer in state.lagging.keys() & self._connections.keys():
+            self._release(self._connections[peer], state)
+        super().on_topic_evicted(state)
 
     def on_disconnected(self, peer: int) -> None:
-        self._reads.pop(peer, None)
         super().on_disconnected(peer)
+        self._connections.pop(peer, None)
 
     # Store reads.
 
     def _start_next_read(self, peer: int) -> None:
         """Start a connection's next queued store read, unless one is running or its send queue is full."""
-        reads = self._reads[peer]
-        while reads.queue and not (reads.busy or reads.queue_full or self._has_unsent_batch(reads, peer)):
-            entry = next(iter(reads.queue))
-            state = entry.state if isinstance(entry, _Gap) else entry
-            topic = self._readable_topic(state, peer)
-            if topic and isinstance(entry, _Gap):
-                self._read_gap(reads, peer, topic, entry)
+        connection = self._connections[peer]
+        queue = connection.queue
+        while queue and not (connection.running or connection.queue_full or self._has_unsent_batch(connection, peer)):
+            entry = next(iter(queue))
+            if isinstance(entry, _Gap) and (topic := self._readable_topic(entry.state, peer)):
+                self._read_gap(connection, peer, topic, entry)
                 return
-            del reads.queue[entry]
-            if topic and state in reads.seeks:
-                self._seek(reads, peer, topic, state)
-            elif topic and (cursor := state.ring.store_cursor(peer)) and state.lagging[peer] is None:
-                self._read(reads, peer, topic, state, cursor)
+            del queue[entry]
+            if isinstance(entry, LogReader):
+                self._read_log(connection, entry)
+            elif isinstance(entry, TopicState) and (found := self._unread_in_store(connection, entry, peer)):
+                self._read(connection, peer, entry, *found)
         self._answer_sync(peer)
 
     def _readable_topic(self, state: TopicState, peer: int) -> StoredTopic | None:
@@ -184,172 +323,138 @@ class Backlog(LaggingSubscribers):
         exists = self._registry.by_name.get(state.topic) is state
         return state.stored if exists and peer not in state.paused else None
 
-    def _has_unsent_batch(self, reads: _StoreReads, peer: int) -> bool:
-        last_read = reads.last_read
-        return bool(
-            last_read
-            and last_read not in reads.seeks
-            and last_read.lagging.get(peer)
-            and self._readable_topic(last_read, peer)
+    def _unread_in_store(
+        self, connection: _Connection, state: TopicState, peer: int
+    ) -> tuple[StoredTopic, Cursor] | None:
+        """Return a stored topic with the subscriber's cursor, if its next events must be read by themselves now."""
+        topic, cursor = self._readable_topic(state, peer), state.ring.store_cursor(peer)
+        return (
+            (topic, cursor) if topic and cursor and not (state.lagging[peer] or state in connection.by_topic) else None
         )
 
-    def _track_read(self, reads: _StoreReads, peer: int, then: Callable[[T], None]) -> Callable[[T], None]:
-        """Mark a subscriber's connection as having a store read in progress, and return the callback for the result. If
-        the connection is still open, that calls ``then`` and starts its next read."""
+    def _has_unsent_batch(self, connection: _Connection, peer: int) -> bool:
+        last_read = connection.last_read
+        return bool(last_read and last_read.lagging.get(peer) and self._readable_topic(last_read, peer))
 
-        def done(answer: T) -> None:
-            if self._reads.get(peer) is reads:
-                then(answer)
-                reads.busy = False
+    def _track_read(
+        self, connection: _Connection, peer: int, entry: LogReader | TopicState | _Gap, then: Callable[..., None]
+    ) -> Callable[..., None]:
+        """Mark a connection as having a store read in progress, and return the callback for the result. If the
+        connection is still open, that calls ``then`` and starts its next read."""
+
+        def done(*answer: Any) -> None:
+            if self._connections.get(peer) is connection:
+                then(*answer)
+                connection.running = None
                 self._start_next_read(peer)
 
-        reads.busy = True
+        connection.running = entry
         return done
 
-    def _seek(self, reads: _StoreReads, peer: int, topic: StoredTopic, state: TopicState) -> None:
-        """Look up a subscriber's requested start in the store, and move its read position in the topic's log there."""
-        start, reads.seeking = reads.seeks.pop(state), state
-        name, end = topic.name, topic.stored
+    def _read_log(self, connection: _Connection, reader: LogReader) -> None:
+        """Give a replay its turn at the store, unless something that was read earlier still waits to be sent."""
+        peer = reader.peer
 
-        def find_index(store: StoreReader) -> int:
-            indexes = [end]
-            if start.watermark is not None:
-                watermark, low = start.watermark
-                indexes.append(find_first_index(store, name, low, end, lambda run: run.watermark >= watermark))
-            for key, first in start.first_seqs.items():
-                indexes += [run.start + max(0, first - run.first) for run in store.find(name, *key, first, 1)]
-            return min(indexes)
+        def done() -> None:
+            if reader.topics:
+                self._wake(reader)
 
-        def found(index: int) -> None:
-            reads.seeking = None
-            if peer in state.lagging and self._registry.by_name.get(name) is state:
-                state.ring.move_cursor(peer, index, back=True)
-                self.feed(state, peer)
-            self.on_drained(peer)  # the connection's other topics may have waited for this one
+        states = reader.active()
+        if not (self.is_waiting(peer) or any(state.lagging[peer] for state in states)):
+            reader.read_store(states, self._track_read(connection, peer, reader, done))
 
-        self._store.query(find_index, self._track_read(reads, peer, found))
+    def _read(self, connection: _Connection, peer: int, state: TopicState, topic: StoredTopic, cursor: Cursor) -> None:
+        """Read and send the stored events at a subscriber's cursor in one topic. If only the last is unread, do so for
+        the other waiting topics in that state too."""
+        wanted = {state: (cursor, cursor.index, state.ring.first_index)}
 
-    def _read(self, reads: _StoreReads, peer: int, topic: StoredTopic, state: TopicState, cursor: Cursor) -> None:
-        """Read the stored events at a lagging subscriber's read position, and send them to it."""
-        index, end = cursor.index, state.ring.first_index
+        def found(runs: dict[str, list[StoredRun]]) -> None:
+            builder = StoredFrames(self._store, self, peer)
+            for state, (cursor, index, end) in wanted.items():
+                unread = self._unread_in_store(connection, state, peer)
+                if unread and unread[1] is cursor and cursor.index == index and state.topic in runs:
+                    batch = self._batch(builder, state, peer, *unread, runs[state.topic], end)
+                    if batch.frames:
+                        state.lagging[peer], connection.last_read = batch, state
+                if self._readable_topic(state, peer):
+                    self.feed(state, peer)
 
-        def found(runs: list[StoredRun]) -> None:
-            if not self._readable_topic(state, peer):
-                return
-            if state.ring.store_cursor(peer) is cursor and cursor.index == index:
-                next_index = runs[-1].end if runs else max(end, topic.first)
-                if (feed := self._batch_from_runs(state, peer, topic, cursor, runs)).frames:
-                    state.lagging[peer], reads.last_read = feed, state
-                state.ring.move_cursor(peer, next_index)
-                if next_index - max(index, topic.first) > sum(run.events for run in runs):
-                    self.send_heads(state, peer)  # the engine has lost events: the subscriber will request the gaps
-            self.feed(state, peer)
+        done = self._track_read(connection, peer, state, found)
+        if not topic.first <= cursor.index == topic.stored - 1:
+            self._store.read(topic.name, cursor.index, lambda runs: done({topic.name: runs}))
+            return
+        for other in list(islice(connection.queue, MAX_LAST_VALUES - 1)):
+            if isinstance(other, TopicState) and (unread := self._unread_in_store(connection, other, peer)):
+                stored, at = unread
+                if stored.first <= at.index == stored.stored - 1:
+                    del connection.queue[other]
+                    wanted[other] = at, at.index, other.ring.first_index
+        self._read_last({state.topic: index for state, (_, index, _) in wanted.items()}, done)
 
-        self._store.read(topic.name, index, self._track_read(reads, peer, found))
+    def _read_last(self, indexes: dict[str, int], then: Callable[[dict[str, list[StoredRun]]], None]) -> None:
+        """Read one event of each topic, as far as they fit in one batch, in the form that `TopicStore.read` gives."""
 
-    def _batch_from_runs(
-        self, state: TopicState, peer: int, topic: StoredTopic, cursor: Cursor, runs: list[StoredRun]
+        def found(rows: dict[str, StoredRun | None]) -> None:
+            runs: dict[str, list[StoredRun]] = {}
+            for name, run in rows.items():
+                index, runs[name] = indexes[name], []
+                if (topic := self._store.topics.get(name)) is None or index < topic.first:
+                    continue
+                if run and run.start <= index:
+                    runs[name] = self._store.report_damaged([run.from_index(index)])
+                else:
+                    self._store.report_missing(name, 1)
+            then(runs)
+
+        self._store.query(lambda store: store.rows_at(indexes, MAX_RUN_BYTES), found)
+
+    def _batch(
+        self,
+        builder: StoredFrames,
+        state: TopicState,
+        peer: int,
+        topic: StoredTopic,
+        cursor: Cursor,
+        runs: list[StoredRun],
+        end: int,
     ) -> ReadBatch:
-        """Build the next frames for a lagging subscriber from events read from the store, with ``topic.lost`` messages
-        for deleted, expired and damaged events.
-
-        In doubt, more removed events are reported than the subscriber missed. That is safe, because it ignores a loss
-        report for events that it has.
-        """
-        sequences, now = state.ring.sequences, self._store.now()
-        frames: list[bytes] = []
-        events, removed, lost = 0, list[Span](), list[Span]()
-        if cursor.index < topic.first:
-            for one in sequences.all():
-                first = max(one.first, cursor.skip.get(one, 0) + 1)
-                if one.newest_index >= cursor.index and first <= one.removed:
-                    removed.append((one.publisher, one.epoch, first, one.removed))
-            frames += (lost_frame(topic.name, *span, topic.removal_reason) for span in removed)
-            self.count_lost(state, peer, removed, at_most=topic.first - cursor.index)
+        """Build a subscriber's next batch from the rows that were read at its cursor, and move the cursor past them.
+        Without rows, everything before the topic index ``end`` is gone."""
+        frames, events = list[bytes](), 0
         for run in runs:
-            sequence = sequences.get(run.publisher, run.epoch)
-            first = max(run.first, cursor.skip.get(sequence, 0) + 1) if sequence else run.first
-            if first > run.last:
-                continue
-            if reason := run.loss_reason(now):
-                frames.append(lost_frame(topic.name, run.publisher, run.epoch, first, run.last, reason))
-                lost.append((run.publisher, run.epoch, first, run.last))
-            else:
-                sendable, too_large = _sendable_frames(topic, run, first, run.last, self._store.max_frame_bytes)
-                frames += sendable
-                events += len(sendable) - len(too_large)
-                lost += too_large
-        self.count_lost(state, peer, lost)
+            if cursor.index < run.start:
+                frames += builder.pass_over(state, topic, cursor, run.start)
+            unread, count = builder.unread(state, cursor, run)
+            frames += unread.frames
+            cursor.index, events = run.end, events + count
+        if not runs and cursor.index < (end := max(end, topic.first)):
+            frames += builder.pass_over(state, topic, cursor, end)
+            cursor.index = end
+        state.ring.move_cursor(peer, cursor.index)
         return ReadBatch(frames, events)
 
-    def _read_gap(self, reads: _StoreReads, peer: int, topic: StoredTopic, gap: _Gap) -> None:
+    def _read_gap(self, connection: _Connection, peer: int, topic: StoredTopic, gap: _Gap) -> None:
         """Send a subscriber one batch of the missing events that it requested, read from the store, and queue the rest
         of the request."""
         state, sequence, _ = gap
-        where, first = (topic.name, sequence.publisher, sequence.epoch), reads.queue[gap]
+        where, first = (topic.name, sequence.publisher, sequence.epoch), connection.queue[gap]
         begin, last = max(first, sequence.removed + 1), min(gap.last, state.ring.oldest_seq(sequence) - 1)
 
         def found(runs: list[StoredRun]) -> None:
             until = min(last, runs[-1].last) if runs else last
-            store = self._store
-            frames, events, lost = _frames_for_range(
-                topic, sequence, first, until, store.report_damaged(runs), store.now(), store.max_frame_bytes
+            frames, events, lost = StoredFrames(self._store, self, peer).for_range(
+                topic, sequence, first, until, self._store.report_damaged(runs)
             )
             if not self.try_send(
                 peer, [*self._begin_frames(state, sequence.publisher, sequence.epoch, first), *frames]
             ):
-                reads.queue_full = True
+                connection.queue_full = True
                 return
-            del reads.queue[gap]
-            self._count_read(state, peer, events)
+            del connection.queue[gap]
+            self.count_read(state, peer, events)
             self.count_lost(state, peer, lost)
             if until < gap.last:
                 self._repair(peer, *where, until + 1, gap.last)
 
-        self._store.query(lambda store: store.find(*where, begin, MAX_RUN_BYTES), self._track_read(reads, peer, found))
-
-
-def _sendable_frames(
-    topic: StoredTopic, run: StoredRun, first: int, last: int, max_bytes: int
-) -> tuple[list[bytes], list[Span]]:
-    """Return the frames of the stored events ``first`` to ``last``, with each one larger than ``max_bytes`` replaced by
-    a ``topic.lost`` message, and the replaced events."""
-    frames = run.frames[first - run.first : last - run.first + 1]
-    if max(map(len, frames), default=0) <= max_bytes:
-        return frames, []
-    sendable = [
-        frame if len(frame) <= max_bytes else lost_frame(topic.name, run.publisher, run.epoch, seq, seq, "frame_limit")
-        for seq, frame in enumerate(frames, first)
-    ]
-    too_large = (seq for seq, frame in enumerate(frames, first) if len(frame) > max_bytes)
-    return sendable, [(run.publisher, run.epoch, seq, seq) for seq in too_large]
-
-
-def _frames_for_range(
-    topic: StoredTopic, sequence: RingSequence, first: int, last: int, runs: list[StoredRun], now: float, max_bytes: int
-) -> tuple[list[bytes], int, list[Span]]:
-    """Build the reply to a request for a publisher's events ``first`` to ``last``: the stored events in order, and
-    ``topic.lost`` messages for the rest. Return the frames, how many of them are events, and what is lost."""
-    frames: list[bytes] = []
-    lost: list[Span] = []
-    events = 0
-
-    def lose(until: int, reason: str) -> None:
-        nonlocal first
-        if first <= (until := min(until, last)):
-            frames.append(lost_frame(topic.name, sequence.publisher, sequence.epoch, first, until, reason))
-            lost.append((sequence.publisher, sequence.epoch, first, until))
-            first = until + 1
-
-    lose(sequence.removed, topic.removal_reason)
-    for run in runs:
-        lose(run.first - 1, "")
-        if reason := run.loss_reason(now):
-            lose(run.last, reason)
-        elif first <= last:
-            sendable, too_large = _sendable_frames(topic, run, first, last, max_bytes)
-            frames += sendable
-            lost += too_large
-            first, events = first + len(sendable), events + len(sendable) - len(too_large)
-    lose(last, "")
-    return frames, events, lost
+        done = self._track_read(connection, peer, gap, found)
+        self._store.query(lambda store: store.find(*where, begin, MAX_RUN_BYTES), done)

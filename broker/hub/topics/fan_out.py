@@ -85,8 +85,8 @@ class FanOut:
         if not state.ingress.is_direct:
             state.ingress.on_acknowledged(state.unacked)
         state.unacked = 0
-        for head in state.ring.newly_ackable():
-            self.ack(state, *head)
+        for publisher, epoch, seq in state.ring.newly_ackable():
+            self.ack(state, publisher, epoch, seq)
 
     def ack(self, state: TopicState, publisher: str, epoch: str, seq: int) -> None:
         """Acknowledge a publisher's events up to ``seq``, by sending ``topic.ack`` to the connection that last
@@ -148,5 +148,9 @@ class FanOut:
         for state in lagging_topics | self._blocked:
             self.check_lagging(state)
             self.release_acks(state)
+        self.send_delayed_acks()
+
+    def send_delayed_acks(self) -> None:
+        """Send the acknowledgements that wait for `ACK_DELAY` to pass."""
         for state in list(self._acks_due.values()):
             self._send_acks(state)

@@ -6,6 +6,8 @@ from typing import Final
 
 from broker.hub.topics.lagging import LaggingSubscribers
 from broker.hub.topics.state import IngressHandler, TopicState
+from broker.protocol.codec import MAX_FRAME_BYTES
+from broker.protocol.topics.resent import ResentEvents
 from broker.protocol.topics.ring import AppendOutcome
 
 __all__ = ["RingIngress"]
@@ -24,8 +26,9 @@ class RingIngress(IngressHandler):
 
     is_direct = True
 
-    def __init__(self, lagging: LaggingSubscribers, ring_events: int) -> None:
+    def __init__(self, lagging: LaggingSubscribers, ring_events: int, max_frame_bytes: int = MAX_FRAME_BYTES) -> None:
         self._lagging = lagging
+        self.resent = ResentEvents(max_frame_bytes)
         self._max_pending = min(MAX_PENDING_EVENTS, max(1, ring_events // 2))
         self.dirty: list[TopicState] = []
         """The topics that have received events since the last flush, and so have some to send to subscribers. A topic
@@ -37,6 +40,8 @@ class RingIngress(IngressHandler):
         return dirty
 
     def ingest(self, state: TopicState, peer: int, publisher: str, epoch: str, seq: int, frame: bytes) -> None:
+        if self.resent.expected:
+            frame = self.resent.mark(state.topic, publisher, epoch, seq, frame)
         outcome = state.ring.append(publisher, epoch, seq, frame)
         key = (publisher, epoch)
         if state.publishers.get(key) != peer:
@@ -56,6 +61,9 @@ class RingIngress(IngressHandler):
     ) -> None:
         """Append consecutive events of one publisher and epoch to a topic's ring buffer, dropping duplicates.
         ``replicated`` means that they were published at another hub."""
+        if (state.topic, publisher, epoch) in self.resent.expected:
+            numbered = enumerate(frames, first_seq)
+            frames = [self.resent.mark(state.topic, publisher, epoch, seq, frame) for seq, frame in numbered]
         done = 0
         while chunk := frames[done : done + self._max_pending - len(state.pending)]:
             new = state.ring.extend(publisher, epoch, first_seq + done, chunk)

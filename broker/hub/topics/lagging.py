@@ -10,12 +10,13 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 from broker import _gossip_ext as ext
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.sessions import Sessions
 from broker.hub.topics.fan_out import FanOut
+from broker.hub.topics.omissions import Omissions
 from broker.hub.topics.registry import TopicRegistry
 from broker.hub.topics.replays import Replays
 from broker.hub.topics.state import RangeResult, ReadBatch, TopicState, begin_frame, head_frames, lost_frame
@@ -26,7 +27,7 @@ from broker.protocol.topics.positions import SequenceStart
 from broker.runtime.clock import Clock
 from broker.transport import CALLS, TOPICS, Transport
 
-__all__ = ["LaggingSubscribers", "Span"]
+__all__ = ["MAX_READ_BYTES", "LaggingSubscribers", "Span"]
 
 MAX_READ_EVENTS, MAX_READ_BYTES = 512, 262_144
 """Maximum events and bytes that are sent to a lagging subscriber at a time: a quarter of a connection's send queue for
@@ -86,8 +87,9 @@ class LaggingSubscribers:
         self._syncs: set[int] = set()
         """The connections that wait for a reply to ``topic.sync``, an ordering barrier that is answered only after
         their requests for missing events."""
-        self._notices: dict[int, deque[list[bytes]]] = {}
-        """By connection, the control messages that wait for capacity in its send queue."""
+        self._notices: dict[int, deque[tuple[list[bytes] | ext.Frames, Mapping[TopicState, int] | None]]] = {}
+        """By connection, the control messages that wait for capacity in its send queue, and the last batches of a
+        replay."""
         self._repair_cache: dict[tuple[TopicState, str, str, int, int], tuple[float, _RepairReply]] = {}
         """Recent replies to requests for missing events, with their expiry times, by topic, publisher, epoch and range
         of sequence numbers."""
@@ -95,6 +97,7 @@ class LaggingSubscribers:
         """Encoded batches of events that lagging subscribers share, by topic, first log position and number
         of events."""
         self.replays = Replays()
+        self.omissions = Omissions(self.send_now, lambda: sessions.max_frame_bytes)
         self.has_caches = False
         """Whether any encoded events are cached for resending to subscribers, so that `expire_caches` has
         work to do."""
@@ -124,6 +127,8 @@ class LaggingSubscribers:
         """
         if self.replies:
             self.send_replies()
+        if state.ring.sequences.returned:
+            self.omissions.name_returned(state)
         if not (count := len(state.pending)):
             return
         if state.ring.sequences.late_starts:
@@ -141,7 +146,8 @@ class LaggingSubscribers:
         """Send the queued replies to subscribe requests. Nothing newer than a request may overtake its reply."""
         replies, self.replies = self.replies, {}
         for peer, frames in replies.items():
-            self.send_now(peer, frames)
+            if not self.try_send(peer, frames):  # the reply overtakes queued events, which may be of any sequence
+                self.send_now(peer, [*self.omissions.take_all(peer), *frames])
 
     def announce(self, state: TopicState, rows: list[SequenceStart], pending: int = 0) -> None:
         """Tell all subscribers of a topic (live, lagging and gossip) the first and newest sequence number of the
@@ -172,6 +178,7 @@ class LaggingSubscribers:
         """Send a topic's lagging and gossip subscribers the final range of sequence numbers of each publisher that the
         topic has just stopped tracking. They may lack some of those events, and can no longer request them."""
         forgotten, state.ring.sequences.evicted = state.ring.sequences.evicted, []
+        self.omissions.name_returned(state, forgotten)
         for one in forgotten:  # announced events that have arrived are no longer expected
             if (announced := state.announced.get((one.publisher, one.epoch))) and announced[-1] <= one.newest:
                 del state.announced[one.publisher, one.epoch]
@@ -226,14 +233,18 @@ class LaggingSubscribers:
             self._syncs.remove(peer)
             self.send_in_order(peer, [SyncMessage().frame()])
 
+    def owes_old_events(self, peer: int) -> bool:
+        """Return whether events that were read or requested for a connection wait to be sent to it."""
+        return self.is_waiting(peer) or self._has_pending_repairs(peer)
+
     def _has_pending_repairs(self, peer: int) -> bool:
         return peer in self._repairs
 
     def on_drained(self, peer: int) -> None:
         """Refill a subscriber's send queue that has capacity again: first with waiting control messages, then with
         missing events that it requested, then with unread events."""
-        for frames in self._notices.pop(peer, ()):
-            self.send_in_order(peer, frames)
+        for frames, events in self._notices.pop(peer, ()):
+            self.send_in_order(peer, frames, events)
         for repair in self._repairs.pop(peer, ()):
             self._repair(peer, *repair)
         self._answer_sync(peer)
@@ -260,25 +271,35 @@ class LaggingSubscribers:
         if peer in state.paused or state.swarm_first or peer not in state.lagging:
             return peer in state.lagging
         self.flush_topic(state)
-        ring, now = state.ring, self._clock.monotonic()
         while peer in state.lagging:
             caught_up = False
-            if (feed := state.lagging[peer]) is None:
-                batch = ring.read(peer, MAX_READ_EVENTS, MAX_READ_BYTES, now)
-                feed, caught_up = self._pack_batch(state, peer, batch), batch.caught_up
-                state.counters.dropped += batch.too_slow
-            if feed.frames and (peer in self._notices or not self._transport.send(peer, feed.frames, TOPICS)):
-                state.lagging[peer] = feed
-                self._unread_topics.setdefault(peer, set()).add(state.topic)
+            if (batch := state.lagging[peer]) is None:
+                batch = state.lagging[peer] = self.read_ring(state, peer)
+                caught_up = (cursor := state.ring.cursor(peer)).caught_up and not cursor.reads_store
+            if not self.send_batch(state, peer):
                 break
-            state.lagging[peer] = None
-            self._count_read(state, peer, feed.events, repaired=peer not in state.held_back)
             if caught_up:
                 self.rejoin(state, peer)
-            elif not feed.frames:
+            elif not batch.frames:
                 break  # the ring has nothing for this subscriber now
         self.progressed[state] = None
         return peer in state.lagging
+
+    def read_ring(self, state: TopicState, peer: int) -> ReadBatch:
+        """Read a lagging subscriber's next batch from a topic's ring buffer. The caller must send it."""
+        batch = state.ring.read(peer, MAX_READ_EVENTS, MAX_READ_BYTES, self._clock.monotonic())
+        state.counters.dropped += batch.too_slow
+        return self._pack_batch(state, peer, batch)
+
+    def send_batch(self, state: TopicState, peer: int) -> bool:
+        """Send the batch that was read for a subscriber on a topic. Return False if its queue is full."""
+        if (batch := state.lagging[peer]) is not None:
+            if not self.try_send(peer, batch.frames):
+                self._unread_topics.setdefault(peer, set()).add(state.topic)
+                return False
+            state.lagging[peer] = None
+            self.count_read(state, peer, batch.events, repaired=peer not in state.held_back)
+        return True
 
     def _pack_batch(self, state: TopicState, peer: int, batch: ReadResult) -> ReadBatch:
         """Turn the events read from a topic's ring buffer for a lagging subscriber into frames to send.
@@ -300,10 +321,17 @@ class LaggingSubscribers:
             self.has_caches = True
         return ReadBatch(packed, events)
 
-    def _count_read(self, state: TopicState, peer: int, events: int, *, repaired: bool = True) -> None:
+    def count_read(self, state: TopicState, peer: int, events: int, *, repaired: bool = True) -> None:
+        """Count the events that a subscriber was sent other than live."""
         if not self._sessions.is_hub(peer):
             state.counters.delivered += events
             state.counters.repaired += events if repaired else 0
+
+    def count_reads(self, peer: int, events: Mapping[TopicState, int]) -> None:
+        """Do what `count_read` does, for many topics."""
+        for state, count in () if self._sessions.is_hub(peer) else events.items():
+            state.counters.delivered += count
+            state.counters.repaired += count
 
     def count_lost(self, state: TopicState, peer: int, spans: Iterable[Span], at_most: float = math.inf) -> None:
         """Count the events that a subscriber is told are lost, except history that it only asked to have replayed.
@@ -340,6 +368,7 @@ class LaggingSubscribers:
         """Forget the lagging subscribers of a topic that was evicted."""
         self.topics.pop(state, None)
         self.progressed.pop(state, None)
+        self.omissions.on_topic_evicted(state)
         for peer in state.lagging:
             self._clear_behind(state, peer)
 
@@ -370,7 +399,16 @@ class LaggingSubscribers:
     def send_heads(self, state: TopicState, peer: int) -> None:
         """Send a subscriber the newest sequence number of every publisher on a topic, so that it sees what it lacks as
         a gap."""
+        self.omissions.name_all(state, [peer])
         self.send_ranges(state, [peer], state.beginnings("start"), with_baseline=False)
+
+    def heads_for(self, state: TopicState, peer: int) -> list[bytes]:
+        """Return the frames that `send_heads` would send."""
+        self.omissions.name_all(state, [peer])
+        rows = self.rows_for(state, peer, state.beginnings("start"))
+        if peer in self.last_watermarks:
+            return [begin_frame(state.topic, rows)]
+        return head_frames(state.topic, rows, with_baseline=False, with_newest=True)
 
     def send_ranges(
         self, state: TopicState, peers: Iterable[int], rows: Sequence[SequenceStart], *, with_baseline: bool = True
@@ -398,16 +436,25 @@ class LaggingSubscribers:
         """
         return rows if peer in self.supports_pending else state.without_unsent(rows)
 
-    def try_send(self, peer: int, frames: list[bytes]) -> bool:
+    def is_waiting(self, peer: int) -> bool:
+        """Return whether frames from `send_in_order` wait for capacity in a connection's send queue."""
+        return peer in self._notices
+
+    def try_send(self, peer: int, frames: list[bytes] | ext.Frames) -> bool:
         """Send frames to a connection in order with its events. Return False if its queue is full."""
         return not frames or (peer not in self._notices and self._transport.send(peer, frames, TOPICS))
 
-    def send_in_order(self, peer: int, frames: list[bytes]) -> None:
-        """Send frames to a connection in order with its events, waiting for queue capacity if necessary."""
+    def send_in_order(
+        self, peer: int, frames: list[bytes] | ext.Frames, events: Mapping[TopicState, int] | None = None
+    ) -> None:
+        """Send frames to a connection in order with its events, waiting for queue capacity if necessary. ``events`` has
+        the number of events among them by topic, which count as delivered once they are sent."""
         if self.try_send(peer, frames):
+            if events:
+                self.count_reads(peer, events)
             return
         waiting = self._notices.setdefault(peer, deque(maxlen=MAX_QUEUED_NOTICES))
-        waiting.append(frames)
+        waiting.append((frames, events))
         if len(waiting) == MAX_QUEUED_NOTICES:
             self._sessions.close_slow_consumer(peer, f"{MAX_QUEUED_NOTICES} sequence announcements behind")
 
@@ -431,6 +478,7 @@ class LaggingSubscribers:
     def leave(self, state: TopicState, peer: int) -> None:
         """Stop all delivery of a topic to a subscriber, live or lagging."""
         state.fan_out_set.remove(peer)
+        self.omissions.remove(state, peer)
         self.remove(state, peer)
 
     def repair(self, peer: int, topic: str, publisher: str, epoch: str, first: int, last: int) -> None:
@@ -459,7 +507,7 @@ class LaggingSubscribers:
                 return
             if not frames and not missing:
                 return
-            self._count_read(state, peer, len(frames))
+            self.count_read(state, peer, len(frames))
             state.ingress.on_repair_sent(peer, sum(map(len, frames)))
             self.count_lost(state, peer, [(publisher, epoch, *span) for span in missing])
             first = next_seq
@@ -539,6 +587,7 @@ class LaggingSubscribers:
         self._syncs.discard(peer)
         self.replies.pop(peer, None)
         self.replays.remove(peer)
+        self.omissions.on_disconnected(peer)
         for state in list(self.topics):
             if peer in state.lagging:
                 self.leave(state, peer)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from random import Random
 from typing import Any, Protocol
 
@@ -11,7 +12,7 @@ from broker.hub.access.limits import NodeLimits
 from broker.hub.component import Component
 from broker.hub.session import Session
 from broker.hub.sessions import MAX_ABOUT_CHARS, Sessions
-from broker.hub.topics.state import IngressHandler
+from broker.hub.topics.holding import HeldEvent, Holding, Throttle
 from broker.hub.topics.topics import Topics
 from broker.protocol.codec import Message, encode
 from broker.protocol.messages import (
@@ -26,7 +27,7 @@ from broker.protocol.messages import (
 from broker.protocol.topics.patterns import MAX_BLOCK_SECONDS, SubscribeOptions
 from broker.protocol.topics.retention import ttl_of
 from broker.protocol.topics.sequence import parse_since
-from broker.protocol.wire import BEGIN, PENDING, RESERVED_PREFIXES, CloseCode
+from broker.protocol.wire import BEGIN, PENDING, RESERVED_PREFIXES, STARTS
 
 __all__ = ["TopicMessages"]
 
@@ -52,6 +53,7 @@ class TopicMessages(Component):
 
     Args:
         throttle: Takes a topic's events instead of its ingress handler when the topic has used up its credit.
+        holding: Takes the events that must wait for the store.
         default_max_block: Backpressure budget, in seconds, of a subscriber that requests none.
         on_subscribe: Called after a spoke has subscribed.
         on_unsubscribe: Called with the patterns that a spoke has unsubscribed from.
@@ -63,7 +65,8 @@ class TopicMessages(Component):
         topics: Topics,
         limits: NodeLimits,
         gossip: GossipListener,
-        throttle: IngressHandler,
+        throttle: Throttle,
+        holding: Holding,
         rng: Random,
         *,
         default_max_block: float,
@@ -72,7 +75,7 @@ class TopicMessages(Component):
     ) -> None:
         self._after_subscribe, self._after_unsubscribe = on_subscribe, on_unsubscribe
         self._sessions, self.topics, self._limits, self._gossip = sessions, topics, limits, gossip
-        self._throttle, self._rng, self._store = throttle, rng, topics.store
+        self._throttle, self._holding, self._rng, self._store = throttle, holding, rng, topics.store
         self.default_max_block = min(default_max_block, MAX_BLOCK_SECONDS)
         self._warned_about_ttl: set[int] = set()
         self.controls = {
@@ -114,38 +117,32 @@ class TopicMessages(Component):
         session.batch_events += 1
         try:
             meta = message.meta
-            if (self._store.full or (meta is not None and "ttl" in meta)) and not self._admit_to_store(
-                session, topic, meta
-            ):
-                return
+            if meta is not None and "ttl" in meta and ttl_of(meta) is not None:
+                self._store_for_ttl(session, topic)
             if meta is not None and meta.get("author") == session.node_id and _has_sequence_number(meta):
+                if (self._store.full or self._holding.is_active) and not self._holding.admit(
+                    session, HeldEvent(topic, meta["epoch"], meta["seq"], _key_hash(meta), frame)
+                ):
+                    return
                 state = self.topics.by_name.get(topic) or self.topics.open(topic)
                 state.credit -= len(frame)
-                ingress = state.ingress if state.credit >= 0 else self._throttle
+                throttled = state.credit < 0 or session.node_id in self._throttle.waiting
+                ingress = self._throttle if throttled else state.ingress
                 ingress.ingest(state, session.peer, session.node_id, meta["epoch"], meta["seq"], frame)
-            else:
+            elif self._holding.admit_unsequenced(session, topic, len(frame)):
                 self._publish_unsequenced(session, message)
         except TopicError as error:
             self._sessions.send_error(session.peer, error.code, str(error), topic)
 
-    def _admit_to_store(self, session: Session, topic: str, meta: dict[str, Any] | None) -> bool:
-        """Return whether a published event can be accepted, given how far the store is behind with its writes.
-
-        If the topic is stored and the store's write backlog is full, close the publisher's connection and return False.
-        An event with a ttl first makes its topic stored, if the retention rules allow that. This is called only for
-        such events, or while the backlog is full.
-        """
-        state, expires = self.topics.get_or_open(topic), ttl_of(meta or {}) is not None
-        if self.topics.ensure_stored(state, required=expires):
-            if self._store.full:
-                reason = "the hub's store is behind by more than store.waiting_bytes; send again later"
-                self._sessions.close(session.peer, CloseCode.LIMIT, reason)
-                return False
-        elif expires and session.peer not in self._warned_about_ttl:
+    def _store_for_ttl(self, session: Session, topic: str) -> None:
+        """Make a topic stored because an event has a ttl, or warn its publisher if the retention rules forbid that."""
+        if self._store.retention.is_protected(topic):
+            return
+        is_stored = self.topics.ensure_stored(self.topics.get_or_open(topic), required=True)
+        if not is_stored and session.peer not in self._warned_about_ttl:
             self._warned_about_ttl.add(session.peer)
             reason = f"{topic} is not stored (topics.retention): its events are delivered, but their ttl is ignored"
             self._sessions.send_error(session.peer, "NOT_KEPT", reason, topic, "publish")
-        return True
 
     def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
         self._warned_about_ttl.discard(session.peer)
@@ -208,6 +205,7 @@ class TopicMessages(Component):
             since,
             tag,
             supports_begin=supports_begin,
+            supports_starts=STARTS in session.registration.capabilities,
             resubscribe=again,
             settle=request.settle,
             denied=len(patterns) < len(request.topics),
@@ -263,10 +261,19 @@ class TopicMessages(Component):
         elif not session.permissions.may("publish", topic):
             self._sessions.deny(session, "publish", topic)
         else:
+            if self._store.retention.is_protected(
+                topic
+            ):  # subscribers and other hubs would give up on events that are held
+                acked = request.first - 1 if request.acked is None else request.acked
+                request = replace(request, seq=min(seq, acked), last=None)
             try:
                 self.topics.on_publisher_head(session.peer, session.node_id, request)
             except TopicError as error:
                 self._sessions.send_error(session.peer, error.code, str(error), topic)
+
+
+def _key_hash(meta: dict[str, Any]) -> int | None:
+    return hash(key) if isinstance(key := meta.get("key"), str) else None
 
 
 def _has_sequence_number(meta: dict[str, Any]) -> bool:

@@ -11,6 +11,7 @@ from broker.hub.sessions import Sessions
 from broker.hub.topics.missing import REASONS, MissingTopics
 from broker.hub.topics.state import TopicState
 from broker.monitoring.exposition import OTHER
+from broker.protocol.topics.patterns import SubscriptionTable
 
 __all__ = ["TopicGauges"]
 
@@ -18,8 +19,10 @@ __all__ = ["TopicGauges"]
 class TopicGauges(Collector):
     """A Prometheus collector for topics' subscribers, and for the topics that lack a label or another hub's events."""
 
-    def __init__(self, topics: Mapping[str, TopicState], sessions: Sessions, missing: MissingTopics) -> None:
-        self._topics, self._sessions, self._missing = topics, sessions, missing
+    def __init__(
+        self, topics: Mapping[str, TopicState], sessions: Sessions, missing: MissingTopics, log: SubscriptionTable
+    ) -> None:
+        self._topics, self._sessions, self._missing, self._log = topics, sessions, missing, log
 
     def collect(self) -> Iterator[Metric]:
         yield self._subscribers()
@@ -48,10 +51,12 @@ class TopicGauges(Collector):
         slow a scrape down."""
         counts: dict[str, list[int]] = {}
         hubs = {hub.peer for hub in self._sessions.hubs()}
+        has_log_subscribers = len(self._log) > 0
         for state in self._topics.values():
             row = counts.setdefault(state.counters.totals.label, [0, 0])
             lagging = len(state.lagging.keys() - state.gossip_subscribers) if state.lagging else 0
             row[0] += len(state.fan_out_set) + lagging - sum(hub in state.fan_out_set for hub in hubs)
+            row[0] += len(self._log.match(state.topic)) if has_log_subscribers and state.stored else 0
             row[1] += len(state.gossip_subscribers) - len(hubs & state.gossip_subscribers)
         family = GaugeMetricFamily(
             "broker_topic_subscribers",

@@ -6,9 +6,11 @@ import heapq
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from itertools import islice
-from typing import Final
+from operator import itemgetter
+from typing import Final, NamedTuple
 
 from broker.hub.metrics.metrics import Limit
+from broker.hub.store.retention import Retention
 from broker.hub.topics.state import TopicState
 from broker.protocol.topics.trie import TopicTrie
 from broker.protocol.wire import PRESENCE_PREFIX
@@ -21,7 +23,19 @@ MAX_EVICTION_CANDIDATES: Final = 64
 MAX_INDEXED_PATTERNS: Final = 16
 """Maximum number of patterns that `TopicRegistry.matching` looks up one by one, instead of scanning all topics."""
 
-_Rank = tuple[bool, int, bool]
+RESERVE_DIVISOR: Final = 10
+"""``max_topics`` divided by this is the number of other topics that always fit beside those with ``until_acked``."""
+
+
+class _Rank(NamedTuple):
+    """A topic's sort key for eviction. The lowest is evicted first, and a protected one never."""
+
+    is_protected: bool = False
+    is_awaited: bool = False
+    has_own_rule: bool = False
+    has_no_group: bool = False
+    events: int = 0
+    has_subscribers: bool = False
 
 
 class TopicRegistry:
@@ -33,7 +47,7 @@ class TopicRegistry:
     Args:
         max_topics: Maximum number of topics.
         max_bytes: Maximum total size of all rings.
-        is_required: Returns whether a consumer group or similar relies on a topic being stored.
+        retention: Knows which stored topics consumer groups wait for, and which have a rule.
         record_limit: Counts that the named limit was reached.
     """
 
@@ -42,11 +56,11 @@ class TopicRegistry:
         *,
         max_topics: int,
         max_bytes: int,
-        is_required: Callable[[str], bool],
+        retention: Retention,
         record_limit: Callable[[Limit], None],
     ) -> None:
         self._max_topics, self.max_bytes = max_topics, max_bytes
-        self._is_required, self._record_limit = is_required, record_limit
+        self._consumption, self._policies, self._record_limit = retention.consumption, retention.policies, record_limit
         self.by_name: dict[str, TopicState] = {}
         """All topics by name, least recently active first."""
         self.bytes = 0
@@ -143,39 +157,69 @@ class TopicRegistry:
 
     @property
     def is_full(self) -> bool:
-        """Whether a topic must be evicted before another can be added."""
-        return len(self.by_name) >= self._max_topics
+        """Whether a topic must be evicted before another can be added.
+
+        Topics that are retained until acknowledged may take all of ``max_topics``, so the others have a reserve.
+        """
+        if len(self.by_name) < self._max_topics:
+            return False
+        protected = min(len(self._consumption.protected), self._max_topics)
+        reserve = self._max_topics // RESERVE_DIVISOR or 1
+        return len(self.by_name) >= protected + reserve or self._surplus_protected() is not None
+
+    def _surplus_protected(self) -> str | None:
+        """Return a finished topic among those that are retained until acknowledged, if they are at the limit."""
+        at_limit = len(self._consumption.protected) >= self._max_topics
+        return self._consumption.find_finished(protected=True) if at_limit else None
 
     def choose_victim(self, is_evictable: Callable[[str], bool] | None = None) -> TopicState | None:
-        """Return the topic to evict from a full table.
+        """Return the topic to evict from a full table, or None if all have work that must be retained.
 
         With ``is_evictable``, that is the least recently active topic whose name it accepts, or None. Otherwise a topic
         without subscribers is preferred, and then the least recently active one."""
         self._record_limit("topics")
         if is_evictable is not None:
-            return self.by_name.get(next(filter(is_evictable, self.by_name), ""))
+            accepted = map(self.by_name.__getitem__, filter(is_evictable, self.by_name))
+            return next((state for state in accepted if not self._rank(state).is_protected), None)
+        if (name := self._surplus_protected()) is not None:
+            return self.by_name[name]
         quietest = islice(self.by_name.values(), MAX_EVICTION_CANDIDATES)
         unused = (one for one in quietest if not len(one.fan_out_set) and not one.lagging and one.ingress.is_direct)
         victim = next(unused, None) or next(iter(self.by_name.values()))
         return self._lowest_ranked() if victim.stored else victim
 
-    def _lowest_ranked(self) -> TopicState:
-        """Return the topic whose eviction loses the least stored data. The least recently active topic is not simply
-        taken, because it may hold a week of stored events.
+    def _lowest_ranked(self) -> TopicState | None:
+        """Return the topic whose eviction loses the least, or None if all have work that must be retained. The least
+        recently active topic is not simply taken, because it may hold a week of stored events.
 
-        One scan of all topics selects the lowest sixteenth, which serves the following evictions too.
+        One scan of all topics selects the lowest sixteenth, which serves the following evictions too. A topic that has
+        been finished since then goes before a candidate that a group waits for.
         """
         while True:
             if not self._candidates:
-                lowest = heapq.nsmallest(len(self.by_name) // 16 + 1, self.by_name.values(), key=self._rank)
-                self._candidates = [(state, self._rank(state)) for state in reversed(lowest)]
-            state, rank = self._candidates.pop()
+                ranked = ((state, self._rank(state)) for state in self.by_name.values())
+                lowest = heapq.nsmallest(len(self.by_name) // 16 + 1, ranked, key=itemgetter(1))
+                self._candidates = [one for one in reversed(lowest) if not one[1].is_protected]
+                if not self._candidates:
+                    return None
+            state, rank = self._candidates[-1]
+            find_finished = self._consumption.find_finished
+            if rank.is_awaited and (name := find_finished(protected=False) or find_finished(protected=True)):
+                return self.by_name[name]
+            self._candidates.pop()
             if self.by_name.get(state.topic) is state and self._rank(state) <= rank:
                 return state
 
     def _rank(self, state: TopicState) -> _Rank:
-        """Return a topic's sort key for eviction: whether its stored events are required, how many there are, and
-        whether it has subscribers. The lowest is evicted first."""
-        stored = state.stored
-        events = stored.next - stored.first if stored and not stored.name.startswith(PRESENCE_PREFIX) else 0
-        return events > 0 and self._is_required(state.topic), events, bool(len(state.fan_out_set) or state.lagging)
+        stored, has_subscribers = state.stored, bool(len(state.fan_out_set) or state.lagging)
+        if stored is None or stored.first == stored.next:
+            return _Rank(has_subscribers=has_subscribers)
+        is_awaited = self._consumption.first_needed(stored) < stored.next
+        is_protected = is_awaited and stored.policy.until_acked
+        if stored.name.startswith(PRESENCE_PREFIX):
+            return _Rank(is_protected, has_subscribers=has_subscribers)
+        has_rule, is_unconsumed = (
+            self._policies.has_own_rule(stored.name),
+            not self._consumption.is_consumed(stored.name),
+        )
+        return _Rank(is_protected, is_awaited, has_rule, is_unconsumed, stored.next - stored.first, has_subscribers)

@@ -16,6 +16,7 @@ from broker.hub.store.stored_topic import StoredTopic
 from broker.protocol.codec import encode
 from broker.protocol.gossip.uplink import UplinkEstimator
 from broker.protocol.messages import HeadMessage, LostMessage
+from broker.protocol.topics.cursor import RingSequence
 from broker.protocol.topics.positions import RingSince, SequenceStart
 from broker.protocol.topics.ring import MAX_LAGGING, Ring
 from broker.transport import FanOutSet
@@ -233,7 +234,12 @@ class TopicState:
         return peer not in self.gossip_subscribers and (peer in self.fan_out_set or peer in self.lagging)
 
     def beginnings(
-        self, since: RingSince, after: int | None = None, *, changed_only: bool = False
+        self,
+        since: RingSince,
+        after: int | None = None,
+        *,
+        changed_only: bool = False,
+        among: Sequence[RingSequence] | None = None,
     ) -> list[SequenceStart]:
         """Return the range of sequence numbers that a subscriber should expect from each publisher and epoch on the
         topic.
@@ -245,11 +251,12 @@ class TopicState:
             after: A position in the topic's log before which the subscriber has all events. It does not apply to the
                 publishers and epochs that ``since`` lists.
             changed_only: Omit the publishers and epochs that have had no event since ``after``.
+            among: Omit the sequences that are neither among these nor still expected to send events.
         """
         ring, rows = self.ring, dict[tuple[str, str], SequenceStart]()
         heads = self.ingress.heads_beyond_ring()
         received = ring.received_up_to(since) if isinstance(since, dict) else {}
-        for sequence in ring.sequences.all():
+        for sequence in ring.sequences.all() if among is None else among:
             key = sequence.publisher, sequence.epoch
             if isinstance(since, dict) and (after is None or since.get(sequence.publisher, ("",))[0] == sequence.epoch):
                 first = received.get(sequence, sequence.newest) + 1

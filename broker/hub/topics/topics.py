@@ -6,7 +6,9 @@ subscribers that keep up. messages.py validates the input first, and hub/store/ 
 
 from __future__ import annotations
 
+import itertools
 import logging
+import sys
 from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any, Protocol
@@ -23,19 +25,22 @@ from broker.hub.store import StoredRun, TopicRow
 from broker.hub.store.early import append_early_events
 from broker.hub.store.stored_topic import any_expires
 from broker.hub.store.topic_store import OpenedStore, StoreListener, TopicStore
+from broker.hub.topics.abridger import Abridger
 from broker.hub.topics.backlog import Backlog
 from broker.hub.topics.fan_out import FanOut
 from broker.hub.topics.ingress import RingIngress
 from broker.hub.topics.metrics import TopicGauges
 from broker.hub.topics.missing import MissingTopics
 from broker.hub.topics.registry import TopicRegistry
+from broker.hub.topics.replies import Replies
+from broker.hub.topics.requests import SubscribeQueue, SubscribeRequest
 from broker.hub.topics.resends import Resends
 from broker.hub.topics.reservations import Reservations
-from broker.hub.topics.state import IngressHandler, TopicState, head_frames, lost_frame
+from broker.hub.topics.start_times import StartTimes
+from broker.hub.topics.state import IngressHandler, TopicState, lost_frame
 from broker.hub.topics.watermarks import StartPosition, Watermarks
 from broker.protocol.calls.table import HUB
-from broker.protocol.codec import encode
-from broker.protocol.messages import ProgressMessage
+from broker.protocol.messages import FlushMessage, ProgressMessage
 from broker.protocol.topics.patterns import SubscribeOptions, SubscriptionTable, check_topic
 from broker.protocol.topics.positions import SequenceStart
 from broker.protocol.topics.ring import Ring
@@ -94,37 +99,52 @@ class Topics(Component, StoreListener):
         self._transport, self._sessions, self._cluster, self._metrics = transport, sessions, cluster, metrics
         self._scheduler, self._clock, self._config = scheduler, clock, config.topics
         self._send, self._make_ring = send, make_ring
+        self._arrivals = itertools.count()
         self.subscriptions, self.store = subscriptions, store
         self._listener: TopicListener
+        self.log_subscriptions = SubscriptionTable()
+        """The patterns of the subscriptions to the log, which hub/log/ serves. Its keys are not connections."""
+        self.on_events_missed: Callable[[str], None] = lambda topic: None
+        """Called with a topic of which the hub has given up events that it never received."""
         self._pauses = SubscriptionTable()
         """The subscribed patterns that each connection has paused."""
-        self.dropped_at_start: dict[str, int] = {}
-        """The stored topics that were deleted at the hub's start because the retention rules now exclude them, each
-        with the log position after its last event."""
+        self.dropped_at_start: set[str] = set()
+        """The stored topics that were deleted at the hub's start because the retention rules now exclude them."""
+        self.controls = {"topic.flush": self.on_flush_request}
+        self._publisher_waits = False
+        """Whether a publisher has said in this batch of input that it waits for its acknowledgements."""
         self._warned: set[int] = set()
         """Connections of publishers that have been told of the current store failure."""
 
         registry = self._registry = TopicRegistry(
             max_topics=store.limits.most_topics,
             max_bytes=config.topics.log_bytes_total,
-            is_required=store.is_required,
+            retention=store.retention,
             record_limit=metrics.record_limit,
         )
         self.by_name = registry.by_name
         """The registry's table of all topics by name, least recently active first. Do not modify it."""
         fan_out = self._fan_out = FanOut(registry, sessions, clock, send)
-        lagging = self.lagging = Backlog(store, transport, registry, fan_out, subscriptions, sessions, metrics, clock)
-        self._ingress = RingIngress(lagging, config.topics.ring_events)
+        lagging = self.lagging = Backlog(
+            store, self.schedule_flush, transport, registry, fan_out, subscriptions, sessions, metrics, clock
+        )
+        self._ingress = RingIngress(lagging, config.topics.ring_events, config.limits.max_frame_bytes)
         chunk_bytes = config.limits.max_frame_bytes // 2
         self.watermarks: Watermarks = make_watermarks(
-            transport.node_id, registry, lagging, subscriptions, store, chunk_bytes, clock, rng
+            transport.node_id, registry, lagging, subscriptions, store, cluster, chunk_bytes, clock, rng
         )
+        self._start_times = StartTimes(registry, store, self.watermarks, self._arrivals, clock)
         self.missing = MissingTopics(lagging, subscriptions, cluster, store, clock, chunk_bytes)
+        self.abridger = Abridger(lagging, self.watermarks, sessions)
+        self._replies = Replies(
+            registry, store, lagging, self.watermarks, self._start_times, self.missing, self.abridger, chunk_bytes
+        )
+        self._requests = SubscribeQueue(sessions, self._replies.look_up, self._answer)
         self.resends = Resends(registry, lagging, sessions, clock)
         self.reservations = Reservations(registry, fan_out, lagging, subscriptions, metrics, scheduler, clock, self)
         store.add_listener(self)
         metrics.on_topic_label_removed = self._on_label_removed
-        metrics.registry.register(TopicGauges(self.by_name, sessions, self.missing))
+        metrics.registry.register(TopicGauges(self.by_name, sessions, self.missing, self.log_subscriptions))
 
     def set_listener(self, listener: TopicListener) -> None:
         """Set the object that is told of topics that open, close or get events. Call it before `restore`."""
@@ -185,7 +205,7 @@ class Topics(Component, StoreListener):
     def on_publisher_head(self, peer: int, publisher: str, head: ProgressMessage) -> None:
         """Handle a (re)connected publisher's announcement of its newest sequence number (``topic.head``): acknowledge
         what the hub has, and announce the rest to subscribers. A subscriber that does not know the publisher begins
-        after the events that some hub has acknowledged."""
+        after the events that some hub has acknowledged, unless the store has lost them."""
         topic, epoch, seq = head.topic, head.epoch, head.seq
         # Clamp the value before passing it on: a subscriber closes a connection that sends it an invalid range.
         acked = seq if head.acked is None else min(head.acked, seq)
@@ -200,14 +220,17 @@ class Topics(Component, StoreListener):
         )
         if forgotten:
             ackable = acked  # the sequence is forgotten but its events are stored: a resend would store them twice
+        if ackable < acked:
+            self._ingress.resent.expect(topic, publisher, epoch, acked)
         self._send(peer, "topic.ack", {"topic": topic, "epoch": epoch, "seq": ackable})
         state.announced.pop(key, None)
-        self.resends.record(
-            state, peer, publisher, head, ackable, only_source=not (forgotten or self._cluster.has_other_hubs)
-        )
+        only_source = not (forgotten or self._cluster.has_other_hubs)
+        self.resends.record(state, peer, publisher, head, ackable, only_source=only_source)
         if seq <= state.ring.newest(publisher, epoch):
             return
-        self._record_announcement(state, key, acked, seq)
+        # Acknowledged events that a durable topic lacks were lost by the store. Subscribers may not have had them.
+        is_lost = state.durable and only_source and not (head.gossip or sequences.get(*key))
+        self._record_announcement(state, key, min(acked, head.first - 1) if is_lost else acked, acked, seq)
         state.ingress.on_events_expected(key, seq)
         # If the ring knows the sequence, a subscriber that does not know it still has to read all of it.
         known, (received, *_) = state.ring.sequences.get(publisher, epoch), state.announced[key]
@@ -215,14 +238,21 @@ class Topics(Component, StoreListener):
             state, [SequenceStart(publisher, epoch, received + 1 if known is None else known.first, seq)]
         )
 
-    def _record_announcement(self, state: TopicState, key: tuple[str, str], acked: int, seq: int) -> None:
-        """Record that the (publisher, epoch) ``key`` has published up to sequence number ``seq``, and that some hub has
-        acknowledged its events up to ``acked``."""
+    def on_flush_request(self, session: Session, detail: Any) -> None:
+        """Handle ``topic.flush``: a caller waits for acknowledgements, so send them at the end of this batch."""
+        FlushMessage.read(detail)
+        self._publisher_waits = True
+
+    def _record_announcement(self, state: TopicState, key: tuple[str, str], assumed: int, acked: int, seq: int) -> None:
+        """Record that the (publisher, epoch) ``key`` has published up to sequence number ``seq``, that some hub has
+        acknowledged its events up to ``acked``, and that subscribers which do not know it start after ``assumed``."""
         state.announced.pop(key, None)
+        if known := state.ring.sequences.get(*key):
+            state.ring.sequences.note_return(known)
         if len(state.announced) >= state.ring.sequences.limits.current:
             state.announced.pop(next(iter(state.announced)))
         # Subscribers of this hub may not have received the events that another hub of the cluster acknowledged.
-        state.announced[key] = (0 if self._cluster.has_other_hubs else acked, acked, seq)
+        state.announced[key] = (0 if self._cluster.has_other_hubs else assumed, acked, seq)
 
     def begin_sequence(self, state: TopicState, publisher: str, epoch: str, start: int) -> None:
         """Record, and tell subscribers, that a publisher's events in an epoch begin at sequence number ``start``,
@@ -234,7 +264,9 @@ class Topics(Component, StoreListener):
         """Give up on a publisher's events after the newest that the hub has, up to sequence number ``seq``, and report
         them as lost to subscribers."""
         first = state.ring.newest(publisher, epoch) + 1
-        self._record_announcement(state, (publisher, epoch), seq, seq)
+        if state.stored:
+            self.on_events_missed(state.topic)
+        self._record_announcement(state, (publisher, epoch), seq, seq, seq)
         self.lagging.flush_topic(state)
         frames = [lost_frame(state.topic, publisher, epoch, first, seq)]
         subscribers = {*state.fan_out_set.members(), *state.lagging, *state.gossip_subscribers}
@@ -272,7 +304,9 @@ class Topics(Component, StoreListener):
         return victim is not None
 
     def _new_ring(self) -> Ring:
-        return self._make_ring(capacity_events=self._config.ring_events, capacity_bytes=self._config.ring_bytes)
+        return self._make_ring(
+            capacity_events=self._config.ring_events, capacity_bytes=self._config.ring_bytes, arrivals=self._arrivals
+        )
 
     def _open(self, topic: str, ring: Ring, row: TopicRow | None = None) -> TopicState:
         state = TopicState(topic, ring, self._transport.group(), self._metrics.topic(topic), self._ingress)
@@ -280,9 +314,13 @@ class Topics(Component, StoreListener):
         now = self._clock.monotonic()
         paused = self._pauses.match(topic)
         for peer, options in self.subscriptions.match(topic).items():
+            is_replayed = self.lagging.adopt(state, peer)
             if peer in paused and self._is_paused(peer, topic):
                 ring.start_lagging(peer, ring.next_index, options, now)
                 self.lagging.pause(state, peer)
+            elif is_replayed:
+                ring.start_lagging(peer, ring.next_index, options, now)
+                self.lagging.add(state, peer)
             else:
                 state.fan_out_set.add(peer)
         if not self.ensure_stored(state, row):
@@ -334,6 +372,7 @@ class Topics(Component, StoreListener):
         if not self.store.persistent:
             if saved_state.port is not None:
                 self.watermarks.restart_without_store(saved_state.mark)
+            self._start_times.note_time(self._clock.monotonic())
             return
         saved = opened.state
         newest = max((one.watermark for one in saved.sequences.values()), default=0)
@@ -342,19 +381,20 @@ class Topics(Component, StoreListener):
         sequences: dict[str, list[Any]] = {}
         while saved.sequences:
             (topic, publisher, epoch), one = saved.sequences.popitem()
-            sequences.setdefault(topic, []).append((publisher, epoch, *one))
+            sequences.setdefault(topic, []).append((sys.intern(publisher), epoch, *one))
         for topic, row in saved.topics.items():
             if self.store.policy_for(topic) is None:
                 log.warning(
                     "topics.retention now excludes %s: deleting its %d stored event(s)", topic, row.next - row.first
                 )
-                self.dropped_at_start[topic] = row.next
+                self.dropped_at_start.add(topic)
                 self.store.delete(topic)
                 continue
             ring = self._new_ring()
             ring.restore(row.next, row.forgot, sequences.get(topic, ()))
             self._account(self._open(topic, ring, row))
         self.store.write_now()
+        self._start_times.note_time(self._clock.monotonic())
 
     def ensure_stored(self, state: TopicState, row: TopicRow | None = None, *, required: bool = False) -> bool:
         """Start storing a topic if the retention rules call for it, and return whether it is stored.
@@ -389,9 +429,11 @@ class Topics(Component, StoreListener):
         self._warned.clear()
         state.unacked = state.unacked or 1  # so that acknowledgements withheld now are released later
         self._fan_out.release_acks(state)
-        self._account(state)
+        if state.ring.sequences.evicted:
+            self.lagging.announce_forgotten_sequences(state)
 
     def on_events_removed(self, topic: str) -> None:
+        self.by_name[topic].ring.forget_watermarks(self.store.topics[topic].first)
         self._fan_out.release_acks(self.by_name[topic])
         self._account(self.by_name[topic])
 
@@ -422,6 +464,7 @@ class Topics(Component, StoreListener):
         if lagging.has_caches:
             lagging.expire_caches()
         if self._ingress.dirty:
+            self._start_times.note_time(self._clock.monotonic())
             for state in self._ingress.take_dirty():
                 if self.by_name.get(state.topic) is not state:
                     continue  # evicted later in the batch, which has already sent its events
@@ -442,6 +485,12 @@ class Topics(Component, StoreListener):
             if registry.bytes > registry.max_bytes:
                 for state in registry.evict_events():
                     self._fan_out.check_lagging(state)
+        if lagging.ready:
+            lagging.run_replays()
+        if self._publisher_waits:
+            self._publisher_waits = False
+            self._fan_out.send_delayed_acks()
+            self.store.hurry()
         if lagging.progressed:
             lagging.release_acks()
         if self.watermarks.awaiting_catch_up:
@@ -457,6 +506,7 @@ class Topics(Component, StoreListener):
         tag: str | None = None,
         *,
         supports_begin: bool = False,
+        supports_starts: bool = False,
         resubscribe: bool = False,
         settle: bool = False,
         denied: bool = False,
@@ -467,6 +517,7 @@ class Topics(Component, StoreListener):
         Args:
             tag: Echoed in the reply.
             supports_begin: The subscriber understands ``topic.begin``. An older one is sent ``topic.head`` instead.
+            supports_starts: The subscriber understands ``topic.starts``, so the reply may omit departed publishers.
             resubscribe: The subscriber already knows the sequences that existed at its watermark.
             settle: The subscription has started on this connection, and only wants the reply. Its streams already carry
                 all its events, so they are not rewound.
@@ -485,69 +536,84 @@ class Topics(Component, StoreListener):
                 self._pauses.remove(peer, pattern)
                 accepted.append(pattern)
                 self._expect_events(pattern)
-        states = self.matching(accepted)
-        for state in states:
-            self.lagging.flush_topic(state)
-        if supports_begin:
-            if gap := self.missing.reason(accepted):  # sent as the first chunk of the reply
-                self.lagging.queue_reply(peer, [encode("topic.begin", {"gap": gap, "tag": tag or "", "more": True})])
-            self.watermarks.queue_subscribe_reply(
-                peer, states, since, tag, resubscribe=resubscribe, patterns=accepted, refused=denied or bool(refused)
+        self._requests.add(
+            SubscribeRequest(
+                peer=peer,
+                patterns=accepted,
+                since=since,
+                tag=tag,
+                supports_begin=supports_begin,
+                supports_starts=supports_starts,
+                resubscribe=resubscribe,
+                settle=settle,
+                refused=denied or bool(refused),
             )
-        for state in states:
-            start = self.watermarks.start_position(state, since)
-            if not supports_begin:
-                starts = start.beginnings(state) if since == "last" else state.beginnings(start.since)
-                rows = self.lagging.rows_for(state, peer, starts)
-                self.lagging.send_now(
-                    peer,
-                    head_frames(
-                        state.topic,
-                        rows,
-                        with_baseline=since in (None, "last"),
-                        with_newest=since is not None,
-                        tag=tag,
-                    ),
-                )
-            if settle and state.streams_to(peer):
-                start = StartPosition(None)
-            self._start_subscriber(state, peer, start)
+        )
         return refused
+
+    def _answer(self, request: SubscribeRequest) -> None:
+        """Reply to a subscribe request, and start delivery on those of its patterns that are still subscribed."""
+        peer, lagging = request.peer, self.lagging
+        request.patterns = [pattern for pattern in request.patterns if self.subscriptions.is_subscribed(peer, pattern)]
+        states = self.matching(request.patterns)
+        for state in states:
+            lagging.flush_topic(state)
+        starts = self._replies.reply(request, states)
+        rewound = {
+            state: start
+            for state, start in starts.items()
+            if not (request.settle and state.streams_to(peer)) and self._rewind(state, peer, start)
+        }
+        replayed: dict[TopicState, None] = {}
+        if rewound and request.since != "last":
+            # A topic without a backlog waits too, or its new events would overtake the others' old ones.
+            waiting = [] if request.settle else [one for one in states if peer not in one.gossip_subscribers]
+            replayed = dict.fromkeys([*rewound, *waiting])
+            for state in replayed:
+                if peer not in state.lagging:
+                    self._rewind_to(state, peer, state.ring.next_index)
+            lagging.replay(peer, request.subscription, request.patterns, list(replayed))
+        for state in states:
+            if start := rewound.get(state):
+                lagging.rewind_into_store(state, peer, start.since, start.after, start.watermark)
+                lagging.feed(state, peer)
+            if peer in state.lagging:
+                self._update_pause_state(state, peer)
+            elif peer not in state.gossip_subscribers:
+                state.fan_out_set.add(peer)
+        self.schedule_flush()
 
     def matching(self, patterns: Sequence[str]) -> list[TopicState]:
         """Return the existing topics that match any of the given valid patterns."""
         return self._registry.matching(patterns)
 
-    def _start_subscriber(self, state: TopicState, peer: int, start: StartPosition) -> None:
-        """Start delivering one topic to a subscriber at a position. A subscriber that already lags is never moved
-        forward."""
-        ring, now = state.ring, self._clock.monotonic()
-        since, after, push, watermark = start
-        if since is None and (after is None or not push or after >= ring.next_index):
-            if peer in state.lagging:
-                self._update_pause_state(state, peer)
-            elif peer not in state.gossip_subscribers:
-                state.fan_out_set.add(peer)
-            return
+    def _rewind(self, state: TopicState, peer: int, start: StartPosition) -> bool:
+        """Make a subscriber lag on a topic from its start, as far as the ring reaches, and return True; or return False
+        if the start is the present. A subscriber that already lags is never moved forward."""
+        ring, since, after = state.ring, start.since, start.after
+        if since is None:
+            if after is None or not start.push or after >= ring.next_index:
+                return False
+            self._rewind_to(state, peer, after)
+            return True
+        if peer not in state.lagging:
+            ring.seek(peer, since, self.subscriptions.match(state.topic)[peer], self._clock.monotonic())
+            self._start_lagging(state, peer)
+        else:
+            self._rewind_to(state, peer, ring.index_after(ring.received_up_to(since)))
+        if since == "start":
+            self.lagging.replays.add(peer, state.topic, ring.sequences.all())
+        return True
+
+    def _rewind_to(self, state: TopicState, peer: int, index: int) -> None:
+        state.ring.rewind(peer, index, self.subscriptions.match(state.topic)[peer], self._clock.monotonic())
+        self._start_lagging(state, peer)
+
+    def _start_lagging(self, state: TopicState, peer: int) -> None:
         self.lagging.send_replies()
         state.paused.discard(peer)
         state.fan_out_set.remove(peer)
-        options = self.subscriptions.match(state.topic)[peer]
-        if since is None:
-            ring.rewind(peer, after or 0, options, now)
-        elif peer in state.lagging:
-            ring.rewind(peer, ring.index_after(ring.received_up_to(since)), options, now)
-        else:
-            ring.seek(peer, since, options, now)
-        if ring.is_lagging(peer):
-            self.lagging.add(state, peer)
-            if since == "start":
-                self.lagging.replays.add(peer, state.topic, ring.sequences.all())
-            self.lagging.rewind_into_store(state, peer, since, after, watermark)
-            self.lagging.feed(state, peer)
-        else:
-            self.lagging.rejoin(state, peer)
-            self._fan_out.release_acks(state)
+        self.lagging.add(state, peer)
 
     # Calls from a topic's gossip swarm (gossip/swarm.py).
 
@@ -585,6 +651,7 @@ class Topics(Component, StoreListener):
         Pending events are first fanned out, and counted under the previous delivery mode.
         """
         self.lagging.flush_topic(state)
+        self.lagging.omissions.name_all(state)  # a swarm bypasses the hub
         state.ingress = ingress or self._ingress
         state.counters = self._metrics.topic(state.topic, state.ingress.name)
 
@@ -606,6 +673,7 @@ class Topics(Component, StoreListener):
         removed = [pattern for pattern in patterns if self.subscriptions.remove(peer, pattern)]
         for pattern in removed:
             self._pauses.remove(peer, pattern)
+        self.lagging.on_unsubscribed(peer, removed)
         for state in self.matching(removed):
             self.lagging.flush_topic(state)
             if peer not in self.subscriptions.match(state.topic):
@@ -668,6 +736,7 @@ class Topics(Component, StoreListener):
         self._pauses.remove_peer(peer)
         self._warned.discard(peer)
         self.lagging.on_disconnected(peer)
+        self._requests.on_disconnected(peer)
         self.resends.on_disconnected(peer, code, reason)
         self.watermarks.on_disconnected(peer)
 

@@ -7,7 +7,8 @@ forgotten some of them, it reports unknown history (the ``gap`` field of ``topic
 
 Watermarks are valid within one incarnation. Without a persistent store a crash starts a new incarnation, because nobody
 can say which events came last. With one, the incarnation survives any restart, and only the topics that were not stored
-are forgotten.
+are forgotten. A store that was restored starts a new incarnation too, but still knows the watermarks of the one that it
+was copied from, up to the copy.
 
 Older spokes send their position in each sequence instead, and topics.py answers them with ``topic.head``.
 """
@@ -17,11 +18,15 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping, Sequence
 from random import Random
+from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
+from broker.hub.cluster_state import Cluster
 from broker.hub.data_dir import HubState
-from broker.hub.store import INCARNATION_RECORD
+from broker.hub.store import FORMER_INCARNATION_RECORD, INCARNATION_RECORD
+from broker.hub.store.log_history import ACCEPTED_LOSS
 from broker.hub.store.topic_store import TopicStore
+from broker.hub.topics.compact_positions import Continuations
 from broker.hub.topics.inherited import InheritedHistory, UnknownHistory
 from broker.hub.topics.lagging import LaggingSubscribers
 from broker.hub.topics.registry import TopicRegistry
@@ -29,8 +34,9 @@ from broker.hub.topics.state import TopicState
 from broker.protocol.chunks import MORE, split_message
 from broker.protocol.codec import encode
 from broker.protocol.groups.group import KIND as GROUP_RECORDS
+from broker.protocol.topics.cursor import RingSequence
 from broker.protocol.topics.patterns import SubscriptionTable
-from broker.protocol.topics.positions import WATERMARKS_KEY, RingSince, SequenceStart
+from broker.protocol.topics.positions import COMPACT_KEY, WATERMARKS_KEY, RingSince, SequenceStart
 from broker.protocol.topics.retention import all_durable
 from broker.protocol.wire import HUB_TOPIC_PREFIXES
 from broker.runtime.clock import Clock
@@ -64,6 +70,8 @@ twice. It exceeds the number of watermarks that the previous process can have se
 MAX_RULE_SETS: Final = 16
 """Maximum number of past configurations of retention rules that the hub remembers, to tell resuming subscribers whether
 their topics were stored at the time. Under an older set, no topic is assumed to have been stored."""
+MAX_FORKS: Final = 16
+"""Maximum number of incarnations before restores whose watermarks the hub remembers."""
 MAX_PENDING_TAGS: Final = 1_000
 """Maximum number of one subscriber's requests, identified by tag, that wait for a notification that it has caught up.
 The oldest is dropped, since the spoke no longer waits for it."""
@@ -85,10 +93,19 @@ class StartPosition(NamedTuple):
     push: bool = True
     watermark: int | None = None
 
-    def beginnings(self, state: TopicState, *, changed_only: bool = False) -> list[SequenceStart]:
+    def beginnings(
+        self, state: TopicState, *, changed_only: bool = False, among: Sequence[RingSequence] | None = None
+    ) -> list[SequenceStart]:
         if self.after is not None and self.watermark is None:
             return state.beginnings_from_last()
-        return state.beginnings(self.since, self.after, changed_only=changed_only)
+        return state.beginnings(self.since, self.after, changed_only=changed_only, among=among)
+
+
+def _may_have_returned(state: TopicState, start: SequenceStart) -> bool:
+    """Return whether a sequence seems to start above 1, perhaps only because the hub had forgotten it. The store would
+    then have earlier events."""
+    sequence = state.ring.sequences.get(start.publisher, start.epoch)
+    return start.first > 1 and (sequence is None or start.first <= sequence.first)
 
 
 class Watermarks:
@@ -105,6 +122,7 @@ class Watermarks:
         lagging: LaggingSubscribers,
         subscriptions: SubscriptionTable,
         store: TopicStore,
+        cluster: Cluster,
         max_frame_bytes: int,
         clock: Clock,
         rng: Random,
@@ -112,7 +130,12 @@ class Watermarks:
         self._node_id, self._max_frame_bytes, self._clock = node_id, max_frame_bytes, clock
         self._registry, self._lagging, self._subscriptions = registry, lagging, subscriptions
         self.incarnation, self._number, self._forgotten_through = rng.randbytes(8).hex(), 1, -1
-        self._store = store
+        self._lost_through = -1
+        """The watermark up to which history is unknown because the store was restored or replaced."""
+        self._forks: dict[str, int] = {}
+        """The incarnations whose beginning the restored store shares, each with the first watermark that lies after all
+        the shared events."""
+        self._store, self._cluster = store, cluster
         self._rule_sets: list[tuple[dict[str, bool], int]] = []
         """The configurations of retention rules that the hub has run with, the current one last. They show which topics
         were not stored, and so lost their events in a restart.
@@ -160,12 +183,15 @@ class Watermarks:
         If the hub is not ``alone``, other hubs of its cluster may have accepted events while it was down.
         """
         kind, key = INCARNATION_RECORD
-        record, rules = self._store.records(kind).get(key), self._store.rules
+        records, rules = self._store.records(kind), self._store.rules
+        record = records.get(key)
+        former = record or records.get(FORMER_INCARNATION_RECORD[1])
         self._evicted = dict(sorted(self._store.records(EVICTED_RECORDS).items(), key=lambda one: one[1]))
-        self._number = max(newest, record["number"] if record else 0) + RESTART_INCREMENT
+        self._number = max(newest, former["number"] if former else 0) + RESTART_INCREMENT
         self._rule_sets = [(rules, -1)]
         if record and (saved_state.port is None or saved_state.life == record["life"]):
             self.incarnation, forgot = record["life"], (saved_state.mark[1] if saved_state.mark else self._number) - 1
+            self._lost_through, self._forks = record.get("lost", -1), record.get("forks", {})
             self._forgotten_through = record["forgot"] if alone else max(forgot, record["forgot"])
             rule_sets = [*record["eras"][:-1], (record["eras"][-1][0], forgot)]
             self._rule_sets = [*((of, watermark) for of, watermark in rule_sets if of != rules), (rules, forgot)]
@@ -174,6 +200,9 @@ class Watermarks:
         else:
             if newest or saved_state.port is not None:
                 self._forgotten_through = self._number - 1
+            if newest and former:
+                self._forks = dict([*former.get("forks", {}).items(), (former["life"], newest + 1)][-MAX_FORKS:])
+            self._store.put(*FORMER_INCARNATION_RECORD, None)
             self._report_loss(saved_state, has_incarnation=bool(record), has_events=bool(newest))
         self._save()
 
@@ -194,14 +223,26 @@ class Watermarks:
         else:
             return
         log.error("the store %s: acknowledged events may be missing, and earlier history is `unknown`", cause)
+        self._lost_through = self._forgotten_through
         self._store.record_loss(max(self._store.now(), self._store.last_loss + 0.001))
 
     def _save(self) -> None:
         forgot = max(self._forgotten_through, 0) if self.inherited.unknown else self._forgotten_through
-        self._store.put(
-            *INCARNATION_RECORD,
-            {"life": self.incarnation, "number": self._number, "forgot": forgot, "eras": self._rule_sets},
-        )
+        record = {"life": self.incarnation, "number": self._number, "forgot": forgot, "eras": self._rule_sets}
+        self._store.put(*INCARNATION_RECORD, record | {"lost": self._lost_through, "forks": self._forks})
+
+    def _is_forgotten(self, watermark: int, *, fresh: bool) -> bool:
+        """Return whether events after ``watermark`` may be missing on every topic.
+
+        A loss of the store that an operator has accepted no longer counts for a ``fresh`` subscription, which resumes
+        from nothing.
+        """
+        if self._forgotten_through < watermark:
+            return False
+        if not fresh or self._forgotten_through > self._lost_through:
+            return True
+        kind, key = ACCEPTED_LOSS
+        return bool(self._store.records(kind).get(key, 0.0) < self._store.last_loss)
 
     def unknown_history(self) -> UnknownHistory:
         """Return the topics of which this hub itself may have forgotten or lost events."""
@@ -283,12 +324,33 @@ class Watermarks:
         subscribe request.
 
         Return 0 if ``since`` has no watermarks at all, which asks for the whole history. Return None if none of them is
-        valid here, for example because the hub has lost its history since it issued one.
+        valid here, for example because the hub has lost its history since it issued one. A watermark from before a
+        restore counts at most up to the backup, and `has_forgotten_since` is true for it.
         """
         if not isinstance(since, Mapping) or WATERMARKS_KEY not in since:
             return 0
         incarnation, number = since[WATERMARKS_KEY].get(self._node_id, ("", 0))
+        if incarnation in self._forks:
+            return min(number, self._forks[incarnation]) or None
         return number if incarnation == self.incarnation and number <= self._number else None
+
+    def compact_watermark(self, since: Any) -> int | None:
+        """Return the watermark in ``since``, if it is valid here and the positions leave out sequences that it
+        covers."""
+        is_compact = isinstance(since, Mapping) and COMPACT_KEY in since.get(WATERMARKS_KEY, ())
+        return self.watermark_of(since) if is_compact else None
+
+    @property
+    def can_cover(self) -> bool:
+        """Whether a watermark can stand for the sequences of durable topics that a subscriber does not name. In a
+        cluster it cannot, because the other hubs do not know the watermark."""
+        return self._store.persistent and not self._cluster.has_other_hubs
+
+    def _notice(self, number: int) -> dict[str, Any]:
+        """Return the message which tells a subscriber that it has been sent everything before a watermark."""
+        if number == self._number and not self._registry.changed and self.can_cover:
+            return {"mark": [self.incarnation, number], "durable": self._store.rules}
+        return {"mark": [self.incarnation, number]}
 
     # Replies to subscribers.
 
@@ -316,6 +378,8 @@ class Watermarks:
         resubscribe: bool,
         patterns: Sequence[str],
         refused: bool,
+        continuations: Continuations | None = None,
+        listed: Mapping[TopicState, Sequence[RingSequence]] = MappingProxyType({}),
     ) -> None:
         """Queue the reply to a subscribe request (``topic.begin``).
 
@@ -326,12 +390,22 @@ class Watermarks:
             resubscribe: Whether the subscriber already knows the publishers that existed at the point from which it
                 resumes.
             refused: Whether some of its patterns were refused.
+            continuations: Where sequences continue after the subscriber's watermark, if that was looked up.
+            listed: For the topics of which the reply omits sequences, the other ones.
         """
         number, known = self.advance(), self.watermark_of(since)
         last_sent = self._lagging.last_watermarks.setdefault(peer, number)
+        checked = () if since == "last" else states  # forgotten publishers do not matter for a last value
+        unlisted = self._unlisted_events(checked, known) if tag and since is not None and known is not None else {}
         rows: list[list[Any]] = []
         for state in states:
-            starts = self.start_position(state, since).beginnings(state, changed_only=resubscribe)
+            position = self.start_position(state, since)
+            starts = position.beginnings(state, changed_only=resubscribe, among=listed.get(state))
+            if continuations:
+                firsts = continuations.firsts
+                starts = [one._replace(first=firsts.get((state.topic, *one[:2]), one.first)) for one in starts]
+            if state in unlisted:
+                starts = [one for one in starts if not _may_have_returned(state, one)]
             rows += [[state.topic, *one] for one in self._lagging.rows_for(state, peer, starts)]
         for state, ends in self._evicting.items() if since is None else ():
             if peer in self._subscriptions.match(state.topic):
@@ -340,27 +414,40 @@ class Watermarks:
         detail: dict[str, Any] = {"at": rows, "mark": [self.incarnation, last_sent if resubscribe else number]}
         if tag is not None:
             detail["tag"] = tag
-        checked = () if since == "last" else states  # forgotten publishers do not matter for a last value
+        if unlisted:  # until it has those events, the subscriber must resume from where it does now
+            detail |= {"mark": [self.incarnation, known], "unlisted": True, "gap": "unlisted"}
+            checked = [state for state in checked if not unlisted.get(state)]
         if refused:  # the hub.error travels in another lane, and may arrive later
             detail["gap"] = "refused"
-        elif since is not None and (known is None or self._has_forgotten_since(peer, patterns, checked, known)):
+        elif since is not None and (
+            known is None
+            or self.has_forgotten_since(peer, patterns, checked, known, fresh=not isinstance(since, Mapping))
+        ):
             detail["gap"] = "life" if known is None else "forgot"
         elif since is not None and known == 0 and (gap := self.inherited.unknown_history_reason(patterns)):
             detail["gap"] = gap
+        if continuations and continuations.unsure:  # before the rows, which would make the sequences known
+            unsure = {"unsure": continuations.unsure, "gap": "trimmed", "tag": tag or "", **MORE}
+            self._lagging.queue_reply(
+                peer, split_message("topic.begin", unsure, self._max_frame_bytes, cut=("unsure",))
+            )
+        if tag and unlisted:
+            self.notify_when_caught_up(peer, tag)
         self.notify_when_caught_up(peer)
         self._lagging.queue_reply(
             peer, split_message("topic.begin", detail, self._max_frame_bytes, cut=("at",), first=MORE)
         )
 
-    def _has_forgotten_since(
-        self, peer: int, patterns: Sequence[str], states: Sequence[TopicState], watermark: int
+    def has_forgotten_since(
+        self, peer: int, patterns: Sequence[str], states: Sequence[TopicState], watermark: int, *, fresh: bool = True
     ) -> bool:
         """Return whether the hub has forgotten events that a resuming subscriber may have missed on its patterns.
 
-        ``watermark`` is the value of the hub-wide resume counter that the subscriber resumes from.
+        ``watermark`` is the value of the hub-wide resume counter that the subscriber resumes from. ``fresh`` means that
+        it is new, and does not start from saved positions.
         """
         return (
-            self._forgotten_through >= watermark
+            self._is_forgotten(watermark, fresh=fresh)
             or any(
                 not all_durable(rules, one)
                 for rules, forgot in self._rule_sets
@@ -372,6 +459,16 @@ class Watermarks:
             )
             or any(at >= watermark and peer in self._subscriptions.match(topic) for topic, at in self._evicted.items())
         )
+
+    def _unlisted_events(self, states: Sequence[TopicState], watermark: int) -> dict[TopicState, bool]:
+        """Return the stored topics that have had events after ``watermark`` in sequences that the hub has forgotten,
+        each with whether the store still has all of those."""
+        return {
+            state: state.stored.first <= after
+            for state in states
+            if state.stored
+            and (after := state.ring.index_after_watermark(watermark)) <= state.ring.sequences.newest_evicted_index
+        }
 
     def notify_when_caught_up(self, peer: int, tag: str = "") -> None:
         """Arrange to notify a subscriber, with a resume position (watermark), once it has been sent all past events
@@ -392,8 +489,9 @@ class Watermarks:
         for peer in [peer for peer in self.awaiting_catch_up if peer not in behind]:
             tags, number = self.awaiting_catch_up[peer], self._lagging.last_watermarks.get(peer, self._number)
             self._any_stale = self._any_stale or number < self._number
-            watermark = [self.incarnation, number]
-            details = [{"mark": watermark, "tag": tag} if tag else {"mark": watermark} for tag in tags]
+            details = [
+                {"mark": [self.incarnation, number], "tag": tag} if tag else self._notice(number) for tag in tags
+            ]
             if self._lagging.try_send(peer, [encode("topic.begin", detail) for detail in details]):
                 del self.awaiting_catch_up[peer]
 
@@ -428,7 +526,7 @@ class Watermarks:
                 skipped.update(members)
             elif rows:
                 self._lagging.send_ranges(state, members, rows)
-        frame = encode("topic.begin", {"mark": [self.incarnation, number]})
+        frame = encode("topic.begin", self._notice(number))
         for peer in last_sent:
             if peer not in skipped and self._lagging.try_send(peer, [frame]):
                 last_sent[peer] = number

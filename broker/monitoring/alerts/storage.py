@@ -72,6 +72,27 @@ RULES: Final = (
         console=Console("The hub has reached store.bytes, store.free_bytes or topics.max_topics.", "topics"),
     ),
     Rule(
+        name="PublishersBlocked",
+        severity="warn",
+        condition=Metric("broker_store_blocked_publishers") > 0,
+        wait=60,
+        summary="{value:publisher} must wait for the store of {hub}",
+        runbook="""
+            The hub does not accept or acknowledge some publishers' events, because topics with
+            [`until_acked`](retention.md#keeping-work-until-it-is-acknowledged) have reached a limit, or because commits
+            are more than `store.waiting_bytes` behind. No acknowledged event is lost, but publishers time out.
+
+            The hub's log names the topic and the limit. `broker ls TICKET groups` shows which group is behind. Start or
+            add its workers, delete a group that is no longer used, raise the limit, or
+            [purge the topic](retention.md#purging-a-topic). Publishing resumes by itself.
+            """,
+        console=Console(
+            "Topics with until_acked have reached a limit, or the disk is too slow. The log says which. Add workers, "
+            "raise the limit, or purge the topic.",
+            "topics",
+        ),
+    ),
+    Rule(
         name="ClockJumped",
         severity="warn",
         condition=Metric("broker_store_clock_jumped") > 0,
@@ -180,12 +201,9 @@ RULES: Final = (
             Events of a consumer group failed their last attempt and became dead letters. The alert stays while a stored
             dead letter is unacknowledged, or if there was a new one {RECENTLY}.
 
-            `broker sub TICKET hub.dead.GROUP --since start --json` shows the errors. After you have fixed the cause,
-            redeliver the events with `broker group TICKET GROUP --retry-dead --key DATA/admin.key`.
-
-            To dismiss them instead, acknowledge them in another group:
-            `broker sub TICKET hub.dead.GROUP --group dismissed-GROUP --since start --count N`, where N is their number.
-            If the hub has scopes, add `--key DATA/admin.key` to `broker sub` too.
+            `broker group TICKET GROUP --list-dead --key DATA/admin.key` shows their ids and errors. After you have
+            fixed the cause, redeliver the events with `--retry-dead` in place of `--list-dead`, or dismiss them with
+            `--discard-dead`. Both apply to all open dead letters, unless you choose some with `--id N`.
             """,
         console=Console(
             "They failed their last attempt. Fix the handler, then redeliver them with “broker group --retry-dead”.",

@@ -130,10 +130,25 @@ GROUPS: Final = Board(
                 unit="cps",
                 queries={"{{why}}": sum_rate("broker_store_removed_total", "why")},
                 text="age and size: the topic's retention policy. expired: the event's ttl. room: evicted because the"
-                " whole store was full.",
+                " whole store was full. purged: deleted by an administrator.",
+            ),
+            Panel(
+                title="Retained until acknowledged",
+                unit="percentunit",
+                queries={"{{instance}}": "broker_store_protected_bytes / broker_store_protected_limit_bytes"},
+                text="How much of their share of the store the topics with until_acked use. From 90%, acknowledged"
+                " events are deleted early. At 100%, their publishers wait.",
+            ),
+            Panel(
+                title="Blocked publishers",
+                width=12,
+                unit="short",
+                queries={"{{instance}}": "broker_store_blocked_publishers"},
+                text="Connections whose events wait, unacknowledged, for workers to catch up or for the disk.",
             ),
             Panel(
                 title="Store errors",
+                width=12,
                 unit="cps",
                 bad=0.001,
                 queries={

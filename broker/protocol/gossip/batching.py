@@ -17,7 +17,6 @@ The limit on unacknowledged events is in pacing.py. The extension also batches f
 from __future__ import annotations
 
 import math
-from collections import deque
 from typing import Final
 
 __all__ = ["ACK_SLACK", "MAX_DELAY", "MAX_TRACKED_MESSAGES", "BatchDelay"]
@@ -43,7 +42,7 @@ class BatchDelay:
     __slots__ = ("_in_flight", "_min_ack_time", "_sent_at")
 
     def __init__(self) -> None:
-        self._in_flight: deque[tuple[int, float]] = deque()
+        self._in_flight: list[tuple[int, float]] = []
         self._sent_at = 0.0
         self._min_ack_time = math.inf
 
@@ -57,7 +56,7 @@ class BatchDelay:
         """Record that the hub has acknowledged all events up to ``seq``."""
         sent_at = None
         while self._in_flight and self._in_flight[0][0] <= seq:
-            sent_at = self._in_flight.popleft()[1]
+            sent_at = self._in_flight.pop(0)[1]
         if sent_at is not None:
             self._min_ack_time = min(self._min_ack_time, now - sent_at)
 

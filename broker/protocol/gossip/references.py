@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from broker.protocol.codec import Message
 from broker.protocol.topics.positions import parse_origin
+from broker.protocol.topics.resent import without_mark
 
 __all__ = ["EventReferences", "Frame", "Reference", "split_runs"]
 
@@ -64,6 +65,8 @@ class EventReferences:
         reference = self.known.get(event_id)
         if reference is None:
             return True
+        if len(frame) != reference[0]:
+            frame = without_mark(frame)
         if (len(frame), self._hash_of(frame)) != reference:
             self.refused += 1
             return False

@@ -4,7 +4,8 @@ Rules:
 1. At most ``concurrency`` events run at a time, one for each key, the oldest first. A handler that reports its outcome
    early frees the key, and occupies its slot until it returns.
 2. An outcome is reported until the hub confirms that it is stored. Acknowledgements of quick jobs share a report.
-3. The member prefetches as many events as it has acknowledged in the last `PREFETCH_WINDOW`, so a slow one hoards none.
+3. The member prefetches as many events as it can process in `PREFETCH_WINDOW`, by the duration of its latest jobs. So
+   a slow one hoards none, and a quick one that has to wait for its hub asks for more.
 4. It releases prefetched events in one way, whatever the reason (an event with a key has failed, it has become slow, it
    has reconnected, its hub is silent): it reports what it still holds, and ignores what was dispatched before the hub
    received that.
@@ -15,17 +16,16 @@ from __future__ import annotations
 
 import heapq
 import math
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from itertools import chain
 from typing import Final, NamedTuple
 
 from broker.errors import FrameError
-from broker.protocol.codec import Message, decode
+from broker.protocol.codec import Message, decode, new_tuple
 from broker.protocol.groups.messages import (
     MAX_CONCURRENCY,
-    MAX_DELAY,
     MAX_PREFETCH,
     MAX_REASON_LENGTH,
     EventId,
@@ -37,12 +37,17 @@ from broker.protocol.groups.messages import (
     key_of,
     unwrap_dead_letter,
 )
-from broker.protocol.wire import CloseCode
+from broker.protocol.groups.policy import MAX_DELAY
+from broker.protocol.wire import DEAD_LETTER_PREFIX, CloseCode
 
-__all__ = ["GroupMember", "Job"]
+__all__ = ["GroupMember", "Job", "Postponement", "Rejection"]
 
 PREFETCH_WINDOW: Final = 0.05
 """Seconds of work that a consumer group member prefetches, at its recent processing rate."""
+MAX_SAMPLE_AGE: Final = 0.5
+"""Seconds for which the duration of a finished job counts towards a consumer group member's processing rate."""
+PREFETCH_PER_SAMPLE: Final = 4
+"""The most events that a consumer group member prefetches for each recent job: a few quick ones prove little."""
 MAX_PREFETCH_AGE: Final = 1.0
 """Seconds after which a consumer group member gives back to the hub the prefetched events that it has not started."""
 MAX_ACK_DELAY: Final = 0.005
@@ -55,6 +60,8 @@ Such a delay shows that a handler blocks the event loop and its timers.
 """
 BATCHING_PAUSE: Final = 60.0
 """Seconds for which a consumer group member sends acknowledgements one by one after a batch was overdue."""
+MAX_UNBATCHED: Final = 500
+"""The number of quick jobs in a row that ends that pause early. The delay was then probably not a handler's doing."""
 MAX_UNSTORED: Final = 16_384
 """The number of acknowledgements and failures, not yet confirmed as stored by the hub, at which a consumer group member
 stops starting events."""
@@ -74,6 +81,14 @@ class Job(NamedTuple):
     event: Message
 
 
+class Rejection(Failure):
+    """A failed attempt after which the event becomes a dead letter."""
+
+
+class Postponement(Failure):
+    """An attempt that does not count, and is repeated ``after`` seconds later."""
+
+
 class GroupMember:
     """The state machine of one consumer group member in a spoke.
 
@@ -81,7 +96,7 @@ class GroupMember:
     """
 
     def __init__(self, join: GroupJoin) -> None:
-        self._join = join
+        self._join, self._dead_letter_topic = join, DEAD_LETTER_PREFIX + join.name
         self.status: GroupStatus | None = None
         """The consumer group's latest status from the hub; None until a hub has accepted this member."""
         self.connected = False
@@ -105,18 +120,26 @@ class GroupMember:
         """
         self._batch_due, self._batch_from = math.inf, -math.inf
         """When the member must send its batched acknowledgements to the hub, and from when it may batch them."""
+        self._wants_refill = False
+        """Whether the member has reported early to get more events, and none has arrived since."""
         self._ref = self._released_at_ref = self._order = 0
         self._free: list[Job] = []
         self._key_queues: dict[str, deque[Job]] = {}
         """The jobs that wait behind a running or startable job, by the ordering key that they share with it."""
-        self._arrived_at: dict[int, float] = {}
+        self._arrived_at: OrderedDict[int, float] = OrderedDict()
         """The arrival time of each prefetched job that has not started, by `Job.order`."""
+        self._prefetch_fresh_until = -math.inf
+        """No prefetched job reaches `MAX_PREFETCH_AGE` before this time, which spares most jobs the exact check."""
         self._parts: list[str] = []
         self._part_size = 0
         self._unreported: list[EventId | Failure] = []
         self._unstored: deque[tuple[int, EventId | Failure]] = deque()
         self._sent: deque[tuple[int, float]] = deque(maxlen=MAX_UNANSWERED)
-        self._ack_times: deque[float] = deque(maxlen=MAX_PREFETCH)
+        self._started_at: dict[int, float] = {}
+        self._busy, self._quick_streak = 0.0, 0
+        """The total duration of the acknowledged jobs, and how many in a row were too short to delay a batch."""
+        self._samples: deque[tuple[float, float]] = deque(maxlen=MAX_PREFETCH)
+        """For each of the latest acknowledged jobs, when it ended and the value of ``_busy`` without it."""
         self._report_due = self._lease_until = -math.inf
         self.draining = self._leaving = False
         self._status_is_stale = False
@@ -136,8 +159,9 @@ class GroupMember:
         self._unstored.clear()
         self._sent.clear()
         self._release_prefetched()
-        last = self.status or GroupStatus("")
-        return replace(self._join, store=last.store, commit=last.commit)
+        if self.status is None:
+            return self._join
+        return replace(self._join, store=self.status.store, commit=self.status.commit, time=None)
 
     def on_disconnected(self) -> None:
         self.connected, self._lease_until = False, -math.inf
@@ -155,6 +179,7 @@ class GroupMember:
         self._status_is_stale = True
         if work.heard < self._released_at_ref:
             return
+        self._wants_refill = False
         self._part_size += len(work.part)
         waiting = len(self._arrived_at) + len(work.events)
         if self._part_size > max_event_bytes or waiting > 2 * (MAX_CONCURRENCY + MAX_PREFETCH):
@@ -162,18 +187,22 @@ class GroupMember:
         if work.part:
             self._parts.append(work.part)
         for id, failed_attempts, redelivered, text in work.events:
-            whole, self._parts, self._part_size = "".join([*self._parts, text]), [], 0
-            event = unwrap_dead_letter(self._join.name, decode(whole.encode()))
+            if self._parts:
+                text, self._parts, self._part_size = "".join([*self._parts, text]), [], 0
+            event = decode(text.encode())
+            if event.type == self._dead_letter_topic:
+                event = unwrap_dead_letter(self._join.name, event)
             key = "" if self._join.in_order else key_of(event.meta)
             self._order += 1
             self._arrived_at[self._order] = now
-            job = Job(self._order, id, key, failed_attempts, redelivered or event.type != id[0], event)
+            job = new_tuple(Job, (self._order, id, key, failed_attempts, redelivered or event.type != id[0], event))
             if key in self._key_queues:
                 self._key_queues[key].append(job)
                 continue
             heapq.heappush(self._free, job)
             if key is not None:
                 self._key_queues[key] = deque()
+        self._prefetch_fresh_until = next(iter(self._arrived_at.values()), now) + MAX_PREFETCH_AGE
 
     def on_status(self, status: GroupStatus) -> None:
         """Apply a status message from the hub, which confirms that this consumer group member's reports are stored.
@@ -203,35 +232,43 @@ class GroupMember:
             self._paused = bool(self.finishing) and self._is_full() and not self._join.in_order
             self._release_prefetched()
         if now > self._batch_due + LATE_BATCH:
-            self._batch_from = now + BATCHING_PAUSE
+            self._batch_from, self._quick_streak = now + BATCHING_PAUSE, 0
         self._batch_due = math.inf
-        """The time by which the consumer group member must send its batched acknowledgements to the hub.
-
-        ``_batch_from`` is the earliest time at which it may batch them.
-        """
         self._ref += 1
         self._sent.append((self._ref, now))
         self._report_due = now + (self.status or GroupStatus("")).silence / 3
-        while self._ack_times and self._ack_times[0] < now - PREFETCH_WINDOW:
-            self._ack_times.popleft()
         outcomes, self._unreported = self._unreported, []
         self._unstored.extend((self._ref, outcome) for outcome in outcomes)
         only = self._released_at_ref == self._ref
+        failures = [outcome for outcome in outcomes if isinstance(outcome, Failure)]
         return MemberReport(
             self._join.member,
             self._ref,
             done=[outcome for outcome in outcomes if not isinstance(outcome, Failure)],
-            failed=[outcome for outcome in outcomes if isinstance(outcome, Failure)],
+            failed=[outcome for outcome in failures if type(outcome) is Failure],
+            rejected=[outcome for outcome in failures if type(outcome) is Rejection],
+            postponed=[outcome for outcome in failures if type(outcome) is Postponement],
             holds=[(job.id, job.key) for job in self.running.values()] if only else [],
             only=only,
-            # A single acknowledgement says nothing about speed: its job may have taken any time.
-            ahead=max(len(self._ack_times) - 1, 0),
+            ahead=self._count_to_prefetch(now),
             drains=self.draining or self._paused,
             leaves=self._leaving,
         )
 
+    def _count_to_prefetch(self, now: float) -> int:
+        samples, window = self._samples, PREFETCH_WINDOW * self._join.at_once
+        while samples and (samples[0][0] < now - MAX_SAMPLE_AGE or samples[0][1] < self._busy - window):
+            samples.popleft()
+        if not samples:
+            return 0
+        fitting = len(samples) * window / max(self._busy - samples[0][1], 1e-6)
+        return int(min(fitting, PREFETCH_PER_SAMPLE * (len(samples) - 1), MAX_PREFETCH))
+
     def next_due(self) -> float | None:
-        return min(self._report_due, self._batch_due, self._prefetch_deadline()) if self.connected else None
+        if not self.connected:
+            return None
+        due = self._batch_due if self._batch_due < self._report_due else self._report_due
+        return due if due <= self._prefetch_fresh_until else min(due, self._prefetch_deadline())
 
     # Processing events.
 
@@ -250,27 +287,32 @@ class GroupMember:
                 return None
             self._free.remove(job := chosen)
         del self._arrived_at[job.order]
-        self.running[job.order] = job
+        self.running[job.order], self._started_at[job.order] = job, now
         return job
 
     def ack(self, job: Job, now: float) -> None:
         """Record that a job's event was processed successfully, to be reported to the hub. Only the first outcome of a
         job counts."""
+        started_at = self._started_at.get(job.order, now)
         if not self._end_job(job, job.id):
             return
-        quick = bool(self._ack_times) and now - self._ack_times[-1] < MAX_ACK_DELAY
-        self._ack_times.append(now)
-        # Batch only while enough prefetched events are left to work on.
-        if quick and now >= self._batch_from and len(self._arrived_at) > len(self._unreported):
-            self._batch_due = min(self._batch_due, now + MAX_ACK_DELAY)
-        else:
+        quick = bool(self._samples) and now - self._samples[-1][0] < MAX_ACK_DELAY
+        self._samples.append((now, self._busy))
+        self._busy += now - started_at
+        self._quick_streak = self._quick_streak + 1 if now - started_at < LATE_BATCH else 0
+        may_batch = now >= self._batch_from or self._quick_streak > MAX_UNBATCHED
+        # Report early when half of the prefetched events are done, and again when none is left.
+        if not (quick and may_batch and len(self._arrived_at) > (0 if self._wants_refill else len(self._unreported))):
+            self._wants_refill = True
             self.request_report()
+        elif self._batch_due == math.inf:
+            self._batch_due = now + MAX_ACK_DELAY
 
-    def fail(self, job: Job, reason: str, after: float | None = None) -> None:
-        """Record that a job's event has failed, so that the hub retries it ``after`` seconds later or by its own
-        backoff."""
+    def fail(self, job: Job, reason: str, after: float | None = None, kind: type[Failure] = Failure) -> None:
+        """Record that a job's event has failed, so that the hub retries it ``after`` seconds later or by the group's
+        backoff. ``kind`` may be `Rejection` or `Postponement` if the hub's status has a policy."""
         reason = reason[:MAX_REASON_LENGTH].encode(errors="replace").decode()
-        if self._end_job(job, Failure(job.id, job.failed_attempts, reason, after and min(after, MAX_DELAY))):
+        if self._end_job(job, kind(job.id, job.failed_attempts, reason, after and min(after, MAX_DELAY))):
             self.request_report()
             if job.key is not None:
                 self._release_prefetched()
@@ -310,6 +352,13 @@ class GroupMember:
         stored."""
         return len(self.running) + len(self._unreported) + len(self._unstored)
 
+    @property
+    def has_backlog(self) -> bool:
+        """Whether the consumer group has unfinished events as far as this member knows, or the hub has not said."""
+        if self.status is None or self.status.waiting or self._status_is_stale:
+            return True
+        return bool(self.running or self._arrived_at or self._unreported or self._unstored)
+
     def held_topics(self) -> set[str]:
         """Return the topics of the events that wait in this member, or whose handlers have not returned."""
         jobs = chain(self._free, self.running.values(), self.finishing.values(), *self._key_queues.values())
@@ -328,22 +377,22 @@ class GroupMember:
         "pending", "unknown" or "lost(n)"."""
         if self.status is not None and self.status.lost:
             return f"lost({self.status.lost})"
-        if self.status is None or self.status.waiting or now >= self._lease_until or self.running or self._arrived_at:
-            return "pending"
-        if self._status_is_stale or self._unreported or self._unstored:
+        if self.has_backlog or now >= self._lease_until:
             return "pending"
         return "unknown" if self.unknown_history else "complete"
 
     def _end_job(self, job: Job, outcome: EventId | Failure) -> bool:
         if self.running.pop(job.order, None) is None:
             return False
+        del self._started_at[job.order]
         self._unreported.append(outcome)
         if job.key is not None:
             if queue := self._key_queues[job.key]:
                 heapq.heappush(self._free, queue.popleft())
             else:
                 del self._key_queues[job.key]
-        self._resume()
+        if self._paused:
+            self._resume()
         return True
 
     def _is_full(self) -> bool:
@@ -367,6 +416,6 @@ class GroupMember:
         return next(iter(self._arrived_at.values())) + MAX_PREFETCH_AGE if ahead else math.inf
 
     def _release_prefetched(self) -> None:
-        self._free, self._arrived_at, self._parts, self._part_size = [], {}, [], 0
+        self._free, self._arrived_at, self._parts, self._part_size = [], OrderedDict(), [], 0
         self._key_queues = {job.key: deque() for job in self.running.values() if job.key is not None}
         self._released_at_ref = self.request_report()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Annotated, Any, Final, Literal, NamedTuple
 
@@ -13,11 +13,13 @@ from pydantic import FailFast, Field, StrictInt
 from broker.errors import TopicError
 from broker.protocol.chunks import MORE, split_message
 from broker.protocol.codec import Message, compact, decode, encode
+from broker.protocol.groups.policy import MAX_DELAY, GroupPolicy
 from broker.protocol.headers import event_headers
 from broker.protocol.messages import Schema
 from broker.protocol.text import format_count
 from broker.protocol.topics.retention import MAX_KEY_CHARS
-from broker.protocol.wire import DEAD_LETTER_PREFIX
+from broker.protocol.topics.times import MAX_SECONDS, NO_TIMES
+from broker.protocol.wire import DEAD_LETTER_PREFIX, GROUP_POLICY, SINCE_TIME
 
 __all__ = [
     "MAX_CONCURRENCY",
@@ -27,6 +29,7 @@ __all__ = [
     "MAX_REASON_LENGTH",
     "MAX_WILL_BYTES",
     "REJOIN",
+    "UNSUPPORTED",
     "Delivery",
     "EventId",
     "Failure",
@@ -48,9 +51,6 @@ MAX_PREFETCH: Final = 1_000
 """The most events that may wait at a consumer group member beyond those that it can start."""
 MAX_PATTERNS: Final = 64
 """The most topic patterns of one consumer group."""
-MAX_DELAY: Final = 7 * 86_400.0
-"""The longest delay of a consumer group's retry or of a spoke's last-will event, in seconds. It equals the default
-retention of a topic."""
 MAX_REASON_LENGTH: Final = 300
 """The most characters in the reason that a consumer group member gives for failing to process an event."""
 MAX_WILL_BYTES: Final = 1_536
@@ -60,6 +60,8 @@ The hub holds one for each NodeId, and escaped as a string it fits the smallest 
 """
 REJOIN: Final = "REJOIN"
 """The status code by which the hub asks a consumer group member to join again."""
+UNSUPPORTED: Final = "UNSUPPORTED"
+"""The code with which a consumer group member is refused because a hub lacks a feature that it asks for."""
 MAX_WORK_BYTES: Final = 262_144
 """The maximum size of a ``topic.work`` message, which carries events to a consumer group member: a quarter of a
 connection's send queue."""
@@ -72,6 +74,10 @@ _GROUP_NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,64}")
 Count = Annotated[StrictInt, Field(ge=0, lt=2**53)]
 ShortId = Annotated[str, Field(max_length=64)]
 Key = Annotated[str, Field(max_length=MAX_KEY_CHARS)]
+_TimeField = (
+    Annotated[dict[Literal["at"], Annotated[float, Field(ge=-MAX_SECONDS, le=MAX_SECONDS)]], Field(min_length=1)]
+    | Annotated[dict[Literal["ago"], Annotated[float, Field(ge=0, le=MAX_SECONDS)]], Field(min_length=1)]
+)
 
 EventId = tuple[str, Count, Count]
 """The id of an event within a consumer group: (topic, generation, index in the topic's log).
@@ -108,7 +114,9 @@ class Failure(NamedTuple):
 class GroupJoin(Schema):
     """A spoke's request to add a member to the consumer group ``name``, which is created if necessary.
 
-    A returning member copies ``store`` and ``commit`` from its last `GroupStatus`.
+    A returning member copies ``store`` and ``commit`` from its last `GroupStatus`. ``time`` is the wire form of a
+    `StartTime`, at which a new group starts; ``since`` is then None. ``policy`` holds the settings that the program
+    gave, and is None only from a member that knows no policies.
     """
 
     TYPE = "topic.join"
@@ -120,6 +128,16 @@ class GroupJoin(Schema):
     at_once: Annotated[int, Field(alias="atOnce", ge=1, le=MAX_CONCURRENCY)] = 1
     store: ShortId = ""
     commit: Count = 0
+    time: _TimeField | None = None
+    policy: GroupPolicy | None = None
+
+    def unsupported(self, capabilities: Collection[str]) -> str | None:
+        """Return why a hub with these capabilities cannot do what the request asks for, or None if it can."""
+        if self.time is not None and SINCE_TIME not in capabilities:
+            return NO_TIMES
+        if self.policy is not None and (given := self.policy.given()) and GROUP_POLICY not in capabilities:
+            return f"this hub is too old for a consumer group's own {' and '.join(given)}; upgrade it"
+        return None
 
 
 @dataclass(frozen=True)
@@ -137,6 +155,8 @@ class MemberReport(Schema):
         drains: The member accepts no further events.
         leaves: The member leaves the group.
         more: Further chunks of this report follow.
+        rejected: Failed attempts that make their events dead letters.
+        postponed: Attempts that do not count, and are repeated later.
     """
 
     TYPE = "topic.handled"
@@ -150,10 +170,12 @@ class MemberReport(Schema):
     drains: bool = False
     leaves: bool = False
     more: bool = False
+    rejected: Annotated[list[Failure], FailFast()] = field(default_factory=list)
+    postponed: Annotated[list[Failure], FailFast()] = field(default_factory=list)
 
     def frames(self, max_bytes: int) -> list[bytes]:
-        detail = vars(self) | {"failed": list(map(tuple, self.failed))}
-        return split_message(self.TYPE, detail, max_bytes, cut=("done", "failed", "holds"), first=MORE)
+        failures = {name: list(map(tuple, getattr(self, name))) for name in ("failed", "rejected", "postponed")}
+        return split_message(self.TYPE, vars(self) | failures, max_bytes, cut=("done", "holds", *failures), first=MORE)
 
 
 @dataclass(frozen=True)
@@ -190,6 +212,7 @@ class GroupStatus(Schema):
         accepted: When the hub found the latest loss of the store that an operator has accepted for this group.
         skipped: The number of stored events that the group left out when this member created it.
         removed: The hub had removed this member before it joined again, and released its events to others.
+        policy: The settings that the group's members have given. It is sent to a member whose join had a policy.
     """
 
     TYPE = "topic.standing"
@@ -206,6 +229,7 @@ class GroupStatus(Schema):
     accepted: float | None = None
     skipped: Count | None = None
     removed: bool | None = None
+    policy: GroupPolicy | None = None
 
 
 @dataclass(frozen=True)
@@ -261,13 +285,17 @@ def work_frames(member: str, last_report: int, events: Iterable[Delivery], max_b
     rows: list[tuple[Any, ...]] = []
     size = 0
     for id, failed_attempts, redelivered, text in events:
-        if rows and size + len(text) > max_chars:
+        length = len(text)
+        if rows and size + length > max_chars:
             yield frame(events=rows)
             rows, size = [], 0
-        cuts = range(0, len(text), max_chars)
-        yield from (frame(part=text[at : at + max_chars]) for at in cuts[:-1])
-        rows.append((id, failed_attempts, redelivered, text[cuts[-1] :]))
-        size += len(text) + WORK_OVERHEAD_BYTES // 4
+        if length > max_chars:
+            cuts = range(0, length, max_chars)
+            for at in cuts[:-1]:
+                yield frame(part=text[at : at + max_chars])
+            text = text[cuts[-1] :]
+        rows.append((id, failed_attempts, redelivered, text))
+        size += length + WORK_OVERHEAD_BYTES // 4
     if rows:
         yield frame(events=rows)
 

@@ -1,144 +1,64 @@
-"""A consumer group's progress in each of its topics, and which stored events it reads next.
+"""Which of a consumer group's events are settled, and which it reads next.
 
 Rules:
 1. An event is settled once: acknowledged, dead-lettered or lost. Only that and failed attempts are stored, not
-   deliveries.
-2. A topic is read in the order of its indexes. Among topics, the run of events that was stored first is read first.
+   deliveries. Only a parked dead letter, which was never delivered, becomes unsettled again.
+2. Events are read in the order of the log, whatever their topic.
 3. An event that the store no longer has is lost, unless a member holds it: then the member's report decides.
 
-The caller reads from the store what `GroupProgress.next_read` asks for.
+Events are counted by topic index, because a removed offset may have belonged to any topic. cursor.py condenses the
+result for the store. The caller reads what `GroupProgress.next_read` and `next_search` ask for.
 """
 
 from __future__ import annotations
 
-import heapq
-from bisect import bisect_left, bisect_right
+import math
 from collections import deque
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
 from broker.protocol.codec import decode
+from broker.protocol.groups.cursor import Cursor
+from broker.protocol.groups.tracks import Attempts, EventRun, IndexRanges, Location, Loss, TopicProgress
 from broker.protocol.topics.retention import ttl_of
 
-__all__ = ["Attempts", "EventRun", "GroupProgress", "IndexRanges", "Loss", "StoreRead", "TopicProgress"]
+__all__ = ["Attempts", "EventRun", "GroupProgress", "IndexRanges", "LogRead", "Loss", "TopicProgress"]
 
-READ_AHEAD_BYTES: Final = 8 * 1024 * 1024
-"""The most bytes that the hub reads ahead from the store for one consumer group, over all its topics, plus one batch of
-events."""
+PAGE_BYTES: Final = 256 * 1024
+"""The bytes that a consumer group reads from the log at a time. It reads ahead while it has buffered less."""
+PAGE_BYTES_PER_TOPIC: Final = 4_096
+"""A page is enlarged to this size for each topic that it covers, up to `MAX_BUFFERED_BYTES`, because every read has
+some work for each topic."""
+MAX_BUFFERED_BYTES: Final = 4 * 1024 * 1024
+"""The buffered bytes up to which a consumer group takes new events straight from their commit, without a read."""
 MAX_LOSSES: Final = 8
 """How many of a consumer group's latest losses of events are listed with topic and reason. All losses are counted."""
 
 
-class EventRun(NamedTuple):
-    """Consecutive stored events of a topic, from the log position ``start`` on.
+class LogRead(NamedTuple):
+    """A consumer group's request to read about ``max_bytes`` of some topics from the offset ``start`` on."""
 
-    ``at`` is when they were stored and ``expires`` when they expire (0 for never), in seconds since 1970.
-    """
-
+    tracks: list[TopicProgress]
     start: int
-    at: float
-    expires: float
-    frames: list[bytes]
-
-
-class Attempts(NamedTuple):
-    """The retry state of an event in a consumer group: how often processing it has failed, and why it last did.
-
-    The next attempt is at ``due``, which is ``delay`` seconds after the last one.
-    """
-
-    failures: int = 0
-    due: float = 0.0
-    delay: float = 0.0
-    reason: str = ""
-
-
-class Loss(NamedTuple):
-    """A number of events that a consumer group lost in one topic for one reason."""
-
-    topic: str
-    why: str
-    events: int
-
-
-class IndexRanges:
-    """A set of integers, stored as the edges of half-open ranges: from ``edges[0]`` to before ``edges[1]``,
-    and so on."""
-
-    __slots__ = ("edges",)
-
-    def __init__(self, edges: Iterable[int] = ()) -> None:
-        self.edges = list(edges)
-
-    def __contains__(self, index: int) -> bool:
-        return bisect_right(self.edges, index) % 2 == 1
-
-    def add(self, begin: int, end: int) -> None:
-        if begin < end:
-            low, high = bisect_left(self.edges, begin), bisect_right(self.edges, end)
-            self.edges[low:high] = [edge for edge, at in ((begin, low), (end, high)) if at % 2 == 0]
-
-    def first_missing(self, index: int) -> int:
-        """Return the first integer from ``index`` on that is not in the set."""
-        at = bisect_right(self.edges, index)
-        return self.edges[at] if at % 2 else index
-
-    def count_missing(self, begin: int, end: int) -> int:
-        """Return how many numbers from ``begin`` to before ``end`` are not in the set."""
-        if begin >= end:
-            return 0
-        low, high = bisect_right(self.edges, begin), bisect_left(self.edges, end)
-        gaps = [begin, *self.edges[low:high], end][low % 2 :]
-        return sum(after - first for first, after in zip(gaps[::2], gaps[1::2], strict=False))
-
-
-@dataclass(slots=True, eq=False)
-class TopicProgress:
-    """A consumer group's progress in one topic."""
-
-    topic: str
-    generation: int
-    settled: IndexRanges
-    end: int = 0
-    """The position in the topic's log after the last event that the consumer group has to process."""
-    dispatched: int = 0
-    """The index in the topic's log of the first event that certainly has not been sent to any consumer group member
-    yet."""
-    first: int = 0
-    removal_reason: str = ""
-    """The reason why the store last removed old events of the topic. It is reported if the consumer group lost events
-    that way."""
-    attempts: dict[int, Attempts] = field(default_factory=dict)
-    in_flight: set[int] = field(default_factory=set)
-    """The log positions of the topic's events that are currently assigned to consumer group members."""
-    read: int = 0
-    """The position in the topic's log before which all events have been passed to the consumer group's dispatcher or
-    skipped."""
-    runs: deque[EventRun] = field(default_factory=deque)
-    size: int = 0
-
-
-class StoreRead(NamedTuple):
-    """A consumer group's request to read a topic from the store, from the log position ``start`` to before ``end``.
-
-    Events that the store lacks there are lost.
-    """
-
-    track: TopicProgress
-    start: int
-    end: int
+    max_bytes: int
+    turn: int
 
 
 class GroupProgress:
-    """Tracks which events of a consumer group's topics are settled (acknowledged, dead-lettered or lost), and buffers
-    those that are read from the store.
+    """Tracks which events of a consumer group are settled, and buffers those that are read from the log.
 
-    ``changed_topics`` and ``changed_attempts`` list what has to be stored; the caller clears them when it does that.
+    ``cursor.changed`` and ``changed_attempts`` list what has to be stored, and ``advanced`` the topics in which events
+    were settled. The caller clears them.
+
+    Args:
+        cursor: The offset at which the group starts.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, cursor: int = 0) -> None:
         self.tracks: dict[str, TopicProgress] = {}
+        self.cursor = Cursor(cursor)
+        self.total = 0
+        """The number of events that the group's topics have had, settled or not."""
         self.waiting = 0
         """The number of the consumer group's events that are not yet acknowledged, dead-lettered or lost."""
         self.failed = 0
@@ -147,73 +67,117 @@ class GroupProgress:
         self.began = 0.0
         """When the consumer group was created or rewound, in seconds since 1970; 0 if an earlier release did that."""
         self.losses: deque[Loss] = deque(maxlen=MAX_LOSSES)
-        self.changed_topics: dict[str, None] = {}
+        self.advanced: dict[str, None] = {}
         self.changed_attempts: dict[tuple[str, int], None] = {}
-        self.behind: dict[str, float] = {}
-        """The topics with events that the consumer group has not read yet, each with the time at which the next of
-        those was stored."""
-        self._unknown: dict[str, None] = {}
-        """The topics in which the consumer group has unread events whose storage time is not known until the store is
-        read."""
-        self._order: list[tuple[float, str]] = []
+        self._unfetched: dict[TopicProgress, None] = {}
+        """The topics with unsettled events that are yet to be fetched from the store."""
+        self._position = 0
+        """No unsettled event before this offset is yet to be fetched."""
+        self._head = cursor
+        """The offset after the newest event that the group knows of."""
+        self._fetched_at = 0.0
+        """When the event that was fetched last had been stored."""
+        self._buffer: deque[tuple[TopicProgress, EventRun, int]] = deque()
         self._size = 0
+        self._turn = 0
+        """Changes whenever reading restarts, so that the answer to an earlier request is ignored."""
+        self._must_search = False
+        """Whether the next unsettled event may lie far ahead of ``_position``."""
+        self._held_but_missing: list[tuple[TopicProgress, int]] = []
+        """Events that are damaged in the store, and that a member held when that was found."""
 
     # Topics.
 
     def add(self, track: TopicProgress) -> None:
+        """Add a topic. If it has unsettled events, call `reread` when all topics are added."""
         self.tracks[track.topic] = track
+        self.total += track.end
         self.waiting += track.settled.count_missing(0, track.end)
-        self.changed_topics[track.topic] = None
-        self._reschedule(track)
+        self.cursor.changed[track.topic] = None
+        if track.last_offset < math.inf:
+            self._head = max(self._head, int(track.last_offset) + 1)
 
-    def grow(self, track: TopicProgress, end: int, runs: Sequence[EventRun] = (), *, has_members: bool = False) -> None:
-        """Record that a topic now has events for the consumer group up to the log position ``end``.
+    def extend(self, track: TopicProgress, end: int, last_offset: float) -> None:
+        """Add a topic's events before the index ``end``, the last of which has the offset ``last_offset``. If any are
+        new and stay unsettled, call `reread`."""
+        if end >= track.end:
+            self.total += end - track.end
+            self.waiting += track.settled.count_missing(track.end, end)
+            track.end, track.last_offset = end, last_offset
+            if self._head <= last_offset < math.inf:
+                self._head = int(last_offset) + 1
 
-        Passing the new events as ``runs`` saves a read if no older ones are unread.
-        """
-        before, track.end = track.end, max(end, track.end)
-        self.waiting += track.settled.count_missing(before, end)
-        if sum(self._settle_clears(track, run) for run in runs):
-            runs = ()  # otherwise a group without members would appear to lag
-        following = track.runs[-1].start + len(track.runs[-1].frames) if track.runs else track.read
-        if runs and runs[0].start == following:
-            self._buffer(track, runs, has_members=has_members)
-        elif track.topic not in self.behind:
-            self._reschedule(track)
+    def skip(self, track: TopicProgress, begin: int, end: int) -> None:
+        """Settle a topic's events from the index ``begin`` to before ``end`` without delivering them or counting them
+        as lost. They may lie beyond those that the group has to process so far."""
+        self._settle_range(track, begin, min(end, track.end))
+        track.settled.add(begin, end)
+        self.cursor.changed[track.topic] = self.advanced[track.topic] = None
 
-    def skip(self, track: TopicProgress, until: int) -> None:
-        """Make the consumer group skip a topic's new events up to the log position ``until``: they count as finished
-        without being delivered."""
-        track.settled.add(track.end, until)
-        self.grow(track, until)
-        self.changed_topics[track.topic] = None
+    def unpark(self, track: TopicProgress, begin: int, end: int) -> None:
+        """Make the parked dead letters from the index ``begin`` to before ``end`` unsettled. Then call `reread`."""
+        track.parked.remove(begin, end)
+        track.settled.remove(begin, end)
+        track.read = min(track.read, begin)
+        self.waiting += end - begin
+        self.cursor.list_through(track, end)
+
+    def on_stored(self, runs: Iterable[tuple[TopicProgress, EventRun]], *, buffer: bool) -> None:
+        """Add the events of a commit. To ``buffer`` them, which saves a read, `can_buffer` must be true and they must
+        come in the order of the log."""
+        for track, run in runs:
+            self.extend(track, run.start + len(run.offsets), run.offsets[-1])
+            if 0 < run.expires <= run.at:
+                self._settle_clears(track, run)  # otherwise a group without members would appear to lag
+            if buffer:
+                self._fetch(track, run)
+            elif track not in self._unfetched and (index := track.settled.first_missing(track.fetched)) < track.end:
+                self._unfetched[track] = None
+                track.location = Location(index, run.offsets[0], run.at)
+        if not self._unfetched:
+            self._position = self._head
 
     def remove(self, track: TopicProgress, first: int, reason: str) -> None:
-        """Record that the store has removed a topic's events before the log position ``first``, and count those that
-        the consumer group had not finished as lost."""
+        """Record that the store has removed a topic's events before the index ``first``, and count those that the
+        consumer group had not finished as lost."""
         track.first, track.removal_reason = first, reason
-        self.lose(track, 0, first, reason)
-        if track.read < first:
-            self._restart(track, first)
+        if track.settled.first_missing(0) < first:
+            self.lose(track, 0, first, reason)
+        if track.parked.edges:
+            track.parked.remove(0, first)
+        track.read = max(track.read, min(first, track.end))
+        track.fetched = max(track.fetched, track.read)
+        self._review(track)
 
     def drop(self, track: TopicProgress) -> None:
-        """Forget a deleted topic, and count the events that the consumer group had not finished as lost.
+        """Forget a topic, and count its unsettled events as lost.
 
         That includes events in flight, because reports about them will be ignored.
         """
         track.in_flight.clear()
         self.remove(track, track.end, "size")
         del self.tracks[track.topic]
-        self.changed_topics[track.topic] = None
+        self.total -= track.end
+        self.cursor.changed[track.topic] = self.advanced[track.topic] = None
 
     # Outcomes.
 
-    def settle(self, track: TopicProgress, index: int) -> None:
-        if index not in track.settled:
-            track.settled.add(index, index + 1)
-            self.waiting -= 1
-            self.changed_topics[track.topic] = None
-            self._forget_attempts(track, index)
+    def settle(self, track: TopicProgress, index: int) -> bool:
+        """Settle an event, and return whether it was unsettled."""
+        return self.settle_all([(track, index)]) > 0
+
+    def settle_all(self, events: Iterable[tuple[TopicProgress, int]]) -> int:
+        """Settle events, each given as (track, index), and return how many were unsettled."""
+        new = [event for event in events if event[0].settled.insert(event[1])]
+        self.waiting -= len(new)
+        self.cursor.on_settled(new)
+        for track, index in new:
+            self.advanced[track.topic] = None
+            if track.attempts:
+                self._forget_attempts(track, index)
+            if index >= track.fetched:
+                self._review(track)
+        return len(new)
 
     def fail(self, track: TopicProgress, index: int, attempts: Attempts) -> None:
         self.failed += index not in track.attempts
@@ -221,46 +185,38 @@ class GroupProgress:
         self.changed_attempts[track.topic, index] = None
 
     def lose(self, track: TopicProgress, begin: int, end: int, reason: str) -> None:
-        """Count as lost to the consumer group the events from the log position ``begin`` to before ``end``, unless they
-        are finished or a member is processing them."""
+        """Count as lost to the consumer group the events from the index ``begin`` to before ``end``, unless they are
+        finished or a member is processing them."""
         span, count = range(begin, min(end, track.end)), 0
         for until in [*sorted(_intersect(span, track.in_flight)), span.stop]:
-            count += track.settled.count_missing(begin, until)
-            track.settled.add(begin, until)
+            count += self._settle_range(track, begin, until)
             begin = until + 1
-        if not count:
-            return
-        for index in _intersect(span, track.attempts):
-            if index in track.settled:
+        if count:
+            self.lost += count
+            if self.losses and self.losses[-1][:2] == (track.topic, reason):
+                count += self.losses.pop().events
+            self.losses.append(Loss(track.topic, reason, count))
+
+    def _settle_range(self, track: TopicProgress, begin: int, end: int) -> int:
+        """Settle a topic's events from the index ``begin`` to before ``end``, and return how many were unsettled."""
+        if count := track.settled.count_missing(begin, end):
+            track.settled.add(begin, end)
+            self.waiting -= count
+            self.advanced[track.topic] = None
+            self.cursor.list_through(track, end)
+            for index in _intersect(range(begin, end), track.attempts):
                 self._forget_attempts(track, index)
-        self.waiting -= count
-        self.lost += count
-        self.changed_topics[track.topic] = None
-        if self.losses and self.losses[-1][:2] == (track.topic, reason):
-            count += self.losses.pop().events
-        self.losses.append(Loss(track.topic, reason, count))
+        return count
 
-    def _skip_expired_history(self, track: TopicProgress, run: EventRun) -> None:
-        """Mark as finished, and not as lost, events that had expired before the consumer group began. The store had
-        merely not removed them yet."""
-        if 0 < run.expires <= self.began:
-            for index in range(run.start, track.read):
-                self.settle(track, index)
-
-    def _settle_clears(self, track: TopicProgress, run: EventRun) -> int:
-        """Mark as finished the events that only clear a topic's last value (``ttl=0`` and an empty payload), and return
-        their number.
+    def _settle_clears(self, track: TopicProgress, run: EventRun) -> None:
+        """Settle the events that only clear a topic's last value (``ttl=0`` and an empty payload).
 
         They are never delivered and carry nothing, so their expiry is no loss.
         """
-        if not 0 < run.expires <= run.at:
-            return 0
-        waiting = self.waiting
-        for index, frame in zip(range(run.start, track.end), run.frames, strict=False):
+        for index, frame in enumerate(run.frames, run.start):
             _, detail, meta = decode(frame)
             if ttl_of(meta or {}) == 0 and detail in (None, "", [], {}):
                 self.settle(track, index)
-        return waiting - self.waiting
 
     def _forget_attempts(self, track: TopicProgress, index: int) -> None:
         if track.attempts.pop(index, None) is not None:
@@ -269,100 +225,185 @@ class GroupProgress:
 
     # Reading.
 
-    def next_read(self, *, wants_more: bool) -> StoreRead | None:
-        """Return the range of events that the consumer group needs from the store next, or None.
+    @property
+    def can_buffer(self) -> bool:
+        """Whether new events are the next to be fetched, and the buffer can take them."""
+        return not self._unfetched and self._size < MAX_BUFFERED_BYTES
 
-        Run one such read at a time. ``wants_more`` says that a member has capacity.
+    def next_search(self) -> dict[TopicProgress, int]:
+        """Return the topics in which the location of the next event to fetch is unknown, each with that event's index.
+
+        Pass what the headers of the stored rows say about them to `on_found`.
         """
-        track = self.tracks[next(iter(self._unknown))] if self._unknown else self._oldest() if wants_more else None
-        return None if track is None or track.runs else StoreRead(track, track.read, track.end)
+        indexes = ((track, track.settled.first_missing(track.fetched)) for track in self._unfetched)
+        return {track: index for track, index in indexes if index != track.location.topic_index}
 
-    def on_read(self, request: StoreRead, runs: Sequence[EventRun], until: int, *, has_members: bool) -> None:
-        """Buffer the events that a read from the store has returned for the consumer group.
+    def on_found(self, asked: Mapping[TopicProgress, int], found: Mapping[TopicProgress, Location]) -> None:
+        """Record the answer to `next_search`, which lacks the topics whose remaining events are missing."""
+        for track, index in asked.items():
+            if index <= track.settled.first_missing(track.fetched):
+                track.location = found.get(track) or track.location._replace(topic_index=index)
+        self._must_search = False
 
-        The read covered the topic's log up to before the index ``until``. Events of that range that it did not return
-        count as lost.
-        """
-        track, index, _ = request
-        if self.tracks.get(track.topic) is not track or index != track.read or track.runs:
-            return
-        for run in runs:
-            self.lose(track, index, run.start, "damaged")
-            index = run.start + len(run.frames)
-        self.lose(track, index, until, "damaged")
-        if runs := [run for run in runs if run.start < track.end]:
-            track.read = runs[0].start
-            self._buffer(track, runs, has_members=has_members, needed=track.topic in self.behind)
-        else:
-            self._restart(track, until)
+    @property
+    def is_behind(self) -> bool:
+        """Whether the store has unsettled events that the group has yet to fetch."""
+        return bool(self._unfetched)
 
-    def next_run(self) -> tuple[TopicProgress, EventRun] | None:
-        """Return the consumer group's next batch of consecutive events to dispatch, with its progress in their topic,
-        or None if it has not been read yet."""
-        if self._unknown or (track := self._oldest()) is None or not track.runs:
+    @property
+    def must_search(self) -> bool:
+        """Whether `next_search` should precede the next read, because that may otherwise find only settled events."""
+        return self._must_search and self.is_behind
+
+    def next_read(self) -> LogRead | None:
+        """Return what a consumer group with members needs from the log next, or None. Run one read at a time."""
+        if not self._unfetched or self._size >= PAGE_BYTES:
             return None
-        run = track.runs.popleft()
-        self._add_size(track, -sum(map(len, run.frames)))
-        track.read = min(run.start + len(run.frames), track.end)
-        self._settle_clears(track, run)
-        self._skip_expired_history(track, run)
-        self._reschedule(track)
-        return track, run._replace(frames=run.frames[: track.read - run.start])
+        tracks = list(self._unfetched)
+        start = max(self._position, min(track.location.offset for track in tracks))
+        size = max(PAGE_BYTES, min(PAGE_BYTES_PER_TOPIC * len(tracks), MAX_BUFFERED_BYTES))
+        return LogRead(tracks, start, size, self._turn)
 
-    def unload(self) -> None:
-        """Drop all events buffered for the consumer group, so that the unfinished ones are read from the
-        store again."""
-        for track in self.tracks.values():
-            self._restart(track, 0)
+    def on_read(self, request: LogRead, runs: Iterable[tuple[TopicProgress, EventRun]], end: int) -> None:
+        """Buffer the answer to `next_read`: the stored events before the offset ``end``, in the order of the log.
 
-    def _buffer(
-        self, track: TopicProgress, runs: Sequence[EventRun], *, has_members: bool, needed: bool = False
-    ) -> None:
-        share = READ_AHEAD_BYTES // (len(self.behind) + len(self._unknown) + 1)
-        if not track.runs:
-            self._queue(track.topic, runs[0].at)
-        for run in runs if has_members else ():
-            size = sum(map(len, run.frames))
-            if (track.size + size > share or self._size + size > READ_AHEAD_BYTES) and (track.runs or not needed):
-                break
-            track.runs.append(run)
-            self._add_size(track, size)
-
-    def _add_size(self, track: TopicProgress, size: int) -> None:
-        track.size += size
-        self._size += size
-
-    def _restart(self, track: TopicProgress, index: int) -> None:
-        track.runs.clear()
-        self._add_size(track, -track.size)
-        track.read = min(index, track.end)
-        self._reschedule(track)
-
-    def _reschedule(self, track: TopicProgress) -> None:
-        if track.runs:
-            self._queue(track.topic, track.runs[0].at)
+        Events that it should have and does not are lost.
+        """
+        if request.turn != self._turn:
             return
-        track.read = track.settled.first_missing(track.read)
-        self.behind.pop(track.topic, None)
-        if track.read < track.end:
-            self._unknown[track.topic] = None
-        else:
-            self._unknown.pop(track.topic, None)
+        buffered, count = len(self._buffer), 0
+        for track, run in runs:
+            self._fetch(track, run)
+            count += 1
+        for track in request.tracks:
+            if track.last_offset < end:
+                self._lose_damaged(track, track.end)
+            self._review(track)
+        self._position = max(self._position, end)
+        self._must_search = len(self._buffer) - buffered <= count // 4
 
-    def _queue(self, topic: str, at: float) -> None:
-        self._unknown.pop(topic, None)
-        self.behind[topic] = at
-        heapq.heappush(self._order, (at, topic))
-        if len(self._order) > 2 * len(self.behind) + 16:
-            self._order = sorted((at, topic) for topic, at in self.behind.items())
+    def take_runs(self, max_events: int) -> list[tuple[TopicProgress, EventRun]]:
+        """Return the consumer group's next events to dispatch, as runs with the progress in their topic. The list is
+        empty if they have not been read yet, and ends with the run that reaches ``max_events`` or `PAGE_BYTES`."""
+        taken: list[tuple[TopicProgress, EventRun]] = []
+        buffer, rest = self._buffer, self._size - PAGE_BYTES
+        while buffer and max_events > 0 and self._size > rest:
+            track, run, size = buffer.popleft()
+            self._size -= size
+            max_events -= (count := len(run.frames))
+            if (end := run.start + count) > track.read:
+                track.read = end
+            self.cursor.on_taken(track, run, size)
+            if run.expires:
+                if run.expires <= self.began:  # no loss: the store had merely not removed them yet
+                    self._settle_range(track, run.start, end)
+                elif run.expires <= run.at:
+                    self._settle_clears(track, run)
+            taken.append((track, run))
+        return taken
 
-    def _oldest(self) -> TopicProgress | None:
-        while self._order:
-            at, topic = self._order[0]
-            if self.behind.get(topic) == at:
-                return self.tracks[topic]
-            heapq.heappop(self._order)
-        return None
+    def reread(self) -> None:
+        """Refetch all unsettled events that the dispatcher has not taken, because some may lie before the part of
+        the log that was being read."""
+        self._buffer.clear()
+        self._turn += 1
+        self._size = self._position = 0
+        self._fetched_at, self._must_search = 0.0, True
+        for track in self.tracks.values():
+            track.fetched = track.read
+            if track.settled.first_missing(track.read) < track.location.topic_index:
+                track.location = Location(at=track.location.at)
+        self._unfetched = {
+            track: None for track in self.tracks.values() if track.settled.first_missing(track.fetched) < track.end
+        }
+        if not self._unfetched:
+            self._position = self._head
+
+    def unload(self, unstarted: Iterable[tuple[TopicProgress, int]] = ()) -> None:
+        """Take back all events from a dispatcher that has lost its last member. They will be read again.
+
+        ``unstarted`` is as for `remember_deliveries`.
+        """
+        self.remember_deliveries(unstarted)
+        for track in self.tracks.values():
+            track.read = 0
+        self.reread()
+
+    def _fetch(self, track: TopicProgress, run: EventRun) -> None:
+        start, at, _, frames, offsets = run
+        end = start + len(offsets)
+        if start != track.fetched or end > track.end:
+            run, end = run.part(track.fetched, track.end), min(end, track.end)
+            if not run.offsets:
+                return
+            start, frames = run.start, run.frames
+            self._lose_damaged(track, start)
+        if not frames:
+            self._lose_damaged(track, end)
+        elif track.settled.first_missing(start) < end:
+            size = len(frames[0]) if end == start + 1 else sum(map(len, frames))
+            self._buffer.append((track, run, size))
+            self._size += size
+        track.fetched, self._fetched_at = end, at
+
+    def _lose_damaged(self, track: TopicProgress, end: int) -> None:
+        """Count as lost a topic's unfetched events before the index ``end``, which the store could not supply."""
+        if track.fetched < end:
+            self.lose(track, track.fetched, end, "damaged")
+            for index in _intersect(range(track.fetched, end), track.in_flight):
+                self._held_but_missing.append((track, index))
+                self.cursor.list_through(track, index + 1)
+            track.fetched = end
+
+    def _review(self, track: TopicProgress) -> None:
+        if track in self._unfetched and track.settled.first_missing(track.fetched) >= track.end:
+            del self._unfetched[track]
+            if not self._unfetched:
+                self._position = self._head
+
+    @property
+    def behind(self) -> dict[str, float]:
+        """For each topic with unsettled events that the dispatcher has not taken, when the first of them was stored.
+
+        While that event's location is unknown, an earlier time stands in for it.
+        """
+        unknown = self.next_search()
+        times = {
+            track.topic: max(track.location.at, self._fetched_at) if track in unknown else track.location.at
+            for track in self._unfetched
+        }
+        for track, run, _ in reversed(self._buffer):
+            if track.settled.first_missing(run.start) < run.start + len(run.frames):
+                times[track.topic] = run.at
+        return {topic: at for topic, at in times.items() if at}
+
+    # Storing.
+
+    def advance(self, *, empty_window: bool = False) -> None:
+        """Bring the cursor up to date, before the progress is stored."""
+        for track, index in self._held_but_missing:
+            self.lose(track, index, index + 1, "damaged")
+        self._held_but_missing = [(track, index) for track, index in self._held_but_missing if index in track.in_flight]
+        limit = min(self._position, self._buffer[0][1].offsets[0]) if self._buffer else self._position
+        self.cursor.advance(limit, empty_window=empty_window)
+
+    def remember_deliveries(self, unstarted: Iterable[tuple[TopicProgress, int]] = ()) -> None:
+        """Have the next commit store which unsettled events a member may have started, as nothing more is dispatched.
+
+        ``unstarted`` has the events that the dispatcher has taken and that no member has started, as (track, index).
+        """
+        self.advance(empty_window=True)
+        for track in self.tracks.values():
+            if track.unstarted.edges:
+                later = ((max(begin, track.read), end) for begin, end in track.unstarted.spans() if end > track.read)
+                track.unstarted = IndexRanges(edge for span in later for edge in span)
+        for track, index in unstarted:
+            if index < track.dispatched:
+                track.unstarted.add(index, index + 1)
+        for track in self.tracks.values():
+            if track.settled.first_missing(0) < track.dispatched:
+                track.stored_dispatched = track.dispatched
+                self.cursor.changed[track.topic] = None
 
 
 def _intersect(span: range, indexes: set[int] | dict[int, Attempts]) -> list[int]:

@@ -5,10 +5,11 @@ The rules that govern them are in ring.py.
 
 from __future__ import annotations
 
+from array import array
 from collections import deque
 from collections.abc import Sequence
 from enum import Enum
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from broker.protocol.topics.patterns import Peer, SubscribeOptions
 
@@ -23,6 +24,10 @@ __all__ = [
     "RingSequence",
     "SequenceHead",
 ]
+
+MAX_REMOVALS: Final = 64
+"""The number of watermarks for which a sequence remembers how far its removed events went, at 16 bytes each. A resuming
+subscriber's losses are exact if the sequence has had events in fewer intervals between watermarks since."""
 
 
 class AppendOutcome(Enum):
@@ -111,6 +116,8 @@ class RingSequence:
     """
 
     __slots__ = (
+        "_first_watermark",
+        "_removals",
         "acked",
         "dirty",
         "epoch",
@@ -130,6 +137,30 @@ class RingSequence:
         self.dirty = False
         self.indexes: deque[int] = deque()
         self.last_evicted_index, self.watermark = -1, 0
+        self._first_watermark = -1
+        """The last watermark before the sequence's first event, once that is removed; otherwise -1."""
+        self._removals: array[int] | None = None
+        """Pairs of a watermark and the highest removed number that arrived before the next watermark, oldest first."""
+
+    def on_removed(self, first: int, last: int, watermark: int) -> None:
+        """Record that the store has removed the events ``first`` to ``last``, which arrived after ``watermark``."""
+        self.removed = max(self.removed, last)
+        if first <= self.first:
+            self._first_watermark = watermark
+        if self._removals is None:
+            self._removals = array("q", (watermark, last))
+        elif self._removals[-2] == watermark:
+            self._removals[-1] = last
+        else:
+            self._removals.extend((watermark, last))
+            del self._removals[: -2 * MAX_REMOVALS]
+
+    def first_after_removed(self, watermark: int) -> int | None:
+        """Return the number that follows the removed events from before ``watermark``, or None if it is not known."""
+        if self._first_watermark >= watermark:
+            return self.first
+        removals = self._removals or ()
+        return next((removals[at + 1] + 1 for at in range(len(removals) - 2, -1, -2) if removals[at] < watermark), None)
 
     @property
     def newest_index(self) -> int:
@@ -147,7 +178,7 @@ class Cursor:
             It had nothing of a sequence that is not listed.
         skip: The number up to which a resuming subscriber already has each sequence.
         lost: The ranges to report as lost at the next read.
-        reads_store: Whether ``index`` lies before the ring of a durable topic, so that the store serves it.
+        reads_store: Whether the store serves the subscriber, as it must if ``index`` lies before a durable ring.
         demoted: Whether the subscriber has used up its backpressure budget.
         blocked_for: The seconds of that budget that are used.
         blocking_since: While the subscriber blocks the ring, the time up to which it has been charged.

@@ -7,8 +7,8 @@ a slice of these lists, so reading takes no Python step per event. ring.py decid
 from __future__ import annotations
 
 from array import array
-from bisect import bisect_right
-from collections.abc import Iterator, Mapping
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import accumulate, groupby, islice
 from typing import Final
 
@@ -28,12 +28,14 @@ class Entries:
     not yet evicted.
     """
 
-    __slots__ = ("_base", "_byte_offsets", "_frames", "_seqs", "_sequences")
+    __slots__ = ("_arrivals", "_base", "_byte_offsets", "_frames", "_seqs", "_sequences")
 
     def __init__(self, base: int = 0) -> None:
         self._base = base
         self._sequences: list[RingSequence | None] = []
         self._seqs = array("Q")
+        self._arrivals = array("Q")
+        """Each event's arrival number, which orders it among the events of all the hub's topics."""
         self._frames: list[bytes] = []
         self._byte_offsets = array("Q", [0])
         """The cumulative size in bytes of all events before each event in the ring buffer, followed by the total."""
@@ -43,17 +45,19 @@ class Entries:
         off yet."""
         return len(self._frames)
 
-    def append(self, sequence: RingSequence, seq: int, frame: bytes) -> None:
+    def append(self, sequence: RingSequence, seq: int, frame: bytes, arrival: int) -> None:
+        self._arrivals.append(arrival)
         self._sequences.append(sequence)
         self._seqs.append(seq)
         self._frames.append(frame)
         self._byte_offsets.append(self._byte_offsets[-1] + len(frame))
 
-    def extend(self, sequence: RingSequence, first_seq: int, frames: list[bytes]) -> int:
+    def extend(self, sequence: RingSequence, first_seq: int, frames: list[bytes], arrivals: Iterator[int]) -> int:
         """Append consecutive events of one publisher to the ring buffer, and return their total size in bytes."""
         before = self._byte_offsets[-1]
         self._sequences += [sequence] * len(frames)
         self._seqs.extend(range(first_seq, first_seq + len(frames)))
+        self._arrivals.extend(islice(arrivals, len(frames)))
         self._frames.extend(frames)
         self._byte_offsets.extend(islice(accumulate(map(len, frames), initial=before), 1, None))
         return self._byte_offsets[-1] - before
@@ -71,6 +75,20 @@ class Entries:
         """Return the encoded events from the log position ``begin`` up to, but not including, ``end``."""
         return self._frames[begin - self._base : end - self._base]
 
+    def arrivals(self, begin: int, end: int) -> Sequence[int]:
+        """Return the arrival numbers of the events from the log position ``begin`` to before ``end``."""
+        return self._arrivals[begin - self._base : end - self._base]
+
+    def index_of_arrival(self, arrival: int, begin: int) -> int:
+        """Return the first log position from ``begin`` on whose event's arrival number is at least ``arrival``."""
+        return self._base + bisect_left(self._arrivals, arrival, begin - self._base)
+
+    def newest_seqs(self, begin: int, end: int) -> dict[RingSequence, int]:
+        """Return each publisher's last sequence number among the events from the log position ``begin`` to before
+        ``end``."""
+        span = slice(begin - self._base, end - self._base)
+        return dict(zip(filter(None, self._sequences[span]), self._seqs[span], strict=True))
+
     def runs(
         self, begin: int, until: int, max_events: int, max_bytes: int
     ) -> Iterator[tuple[int, RingSequence, int, list[bytes]]]:
@@ -79,12 +97,16 @@ class Entries:
 
         Yields the topic index, the sequence, the first sequence number and the frames of each run.
         """
-        for _, same in groupby(self._sequences[begin - self._base : until - self._base]):
+        base = self._base
+        for sequence, same in groupby(filter(None, self._sequences[begin - base : until - base])):
             stop = begin + len(list(same))
+            if stop == begin + 1:  # usual with many topics or publishers
+                yield begin, sequence, self._seqs[begin - base], [self._frames[begin - base]]
+                begin = stop
             while begin < stop:
                 end = self.batch_end(begin, min(max_events, stop - begin), max_bytes)
-                sequence, first = self.origin_at(begin)
-                while self.origin_at(end - 1)[1] - first != end - 1 - begin:  # a gap in the numbers
+                first = self._seqs[begin - base]
+                while self._seqs[end - 1 - base] - first != end - 1 - begin:  # a gap in the numbers
                     end = (begin + end) // 2
                 yield begin, sequence, first, self.frames(begin, end)
                 begin = end
@@ -133,7 +155,7 @@ class Entries:
         size = len(self._frames[at])
         self._sequences[at], self._frames[at] = None, b""
         if at >= COMPACTION_THRESHOLD and at * 2 >= len(self._frames):
-            for column in (self._sequences, self._seqs, self._frames, self._byte_offsets):
+            for column in (self._sequences, self._seqs, self._arrivals, self._frames, self._byte_offsets):
                 del column[: at + 1]
             self._base = index + 1
         return sequence, size

@@ -16,18 +16,23 @@ Invariants:
    disconnected, or while the subscription is paused.
 3. Once the hub has reported unknown history, the verdict is never ``complete`` again.
 4. A watermark is adopted only when no request is unanswered. Of several replies, the lowest watermark counts.
+5. While events of sequences that a reply did not list are on their way, the verdict is not ``complete`` and the
+   watermark does not advance, since no gap shows that they are missing.
+6. A reply may leave out the sequences of departed publishers. The hub names each (``topic.starts``) before it sends
+   anything else about it, and the subscription marks its positions as compact whenever it resubscribes.
 """
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Collection, Container, Iterable, Mapping
 from dataclasses import replace
 from enum import Enum
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from broker.protocol.topics.patterns import matches
-from broker.protocol.topics.positions import WATERMARKS_KEY, SequenceStart, Since, without_extra_epochs
+from broker.protocol.topics.positions import COMPACT_KEY, WATERMARKS_KEY, SequenceStart, Since, without_extra_epochs
 from broker.protocol.topics.sequence import MAX_TRACKERS, Key, Sequences
+from broker.protocol.topics.times import StartTime
 from broker.protocol.topics.verdict import Verdict, combined_status
 
 __all__ = ["CONFIRMED", "UNKNOWN_HISTORY_REASONS", "Handshake", "HubWatermark", "Phase", "ReplyOutcome"]
@@ -38,6 +43,8 @@ UNKNOWN_HISTORY_REASONS: Final = {
         "between may have gone unnoticed"
     ),
     "forgot": "the hub lacks part of its history: it was restarted or restored, or had too many publishers or topics",
+    "removed": "events from after the time in since may have been removed, or were not stored",
+    "trimmed": "retention has removed events, and the hub cannot tell which of them the saved positions had passed",
     "refused": "the hub has refused a pattern",
     "no_gossip": "the hubs of this cluster do not exchange events: gossip is disabled at one, or set up differently",
     "no_swarm": "events at another hub do not reach this hub: one of them has no swarm for a subscribed topic",
@@ -117,7 +124,7 @@ class Handshake(Generic[T]):
     """
 
     def __init__(
-        self, patterns: tuple[str, ...], since: Since, sequences: Sequences[T], gossip_topics: Container[str] = ()
+        self, patterns: tuple[str, ...], since: Since, sequences: Sequences[T], gossip_topics: Collection[str] = ()
     ) -> None:
         self._patterns, self._sequences, self._gossip_topics = patterns, sequences, gossip_topics
         self.since = without_extra_epochs(since) if isinstance(since, Mapping) else since
@@ -126,6 +133,9 @@ class Handshake(Generic[T]):
         self.open_requests: set[str] = set()
         """The ids (tags) of the subscribe and resume requests that the hub has not answered on the current
         connection."""
+        self.unlisted: set[str] = set()
+        """The tags of the answered requests for which the hub is still sending events of sequences that it did not
+        list."""
         self.unconfirmed_patterns: dict[str, str] = {}
         """The patterns for which the hub has not confirmed where the subscription starts, each with the id of the first
         subscribe request for it."""
@@ -173,7 +183,7 @@ class Handshake(Generic[T]):
         That is the case while the spoke is not ``connected``, while a subscribe request is unanswered, and while the
         subscription is ``paused`` because its queue is full.
         """
-        return not connected or bool(self.open_requests) or not self.has_start or paused
+        return not connected or bool(self.open_requests or self.unlisted) or not self.has_start or paused
 
     def verdicts(self) -> list[Verdict]:
         """Return the subscription's delivery report for each topic, publisher and epoch that it tracks.
@@ -199,14 +209,21 @@ class Handshake(Generic[T]):
         This is only for hubs that report where subscriptions start. ``again`` marks a resume: the hub then lists only
         the publishers with changes since the subscription's watermark (the hub-wide counter from which it resumes). A
         resume also carries the sequence numbers reached in topics that arrive by gossip, because the hub does not see
-        what was received there. With ``exact`` it carries those of all topics.
+        what was received there, and in those of an unfinished replay, which lie before the watermark. With ``exact``
+        it carries those of all topics.
         """
         if self.has_start:
             watermarks = self.watermarks
             if (reply := self._lowest_reply) is not None:  # the other replies arrive before the one to this request
                 watermarks = {reply.hub: (reply.incarnation, reply.number), **watermarks}
-            positions = self._sequences.positions(topics=None if exact else self._gossip_topics)
+            watermarks = {hub: one for hub, one in watermarks.items() if hub != COMPACT_KEY}
+            if self._sequences.is_abridged:
+                watermarks[COMPACT_KEY] = COMPACT_KEY, 1
+            topics = None if exact else {*self._gossip_topics, *self._sequences.replayed_topics()}
+            positions = self._sequences.positions(topics=topics)
             return {**positions, WATERMARKS_KEY: watermarks}, True
+        if isinstance(self.since, StartTime):
+            return self.since.to_wire(), False
         return ({WATERMARKS_KEY: self.watermarks} if self.watermarks else self.since), False
 
     # Requests.
@@ -234,6 +251,7 @@ class Handshake(Generic[T]):
     def on_connected(self) -> None:
         """Forget the subscribe requests of the previous connection, which the hub will never answer."""
         self.open_requests.clear()
+        self.unlisted.clear()
         self.unconfirmed_patterns.clear()
 
     def on_resubscribe(self, now: float, *, reconnected: bool) -> None:
@@ -250,6 +268,7 @@ class Handshake(Generic[T]):
         that it missed nothing."""
         if not self.has_start:
             self.phase = Phase.ASSUMED
+        self._sequences.on_hub_caught_up(0.0)  # such a hub never says when a replay has ended
         self.on_unknown_history("old")
 
     def on_unknown_history(self, code: str) -> None:
@@ -272,6 +291,8 @@ class Handshake(Generic[T]):
         """
         if not (is_reply or self.accepts(topic)):
             return None
+        if self.unlisted and start.first > 1 and not (is_reply or asked or self._sequences.verdict(topic, *start[:2])):
+            return None  # the hub may have forgotten this sequence, and still be about to send its earlier events
         confirmed = self.phase is CONFIRMED
         # A reply that is still to come may report unknown history, so until it arrives we assume that it will.
         before_reply = confirmed and not is_reply and bool(self.open_requests)
@@ -288,6 +309,14 @@ class Handshake(Generic[T]):
         if is_reply and not confirmed and start.first <= start.newest and len(self.replayed_up_to) < MAX_TRACKERS:
             self.replayed_up_to[topic, start.publisher, start.epoch] = start.newest
         return ready
+
+    def on_starts(self, rows: Iterable[tuple[str, str, str, int]], now: float) -> None:
+        """Apply the hub's notice that its replies omit sequences, with the starts of any that it names now."""
+        self._sequences.on_omitted(rows, now)
+
+    def on_unsure_starts(self, keys: Iterable[Key]) -> bool:
+        """Apply the hub's warning that it cannot count the losses of some sequences, and return whether it matters."""
+        return self._sequences.on_unsure_starts(keys)
 
     def on_reply(
         self, watermark: HubWatermark, listed: Container[Key], now: float, *, unknown_history: bool
@@ -313,6 +342,9 @@ class Handshake(Generic[T]):
             self._lowest_reply = lowest
             return ReplyOutcome(changed, None)
         self.phase, self._lowest_reply = CONFIRMED, None
+        if self.unlisted:
+            self.watermarks.setdefault(lowest.hub, (lowest.incarnation, lowest.number))
+            return ReplyOutcome(changed, None)
         return ReplyOutcome(changed, self._adopt(lowest))
 
     def on_watermark(self, watermark: HubWatermark, now: float) -> HubWatermark | None:
@@ -321,7 +353,7 @@ class Handshake(Generic[T]):
         ``watermark`` is the hub-wide counter from which the subscription can now resume. It is returned if the program
         may save it with its offsets, once it has read all events queued so far.
         """
-        if not self.has_start or self.open_requests:
+        if not self.has_start or self.open_requests or self.unlisted:
             return None
         self._sequences.on_hub_caught_up(now)
         return self._adopt(watermark)

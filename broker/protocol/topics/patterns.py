@@ -270,6 +270,9 @@ class SubscriptionTable:
     def patterns(self, peer: Peer) -> list[str]:
         return list(self._patterns.get(peer, ()))
 
+    def is_subscribed(self, peer: Peer, pattern: str) -> bool:
+        return pattern in self._patterns.get(peer, ())
+
     def count(self, peer: Peer) -> int:
         """Return the number of patterns that a peer is subscribed to."""
         return len(self._patterns.get(peer, ()))

@@ -11,10 +11,12 @@ from typing import Any, Final, Literal, NamedTuple
 
 from broker.errors import FrameError
 from broker.protocol.topics.cursor import RingSequence
+from broker.protocol.topics.times import StartTime
 from broker.protocol.topics.tracker import MAX_SEQ
 from broker.protocol.wire import CloseCode
 
 __all__ = [
+    "COMPACT_KEY",
     "WATERMARKS_KEY",
     "Origin",
     "Positions",
@@ -34,7 +36,7 @@ MAX_ID_CHARS: Final = 128
 """The maximum length of a publisher id or an epoch received from a peer. A NodeId has 64 characters, an epoch 16."""
 
 Positions = Mapping[str, Mapping[str, tuple[str, int]]]
-Since = Literal["start", "last"] | int | Positions | None
+Since = Literal["start", "last"] | int | Positions | StartTime | None
 RingSince = Literal["start"] | int | Mapping[str, tuple[str, int]] | None
 """The point in one topic from which a subscriber wants to receive events.
 
@@ -49,6 +51,9 @@ WATERMARKS_KEY: Final = ""
 
 It is not a valid topic.
 """
+COMPACT_KEY: Final = "compact"
+"""The key of an entry among the watermarks of saved positions which says that the positions leave out sequences that
+were read. It is not a valid NodeId."""
 
 
 class SequenceStart(NamedTuple):
@@ -112,9 +117,13 @@ def parse_since(value: Any) -> Since:
         return "last"
     if type(value) is int and 0 <= value <= MAX_SEQ:
         return value
+    if time := StartTime.from_wire(value):
+        return time
     if isinstance(value, dict):
         return {topic: _parse_topic_positions(publishers) for topic, publishers in value.items()}
-    raise _bad_message("since must be null, 'start', 'last', a number from 0, or {topic: {author: [epoch, seq]}}")
+    raise _bad_message(
+        "since must be null, 'start', 'last', a number from 0, a time, or {topic: {author: [epoch, seq]}}"
+    )
 
 
 def _parse_topic_positions(publishers: Any) -> dict[str, tuple[str, int]]:

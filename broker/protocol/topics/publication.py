@@ -16,13 +16,14 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass
-from itertools import islice, takewhile
+from itertools import islice, repeat, starmap, takewhile
 from typing import Any, Final, NamedTuple
 
 from broker.errors import EventTooLarge
 from broker.protocol.codec import encode
 
 __all__ = [
+    "ACK_LISTS",
     "MAX_RETAINED_EVENTS",
     "MAX_RETAINED_TOPIC_BYTES",
     "MAX_UNACKED_EVENTS",
@@ -32,6 +33,9 @@ __all__ = [
     "ResumeResult",
 ]
 
+ACK_LISTS: Final = "topic.acks"
+"""The capability of a publisher that accepts several acknowledgements in one ``topic.acks`` message, and of a hub that
+sends those and accepts ``topic.flush``."""
 MAX_UNACKED_EVENTS: Final = 4_096
 """The number of unacknowledged events per topic at which ``publish`` waits.
 
@@ -85,6 +89,7 @@ class Publication:
         "_frames",
         "_limits",
         "_max_event_bytes",
+        "_orders",
         "_retained_bytes",
         "_sizes",
         "_unacked_bytes",
@@ -104,6 +109,8 @@ class Publication:
         self._limits = limits or PublicationLimits()
         self._max_event_bytes = self._limits.max_event_bytes
         self._frames: deque[bytes] = deque()
+        self._orders: deque[int] = deque()
+        """For each buffered event, its position among all events of the publisher, on any topic."""
         self._sizes: deque[int] = deque()
         """The size in bytes of each published event that the hub has not acknowledged, oldest first.
 
@@ -145,7 +152,10 @@ class Publication:
     def full(self) -> bool:
         """Whether the send buffer is full, so that `publish` must wait for the hub's acknowledgement or for the gossip
         swarm to take more."""
-        limits, settled = self._limits, max(self._acked, self._first - 1, self.gossiped_offline or 0)
+        limits = self._limits
+        if self.next_seq - self._acked <= limits.unacked_events and self._unacked_bytes < limits.unacked_bytes:
+            return False
+        settled = max(self._acked, self._first - 1, self.gossiped_offline or 0)
         can_evict = self.gossiped_offline is not None and self._first <= settled
         return self.next_seq - 1 - settled >= limits.unacked_events or (
             self._unacked_bytes >= limits.unacked_bytes and not can_evict
@@ -159,9 +169,10 @@ class Publication:
         *,
         traceparent: str | None = None,
         extra_meta: dict[str, Any] | None = None,
+        order: int = 0,
     ) -> bytes:
         """Give an event its sequence number, add it to the send buffer, and return the encoded message without its
-        length header.
+        length header. ``order`` is its position among the publisher's events on all topics.
 
         Raises:
             ValueError: The payload cannot be encoded as JSON. No number is used.
@@ -185,6 +196,7 @@ class Publication:
         if size > self._max_event_bytes:
             raise self._too_large(size)
         self._frames.append(frame)
+        self._orders.append(order)
         self._sizes.append(size)
         self._unacked_bytes += size
         self.next_seq = seq + 1
@@ -204,6 +216,7 @@ class Publication:
             or self._retained_bytes + self._unacked_bytes > limits.retained_bytes
         ):
             size = len(self._frames.popleft())
+            self._orders.popleft()
             if self._first > self._acked:
                 self._unacked_bytes -= self._sizes.popleft()
             else:
@@ -259,7 +272,11 @@ class Publication:
             return 0
         settled = seq - self._acked
         left = self.next_seq - 1 - seq
-        size = sum(self._sizes.popleft() for _ in range(len(self._sizes) - left))
+        if left:
+            size = sum(starmap(self._sizes.popleft, repeat((), len(self._sizes) - left)))
+        else:
+            size = self._unacked_bytes
+            self._sizes.clear()
         self._acked = seq
         self._unacked_bytes -= size
         self._retained_bytes += size
@@ -275,6 +292,7 @@ class Publication:
             self._acked + 1 - self._first > limits.retained_events or self._retained_bytes > max_bytes
         ):
             self._retained_bytes -= len(self._frames.popleft())
+            self._orders.popleft()
             self._first += 1
 
     def resume(self, acked_seq: int) -> ResumeResult:
@@ -289,6 +307,12 @@ class Publication:
         gone = (acked_seq + 1, first - 1) if first > acked_seq + 1 else None
         frames = [frame for frame in islice(self._frames, first - self._first, None) if frame is not DISCARDED]
         return ResumeResult(frames, first, gone)
+
+    def orders_from(self, first: int) -> list[int]:
+        """Return the ``order`` of each buffered event from sequence number ``first`` on, except the discarded ones."""
+        count = max(0, self.next_seq - max(first, self._first))
+        newest_first = islice(zip(reversed(self._orders), reversed(self._frames), strict=True), count)
+        return [order for order, frame in newest_first if frame is not DISCARDED][::-1]
 
     def runs(self, first: int, last: int, max_bytes: int | None = None) -> list[tuple[int, list[bytes]]]:
         """Return the buffered events ``first`` to ``last`` as runs of consecutive sequence numbers, each with its first

@@ -13,6 +13,7 @@ __all__ = [
     "RetentionPolicy",
     "all_durable",
     "any_durable",
+    "any_protected",
     "event_options",
     "matching_rule",
     "ttl_of",
@@ -26,11 +27,12 @@ MAX_TTL: Final = 10 * 365 * 86_400
 
 class RetentionPolicy(NamedTuple):
     """The limits beyond which a durable topic's oldest events are deleted: seconds, bytes and events. 0
-    means no limit."""
+    means no limit. With ``until_acked``, no limit deletes an event that a consumer group has yet to acknowledge."""
 
     age: float = 604_800.0
     bytes: int = 1 << 30
     events: int = 0
+    until_acked: bool = False
 
 
 def matching_rule(rules: Mapping[str, object], topic: str) -> str | None:
@@ -49,6 +51,12 @@ def all_durable(rules: Mapping[str, bool], pattern: str) -> bool:
 def any_durable(rules: Mapping[str, bool], pattern: str) -> bool:
     """Return whether at least one topic that matches ``pattern`` is durable under ``rules``. In doubt, return True."""
     return pattern.startswith("hub.") or _rule_may_apply({">": True, **rules}, pattern, True)
+
+
+def any_protected(rules: Mapping[str, bool], pattern: str) -> bool:
+    """Return whether at least one topic that matches ``pattern`` is retained until it is acknowledged. In doubt, return
+    True. ``rules`` maps the pattern of each rule to its ``until_acked``."""
+    return _rule_may_apply(rules, pattern, True)
 
 
 def _rule_may_apply(rules: Mapping[str, bool], pattern: str, durable: bool) -> bool:

@@ -28,10 +28,11 @@ Call `Ring.tick` and then `Ring.newly_ackable` after each batch of appends and a
 
 from __future__ import annotations
 
+import itertools
 from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import islice
+from itertools import islice, pairwise, takewhile
 from operator import itemgetter
 from typing import Final
 
@@ -80,6 +81,9 @@ topic.
 Each is a value of a hub-wide counter (a watermark). A subscriber that was disconnected for longer is assumed to have
 missed everything in the ring.
 """
+MAX_REMOVED_WATERMARKS: Final = 16
+"""The number of watermarks that a stored topic keeps from before its oldest event, so that the metrics count the losses
+of a subscriber that was away briefly exactly."""
 MAX_GROWTH_FACTOR: Final = 2
 """The multiple of its capacity to which a topic's ring buffer may grow to keep events for a slow subscriber with policy
 ``block``.
@@ -97,6 +101,9 @@ class Ring:
     """The ring buffer of one topic at the hub. It stores recent events, serves lagging subscribers and applies
     backpressure.
 
+    Args:
+        arrivals: The source of the rising numbers that order events across topics. A hub's rings share one.
+
     Attributes:
         first_index: The topic index (position in the topic's log) of the oldest entry.
         next_index: The topic index that the next entry will get.
@@ -110,7 +117,9 @@ class Ring:
         capacity_events: int = CAPACITY_EVENTS,
         capacity_bytes: int = CAPACITY_BYTES,
         sequence_limits: SequenceTableLimits | None = None,
+        arrivals: Iterator[int] | None = None,
     ) -> None:
+        self._arrivals = arrivals or itertools.count()
         self._capacity_events, self._capacity_bytes = capacity_events, capacity_bytes
         self._entries = Entries()
         self.first_index = self.next_index = 0
@@ -144,7 +153,7 @@ class Ring:
 
     def append(self, publisher: str, epoch: str, seq: int, frame: bytes) -> AppendOutcome:
         """Add one event of a publisher to the topic's ring buffer, unless it is a duplicate."""
-        sequence = self.sequences.current.get((publisher, epoch)) or self.sequences.admit(publisher, epoch, seq)
+        sequence = self.sequences.active.get((publisher, epoch)) or self.sequences.admit(publisher, epoch, seq)
         if seq <= sequence.newest:
             # The publisher sent it again, so it has missed the acknowledgement. Send that again.
             if not sequence.dirty:
@@ -153,7 +162,7 @@ class Ring:
             return AppendOutcome.DUPLICATE
         sequence.newest = seq
         sequence.indexes.append(self.next_index)
-        self._entries.append(sequence, seq, frame)
+        self._entries.append(sequence, seq, frame, next(self._arrivals))
         self.next_index += 1
         self.bytes += len(frame)
         if not sequence.dirty:
@@ -176,7 +185,7 @@ class Ring:
             sequence.newest += len(rest)
             sequence.indexes.extend(range(self.next_index, self.next_index + len(rest)))
             self.next_index += len(rest)
-            self.bytes += self._entries.extend(sequence, first_seq + at, rest)
+            self.bytes += self._entries.extend(sequence, first_seq + at, rest, self._arrivals)
             self._evict_to_capacity()
         return len(rest) + 1
 
@@ -214,12 +223,18 @@ class Ring:
         if self.blocked or not self._dirty:
             return []
         found: list[SequenceHead] = []
+        waiting: list[RingSequence] = []
         for sequence in self._dirty:
-            sequence.acked = self._ack_limit(sequence)
-            sequence.dirty = sequence.acked < sequence.newest
+            before, sequence.acked = sequence.acked, self._ack_limit(sequence)
+            if sequence.acked < sequence.newest:
+                waiting.append(sequence)
+                if sequence.acked == before:
+                    continue  # the commit of its newer events will bring news
+            else:
+                sequence.dirty = False
             if sequence.acked >= sequence.first:
-                found.append(SequenceHead(sequence.publisher, sequence.epoch, sequence.acked))
-        self._dirty = [sequence for sequence in self._dirty if sequence.dirty]
+                found.append(tuple.__new__(SequenceHead, (sequence.publisher, sequence.epoch, sequence.acked)))
+        self._dirty = waiting
         return found
 
     def final_acks(self) -> list[SequenceHead]:
@@ -281,6 +296,7 @@ class Ring:
             sequence = self.sequences.admit(publisher, epoch, first)
             sequence.newest = sequence.acked = sequence.stored = newest
             sequence.removed, sequence.last_evicted_index, sequence.watermark = removed, newest_index, watermark
+            self.sequences.deactivate((publisher, epoch))
             self._watermarks.append((watermark + 1, newest_index + 1))
         self.sequences.late_starts.clear()
 
@@ -292,11 +308,25 @@ class Ring:
             sequence.stored = sequence.removed = self.oldest_seq(sequence) - 1
 
     def runs(self, index: int, max_events: int, max_bytes: int) -> Iterator[tuple[int, RingSequence, int, list[bytes]]]:
-        """Yield the buffered events from the log position ``index`` on, in runs of one publisher's consecutive events.
+        """Return the buffered events from the log position ``index`` on, in runs of one publisher's consecutive events.
 
         Each run is its log position, the publisher's record, the first sequence number and the encoded events.
         """
-        return self._entries.runs(index, self.next_index, max_events, max_bytes)
+        if not self._watermarks or self._watermarks[-1][1] <= index:
+            return self._entries.runs(index, self.next_index, max_events, max_bytes)
+        # A run never spans a watermark, so the store can tell which events came after one.
+        later = takewhile(index.__lt__, map(itemgetter(1), reversed(self._watermarks)))
+        spans = pairwise([index, *sorted(later), self.next_index])
+        return (run for begin, end in spans for run in self._entries.runs(begin, end, max_events, max_bytes))
+
+    def arrivals(self, begin: int, end: int) -> Sequence[int]:
+        """Return the arrival numbers of the buffered events from the log position ``begin`` to before ``end``."""
+        return self._entries.arrivals(begin, end)
+
+    def index_of_arrival(self, arrival: int) -> int:
+        """Return the log position of the first buffered event whose arrival number is at least ``arrival``, or else
+        ``next_index``."""
+        return self._entries.index_of_arrival(arrival, self.first_index)
 
     def bytes_from(self, index: int) -> int:
         """Return the total size of the buffered events from the position ``index`` of the topic's log on."""
@@ -311,8 +341,8 @@ class Ring:
     def on_stored(self, index: int) -> None:
         """Record that the store has committed all events before the log position ``index``, so they may be acknowledged
         and evicted."""
-        for _, sequence, first, frames in self._entries.runs(self.stored, index, _NEVER, _NEVER):
-            sequence.stored = first + len(frames) - 1
+        for sequence, seq in self._entries.newest_seqs(self.stored, index).items():
+            sequence.stored = seq
         self.stored = index
         self._evict_to_capacity()
 
@@ -326,21 +356,25 @@ class Ring:
                 cursor.reads_store, cursor.blocking_since, self._bounds_stale = True, None, True
         self.shed(index - self.first_index)
 
+    def cursor(self, peer: Peer) -> Cursor:
+        """Return the read position of a lagging subscriber."""
+        return self._cursors[peer]
+
     def store_cursor(self, peer: Peer) -> Cursor | None:
         """Return a lagging subscriber's read position if it is so far behind that it must be served from the store,
         otherwise None."""
         cursor = self._cursors.get(peer)
         return cursor if cursor is not None and cursor.reads_store else None
 
-    def move_cursor(self, peer: Peer, index: int, *, back: bool = False) -> None:
+    def move_cursor(self, peer: Peer, index: int, *, back: bool = False, from_store: bool = False) -> None:
         """Move a lagging subscriber's read position to ``index`` in the topic's log, which may lie before the ring
         buffer's oldest event.
 
-        With ``back``, never move it forward.
+        With ``back``, never move it forward. With ``from_store``, the store serves it even if the ring has the event.
         """
         cursor = self._cursors[peer]
         cursor.index = min(index, cursor.index) if back else index
-        cursor.reads_store = cursor.index < self.first_index
+        cursor.reads_store = from_store or cursor.index < self.first_index
         cursor.overtaken_at, cursor.caught_up, cursor.blocking_since = None, False, None
         self._put_cursor(peer, cursor)
 
@@ -354,6 +388,13 @@ class Ring:
         """
         if not self._watermarks or self._watermarks[-1][1] != self.next_index:
             self._watermarks.append((number, self.next_index))
+
+    def forget_watermarks(self, index: int) -> None:
+        """Forget the watermarks between the events before the log position ``index``, which the store has removed,
+        except the newest `MAX_REMOVED_WATERMARKS`."""
+        watermarks = self._watermarks
+        while len(watermarks) > MAX_REMOVED_WATERMARKS and watermarks[MAX_REMOVED_WATERMARKS][1] <= index:
+            watermarks.popleft()
 
     def index_after_watermark(self, number: int) -> int:
         """Return the index in the topic's log at which a reconnecting subscriber continues.
@@ -502,6 +543,11 @@ class Ring:
         at = bisect_left(sequence.indexes, index)
         return self._entries.origin_at(sequence.indexes[at])[1] if at else sequence.first
 
+    def first_buffered_seq(self, sequence: RingSequence, index: int) -> int:
+        """Return the sequence number of a publisher's first buffered event at or after the log position ``index``. It
+        must have one."""
+        return self._entries.origin_at(sequence.indexes[bisect_left(sequence.indexes, index)])[1]
+
     def pause(self, peer: Peer, options: SubscribeOptions | None = None) -> None:
         """Stop serving a subscriber whose queue is full. It keeps its position, and resumes with `seek` or
         `start_lagging`."""
@@ -515,8 +561,8 @@ class Ring:
         if self._cursors.pop(peer, None) is not None:
             self._bounds_stale = True
 
-    def read(self, peer: Peer, max_events: int, max_bytes: int, now: float) -> ReadResult:
-        """Return the next batch of buffered events for a lagging subscriber.
+    def read(self, peer: Peer, max_events: int, max_bytes: int, now: float, end: int = _NEVER) -> ReadResult:
+        """Return the next batch of buffered events for a lagging subscriber, from before the log position ``end``.
 
         The batch has at least one event, however large, unless the subscriber has caught up, is paused or reads the
         store.
@@ -534,14 +580,14 @@ class Ring:
             lost += missed
             cursor.overtaken_at, cursor.index = None, self.first_index
             self._put_cursor(peer, cursor)
-        frames, indexes = self._advance(cursor, max(1, max_events), max_bytes)
+        frames, indexes = self._advance(cursor, min(end, self.next_index), max(1, max_events), max_bytes)
         cursor.caught_up = cursor.index == self.next_index
         # Nothing is evicted and no budget is refilled yet, because the connection may still refuse the batch.
         self._uncredited.append(cursor)
         self._bounds_stale = True
         return ReadResult(frames, lost, cursor.caught_up, indexes, too_slow)
 
-    def _advance(self, cursor: Cursor, max_events: int, max_bytes: int) -> tuple[list[bytes], Sequence[int]]:
+    def _advance(self, cursor: Cursor, end: int, max_events: int, max_bytes: int) -> tuple[list[bytes], Sequence[int]]:
         """Move a lagging subscriber's read position past one batch of events, and return them with their log positions.
 
         Many subscribers read the same events, so this takes no step per event unless the cursor has events to skip.
@@ -551,9 +597,9 @@ class Ring:
         indexes: Sequence[int]
         if cursor.skip:
             limits = max_events, max_bytes
-            frames, indexes, cursor.index = self._entries.read_skipping(begin, self.next_index, cursor.skip, *limits)
+            frames, indexes, cursor.index = self._entries.read_skipping(begin, end, cursor.skip, *limits)
         else:
-            cursor.index = self._entries.batch_end(begin, max_events, max_bytes)
+            cursor.index = self._entries.batch_end(begin, min(max_events, end - begin), max_bytes)
             frames, indexes = self._entries.frames(begin, cursor.index), range(begin, cursor.index)
         cursor.passed_events += cursor.index - begin
         cursor.passed_bytes += self._entries.bytes(begin, cursor.index)

@@ -26,9 +26,10 @@ The caller sends the repair requests: it calls `due_repairs` and `expire` at the
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import chain, filterfalse, islice
 from types import MappingProxyType
 from typing import Final, Generic, NamedTuple, TypeVar
 
@@ -156,7 +157,12 @@ class Sequences(Generic[T]):
         self._trackers: dict[Key, Tracker] = {}
         self._budget = ReorderBudget(self._limits.held_total, max_held_bytes, size_of)
         self._with_gaps: dict[Key, Tracker] = {}
+        self._timed: dict[Key, Tracker] = {}
+        """The trackers with gaps that may have a deadline. The gaps of a replay have none."""
         self._changed: dict[Key, Tracker] = {}
+        self._uncovered: dict[Key, Tracker] = {}
+        """The trackers that saved positions must name: all but those that `cover` has removed and that have not changed
+        since."""
         self._base: int | None = None
         """The sequence number just before the first event that the subscription expects from a publisher that it has
         not seen yet.
@@ -173,6 +179,12 @@ class Sequences(Generic[T]):
         `due_repairs` tracks them again when there is capacity.
         """
         self._hub_reports_starts = False
+        self._unsure_starts: set[Key] = set()
+        """The sequences from `on_unsure_starts` that are not tracked yet."""
+        self._uncounted = 0
+        """The number of sequences that may have lost events before their start."""
+        self.is_abridged = False
+        """Whether the hub may have sequences that it has not named, because their publishers have departed."""
         self.optional_to: Mapping[Key, int] = {}
         """For each sequence, the number up to which the caller wants only the events that still exist. The caller may
         set and change the mapping."""
@@ -207,6 +219,7 @@ class Sequences(Generic[T]):
             tracker.top += 1
             tracker.received += 1
             tracker.touched = now
+            self._uncovered[key] = tracker
             return [item]
         check_seq(seq, 1)
         if tracker is None:
@@ -236,6 +249,8 @@ class Sequences(Generic[T]):
         if tracker is None:
             check_seq(first_seq, 1)
             tracker = self._track_first_seen(key, first_seq, now, new=new)
+        elif tracker.gaps and first_seq == tracker.next and tracker.on_replayed(count, now):
+            return items
         end = first_seq + count
         if tracker.next == tracker.top + 1 and first_seq <= tracker.next < end <= MAX_SEQ:
             repeated = tracker.next - first_seq
@@ -244,6 +259,7 @@ class Sequences(Generic[T]):
             tracker.next, tracker.top = end, end - 1
             tracker.received += count - repeated
             tracker.touched = now
+            self._uncovered[key] = tracker
             return items[repeated:] if repeated else items
         ready: list[T] = []
         for seq, item in enumerate(items, first_seq):
@@ -262,6 +278,22 @@ class Sequences(Generic[T]):
             self._track(key, first_seq, now)
 
     # Messages from the hub and the swarm.
+
+    def on_omitted(self, rows: Iterable[tuple[str, str, str, int]], now: float) -> None:
+        """Record that the hub omits sequences from its replies, and track those that it names now from the given
+        numbers. A sequence that is known already stays as it is."""
+        self.is_abridged = True
+        for topic, publisher, epoch, first in rows:
+            if (key := (topic, publisher, epoch)) not in self._trackers and key not in self._parked:
+                self._track(key, first, now, heard=first).start_assumed = False
+
+    def on_unsure_starts(self, keys: Iterable[Key]) -> bool:
+        """Record that the hub is about to start some sequences after an unknown number of lost events. Return whether
+        that matters: a sequence that is known already finds its losses itself."""
+        unknown = [key for key in keys if key not in self._trackers and key not in self._parked]
+        self._uncounted += len(unknown)
+        self._unsure_starts.update(unknown[: max(0, self._limits.parked - len(self._unsure_starts))])
+        return bool(unknown)
 
     def expect_starts(self) -> None:
         """Assume from now on that each publisher's events start at sequence number 1, unless the hub announces another
@@ -309,7 +341,7 @@ class Sequences(Generic[T]):
         elif tracker.start_assumed and (asked or not missed):
             ready = tracker.confirm_start(first, now)
             tracker.unsure |= missed and tracker.start > 1
-        tracker.doubted = False
+        tracker.doubted, tracker.ahead_of_hub = False, tracker.next > newest + 1
         repair_delay = self._repair_delays.get(topic, 0.0)
         due = IN_TRANSIT if in_transit and not repair_delay else now + (repair_delay or ANNOUNCED_REPAIR_DELAY)
         tracker.announce(newest, now, due, early=repair_delay > 0)
@@ -326,6 +358,7 @@ class Sequences(Generic[T]):
         are now requested."""
         for tracker in self._with_gaps.values():
             tracker.on_hub_caught_up(now)
+        self._timed |= self._with_gaps
         for key in self._parked_with_gaps:
             if self._parked[key].due == IN_TRANSIT:
                 self._parked[key] = self._parked[key]._replace(due=now + ANNOUNCED_REPAIR_DELAY)
@@ -424,8 +457,13 @@ class Sequences(Generic[T]):
             self._base = 0
         for tracker in self._with_gaps.values():
             tracker.delay_repairs(now + ANNOUNCED_REPAIR_DELAY, reconnected=reconnected)
+        self._timed |= self._with_gaps
         for key in self._parked_with_gaps if reconnected else ():
             self._parked[key] = self._parked[key]._replace(requests=0, due=now + ANNOUNCED_REPAIR_DELAY)
+
+    def replayed_topics(self) -> set[str]:
+        """Return the topics of which the hub has announced past events that are still on their way."""
+        return {key[0] for key, one in self._with_gaps.items() if any(gap.due == IN_TRANSIT for gap in one.gaps)}
 
     def positions(
         self, max_bytes: float = MAX_POSITIONS_BYTES, topics: Container[str] | None = None
@@ -451,6 +489,26 @@ class Sequences(Generic[T]):
             found.setdefault(topic, {})[publisher] = (epoch, tracker.next - 1)
         return found
 
+    def cover(self, before: float, is_durable: Callable[[str], bool], keep: int) -> bool:
+        """Leave out of saved positions the finished sequences of durable topics that have had no event since the time
+        ``before``, except the ``keep`` most recently active. Return whether there were any."""
+        if len(self._uncovered) <= keep:
+            return False
+        idle = [
+            key
+            for key, tracker in self._uncovered.items()
+            if tracker.touched < before
+            and not (tracker.gaps or (tracker.ahead_of_hub and not tracker.received))
+            and key[0] not in self._repair_delays  # gossip may be ahead of the hub
+            and key[1]
+            and is_durable(key[0])
+        ]
+        idle.sort(key=lambda key: self._uncovered[key].touched)
+        for key in (covered := idle[: max(0, len(idle) - keep)]):
+            del self._uncovered[key]
+        self._uncovered = dict(self._uncovered)  # a dict does not shrink, and iterating over it would stay slow
+        return bool(covered)
+
     def consumed_positions(
         self, unread: Mapping[Key, int], watermark_time: float
     ) -> dict[str, dict[str, tuple[str, int]]]:
@@ -463,7 +521,7 @@ class Sequences(Generic[T]):
         unfinished = {key: self._parked[key].next for key in self._parked_with_gaps}
         unfinished |= {key: tracker.next for key, tracker in self._with_gaps.items()}
         unfinished |= unread
-        next_seqs = {key: tracker.next for key, tracker in self._trackers.items()} | unfinished
+        next_seqs = {key: tracker.next for key, tracker in self._uncovered.items()} | unfinished
         main_epochs: dict[tuple[str, str], Key] = {}
         for key in next_seqs:
             if main_epochs.get(key[:2]) not in unfinished:
@@ -472,7 +530,7 @@ class Sequences(Generic[T]):
         for key, seq in next_seqs.items():
             topic, publisher, epoch = key
             is_main = main_epochs[topic, publisher] == key
-            if is_main or key in unfinished or self._trackers[key].touched > watermark_time:
+            if is_main or key in unfinished or self._trackers[key].touched >= watermark_time:
                 found.setdefault(topic, {})[publisher if is_main else extra_epoch_key(publisher, epoch)] = (
                     epoch,
                     seq - 1,
@@ -529,7 +587,11 @@ class Sequences(Generic[T]):
         """Return when missing events must next be requested (`due_repairs`) or declared lost (`expire`), or None."""
         if not (self._with_gaps or self._parked_with_gaps):  # a fast path: this is called after every batch
             return None
-        dues = [tracker.next_due() for tracker in self._with_gaps.values()]
+        dues = [tracker.next_due() for tracker in self._timed.values()]
+        if None in dues:
+            self._timed = {
+                key: one for (key, one), due in zip(self._timed.items(), dues, strict=True) if due is not None
+            }
         if (key := self._next_to_restore()) is not None:
             dues.append(self._parked[key].due)
         return min((due for due in dues if due is not None and due != IN_TRANSIT), default=None)
@@ -593,9 +655,10 @@ class Sequences(Generic[T]):
         """The total event counts of the publishers whose full state was discarded to save memory (parked).
 
         `verdicts` does not list these publishers. One with missing events counts as ``forgotten`` until it is tracked
-        again.
+        again. So does one that saved positions left out, and whose losses the hub could not count.
         """
-        return self._parked_totals._replace(forgotten=self._parked_totals.forgotten + len(self._parked_with_gaps))
+        totals = self._parked_totals
+        return totals._replace(forgotten=totals.forgotten + len(self._parked_with_gaps) + self._uncounted)
 
     def summary(self) -> Summary:
         """Return the subscription's event counts summed over all topics and publishers, including those no longer
@@ -621,7 +684,8 @@ class Sequences(Generic[T]):
         """
         if len(self._trackers) >= self._limits.trackers:
             self._park_oldest()
-        sure = True
+        sure = key not in self._unsure_starts
+        self._unsure_starts.discard(key)
         if (known := self._parked.pop(key, None)) is not None:
             start, sure = known.next, known.sure
             self._parked_with_gaps.pop(key, None)
@@ -635,7 +699,7 @@ class Sequences(Generic[T]):
             tracker.announce(known.known, now, known.due if known.requests else now + ANNOUNCED_REPAIR_DELAY)
             for gap in tracker.gaps:
                 gap.requests = known.requests
-        self._changed[key] = tracker
+        self._changed[key] = self._uncovered[key] = tracker
         return tracker
 
     def _next_to_restore(self) -> Key | None:
@@ -665,11 +729,16 @@ class Sequences(Generic[T]):
 
         Those without missing events go first, longest idle first. Parking many at once keeps sorting rare.
         """
-        order = sorted(self._trackers, key=lambda key: (key in self._with_gaps, self._trackers[key].touched))
-        for key in order[: max(1, len(order) // 16)]:
+        keys, times = list(self._trackers), [tracker.touched for tracker in self._trackers.values()]
+        by_age = list(map(keys.__getitem__, sorted(range(len(keys)), key=times.__getitem__)))
+        has_gaps = self._with_gaps.__contains__
+        order = chain(filterfalse(has_gaps, by_age), filter(has_gaps, by_age))
+        for key in list(islice(order, max(1, len(keys) // 16))):
             tracker = self._trackers.pop(key)
             self._with_gaps.pop(key, None)
+            self._timed.pop(key, None)
             self._changed.pop(key, None)
+            self._uncovered.pop(key, None)
             self._budget.events_left += len(tracker.held)
             self._budget.bytes_left += sum(tracker.held_sizes.values())
             self._parked_totals = _add_to_summary(self._parked_totals, tracker, parked=True)
@@ -688,11 +757,12 @@ class Sequences(Generic[T]):
             self._parked_totals = self._parked_totals._replace(forgotten=self._parked_totals.forgotten + 1)
 
     def _mark_changed(self, key: Key, tracker: Tracker) -> None:
-        self._changed[key] = tracker
+        self._changed[key] = self._uncovered[key] = tracker
         if tracker.gaps:
-            self._with_gaps[key] = tracker
+            self._with_gaps[key] = self._timed[key] = tracker
         else:
             self._with_gaps.pop(key, None)
+            self._timed.pop(key, None)
 
 
 def _verdict(key: Key, tracker: Tracker) -> Verdict:

@@ -4,10 +4,14 @@ what they missed.
 A sequence is the events of one publisher in one epoch. The `MAX_CURRENT_SEQUENCES` most recently added ones are
 *current*, and every subscriber is told about them. Any other sequence is remembered while it has events in the ring.
 After that it is *idle*, and only the newest `MAX_IDLE_SEQUENCES` idle ones are remembered.
+
+A current sequence is *active* from its latest event until the hub notices that its publisher has departed. Only active
+ones need to be listed for a subscriber that wants no past events.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Mapping
 from itertools import islice
 from typing import Final, NamedTuple
@@ -15,7 +19,7 @@ from typing import Final, NamedTuple
 from broker.protocol.topics.cursor import RingSequence
 from broker.protocol.topics.positions import RingSince, received_up_to
 
-__all__ = ["MAX_CURRENT_SEQUENCES", "MAX_IDLE_SEQUENCES", "SequenceTable", "SequenceTableLimits"]
+__all__ = ["MAX_CURRENT_SEQUENCES", "MAX_IDLE_SEQUENCES", "Return", "SequenceTable", "SequenceTableLimits"]
 
 MAX_CURRENT_SEQUENCES: Final = 1_024
 """The most publishers of one topic that the hub announces to every subscriber, at about 1 KB each.
@@ -35,6 +39,9 @@ EVICTION_BATCH: Final = 64
 """The number of a topic's idle publishers that the hub forgets at once, so that subscribers get one notification for
 all of them."""
 
+_NO_INDEXES: Final[deque[int]] = deque(maxlen=0)
+"""The ``indexes`` that all inactive sequences without buffered events share, because an empty deque takes 600 bytes."""
+
 Key = tuple[str, str]
 
 
@@ -47,6 +54,18 @@ class SequenceTableLimits(NamedTuple):
     eviction_batch: int
 
 
+class Return(NamedTuple):
+    """A sequence that is about to continue, with its next number and its newest event's topic index at that time."""
+
+    sequence: RingSequence
+    next: int
+    newest_index: int
+
+    @classmethod
+    def of(cls, sequence: RingSequence) -> Return:
+        return cls(sequence, sequence.newest + 1, sequence.newest_index)
+
+
 class SequenceTable:
     """A bounded table in which the hub remembers how far each publisher of one topic has numbered its events.
 
@@ -55,6 +74,8 @@ class SequenceTable:
 
     Attributes:
         current: The current sequences by (publisher, epoch), in the order in which they became current.
+        active: Those of them whose publisher is not known to have departed.
+        returned: Sequences that continue after being inactive. The caller tells the subscribers, and empties the list.
         late_starts: New sequences that start above 1. The caller tells the subscribers, and empties the list.
         evicted: Sequences that were evicted. The caller tells the subscribers, and empties the list.
         newest_evicted_index: The topic index of the newest event of any evicted sequence, or -1.
@@ -64,17 +85,24 @@ class SequenceTable:
     __slots__ = (
         "_buffered",
         "_idle",
+        "_newest_inactive_index",
+        "active",
         "current",
         "evicted",
         "evicted_count",
         "late_starts",
         "limits",
         "newest_evicted_index",
+        "returned",
     )
 
     def __init__(self, limits: SequenceTableLimits | None = None) -> None:
         self.limits = limits or SequenceTableLimits(MAX_CURRENT_SEQUENCES, MAX_IDLE_SEQUENCES, EVICTION_BATCH)
         self.current: dict[Key, RingSequence] = {}
+        self.active: dict[Key, RingSequence] = {}
+        self._newest_inactive_index = -1
+        """An upper bound on the topic indexes of the events of sequences that are not active."""
+        self.returned: list[Return] = []
         self._buffered: dict[Key, RingSequence] = {}
         """The records of the topic's older publishers that still have events in the ring buffer, but are no longer
         announced to every subscriber."""
@@ -84,6 +112,9 @@ class SequenceTable:
         self.late_starts: list[RingSequence] = []
         self.evicted: list[RingSequence] = []
         self.newest_evicted_index, self.evicted_count = -1, 0
+
+    def __len__(self) -> int:
+        return len(self.current) + len(self._buffered) + len(self._idle)
 
     def get(self, publisher: str, epoch: str) -> RingSequence | None:
         key = publisher, epoch
@@ -95,19 +126,38 @@ class SequenceTable:
         ``seq`` is the sequence number of the event that has just arrived from it. The record is created if necessary,
         and displaces another publisher if the table is full.
         """
-        if len(self.current) >= self.limits.current:
-            key = next(
-                (key for key, sequence in self.current.items() if not sequence.indexes), next(iter(self.current))
-            )
-            self._demote(key, self.current.pop(key))
         key = publisher, epoch
-        sequence = self._buffered.pop(key, None) or self._idle.pop(key, None)
+        if key not in self.current and len(self.current) >= self.limits.current:
+            oldest = next((key for key, one in self.current.items() if not one.indexes), next(iter(self.current)))
+            self.deactivate(oldest)
+            self._demote(oldest, self.current.pop(oldest))
+        sequence = self.current.get(key) or self._buffered.pop(key, None) or self._idle.pop(key, None)
         if sequence is None:
             sequence = RingSequence(publisher, epoch, seq)
             if seq > 1:
                 self.late_starts.append(sequence)
-        self.current[key] = sequence
+        else:
+            self.note_return(sequence)
+            sequence.indexes = sequence.indexes or deque()
+        self.current[key] = self.active[key] = sequence
         return sequence
+
+    def note_return(self, sequence: RingSequence) -> None:
+        """Record that a sequence is about to continue, unless it is active."""
+        if (sequence.publisher, sequence.epoch) not in self.active:
+            self.returned.append(Return.of(sequence))
+
+    def deactivate(self, key: Key) -> None:
+        """Record that a sequence is not expected to continue. If it does, it appears in ``returned``."""
+        if (sequence := self.active.pop(key, None)) is not None:
+            self._newest_inactive_index = max(self._newest_inactive_index, sequence.newest_index)
+            sequence.indexes = sequence.indexes or _NO_INDEXES
+
+    def recent(self, index: int) -> list[RingSequence]:
+        """Return the sequences that are active or have an event at the topic index ``index`` or later."""
+        if self._newest_inactive_index < index:
+            return list(self.active.values())
+        return [one for one in self.all() if one.newest_index >= index or (one.publisher, one.epoch) in self.active]
 
     def on_emptied(self, sequence: RingSequence) -> None:
         """Note that a publisher's last event has left the ring buffer, so that its record may be evicted.
@@ -115,6 +165,8 @@ class SequenceTable:
         This has no effect on a publisher that the hub still announces to every subscriber.
         """
         key = sequence.publisher, sequence.epoch
+        if key not in self.active:
+            sequence.indexes = _NO_INDEXES
         if self._buffered.pop(key, None) is not None:
             self._demote(key, sequence)
 

@@ -110,6 +110,7 @@ class Tracker:
     """
 
     __slots__ = (
+        "ahead_of_hub",
         "beyond",
         "budget",
         "catchup",
@@ -169,6 +170,8 @@ class Tracker:
         capacity."""
         self.may_have_been_read = False
         """Whether an earlier run of the program may have read this publisher's first events, up to an unknown point."""
+        self.ahead_of_hub = False
+        """Whether ``next`` was beyond the hub's next number when the hub last listed the sequence."""
         self.reported_status = ""
 
     # Inputs.
@@ -200,6 +203,21 @@ class Tracker:
             return []
         self.next = seq + 1
         return [item, *self._release()]
+
+    def on_replayed(self, count: int, now: float) -> bool:
+        """Accept the next ``count`` events in one step if they are part of a replay that the hub has announced, and
+        return True. Otherwise change nothing: they need `on_event`."""
+        gap, last = self.gaps[0], self.next + count - 1
+        if gap.due != IN_TRANSIT or gap.requests or gap.first != self.next or last >= gap.last:
+            return False
+        if last > self.catchup and not gap.early:
+            self.repaired += min(count, last - self.catchup)
+        if self.next < self.first_arrived:
+            self.first_arrived = self.next
+        self.received += count
+        gap.first = self.next = last + 1
+        self.touched = now
+        return True
 
     def _count_repeat(self, seq: int) -> None:
         """Count a received event that will not be delivered: as late if it was reported as lost, otherwise as a
@@ -420,8 +438,10 @@ class Tracker:
 
     def delay_repairs(self, due: float, *, reconnected: bool) -> None:
         """Delay all requests for missing events until ``due``, since they are probably in transit. A reconnect resets
-        the count of requests."""
+        the count of requests. A replay goes on waiting for the hub, which continues it in order."""
         for gap in self.gaps:
+            if gap.due == IN_TRANSIT:
+                continue
             gap.requests, gap.due, gap.early = (
                 (0, due, False) if reconnected else (gap.requests, max(gap.due, due), False)
             )

@@ -12,6 +12,7 @@ __all__ = ["Repair", "Summary", "Verdict", "combined_status"]
 
 _MAX_LISTED_RANGES: Final = 8
 """The most ranges of lost events that `Verdict.status` spells out. All of them are in `Verdict.lost`."""
+_PERHAPS_MORE: Final = "perhaps more"
 
 
 class Repair(NamedTuple):
@@ -93,7 +94,8 @@ class Verdict:
 class Summary(NamedTuple):
     """A subscription's event counts, summed over all its topics and publishers.
 
-    ``forgotten`` counts the sequences whose state was discarded to bound memory. The other fields match `Verdict`.
+    ``forgotten`` counts the sequences whose state was discarded to bound memory or saved positions, so that ``lost``
+    may be too low. The other fields match `Verdict`.
     """
 
     sequences: int
@@ -108,11 +110,11 @@ class Summary(NamedTuple):
     @property
     def status(self) -> str:
         """Whether the subscription's events have all arrived, as a string: ``pending``, ``lost(n)``, ``unknown``,
-        ``repaired(n)`` or ``complete``."""
+        ``repaired(n)`` or ``complete``. With forgotten sequences, losses read ``lost(n, perhaps more)``."""
         if self.missing:
             return "pending"
         if self.lost:
-            return f"lost({self.lost})"
+            return f"lost({self.lost}, {_PERHAPS_MORE})" if self.forgotten else f"lost({self.lost})"
         if self.forgotten:
             return "unknown"
         return f"repaired({self.repaired})" if self.repaired else "complete"
@@ -136,6 +138,8 @@ def combined_status(verdicts: list[Verdict], parked: Summary, *, pending: bool =
     lost = [str([first, last]) for verdict in verdicts for first, last in verdict.lost]
     if parked.lost:
         lost.append(f"{parked.lost} more")
+    if lost and parked.forgotten:
+        lost.append(_PERHAPS_MORE)
     if lost:
         return f"lost({', '.join(lost)})"
     if pending or any(verdict.missing for verdict in verdicts):

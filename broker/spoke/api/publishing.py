@@ -52,7 +52,8 @@ class Publishing(Sending):
             timeout: Seconds to wait while the send buffer is full; None waits indefinitely. With ``confirm`` it also
                 covers the acknowledgement, and None means 30 s without progress, as for :meth:`flush`.
             id: Copied to ``meta["id"]``. Ignored for datagrams.
-            key: Ordering key. A consumer group processes events with the same key in order.
+            key: Ordering key. A consumer group processes events with the same key in order, also across topics. With
+                "auto", a topic that has had a key is sent to the hub by stream.
             ttl: Seconds from arrival at the hub until the stored event expires.
             headers: Strings to send with the event, which subscribers read as ``event.headers``; at most 8 KiB.
             confirm: Wait until the hub has acknowledged this event, and raise its refusal of this event only.
@@ -136,12 +137,11 @@ class Publishing(Sending):
             if carrier == "gossip" and not self._swarms.join_finished(topic):
                 await self._swarms.join(topic, min(left(), JOIN_TIMEOUT))
             publisher, outcome = self._publisher, asyncio.get_running_loop().create_future()
-            stream_only = carrier == "stream"
             published = await publisher.publish(
                 topic,
                 detail,
                 timeout=left(),
-                stream_only=stream_only,
+                carrier=carrier,
                 id=id,
                 extra_meta=extra_meta,
                 confirmation=outcome,
@@ -173,7 +173,7 @@ class Publishing(Sending):
         if carrier == "gossip" and not self._swarms.join_finished(topic):
             await self._swarms.join(topic, JOIN_TIMEOUT if timeout is None else min(timeout, JOIN_TIMEOUT))
         return await self._publisher.publish(
-            topic, detail, timeout=timeout, stream_only=carrier == "stream", id=id, extra_meta=extra_meta
+            topic, detail, timeout=timeout, carrier=carrier, id=id, extra_meta=extra_meta
         )
 
     async def flush(self, timeout: float | None = DEFAULT_FLUSH_TIMEOUT) -> None:

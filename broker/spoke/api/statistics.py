@@ -52,14 +52,16 @@ class Statistics(Lifecycle):
             events that they missed. ``listener_errors`` and ``group_errors``: failures of event handlers outside and in
             consumer groups.
         """
+        losses, log = self._subscriptions.loss_counts(), self._runtime.log
         return {
             "connects": self._link.connects,
             "calls_running": self._answers.running + self._directs.running,
             "published": self._publisher.published,
             "given_up": self._publisher.given_up,
-            "received": self._subscriptions.received + self._runtime.groups.received,
+            "received": self._subscriptions.received + self._runtime.groups.received + log.received,
             **self._datagrams.counts(),
-            **self._subscriptions.loss_counts(),
+            **losses,
+            "lost": losses["lost"] + log.lost,
             "listener_errors": self._pipeline.errors["listener"],
             "group_errors": self._pipeline.errors["group"],
         }

@@ -13,6 +13,7 @@ from broker.errors import CallTimeout, ConnectionLost, Unreachable
 from broker.events import Event
 from broker.protocol.calls.caller import StrictTimeout
 from broker.protocol.connect_timeout import CONNECT_TIMEOUT, StepTimeout
+from broker.protocol.groups.policy import Backoff
 from broker.protocol.progress_timeout import ProgressTimeout, time_left
 from broker.runtime.overridable import overridable
 from broker.runtime.owner_loop import OwnerLoop
@@ -268,17 +269,25 @@ class Blocking(ABC):
         carrier: str = "auto",
         group: str | None = None,
         in_order: bool = False,
+        max_attempts: float | None = None,
+        backoff: Backoff | None = None,
+        timeout: float | None = None,
     ) -> BlockingSubscription:
         """Subscribe to topics, and wait until the hub has registered the subscription.
 
         Args:
             *patterns: Topic names, or patterns in which ``*`` matches one token and a final ``>`` one or more.
-            since: Where to start: None for now, "start", "last", a sequence number, or saved positions.
+            since: Where to start: None for now, "start", "last", a datetime, a timedelta (that long ago), a sequence
+                number, or saved positions.
             policy: What happens when unread events fill the queue: "block", "drop_oldest" or "disconnect".
             max_block: Seconds for which this subscriber may delay publishers. None uses the hub's setting.
             carrier: Delivery mode, as for `Spoke.subscribe`.
             group: Consumer group to join. Each subscription is one member, which processes one event at a time.
             in_order: Process all events of the group one at a time; other members stand by.
+            max_attempts: Attempts after which an event of the group becomes a dead letter; ``math.inf`` for no limit.
+                The hub stores this and the next two settings with the group, for all members. None changes nothing.
+            backoff: Seconds before each retry, or a list for the first, second and further retries, whose last repeats.
+            timeout: Seconds for which a job may take, after which its attempt has failed; ``math.inf`` for no limit.
         Returns:
             The subscription, which is an iterator and a context manager.
         Raises:
@@ -290,6 +299,7 @@ class Blocking(ABC):
             Closed: The client or spoke is closed.
         """
         options: dict[str, Any] = {"since": since, "policy": policy, "max_block": max_block, "carrier": carrier}
+        options |= {"max_attempts": max_attempts, "backoff": backoff, "timeout": timeout}
         loop = self._loop()
         # Not the task's result, since a task can outlive its use, and a subscription must end when it is discarded.
         started: list[BlockingSubscription] = []

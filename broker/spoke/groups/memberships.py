@@ -11,12 +11,15 @@ from broker.protocol.groups.messages import (
     MAX_CONCURRENCY,
     MAX_PATTERNS,
     REJOIN,
+    UNSUPPORTED,
     GroupJoin,
     GroupStatus,
     MemberReport,
     Work,
     check_group_name,
 )
+from broker.protocol.groups.policy import NO_POLICY, GroupPolicy
+from broker.protocol.topics.times import StartTime
 from broker.protocol.wire import GROUPS_CAPABILITY
 from broker.spoke.component import Component, ConnectedHub
 from broker.spoke.groups.subscription import GroupSubscription
@@ -47,13 +50,25 @@ class Memberships(Component):
         self.controls = {"topic.work": self._on_work, "topic.standing": self._on_status}
 
     def subscribe(
-        self, patterns: Sequence[str], name: str, *, since: Any, in_order: bool, concurrency: int | None
+        self,
+        patterns: Sequence[str],
+        name: str,
+        *,
+        since: Any,
+        in_order: bool,
+        concurrency: int | None,
+        policy: GroupPolicy = NO_POLICY,
     ) -> GroupSubscription:
         """Create a subscription that will join the consumer group ``name``, for patterns that are already validated.
         Nothing is sent until it is entered."""
         check_group_name(name)
-        if since not in (None, "start", "last"):
-            raise ValueError(f"since must be 'start', 'last' or None for a consumer group; got {since!r:.60}")
+        time: Any = None
+        if (start := StartTime.of(since)) is not None:
+            since, time = None, start.to_wire()
+        elif since not in (None, "start", "last"):
+            raise ValueError(
+                f"since must be 'start', 'last', a datetime, a timedelta or None for a group; got {since!r:.60}"
+            )
         concurrency = 1 if concurrency is None else concurrency
         if type(concurrency) is not int or not 1 <= concurrency <= (1 if in_order else MAX_CONCURRENCY):
             raise ValueError(
@@ -61,8 +76,13 @@ class Memberships(Component):
             )
         if len(patterns) > MAX_PATTERNS:
             raise ValueError(f"a consumer group can have at most {MAX_PATTERNS} patterns; got {len(patterns)}")
-        join = GroupJoin(self._link.rng.randbytes(8).hex(), name, list(patterns), since, bool(in_order), concurrency)
+        id = self._link.rng.randbytes(8).hex()
+        join = GroupJoin(id, name, list(patterns), since, bool(in_order), concurrency, time=time, policy=policy)
         return GroupSubscription(join, self, self._link.clock)
+
+    def now(self) -> float:
+        """Return the spoke's system time, in seconds since 1970."""
+        return self._link.clock.time()
 
     # Called by subscriptions.
 
@@ -102,9 +122,12 @@ class Memberships(Component):
     def _join(self, subscription: GroupSubscription) -> None:
         if self._hub is None:
             return
-        if GROUPS_CAPABILITY not in self._hub.registration.capabilities:
+        join, capabilities = subscription.member.join(), self._hub.registration.capabilities
+        if GROUPS_CAPABILITY not in capabilities:
             subscription.finish(TopicError("this hub is too old for consumer groups; upgrade it", code="NOT_KEPT"))
-        elif len(frame := subscription.member.join().frame()) > self._hub.max_frame_bytes:
+        elif why := join.unsupported(capabilities):
+            subscription.finish(TopicError(why, code=UNSUPPORTED))
+        elif len(frame := join.frame()) > self._hub.max_frame_bytes:
             subscription.finish(
                 TopicError("the group's patterns exceed the hub's limits.max_frame_bytes; use fewer", code="LIMIT")
             )

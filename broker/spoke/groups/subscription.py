@@ -16,10 +16,11 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Final, NamedTuple, Protocol, Self
 
-from broker.errors import BrokerError, CallTimeout, Closed, Retry
+from broker.errors import BrokerError, CallTimeout, Closed, Postpone, Reject, Retry, TopicError
 from broker.events import Event
-from broker.protocol.groups.member import GroupMember, Job
-from broker.protocol.groups.messages import GroupJoin, GroupStatus, MemberReport, describe_skipped
+from broker.protocol.codec import new_tuple
+from broker.protocol.groups.member import GroupMember, Job, Postponement, Rejection
+from broker.protocol.groups.messages import UNSUPPORTED, Failure, GroupJoin, GroupStatus, MemberReport, describe_skipped
 from broker.protocol.text import format_count
 from broker.runtime.clock import Alarm, Clock, Timer
 from broker.runtime.owner_loop import OwnerLoop
@@ -28,7 +29,7 @@ from broker.spoke.groups.exits import exit_in_progress
 from broker.spoke.handlers.events import EventHandler
 from broker.spoke.handlers.executor_work import ExecutorWork
 from broker.spoke.handlers.pipeline import Next, Pipeline
-from broker.spoke.handlers.stopping import TeardownWatch, stop, was_stopped
+from broker.spoke.handlers.stopping import TeardownWatch, has_timed_out, stop, time_out, was_stopped
 from broker.spoke.handlers.threads import is_handler_thread
 
 __all__ = ["GroupSubscription", "NamedSubscription"]
@@ -69,7 +70,7 @@ def _is_failure(error: BaseException | None) -> bool:
 def _describe(error: BaseException) -> str:
     """Format an exception as the reason that the hub stores for a failed attempt to process an event."""
     try:
-        return str(error) if isinstance(error, Retry) else f"{type(error).__name__}: {error}"
+        return str(error) if isinstance(error, Retry | Reject) else f"{type(error).__name__}: {error}"
     except Exception:
         return f"{type(error).__name__}: <exception str() failed>"
 
@@ -101,10 +102,10 @@ class GroupOwner(Protocol):
 
 class _HeldFailure(NamedTuple):
     """A failed attempt to process an event, whose report to the hub waits until the handler's executor calls have
-    ended, or until ``deadline``."""
+    ended, or until ``deadline``. A job that has timed out waits without one."""
 
     error: BaseException
-    deadline: Timer
+    deadline: Timer | None
 
 
 class _GroupEvent(Event):
@@ -120,8 +121,8 @@ class _GroupEvent(Event):
         return self._subscription.name
 
     @property
-    def _asked_retry(self) -> Retry | None:
-        """The request that `retry` made, if it was called. Middleware cannot see that in any other way."""
+    def _asked_retry(self) -> Retry | Reject | None:
+        """The request that `retry`, `postpone` or `reject` made, if any. Middleware has no other way to see it."""
         return self._subscription._retries.get(self._job.order)
 
     @property
@@ -141,8 +142,17 @@ class _GroupEvent(Event):
         await self._subscription.stored(timeout)
 
     def retry(self, after: float | None = None) -> None:
-        request = partial(self._subscription._on_retry, self._job, Retry(after=after), is_handler_thread())
-        self._subscription._owner_loop.call(request)
+        self._end(Retry(after=after))
+
+    def postpone(self, after: float) -> None:
+        self._end(Postpone(after))
+
+    def reject(self, reason: str = "the handler rejected the event") -> None:
+        self._end(Reject(reason))
+
+    def _end(self, request: Retry | Reject) -> None:
+        subscription = self._subscription
+        subscription._owner_loop.call(partial(subscription._on_retry, self._job, request, is_handler_thread()))
 
     def _replace(self, /, **changes: Any) -> Self:
         """Return a changed copy that stands for the same delivery, as a middleware may pass on."""
@@ -198,8 +208,13 @@ class GroupSubscription:
         self._held_failures: dict[int, _HeldFailure] = {}
         self._in_handler: set[int] = set()
         """The events, identified by `Job.order`, whose handler function has not returned yet."""
-        self._retries: dict[int, Retry] = {}
-        """The calls of `Event.retry` by handlers that have not returned yet, by `Job.order`."""
+        self._retries: dict[int, Retry | Reject] = {}
+        """The calls of `Event.retry`, `Event.postpone` and `Event.reject` by handlers that have not returned yet, by
+        `Job.order`."""
+        self._timeouts: dict[int, Timer] = {}
+        """The timers of the group's handler timeout, for the running jobs."""
+        self._overdue: dict[int, TimeoutError] = {}
+        """The jobs that have timed out, and whose failure is not reported yet because they still need their key."""
         self._teardown = TeardownWatch()
         self._entered = self._reading = self._waits_to_leave = False
         self._last_verdict = ""
@@ -236,8 +251,7 @@ class GroupSubscription:
         )
 
     async def settle(self, timeout: float = 5.0) -> str:
-        """Poll the hub until the consumer group has no more events waiting, so that its :attr:`verdict` is no longer
-        ``pending``.
+        """Poll the hub until the consumer group has no more events waiting, also if it has lost some.
 
         Args:
             timeout: Seconds to wait.
@@ -247,7 +261,7 @@ class GroupSubscription:
         with suppress(TimeoutError, Closed):
             async with asyncio.timeout(timeout):
                 await self.stored(None)
-                while self.verdict == "pending":
+                while self.member.has_backlog or self.verdict == "pending":
                     await asyncio.sleep(SETTLE_POLL_INTERVAL)
                     await self.stored(None)
                 return self.verdict
@@ -366,7 +380,7 @@ class GroupSubscription:
 
     async def leave(self) -> None:
         """Cancel running handlers and leave the consumer group. Unfinished events are redelivered without counting an
-        attempt.
+        attempt, unless they have timed out.
 
         Waits up to 10 minutes for threads that still work on an event with a key, and up to 2 seconds for the hub.
         """
@@ -374,6 +388,8 @@ class GroupSubscription:
             self.member.drain()
             await self._cancel_handlers()  # before other members get their keys
             await self._wait_for_threads()
+            for job in [job for job in self.member.running.values() if job.order in self._overdue]:
+                self._record(job, self._overdue[job.order])
             self.member.leave()
             self.moved()
             async with asyncio.timeout(LEAVE_TIMEOUT):
@@ -410,8 +426,11 @@ class GroupSubscription:
             self._last_verdict = self.verdict if error is None else self.verdict.replace("complete", "unknown")
             self._error = error
             self._alarm.cancel()
-            while self._held_failures:
-                self._held_failures.popitem()[1].deadline.cancel()
+            for timer in filter(
+                None, [*self._timeouts.values(), *(one.deadline for one in self._held_failures.values())]
+            ):
+                timer.cancel()
+            self._held_failures.clear()
             self.member.on_disconnected()
             self._owner.end(self)
             self.moved()
@@ -424,14 +443,19 @@ class GroupSubscription:
             return
         if error is None and self._retries:
             error = self._retries.get(job.order)
-        # A Retry is the handler's own decision, unless it was raised from an error.
-        if error is not None and (not isinstance(error, Retry) or error.__cause__ is not None):
+        if is_overdue := job.order in self._overdue:
+            error = self._overdue[job.order]
+        # A Retry or Reject is the handler's own decision, unless it was raised from an error.
+        elif error is not None and (not isinstance(error, Retry | Reject) or error.__cause__ is not None):
             self._owner.pipeline.errors["group"] += 1
         if error is not None and not self._last_verdict and (work := self._executor_work.get(job.order)) is not None:
             work.on_failure()
             if count := len(work.abandoned()):
-                self._warn_of_threads(count, THREAD_WAIT_ON_FAILURE)
-                deadline = self._clock.call_later(THREAD_WAIT_ON_FAILURE, self._release_failure, job)
+                self._cancel_timeout(job)
+                deadline = None
+                if not is_overdue:
+                    self._warn_of_threads(count, THREAD_WAIT_ON_FAILURE)
+                    deadline = self._clock.call_later(THREAD_WAIT_ON_FAILURE, self._release_failure, job)
                 self._held_failures[job.order] = _HeldFailure(error, deadline)
                 return
         self._record(job, error)
@@ -496,7 +520,7 @@ class GroupSubscription:
             finally:
                 await self.leave()
 
-    def _on_retry(self, job: Job, request: Retry, from_handler_thread: bool) -> None:
+    def _on_retry(self, job: Job, request: Retry | Reject, from_handler_thread: bool) -> None:
         """Fail an attempt at the program's request. For a ``def`` handler that waits until it has returned, so that the
         next attempt cannot overlap with its thread."""
         if job.order in self._in_handler and job.order in self.member.running:
@@ -549,7 +573,7 @@ class GroupSubscription:
         if (job := await self._next_job()) is None:
             raise StopAsyncIteration
         self._current, self._current_reader = job, reader
-        return self._start(job)
+        return self._start(job, None)
 
     def _record(self, job: Job, error: BaseException | None) -> None:
         """Mark a consumer group event as acknowledged, or as failed with ``error``, and schedule the report to the hub.
@@ -558,13 +582,55 @@ class GroupSubscription:
         concurrency limit until it returns.
         """
         self._executor_work.pop(job.order, None)
+        if self._timeouts:
+            self._cancel_timeout(job)
         if job.order in self._in_handler:
             self.member.retain_slot(job)
         if error is None:
             self.member.ack(job, self._clock.monotonic())
         else:
-            self.member.fail(job, _describe(error), error.after if isinstance(error, Retry) else None)
+            self._overdue.pop(job.order, None)
+            self._held_failures.pop(job.order, None)
+            after = error.after if isinstance(error, Retry) else None
+            self.member.fail(job, _describe(error), after, self._failure_kind(job, error))
         self.moved()
+
+    def _failure_kind(self, job: Job, error: BaseException) -> type[Failure]:
+        """Return how to report a failed attempt to the hub. Log an error if the hub cannot do what the handler asks."""
+        if not isinstance(error, Reject | Postpone) or job.order not in self.member.running:
+            return Failure
+        if self.member.status is not None and self.member.status.policy is not None:
+            return Rejection if isinstance(error, Reject) else Postponement
+        too_old = f"this hub, or the one that coordinates consumer groups, is too old for {type(error).__name__}"
+        self._owner.pipeline.report(
+            TopicError(f"{too_old}; upgrade it", code=UNSUPPORTED),
+            "consumer group %s: attempt %d on an event of %s counts as an ordinary failure",
+            self.name, job.failed_attempts + 1, job.event.type,
+        )  # fmt: skip
+        return Failure
+
+    def _cancel_timeout(self, job: Job) -> None:
+        if (timer := self._timeouts.pop(job.order, None)) is not None:
+            timer.cancel()
+
+    def _on_timeout(self, job: Job, seconds: float, handler: asyncio.Task[Any] | None) -> None:
+        """Fail a job that has run for too long, and cancel its ``handler``; the body of a loop has none.
+
+        A job without a key is reported now. One with a key is reported when its code and its threads have ended.
+        """
+        del self._timeouts[job.order]
+        error = self._overdue[job.order] = TimeoutError(f"the job ran for longer than the timeout of {seconds:g} s")
+        self._owner.pipeline.errors["group"] += 1
+        self._owner.pipeline.report(
+            error, "consumer group %s: attempt %d on an event of %s timed out%s",
+            self.name, job.failed_attempts + 1, job.event.type,
+            "" if job.key is None else "; events that must follow it wait until its code and its threads have ended",
+        )  # fmt: skip
+        if handler is not None:
+            time_out(handler)
+        if job.key is None:
+            self.member.retain_slot(job)
+            self._record(job, error)
 
     def _end_current(self, reader: object, source: object) -> None:
         """Acknowledge or fail the event that iteration over the consumer group returned last.
@@ -585,6 +651,9 @@ class GroupSubscription:
             )  # fmt: skip
             self.ended(job, Retry("the loop ended without acknowledging the event"))
         self._current = None
+        if self.member.finishing:
+            self.member.release_slot(job)
+            self.moved()
 
     def _on_call_end(self, job: Job) -> None:
         if job.order in self._held_failures and not self._executor_work[job.order].abandoned():
@@ -594,7 +663,8 @@ class GroupSubscription:
 
     def _release_failure(self, job: Job) -> None:
         held = self._held_failures.pop(job.order)
-        held.deadline.cancel()
+        if held.deadline is not None:
+            held.deadline.cancel()
         if self._executor_work[job.order].abandoned():
             self._warn_of_release()
         self._record(job, held.error)
@@ -628,25 +698,28 @@ class GroupSubscription:
     def _warn_of_release(self) -> None:
         log.warning("consumer group %s: releasing keys although their executor calls still run", self.name)
 
-    def _start(self, job: Job) -> Event:
+    def _start(self, job: Job, handler: asyncio.Task[Any] | None) -> Event:
         """Begin processing a consumer group event, and return the `Event` object for the program.
 
         If the event has an ordering key, its thread pool calls are tracked from now on. Call this in the task that will
-        process the event.
+        process the event. ``handler`` is that task, if a timeout may cancel it.
         """
+        if (policy := self.member.status and self.member.status.policy) and (seconds := policy.timeout):
+            self._timeouts[job.order] = self._clock.call_later(seconds, self._on_timeout, job, seconds, handler)
         if job.key is not None:
             work = self._executor_work[job.order] = ExecutorWork(partial(self._on_call_end, job))
             work.track()
-        event = _GroupEvent(*job.event)
+        event = new_tuple(_GroupEvent, job.event)
         event._job, event._subscription = job, self
         return event
 
     async def _run_handler(self, run: Next, job: Job) -> None:
         _handler_job.set(job)
+        task = asyncio.current_task()
         try:
             self._in_handler.add(job.order)
             try:
-                await run(self._start(job))
+                await run(self._start(job, task))
             finally:
                 self._in_handler.remove(job.order)
         except (KeyboardInterrupt, Stopped, GeneratorExit):
@@ -662,7 +735,11 @@ class GroupSubscription:
                         self.name, job.event.type,
                     )  # fmt: skip
                 return  # without an outcome, the event is redelivered when this member has left
-            if not isinstance(error, Retry):
+            if has_timed_out(task):
+                if job.order in self._overdue:
+                    self.ended(job, error)
+                return
+            if not isinstance(error, Retry | Reject):
                 self._owner.pipeline.report(
                     error, "consumer group %s: attempt %d on an event of %s failed",
                     self.name, job.failed_attempts + 1, job.event.type,

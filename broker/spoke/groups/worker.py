@@ -6,10 +6,11 @@ patterns, or does not allow one of them. The worker then joins with as many of t
 
 from __future__ import annotations
 
+import math
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from functools import lru_cache
+from functools import lru_cache, partial, reduce
 from itertools import chain, combinations, zip_longest
 from typing import Any, Final
 
@@ -17,13 +18,15 @@ from broker.errors import BrokerError, Closed
 from broker.events import Event
 from broker.protocol.groups.member import Job
 from broker.protocol.groups.messages import MAX_CONCURRENCY, MAX_PATTERNS
+from broker.protocol.groups.policy import GroupPolicy
 from broker.protocol.topics.patterns import matches
+from broker.protocol.topics.times import StartTime
 from broker.spoke.groups.memberships import Memberships
 from broker.spoke.groups.subscription import GroupSubscription
-from broker.spoke.handlers.declared import Declared, GroupOptions
+from broker.spoke.handlers.declared import Declared, GroupOptions, GroupSince
 from broker.spoke.handlers.pipeline import Next
 
-__all__ = ["GroupWorker"]
+__all__ = ["GroupWorker", "check_same_policy"]
 
 MAX_COMBINED: Final = 6
 """The most sets of patterns of which a refused worker tries every combination. Of more it tries each alone."""
@@ -104,15 +107,34 @@ class GroupWorker:
 
     def _subscribe(self, chosen: Sequence[Declared]) -> GroupSubscription:
         options = [_options(one) for one in chosen]
-        starts = {one.since for one in options}
         in_order = any(one.in_order for one in options)
         return self._groups.subscribe(
             _patterns(chosen),
             options[0].name,
-            since="start" if "start" in starts else "last" if "last" in starts else None,
+            since=min((one.since for one in options), key=partial(_start_time, now=self._groups.now())),
             in_order=in_order,
             concurrency=1 if in_order else min(sum(one.concurrency for one in options), MAX_CONCURRENCY),
+            policy=reduce(GroupPolicy.over, (one.policy for one in options)),
         )
+
+
+def check_same_policy(options: GroupOptions, others: Iterable[Declared]) -> None:
+    """Raise ValueError if one of the ``others`` gives a setting of the same consumer group another value."""
+    for other in others:
+        if other.group is not None and other.group.name == options.name:
+            ours, theirs = options.policy, other.group.policy
+            if ours.over(theirs) != theirs.over(ours):
+                raise ValueError(
+                    f"a consumer group has one policy, but this handler asks for {ours}, and {other} for {theirs}; "
+                    "give the same values, or use separate groups"
+                )
+
+
+def _start_time(since: GroupSince, now: float) -> float:
+    """Return a time by which to compare starts of a consumer group. "last" counts as the moment before now."""
+    if (start := StartTime.of(since)) is not None:
+        return start.resolve(now)
+    return -math.inf if since == "start" else now if since == "last" else math.inf
 
 
 def _options(declared: Declared) -> GroupOptions:

@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import logging
 from dataclasses import dataclass
-from typing import Literal
+from datetime import datetime, timedelta
+from typing import Any, Literal
 
 from broker.errors import BrokerError
+from broker.protocol.groups.policy import GroupPolicy
 from broker.spoke.handlers.events import EventHandler
 
-__all__ = ["Declared", "GroupOptions"]
+__all__ = ["Declared", "GroupOptions", "GroupSince"]
 
 log = logging.getLogger("broker.spoke")
+
+GroupSince = Literal["start", "last"] | datetime | timedelta | None
+"""Where a new consumer group starts."""
 
 
 @dataclass(frozen=True)
@@ -19,9 +24,10 @@ class GroupOptions:
     """The arguments of `Spoke.on` that concern a consumer group."""
 
     name: str
-    since: Literal["start", "last"] | None
+    since: GroupSince
     concurrency: int
     in_order: bool
+    policy: GroupPolicy
 
 
 @dataclass(eq=False)
@@ -31,6 +37,9 @@ class Declared:
     handler: EventHandler
     patterns: tuple[str, ...]
     group: GroupOptions | None
+    carrier: str = "auto"
+    since: Any = None
+    """Where a handler with the carrier "log" starts."""
     refusal: str = ""
     """The reason for which the handler's subscription last failed; empty if none has."""
 

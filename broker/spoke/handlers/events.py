@@ -15,7 +15,7 @@ from broker.spoke.handlers.binding import bad_handler_error, bind_event
 from broker.spoke.handlers.executor_work import run_tracked
 from broker.spoke.handlers.function import HandlerFunction, add_thread_note, uses_asyncio
 from broker.spoke.handlers.pipeline import Next, Pipeline
-from broker.spoke.handlers.stopping import was_stopped
+from broker.spoke.handlers.stopping import has_timed_out, was_stopped
 from broker.spoke.handlers.threads import in_own_thread
 
 __all__ = ["EventHandler"]
@@ -60,14 +60,14 @@ class EventHandler:
         return await result if inspect.isawaitable(result) else result
 
     async def _run_with_threads(self, event: Event) -> Any:
-        """Run a plain function inside the middleware, and wait for its thread even if a middleware has given up on it,
-        so that the next event or attempt cannot overlap with it."""
+        """Run a plain function inside the middleware, and wait for its thread even if a middleware has given up on it
+        or it has timed out, so that the next event or attempt cannot overlap with it."""
         threads: list[Future[None]] = []
         is_cancelled = False
         try:
             return await self._pipeline.wrap(partial(self._call_in_thread, threads))(event)
         except asyncio.CancelledError:
-            is_cancelled = (task := asyncio.current_task()) is None or task.cancelling() > 0
+            is_cancelled = (task := asyncio.current_task()) is None or task.cancelling() > has_timed_out(task)
             raise
         except GeneratorExit:
             is_cancelled = True

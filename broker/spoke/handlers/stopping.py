@@ -1,4 +1,4 @@
-"""Tells whether a handler's task was cancelled in order to stop it.
+"""Tells whether a handler's task was cancelled in order to stop it, or because it has timed out.
 
 ``Task.cancelling()`` cannot tell that in a task that runs the program's code. It also counts the handler's own timeouts
 and cancellations, and an `asyncio.TaskGroup` that has failed can leave it raised for good.
@@ -11,9 +11,10 @@ from contextlib import suppress
 from typing import Any, Self
 from weakref import WeakSet
 
-__all__ = ["TeardownWatch", "stop", "was_stopped"]
+__all__ = ["TeardownWatch", "has_timed_out", "stop", "time_out", "was_stopped"]
 
 _stopped: WeakSet[asyncio.Task[Any]] = WeakSet()
+_timed_out: WeakSet[asyncio.Task[Any]] = WeakSet()
 
 
 def stop(task: asyncio.Task[Any]) -> None:
@@ -25,6 +26,17 @@ def stop(task: asyncio.Task[Any]) -> None:
 def was_stopped(task: asyncio.Task[Any] | None) -> bool:
     """Return whether `stop` was called for a task."""
     return task in _stopped
+
+
+def time_out(task: asyncio.Task[Any]) -> None:
+    """Cancel a handler's task because it has run for too long."""
+    _timed_out.add(task)
+    task.cancel()
+
+
+def has_timed_out(task: asyncio.Task[Any] | None) -> bool:
+    """Return whether `time_out` was called for a task."""
+    return task in _timed_out
 
 
 class TeardownWatch:

@@ -87,7 +87,19 @@ class Reporter(Component, Observer):
             arrivals.gossip_bytes += size
         self._schedule.last_arrival = now
         if arrivals.events >= arrivals.next_sample and count:
-            arrivals.sample(self._latency(events[count // 2]))
+            self._sample(key, arrivals, events[count // 2], count - count // 2 - 1)
+
+    def on_interleaved(
+        self, keys: Sequence[SequenceKey], events: Sequence[Event], sizes: Sequence[int], now: float
+    ) -> None:
+        find = self._arrivals.get
+        for key, event, size in zip(keys, events, sizes, strict=True):
+            arrivals = find(key) or self._open(key)
+            arrivals.events += 1
+            arrivals.bytes += size
+            if arrivals.events >= arrivals.next_sample:
+                self._sample(key, arrivals, event, 0)
+        self._schedule.last_arrival = now
 
     def on_change(self, key: SequenceKey) -> None:
         if len(self._changed) < MAX_PENDING:
@@ -142,13 +154,26 @@ class Reporter(Component, Observer):
             self._skipped += 1
         return arrivals
 
+    def _sample(self, key: SequenceKey, arrivals: Arrivals, event: Event, later: int) -> None:
+        """Take a latency sample from an event, after which ``arrivals`` has counted ``later`` more."""
+        if (replayed := self._replayed_after(key, event)) < 0:
+            arrivals.sample(self._latency(event))
+        else:  # history has no latency
+            arrivals.next_sample = arrivals.events - later + replayed + 1
+
+    def _replayed_after(self, key: SequenceKey, event: Event) -> int:
+        """Return how many events after this one in its sequence are replayed history, or a negative number if the event
+        itself is not."""
+        newest = 0
+        for subscription in self._subscriptions.matching(key[0]):
+            newest = max(newest, subscription.handshake.replayed_up_to.get(key, 0))
+        return newest - event.seq if newest else -1
+
     def _latency(self, event: Event) -> int | None:
         """Return an event's delivery latency: milliseconds since its publish timestamp. Return None if it has no
-        timestamp or is replayed history."""
+        timestamp."""
         sent = event.meta.get("ts")
         if type(sent) is not int or not 0 <= sent <= MAX_SEQ:
-            return None
-        if any(subscription.replays(event) for subscription in self._subscriptions.matching(event.type)):
             return None
         return int(self._clock.time() * 1000) - sent
 
@@ -160,6 +185,8 @@ class Reporter(Component, Observer):
         if not self._link.up or not (self._arrivals or self._changed):
             return
         now = self._clock.monotonic()
+        if self._subscriptions.is_replaying():  # a pause between two pages of a replay is no quiet moment
+            self._schedule.last_arrival = now
         if (due := self._schedule.due(now)) > now:
             self._alarm.set(due)
             return

@@ -10,7 +10,8 @@ from typing import Any, Self, TypeVar
 from broker.events import Event
 from broker.protocol.topics.sequence import Summary, Verdict
 from broker.runtime.owner_loop import OwnerLoop
-from broker.spoke.topics.subscription import ONE_READER, Subscription
+from broker.spoke.topics.readable import ONE_READER
+from broker.spoke.topics.subscription import Subscription
 
 __all__ = ["ForeignSubscription"]
 

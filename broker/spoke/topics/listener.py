@@ -9,7 +9,7 @@ from broker.protocol.topics.handshake import UNKNOWN_HISTORY_REASONS, Phase
 from broker.spoke.handlers.context import SerialRunner
 from broker.spoke.handlers.declared import Declared
 from broker.spoke.handlers.pipeline import Pipeline
-from broker.spoke.topics.backlog import Backlog
+from broker.spoke.topics.log_backlog import request_backlog
 from broker.spoke.topics.subscription import Subscription
 
 __all__ = ["Listener"]
@@ -24,6 +24,7 @@ class Listener:
         self._subscribe, self._pipeline = subscribe, pipeline
         self._events: Subscription | None = None
         self._runner = SerialRunner(declared.handler.run, self._on_error)
+        self._since = declared.since
         self._is_stopped = False
         self._discarded = 0
         """The number of events that were lost during the drain, or had not arrived when the subscription ended."""
@@ -35,7 +36,7 @@ class Listener:
     def is_subscribed(self, _declared: Declared | None = None) -> bool:
         if (events := self._events) is None or events.why == UNKNOWN_HISTORY_REASONS["refused"]:
             return False  # a hub also answers a request of which it refuses a pattern
-        return events.handshake.phase in (Phase.CONFIRMED, Phase.ASSUMED)
+        return events.begun or events.handshake.phase is Phase.ASSUMED
 
     def busy(self) -> list[Declared]:
         """Return the handler if it is running or an event is queued for it."""
@@ -50,7 +51,7 @@ class Listener:
         """Start counting lost events, and learn the size of the backlog in case `stop` gets no time to ask."""
         if (events := self._events) is not None and self._draining is None:
             self._draining = events, events.losses()[0]
-            Backlog(events)
+            request_backlog(events)
 
     async def stop(self, deadline: float, *, is_caller: bool) -> None:
         """Receive the events that wait at the hub, and unsubscribe. `serve` returns when it has processed the queue.
@@ -62,7 +63,7 @@ class Listener:
         if (events := self._events) is not None and not self._is_stopped:
             drained, lost_before = self._draining or (None, 0)
             lost_before = lost_before if drained is events else events.losses()[0]
-            backlog = Backlog(events)
+            backlog = request_backlog(events)
             await backlog.wait(deadline, is_read=not is_caller)
             if not self._is_stopped:  # by a concurrent drain
                 self._discarded = backlog.count() + events.losses()[0] - lost_before
@@ -81,11 +82,13 @@ class Listener:
         if self._is_stopped:
             return True
         try:
-            async with self._subscribe(*declared.patterns) as self._events:
+            async with self._subscribe(*declared.patterns, carrier=declared.carrier, since=self._since) as self._events:
                 try:
                     with self._runner.teardown:
                         await self._runner.process(self._events)
                 finally:
+                    if declared.carrier == "log":  # after a refusal, it continues where it was
+                        self._since = self._events.positions()
                     if self.is_subscribed():
                         declared.refusal = ""
         except Closed:

@@ -14,7 +14,7 @@ from broker.protocol.backoff import backoff_delay
 from broker.runtime.clock import Clock
 from broker.spoke.component import Component, ConnectedHub
 from broker.spoke.groups.memberships import Memberships
-from broker.spoke.groups.worker import GroupWorker
+from broker.spoke.groups.worker import GroupWorker, check_same_policy
 from broker.spoke.handlers.declared import Declared, GroupOptions
 from broker.spoke.handlers.events import EventHandler
 from broker.spoke.handlers.pipeline import Pipeline
@@ -63,9 +63,18 @@ class TopicListeners(Component):
     def patterns(self) -> tuple[str, ...]:
         return tuple(pattern for one in self._declared for pattern in one.patterns)
 
-    def add(self, function: Callable[..., Any], patterns: tuple[str, ...], group: GroupOptions | None) -> None:
+    def add(
+        self,
+        function: Callable[..., Any],
+        patterns: tuple[str, ...],
+        group: GroupOptions | None,
+        carrier: str = "auto",
+        since: Any = None,
+    ) -> None:
         """Register a function as the handler of the events that match ``patterns``. Raise TypeError if it cannot be
-        one."""
+        one, and ValueError if its policy contradicts that of another handler of its group."""
+        if group is not None:
+            check_same_policy(group, self._declared)
         try:
             handler = EventHandler(function, self.pipeline)
         except TypeError:
@@ -76,7 +85,7 @@ class TopicListeners(Component):
                 "the listener %s of %s will fail on every event: it must take the event, its payload or both",
                 handler.name, ", ".join(patterns),
             )  # fmt: skip
-        self._declared.append(declared := Declared(handler, patterns, group))
+        self._declared.append(declared := Declared(handler, patterns, group, carrier, since))
         if self._is_running:
             self._start(declared)
 

@@ -11,20 +11,25 @@ import marshal
 import math
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
+from itertools import groupby
+from operator import itemgetter
 from typing import Any
 
 from broker import _gossip_ext as ext
 from broker.errors import AccessDenied, FrameError, TopicError
 from broker.events import Event
 from broker.protocol.codec import decode_parts
-from broker.protocol.messages import BeginMessage, HeadMessage, LostMessage, PendingMessage, SyncMessage
+from broker.protocol.messages import BeginMessage, HeadMessage, LostMessage, PendingMessage, StartsMessage, SyncMessage
+from broker.protocol.reports.positions import SequenceKey
 from broker.protocol.reports.sizes import parts_bytes
 from broker.protocol.topics.handshake import CONFIRMED, HubWatermark
+from broker.protocol.topics.interleaved import MAX_INTERLEAVED_BYTES, decode_interleaved
 from broker.protocol.topics.patterns import PatternRefCounts, matches
 from broker.protocol.topics.positions import SequenceStart
 from broker.protocol.topics.sequence import MAX_REPAIR_REQUESTS, Repair
+from broker.protocol.topics.times import NO_TIMES, StartTime
 from broker.protocol.topics.trie import TopicTrie
-from broker.protocol.wire import BEGIN, GROUPS_CAPABILITY, PENDING, SYNC, CloseCode
+from broker.protocol.wire import BEGIN, GROUPS_CAPABILITY, PENDING, SINCE_TIME, STARTS, SYNC, CloseCode
 from broker.runtime.clock import Alarm, Clock, SystemClock
 from broker.spoke.component import Component, ConnectedHub, HubRefusal
 from broker.spoke.topics.observer import Observer
@@ -48,7 +53,7 @@ MAX_CACHED_ROUTES = 10_000
 """The number of topics whose matching subscriptions are cached. The cache is cleared when it is full."""
 
 MAX_RUN_EVENTS = 1_024
-"""The most consecutive events from the hub that a subscriber decodes in one step. This is enough to amortize the
+"""The most events from the hub that a subscriber decodes in one step. This is enough to amortize the
 overhead, and small compared with a subscription's queue."""
 
 MAX_REASON_CHARS = 16
@@ -110,6 +115,7 @@ class SubscriptionManager(Component):
         self._to_wake: dict[Subscription, None] = {}
         self._alarm = Alarm(clock, self._on_repair_timer)
         self._connected = self._hub_reports_starts = self._hub_has_last_values = self._hub_syncs = False
+        self._hub_has_times = False
         self._sync_deadline: float | None = None
         """The deadline for the hub's reply to a ``topic.sync`` request, or None if no reply is awaited.
 
@@ -128,6 +134,7 @@ class SubscriptionManager(Component):
             "topic.head": self.on_head,
             "topic.lost": self.on_lost,
             PENDING: self._on_pending,
+            STARTS: self._on_starts,
             SYNC: self._on_sync,
         }
         self.frame_bytes = 1_048_576
@@ -250,6 +257,10 @@ class SubscriptionManager(Component):
         for subscription in list(self._all):
             subscription.finish(None)
 
+    def is_replaying(self) -> bool:
+        """Return whether the hub is sending any subscription past events that it has announced."""
+        return any(subscription.is_replaying() for subscription in self._all)
+
     def verdict_counts(self) -> dict[str, int]:
         """Count the event sequences (topic, publisher, epoch) of all subscriptions by delivery status: ``complete``,
         ``lost``, ``pending`` and so on."""
@@ -272,6 +283,7 @@ class SubscriptionManager(Component):
     def on_hub_connected(self, hub: ConnectedHub) -> None:
         self.frame_bytes = hub.max_frame_bytes
         self._hub_has_last_values = GROUPS_CAPABILITY in hub.registration.capabilities
+        self._hub_has_times = SINCE_TIME in hub.registration.capabilities
         self._hub_syncs = SYNC in hub.registration.capabilities
         self._max_event_bytes = hub.max_event_bytes or math.inf
         self._hub_max_block = ASSUMED_MAX_BLOCK if hub.registration.max_block is None else hub.registration.max_block
@@ -308,7 +320,7 @@ class SubscriptionManager(Component):
 
         ``event`` was decoded from ``frames[at]``. If the following frames hold the same publisher's next events on the
         topic, they are delivered too. The Rust extension finds them, and they are decoded as one text without their
-        shared fields.
+        shared fields. If they hold events of other sequences, those are delivered as one batch.
         """
         topic, detail, meta = event
         route, now = self._routes.get(topic) or self._route(topic), self.clock.monotonic()
@@ -336,6 +348,10 @@ class SubscriptionManager(Component):
                     with suppress(FrameError):  # invalid JSON raises in its turn, after the earlier events
                         events = decode_parts(parts, topic, publisher, epoch, seq, Event)
                         size = parts_bytes(topic, seq, parts)
+                elif size <= MAX_INTERLEAVED_BYTES and (
+                    count := self._on_interleaved(event, (topic, publisher, epoch), frames, at, now)
+                ):
+                    return count
             self.observer.on_events((topic, publisher, epoch), events, size, now)
             for subscription in route:
                 subscription.receive(
@@ -350,6 +366,26 @@ class SubscriptionManager(Component):
         count = len(events)
         self.received += count
         return count
+
+    def _on_interleaved(self, event: Event, key: SequenceKey, frames: list[bytes], at: int, now: float) -> int:
+        """Deliver the event of ``frames[at]`` together with the events of any sequences that follow it, and return
+        their number. Return 0, and deliver nothing, if none follows."""
+        following = map(frames.__getitem__, range(at + 1, min(len(frames), at + MAX_RUN_EVENTS)))
+        events, keys = decode_interleaved(following, min(MAX_INTERLEAVED_BYTES, self._max_event_bytes), Event)
+        if not events:
+            return 0
+        events.insert(0, event)
+        keys.insert(0, key)
+        sizes, end = list(map(len, frames[at : at + len(events)])), 0
+        self.observer.on_interleaved(keys, events, sizes, now)
+        for route, same in groupby(map(self._route, map(itemgetter(0), keys))):
+            span = slice(end, end := end + len(list(same)))
+            for subscription in route:
+                own = events[span] if subscription is route[0] else _copy_events(events[span])
+                subscription.receive_interleaved(keys[span], own, sizes[span], now)
+                self._to_wake[subscription] = None
+        self.received += end
+        return end
 
     def on_datagram(self, event: Event) -> None:
         """Deliver an event that arrived as a datagram to the subscriptions that match its topic."""
@@ -440,15 +476,21 @@ class SubscriptionManager(Component):
         now = self.clock.monotonic()
         requester = self._requests.get(tag) if tag else None
         if tag and requester is None:
-            return  # its subscription has ended meanwhile
-        if message.gap:
+            self._finish_unlisted(tag, watermark, now)  # or else its subscription has ended meanwhile
+            return
+        gap = None if message.gap == "unlisted" else message.gap
+        if message.unsure and requester is not None and not requester.handshake.on_unsure_starts(message.unsure):
+            gap = None  # its positions name these sequences, so it finds their losses itself
+        if message.unlisted and requester is not None:
+            requester.handshake.unlisted.add(tag)
+        if gap:
             affected = (
                 self._all
                 if message.topics is None
                 else [one for name in message.topics for one in self._matching(name)]
             )
             for subscription in affected if requester is None else [requester]:
-                subscription.handshake.on_unknown_history(message.gap)
+                subscription.handshake.on_unknown_history(gap)
         for row in rows:
             topic, start = row[0], SequenceStart(*row[1:])
             for subscription in self._route(topic):
@@ -459,12 +501,20 @@ class SubscriptionManager(Component):
             listed = self._listed_so_far.setdefault(tag, set())
             listed.update((topic, publisher, epoch) for topic, publisher, epoch, *_ in rows)
             if not message.more:
-                self._finish_request(requester, tag, watermark, now, gap=message.gap is not None)
+                self._finish_request(requester, tag, watermark, now, gap=gap is not None)
         if watermark is not None and message.at is None:
             for subscription in self._all:
-                subscription.sent(watermark, now)
+                subscription.sent(watermark, now, message.durable)
             self._with_gaps.update(self._all)
         self._schedule_repairs()
+
+    def _finish_unlisted(self, tag: str, watermark: HubWatermark | None, now: float) -> None:
+        """Handle the hub's notice that it has sent the events which its reply to the request ``tag`` did not list."""
+        for subscription in self._all:
+            if watermark is not None and tag in subscription.handshake.unlisted:
+                subscription.handshake.unlisted.remove(tag)
+                subscription.sent(watermark, now)
+                self._with_gaps[subscription] = self._to_wake[subscription] = None
 
     def _finish_request(
         self, requester: Subscription, tag: str, watermark: HubWatermark | None, now: float, *, gap: bool
@@ -475,6 +525,12 @@ class SubscriptionManager(Component):
         requester.handshake.close_request(tag)
         requester.answered(watermark, self._listed_so_far.pop(tag), now, gap=gap)
         self._to_wake[requester] = None
+
+    def _on_starts(self, detail: Any) -> None:
+        message = StartsMessage.read(detail)
+        for subscription in self._all:
+            if subscription.tag == message.subscription:
+                subscription.handshake.on_starts(message.at, self.clock.monotonic())
 
     def on_head(self, detail: Any) -> None:
         """Handle a ``topic.head`` message, in which the hub announces a publisher's newest sequence number, so that
@@ -532,15 +588,11 @@ class SubscriptionManager(Component):
         sequence numbers reached in all topics, not only in those that arrive by gossip. With ``settle``, it asks the
         hub not to send again what it has already streamed on this connection.
         """
-        if (
-            subscription.since == "last"
-            and not self._hub_has_last_values
-            and not (self._hub_reports_starts and subscription.handshake.has_start)
+        if not (self._hub_reports_starts and subscription.handshake.has_start) and (
+            problem := self._unsupported_start(subscription)
         ):
             self.end(subscription)
-            subscription.finish(
-                TopicError("this hub keeps no last values; upgrade it to use since='last'", code="NOT_KEPT")
-            )
+            subscription.finish(TopicError(problem, code="NOT_KEPT"))
             return
         if self._hub_reports_starts:
             since, again = subscription.handshake.subscribe_position(exact=exact)
@@ -554,6 +606,12 @@ class SubscriptionManager(Component):
         self._subscribe(
             subscription, {"since": positions or subscription.since if had_start else subscription.since}, patterns
         )
+
+    def _unsupported_start(self, subscription: Subscription) -> str | None:
+        """Return an error message if the hub cannot start a subscription at its ``since``."""
+        if subscription.since == "last" and not self._hub_has_last_values:
+            return "this hub keeps no last values; upgrade it to use since='last'"
+        return NO_TIMES if isinstance(subscription.since, StartTime) and not self._hub_has_times else None
 
     def _send_request(self, subscription: Subscription, type: str, detail: dict[str, Any]) -> None:
         """Send the hub a request for a subscription, with a tag that identifies the reply, and record it as unanswered

@@ -21,6 +21,11 @@ class Observer:
         """Handle the arrival of consecutive events of one publisher on one topic, of ``size`` bytes in all. Called once
         for each such group, before subscriptions get them."""
 
+    def on_interleaved(
+        self, keys: Sequence[SequenceKey], events: Sequence[Event], sizes: Sequence[int], now: float
+    ) -> None:
+        """Handle the arrival by stream of events of any sequences, as `on_events` does for each by itself."""
+
     def on_change(self, key: SequenceKey) -> None:
         """Handle a possible change in what a subscription knows of a publisher's events on a topic: its starting or
         newest sequence number, or which events are lost."""

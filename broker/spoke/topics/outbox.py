@@ -8,16 +8,18 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable
-from typing import Final
+from typing import Final, Protocol
 
 from broker.errors import BrokerError, Closed
 from broker.protocol.gossip.batching import BatchDelay
+from broker.protocol.text import format_count
 from broker.protocol.topics.publication import Publication
 from broker.protocol.topics.retained import MAX_RETAINED_BYTES, MAX_RETAINED_DURABLE_BYTES, RetentionBudget
 from broker.runtime.clock import Timer
+from broker.spoke.topics.flushes import Flushes
 from broker.spoke.topics.refusals import Origins, Refusal
 
-__all__ = ["MAX_TOPICS", "Outbox", "Outboxes"]
+__all__ = ["MAX_TOPICS", "Outbox", "Outboxes", "SwarmSender"]
 
 MAX_TOPICS: Final = 10_000
 """The most topics for which a publishing spoke keeps a send buffer (outbox). Each buffer also holds its topic's newest
@@ -25,6 +27,29 @@ events, so that they can be resent to a hub that has restarted."""
 MAX_UNACKED_BYTES: Final = 256 * 1024 * 1024
 """The most bytes of published events, over all topics of a spoke, that may wait for the hub's acknowledgement. One
 topic can use only 1/32 of this, so a few slow topics do not block the others."""
+MAX_LISTED_TOPICS: Final = 5
+"""The most topics that are named in a closing spoke's warning about unacknowledged events. The rest are
+only counted."""
+
+
+class SwarmSender(Protocol):
+    """The interface through which the publisher sends events into the gossip swarms that its spoke has joined."""
+
+    def is_open(self, topic: str) -> bool:
+        """Return whether this spoke can send a topic's events to its gossip swarm now."""
+
+    def publish(self, topic: str, epoch: str, first_seq: int, frames: list[bytes]) -> bool:
+        """Hand consecutive events to a topic's gossip swarm for broadcast. Return False if its queue is full.
+
+        `Publisher.update_route` is called when the queue has capacity again.
+        """
+
+    def message_bytes(self, topic: str) -> int:
+        """Return how many bytes of events fill one gossip message of a topic."""
+
+    def max_event_bytes(self, topic: str) -> int:
+        """Return the size in bytes of the largest event that a topic's gossip swarm carries. Larger ones are also sent
+        to the hub by stream."""
 
 
 class Outbox:
@@ -42,6 +67,7 @@ class Outbox:
         "gossiped",
         "held_from",
         "holding",
+        "keyed",
         "live",
         "next_for_swarm",
         "origins",
@@ -61,7 +87,8 @@ class Outbox:
     def __init__(self, publication: Publication) -> None:
         self.publication = publication
         # Bounded by the publication: only unacknowledged or retained events are ever in here.
-        self.unsent: deque[bytes] = deque()
+        self.unsent: deque[tuple[int, bytes]] = deque()
+        """The events still to be sent by stream, each with its position among all events of the publisher."""
         self.live = False
         """Whether this topic's events may be sent on the current connection to the hub. After a connect, they wait
         until the hub has said from which sequence number to continue."""
@@ -83,13 +110,16 @@ class Outbox:
         self.stream_only = False
         """Whether the program's latest publish on this topic asked to send only to the hub, never by gossip
         (``carrier="stream"``)."""
+        self.keyed = False
+        """Whether the topic has had an event with a key since the program last asked for gossip. Its events then go by
+        stream while the hub is connected, since gossip keeps no order across topics."""
         self.acked_bytes = 0
         """The total bytes of this topic's events that no longer wait for an acknowledgement."""
         self.acked_at = self.swarm_barred_until = 0.0
         self.held_from: int | None = None
         """The sequence number from which events are held back while the topic switches to gossip; None at other times.
         They wait until the hub has acknowledged all earlier events."""
-        self.waiters: deque[asyncio.Future[None]] = deque()
+        self.waiters: list[asyncio.Future[None]] = []
         self.refused: str | None = None
         """The hub's reason for refusing events published on this topic, or None if it accepts them."""
         self.refusal: Refusal | None = None
@@ -103,6 +133,22 @@ class Outbox:
         self.counted_bytes = 0
         """This topic's current share of `Outboxes.unacked_bytes`, the total size of the published events that the hub
         has not acknowledged."""
+
+    @property
+    def sendable(self) -> int:
+        """The number of unsent events that may be sent by stream now."""
+        if self.held_from is None:
+            return len(self.unsent)
+        return max(0, len(self.unsent) - (self.publication.next_seq - self.held_from))
+
+    def resend(self, first: int, frames: Iterable[bytes]) -> None:
+        """Replace the unsent events with ``frames``, which are the buffered events from sequence number ``first``
+        on."""
+        self.unsent = deque(zip(self.publication.orders_from(first), frames, strict=False))
+
+    def is_settled(self, seq: int) -> bool:
+        """Return whether the hub has acknowledged or refused the events up to ``seq``."""
+        return self.publication.acked >= seq or self.refused is not None
 
     def is_ready(self) -> bool:
         """Return whether ``publish`` can stop waiting: the buffer has capacity, or the hub refuses the topic."""
@@ -152,14 +198,13 @@ class Outboxes(dict[str, Outbox]):
         self._idle: OrderedDict[str, None] = OrderedDict()
         """The topics whose send buffers may be evicted, oldest first: those that the hub has fully acknowledged or
         refuses."""
-        self.waiters: deque[asyncio.Future[None]] = deque()
+        self.waiters: list[asyncio.Future[None]] = []
         """The futures of the ``publish`` calls that wait because the limit on topics, or on unacknowledged bytes over
         all topics, is reached."""
         self.unacked_bytes = 0
         self._retained = RetentionBudget(MAX_RETAINED_BYTES)
         self._retained_durable = RetentionBudget(MAX_RETAINED_DURABLE_BYTES)
-        self._flushes: dict[asyncio.Future[None], dict[Outbox, int]] = {}
-        """For each flush in progress, the sequence number of each topic that it still waits to have acknowledged."""
+        self.flushes = Flushes()
 
     @property
     def full(self) -> bool:
@@ -169,9 +214,30 @@ class Outboxes(dict[str, Outbox]):
     def half_full(self) -> bool:
         return self.unacked_bytes >= MAX_UNACKED_BYTES // 2
 
-    @property
-    def flushing(self) -> bool:
-        return bool(self._flushes)
+    def add(self, publication: Publication) -> Outbox:
+        """Create the send buffer of a topic that has had no events yet."""
+        box = self[publication.topic] = Outbox(publication)
+        self._idle[publication.topic] = None
+        if self.waiters:
+            wake_all(self.waiters)
+        return box
+
+    def on_published(self, box: Outbox, seq: int, size: int) -> None:
+        """Account for a topic's new event of ``size`` bytes."""
+        box.counted_bytes += size
+        self.unacked_bytes += size
+        self.flushes.unclaimed[box] = seq
+        if box not in self.unacked:
+            self.unacked[box] = None
+            self._idle.pop(box.publication.topic, None)
+
+    def describe_unacked(self) -> str:
+        """Return a list of the unacknowledged events that were not refused, for the log; empty if there are none."""
+        left = [box.publication for box in self.unacked if box.refused is None]
+        named = [f"topic {one.topic!r}, seq {one.acked + 1} to {one.next_seq - 1}" for one in left[:MAX_LISTED_TOPICS]]
+        if len(left) > MAX_LISTED_TOPICS:
+            named.append(format_count(len(left) - MAX_LISTED_TOPICS, "more topic"))
+        return "; ".join(named)
 
     def retain(self, box: Outbox, *, durable: bool) -> None:
         """Charge a topic's acknowledged events, which are kept for resending, to a memory budget that topics share.
@@ -183,8 +249,8 @@ class Outboxes(dict[str, Outbox]):
         """Update the shared accounting after one topic's send buffer has changed, and wake the ``publish`` and
         ``flush`` calls that can now continue.
 
-        The accounting covers the unacknowledged bytes, and which topics are idle. Call this when the buffer gets its
-        first unacknowledged event, after an acknowledgement, and when the hub starts or stops refusing the topic.
+        The accounting covers the unacknowledged bytes, and which topics are idle. Call this after an
+        acknowledgement, and when the hub starts or stops refusing the topic.
         """
         publication = box.publication
         if self.get(publication.topic) is not box:
@@ -193,20 +259,19 @@ class Outboxes(dict[str, Outbox]):
         box.origins.forget(publication.acked, publication.next_seq)
         if box.confirming:
             box.confirm_acknowledged()
-        if publication.unacked:
+        if unacked := publication.unacked:
             self.unacked[box] = None
         else:
             self.unacked.pop(box, None)
-        if publication.unacked and box.refused is None:
+            self.flushes.unclaimed.pop(box, None)
+        if unacked and box.refused is None:
             self._idle.pop(publication.topic, None)
         elif publication.topic not in self._idle:
             self._idle[publication.topic] = None
-            wake_all(self.waiters)
-        for done, wanted in self._flushes.items():
-            if box in wanted and (publication.acked >= wanted[box] or box.refused is not None):
-                del wanted[box]
-                if not (wanted or done.done()):
-                    done.set_result(None)
+            if self.waiters:
+                wake_all(self.waiters)
+        if self.flushes.waiting:
+            self.flushes.advance()
 
     def evict_idle(self) -> bool:
         """Evict the send buffers of the longest-idle topics to make space for a new topic, and return whether there is
@@ -219,6 +284,7 @@ class Outboxes(dict[str, Outbox]):
         """Discard a topic's send buffer with all its events."""
         box = self.pop(topic)
         self.unacked.pop(box, None)
+        self.flushes.unclaimed.pop(box, None)
         self._idle.pop(topic, None)
         self._count(box, 0)
         self._retained.remove(box.publication)
@@ -226,9 +292,10 @@ class Outboxes(dict[str, Outbox]):
 
     def _count(self, box: Outbox, size: int) -> None:
         self.unacked_bytes += size - box.counted_bytes
-        if size < box.counted_bytes and not self.full:
-            wake_all(self.waiters)
-        box.acked_bytes += max(box.counted_bytes - size, 0)
+        if size < box.counted_bytes:
+            box.acked_bytes += box.counted_bytes - size
+            if self.waiters and not self.full:
+                wake_all(self.waiters)
         box.counted_bytes = size
 
     async def wait_acknowledged(self) -> bool:
@@ -236,16 +303,12 @@ class Outboxes(dict[str, Outbox]):
 
         Returns False if the publisher was closed first.
         """
-        wanted = {box: box.publication.next_seq - 1 for box in self.unacked if box.refused is None}
-        if not wanted:
-            return True
-        done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._flushes[done] = wanted
+        done = self.flushes.begin()
         try:
-            await done
-        finally:
-            del self._flushes[done]
-        return not wanted
+            return await done
+        except asyncio.CancelledError:
+            self.flushes.abandon(done)
+            raise
 
     def release_waiters(self) -> None:
         """Wake every waiting caller, because the publisher is closed and nothing more will be acknowledged."""
@@ -258,12 +321,11 @@ class Outboxes(dict[str, Outbox]):
                 ),
             )
         wake_all(self.waiters)
-        for done in self._flushes:
-            if not done.done():
-                done.set_result(None)
+        self.flushes.fail()
 
 
-def wake_all(waiters: deque[asyncio.Future[None]]) -> None:
-    while waiters:
-        if not (waiter := waiters.popleft()).done():
+def wake_all(waiters: list[asyncio.Future[None]]) -> None:
+    for waiter in waiters:
+        if not waiter.done():
             waiter.set_result(None)
+    waiters.clear()

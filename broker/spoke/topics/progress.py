@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
+from operator import attrgetter
 from typing import Final, TypeVar
 
 from broker.protocol.progress_timeout import ProgressDeadline, ProgressTimeout
@@ -17,7 +18,7 @@ from broker.protocol.stall import Progress
 from broker.spoke.link.link import Link
 from broker.spoke.topics.outbox import Outboxes
 
-__all__ = ["extended_by_progress", "hard_if_cancelled"]
+__all__ = ["extended_by_progress", "hard_if_cancelled", "timeout_for"]
 
 POLL_INTERVAL: Final = 0.25
 """Seconds between checks for progress."""
@@ -31,6 +32,8 @@ MAX_GRACE: Final = 15.0
 
 Seconds = TypeVar("Seconds", float, float | None)
 
+_ACKED_BYTES: Final = attrgetter("acked_bytes")
+
 
 def hard_if_cancelled(timeout: Seconds) -> Seconds:
     """Return ``timeout`` as a limit for the whole wait if the current task is cleaning up after a cancellation."""
@@ -40,13 +43,22 @@ def hard_if_cancelled(timeout: Seconds) -> Seconds:
     return timeout
 
 
+def timeout_for(timeout: float | None) -> asyncio.Timeout:
+    """Return the limit for a wait that `extended_by_progress` follows. A `ProgressTimeout` gets its deadline at the
+    first poll, which saves most waits a timer."""
+    return asyncio.timeout(None if isinstance(timeout, ProgressTimeout) and timeout > POLL_INTERVAL else timeout)
+
+
 class _Backlog:
     """Follows the events that are unacknowledged now on their way to the hub."""
 
     def __init__(self, link: Link, boxes: Outboxes, start: float, seconds: float, *, closing: bool) -> None:
         self._link, self._closing = link, closing
-        self._left = {box: (box.acked_bytes, box.acked_bytes + box.counted_bytes) for box in boxes.unacked}
-        """For each topic, its acknowledged bytes at the last poll, and at the end of the backlog."""
+        self._boxes = list(boxes.unacked)
+        self._acked = list(map(_ACKED_BYTES, self._boxes))
+        """Each topic's acknowledged bytes at the last poll."""
+        self._ends = [box.acked_bytes + box.counted_bytes for box in self._boxes]
+        """Each topic's acknowledged bytes at the end of the backlog."""
         self._by_acks = ProgressDeadline(start, seconds, boxes.unacked_bytes)
         self._by_stream = ProgressDeadline(start, seconds, STREAM_FACTOR * boxes.unacked_bytes)
         self._conn, self._offset = link.conn, (self._read_stream() or Progress()).acknowledged
@@ -57,12 +69,16 @@ class _Backlog:
             before = self._offset if self._link.conn == self._conn else 0
             self._conn, self._offset = self._link.conn, stream.acknowledged
             self._by_stream.on_delivered(now, self._offset - before, min(ROUND_TRIPS * stream.rtt, MAX_GRACE))
-        for box, (before, end) in self._left.items():
-            acked = min(box.acked_bytes, end)
-            self._left[box] = acked, end
+        earlier, self._acked = self._acked, list(map(_ACKED_BYTES, self._boxes))
+        if earlier != self._acked:
             # Acknowledgements that lag behind the stream follow a slow subscriber's pace. The hub has those events.
-            if not self._closing or box.by_swarm or self._link.endpoint is None:
-                self._by_acks.on_delivered(now, acked - before)
+            all_count = not self._closing or self._link.endpoint is None
+            delivered = sum(
+                min(acked, end) - min(before, end)
+                for box, before, acked, end in zip(self._boxes, earlier, self._acked, self._ends, strict=True)
+                if acked != before and (all_count or box.by_swarm)
+            )
+            self._by_acks.on_delivered(now, delivered)
         return max(self._by_acks.when, self._by_stream.when)
 
     def _read_stream(self) -> Progress | None:
@@ -79,11 +95,12 @@ def extended_by_progress(
 
     A spoke that is ``closing`` gets no more time for events that the hub has, and is only slow to acknowledge.
     """
-    if not isinstance(timeout, ProgressTimeout) or (when := limit.when()) is None:
+    if not isinstance(timeout, ProgressTimeout):
         yield
         return
     loop = asyncio.get_running_loop()
     start = loop.time()
+    seconds = timeout if (when := limit.when()) is None else when - start
     timer: asyncio.TimerHandle
 
     def poll(backlog: _Backlog | None) -> None:
@@ -91,7 +108,7 @@ def extended_by_progress(
         if limit.expired():
             return
         # Most waits end before the first poll, and so never pay for a look at every topic.
-        backlog = backlog or _Backlog(link, boxes, start, when - start, closing=closing)
+        backlog = backlog or _Backlog(link, boxes, start, seconds, closing=closing)
         limit.reschedule(backlog.poll(loop.time()))
         timer = loop.call_later(POLL_INTERVAL, poll, backlog)
 

@@ -2,7 +2,8 @@
 
 ``publish`` adds an event to its topic's publication (protocol/topics/publication.py) and returns its sequence number.
 New events are sent once per iteration of the event loop. Unacknowledged events are buffered, within bounds, and after a
-reconnect they are sent again from where the hub says it is.
+reconnect they are sent again from where the hub says it is. Events that go by stream leave in publish order across all
+topics (stream.py).
 
 If the spoke is in a topic's swarm, the events go to the swarm, of which the hub is a member too. Switching routes never
 reorders events. The switch to the swarm waits until the hub has acknowledged what was sent by stream, and the switch
@@ -18,33 +19,29 @@ import asyncio
 import logging
 import weakref
 from collections import Counter, deque
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import replace
-from itertools import islice
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 from broker.errors import AccessDenied, BrokerError, CallTimeout, Closed, EventTooLarge, HubAway, TopicError
-from broker.protocol.codec import decode
-from broker.protocol.messages import AckMessage
+from broker.protocol.codec import decode, encode
+from broker.protocol.messages import AckListMessage, AckMessage, RewindMessage
 from broker.protocol.text import format_count
 from broker.protocol.topics.patterns import check_topic
-from broker.protocol.topics.publication import Publication, PublicationLimits
+from broker.protocol.topics.publication import ACK_LISTS, Publication, PublicationLimits
 from broker.protocol.wire import GROUPS_CAPABILITY
 from broker.runtime.owner_loop import Caller
 from broker.spoke.component import Component, ConnectedHub, HubRefusal
 from broker.spoke.link.link import Link
-from broker.spoke.topics.outbox import Outbox, Outboxes, wake_all
-from broker.spoke.topics.progress import extended_by_progress
+from broker.spoke.topics.outbox import Outbox, Outboxes, SwarmSender, wake_all
+from broker.spoke.topics.progress import extended_by_progress, timeout_for
 from broker.spoke.topics.refusals import Refusal, Refusals, Share, error_for
+from broker.spoke.topics.stream import MAX_SEND_BATCH, StreamSender
 
 __all__ = ["Published", "Publisher", "SwarmSender", "check_carrier"]
 
 log = logging.getLogger("broker.spoke")
-
-MAX_SEND_BATCH = 256
-"""The most events passed to the Rust extension for sending in one call: enough to amortize the call, and few enough for
-a 1 MiB queue."""
 
 SWARM_ACK_TIMEOUT = 4.0
 """Seconds that a publisher waits for the hub to acknowledge gossiped events, before it sends that topic straight to the
@@ -55,9 +52,6 @@ This exceeds the 2 s for which a hub, by default, delays acknowledgements to slo
 SWARM_BAR_SECONDS = 30.0
 """Seconds for which a publisher avoids gossip for a topic after its gossiped events went unacknowledged, as the swarm
 may keep rejecting them."""
-MAX_LISTED_TOPICS = 5
-"""The most topics that are named in a closing spoke's warning about unacknowledged events. The rest are
-only counted."""
 BACKLOG_NOTICE_DELAY = 0.25
 """Seconds that a closing spoke waits for acknowledgements before it announces the events that are still to come."""
 RECHECK_TIMEOUT = 5.0
@@ -66,6 +60,8 @@ the refusal stands."""
 NOT_STARTED = "this spoke has not been started; it needs running(), run() or start(), and a ticket"
 REFUSAL_CODES = ("BAD_TOPIC", "RESERVED_TOPIC", "ACCESS_DENIED")
 CARRIERS = ("auto", "stream", "gossip", "datagram")
+FLUSH_FRAME = encode("topic.flush", {})
+REWIND_FRAME = encode("topic.rewind", {})
 
 
 def check_carrier(carrier: str) -> None:
@@ -77,26 +73,6 @@ def check_carrier(carrier: str) -> None:
 def _warn_never_started(boxes: Outboxes) -> None:
     if count := sum(box.publication.unacked for box in boxes.unacked):
         log.warning("%s never sent: %s", format_count(count, "published event"), NOT_STARTED)
-
-
-class SwarmSender(Protocol):
-    """The interface through which the publisher sends events into the gossip swarms that its spoke has joined."""
-
-    def is_open(self, topic: str) -> bool:
-        """Return whether this spoke can send a topic's events to its gossip swarm now."""
-
-    def publish(self, topic: str, epoch: str, first_seq: int, frames: list[bytes]) -> bool:
-        """Hand consecutive events to a topic's gossip swarm for broadcast. Return False if its queue is full.
-
-        `Publisher.update_route` is called when the queue has capacity again.
-        """
-
-    def message_bytes(self, topic: str) -> int:
-        """Return how many bytes of events fill one gossip message of a topic."""
-
-    def max_event_bytes(self, topic: str) -> int:
-        """Return the size in bytes of the largest event that a topic's gossip swarm carries. Larger ones are also sent
-        to the hub by stream."""
 
 
 class Published(NamedTuple):
@@ -129,7 +105,7 @@ class Publisher(Component):
     ) -> None:
         self._link, self._swarms, self._publication, self._caller = link, swarms, publication, caller
         self._send, self._clock = link.send_topics, link.clock
-        self.controls = {"topic.ack": self.on_ack}
+        self.controls = {"topic.ack": self.on_ack, "topic.acks": self.on_ack_list, "topic.rewind": self.on_rewind}
         self._limits = PublicationLimits(max_event_bytes=link.max_frame_bytes)
         self._boxes = Outboxes()
         self._connected = False
@@ -139,8 +115,13 @@ class Publisher(Component):
         self._hub_supports_ttl = True
         self._store_failure: HubRefusal | None = None
         self._pump_due = False
-        self._sending: dict[str, Outbox] = {}
-        """The send buffers that have events waiting to be sent, by topic."""
+        self._stream = StreamSender(self._send, self._clock, self._schedule_pump)
+        self._gossiping: dict[Outbox, None] = {}
+        """The send buffers that may have events for a gossip swarm, or are about to switch to one."""
+        self._hub_delays_acks = False
+        """Whether the connected hub waits for more events before it acknowledges, unless it gets ``topic.flush``."""
+        self._caller_waits = False
+        """Whether a caller has begun to wait for an acknowledgement, and the hub has yet to be told."""
         self._refusals = Refusals()
         self._leaving = False
         """Whether the publisher has stopped accepting new events."""
@@ -156,7 +137,7 @@ class Publisher(Component):
         detail: Any,
         *,
         timeout: float | None,
-        stream_only: bool = False,
+        carrier: str = "auto",
         id: str | None = None,
         extra_meta: dict[str, Any] | None = None,
         confirmation: asyncio.Future[None] | None = None,
@@ -168,7 +149,7 @@ class Publisher(Component):
         """
         if extra_meta and "ttl" in extra_meta and not self._hub_supports_ttl:
             raise TopicError(f"{topic}: this hub has no ttl support; upgrade the hub, or omit ttl", code="NOT_KEPT")
-        boxes = self._boxes
+        boxes, stream_only = self._boxes, carrier == "stream"
         while True:
             box = boxes.get(topic) or await self._open(topic, timeout)
             if self._leaving:
@@ -176,8 +157,9 @@ class Publisher(Component):
             if box.refused is not None:
                 await self._recheck(box, timeout, with_earlier=confirmation is None)
                 continue
-            if box.stream_only is not stream_only:
-                box.stream_only = stream_only
+            keyed = carrier != "gossip" and (box.keyed or (extra_meta is not None and "key" in extra_meta))
+            if box.stream_only is not stream_only or box.keyed is not keyed:
+                box.stream_only, box.keyed = stream_only, keyed
                 self.update_route(topic)
             if box.publication.full:
                 await self._wait(box.waiters, box.is_ready, f"event on {topic}", timeout)
@@ -186,22 +168,20 @@ class Publisher(Component):
             else:
                 break
         publication = box.publication
-        seq = publication.next_seq
-        frame = publication.publish(detail, int(self._clock.time() * 1000), id, extra_meta=extra_meta)
+        seq, order = publication.next_seq, self.published
+        frame = publication.publish(detail, int(self._clock.time() * 1000), id, extra_meta=extra_meta, order=order)
         caller, origins = self._caller(), box.origins
         if confirmation is not None:
             box.confirming[seq] = confirmation
             origins.append((seq, confirmation))
+            self._caller_waits = True
             self._refusals.on_publish(caller)
         elif not origins or origins[-1][1] is not caller:
             origins.append((seq, caller))
             self._refusals.on_publish(caller)
-        box.counted_bytes += len(frame)
-        boxes.unacked_bytes += len(frame)
-        if box not in boxes.unacked:
-            boxes.refresh(box)
+        boxes.on_published(box, seq, len(frame))
         if not box.by_swarm:
-            box.unsent.append(frame)
+            box.unsent.append((order, frame))
         self.published += 1
         self._schedule(box)
         return Published(publication.epoch, seq)
@@ -213,7 +193,7 @@ class Publisher(Component):
         """
         box = self._boxes[topic]
         try:
-            async with asyncio.timeout(timeout) as limit:
+            async with timeout_for(timeout) as limit:
                 with extended_by_progress(limit, timeout, self._link, self._boxes):
                     await confirmation
         except TimeoutError:
@@ -235,9 +215,9 @@ class Publisher(Component):
         """Wait until the hub has acknowledged or refused everything published so far. See `Spoke.flush`."""
         settled: bool | None = None
         with self._refusals.flushing() as reported_meanwhile, suppress(TimeoutError):
-            async with asyncio.timeout(timeout) as limit:
+            async with timeout_for(timeout) as limit:
                 with extended_by_progress(limit, timeout, self._link, self._boxes):
-                    settled = await self._boxes.wait_acknowledged()
+                    settled = await self._wait_acknowledged()
         if refused := self._take_refusals() + reported_meanwhile:
             raise error_for(refused)
         if settled is None:
@@ -254,7 +234,13 @@ class Publisher(Component):
         """Wait like `flush` for up to ``timeout`` seconds, but raise nothing. Refusals are reported later."""
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout):
-                await self._boxes.wait_acknowledged()
+                await self._wait_acknowledged()
+
+    def _wait_acknowledged(self) -> Awaitable[bool]:
+        if self._boxes.unacked and self._hub_delays_acks:
+            self._caller_waits = True
+            self._schedule_pump()
+        return self._boxes.wait_acknowledged()
 
     def report_failure(self, topic: str, error: BrokerError) -> None:
         """Record that publishing one event has failed, so that the next flush raises the error. This is for an event
@@ -278,7 +264,7 @@ class Publisher(Component):
         timer = self._clock.call_later(BACKLOG_NOTICE_DELAY, self._announce_backlog)
         try:
             with extended_by_progress(limit, timeout, self._link, self._boxes, closing=True):
-                await self._boxes.wait_acknowledged()
+                await self._wait_acknowledged()
         finally:
             timer.cancel()
 
@@ -292,8 +278,10 @@ class Publisher(Component):
     def _timeout_error(self, message: str) -> CallTimeout:
         if self._unstarted_warning is not None:
             message = f"{format_count(self.unacknowledged, 'event')} not sent yet: {NOT_STARTED}"
-        elif self._store_failure is not None:
-            message += f"\nthe hub's store is failing: {self._store_failure.message}"
+        elif (notice := self._store_failure) is not None:
+            # Only the notice of a limit names an action.
+            cause = "the hub makes publishers wait" if notice.action == "publish" else "the hub's store is failing"
+            message += f"\n{cause}: {notice.message}"
         return CallTimeout(message, details={"unacknowledged": self.unacknowledged})
 
     @property
@@ -320,7 +308,9 @@ class Publisher(Component):
         self._connected, self.hub_acknowledges = True, acknowledges
         self._hub_supports_ttl, self._store_failure = GROUPS_CAPABILITY in hub.registration.capabilities, None
         self._limits = replace(self._limits, max_event_bytes=max_frame_bytes)
-        if self._boxes.flushing:  # the flush no longer waits for the refused events, and will report them
+        self._hub_delays_acks = ACK_LISTS in hub.registration.capabilities
+        self._stream.reset(self._boxes if acknowledges else ())
+        if self._boxes.flushes.waiting:  # the flush no longer waits for the refused events, and will report them
             for box in [box for box in self._boxes.unacked if box.refused is not None]:
                 self._drop_refused(box)
         for box in self._boxes.values():
@@ -332,9 +322,21 @@ class Publisher(Component):
                 box.unsent.clear()
                 self._send_head(box)
             else:
-                if any("headers" in (decode(frame).meta or ()) for frame in box.unsent):
+                if any("headers" in (decode(frame).meta or ()) for _, frame in box.unsent):
                     log.warning("%s: this hub cannot carry the headers of the queued events", box.publication.topic)
                 self._schedule(box)
+
+    def on_rewind(self, detail: Any) -> None:
+        """Handle ``topic.rewind``: the hub has discarded events, and discards later ones until the message is echoed.
+        The topics that go by stream continue from where the hub says, as after a reconnect."""
+        RewindMessage.read(detail)
+        boxes = [box for box in self._boxes.values() if not box.by_swarm and box.refused is None]
+        self._stream.reset((box.publication.topic for box in boxes), first=REWIND_FRAME)
+        for box in boxes:
+            box.live, box.held_from = False, None
+            box.unsent.clear()
+            self._send_head(box)
+        self._schedule_pump()
 
     def _send_head(self, box: Outbox) -> None:
         head = {**box.publication.head(), "acked": box.publication.acked}
@@ -342,7 +344,8 @@ class Publisher(Component):
 
     def on_hub_disconnected(self) -> None:
         self._connected = False
-        self._sending.clear()
+        self._stream.reset()
+        self._gossiping.clear()
         for topic, box in self._boxes.items():
             box.live, box.window = False, None
             self._end_recheck(box)
@@ -351,7 +354,15 @@ class Publisher(Component):
     def on_ack(self, detail: Any) -> None:
         """Handle the hub's acknowledgement of published events (``topic.ack``). The first one for a topic on a
         connection also says where to resume sending."""
-        ack = AckMessage.read(detail)
+        self._apply_ack(AckMessage.read(detail))
+
+    def on_ack_list(self, detail: Any) -> None:
+        """Handle several acknowledgements in one message (``topic.acks``)."""
+        for ack in AckListMessage.read(detail).acks:
+            self._apply_ack(ack)
+
+    def _apply_ack(self, ack: AckMessage) -> None:
+        self._stream.on_answered(ack.topic)
         box, seq, window = self._boxes.get(ack.topic), ack.seq, ack.window and max(0, ack.window)
         if box is None or ack.epoch != box.publication.epoch:
             return
@@ -374,7 +385,8 @@ class Publisher(Component):
 
     def _resume(self, box: Outbox, seq: int) -> None:
         resume = box.publication.resume(seq)
-        box.unsent, box.live = deque(resume.frames), True
+        box.resend(resume.first, resume.frames)
+        box.live = True
         if resume.gone is not None and resume.gone[1] > box.publication.acked:
             self._report_unsendable(box, max(resume.gone[0], box.publication.acked + 1), resume.gone[1])
         self.update_route(box.publication.topic)
@@ -398,7 +410,8 @@ class Publisher(Component):
         if (box := self._boxes.get(topic)) is None:
             return
         use_swarm = self._swarms.is_open(topic) and not box.stream_only and self.hub_acknowledges
-        use_swarm = use_swarm and (self._clock.monotonic() >= box.swarm_barred_until or not self._connected)
+        if use_swarm and self._connected:
+            use_swarm = not box.keyed and self._clock.monotonic() >= box.swarm_barred_until
         if not use_swarm and box.by_swarm:
             self._switch_to_stream(box)
         elif use_swarm and not self._connected and not box.by_swarm:
@@ -424,7 +437,7 @@ class Publisher(Component):
         box.by_swarm = False
         publication = box.publication
         runs = publication.runs(publication.acked + 1, publication.next_seq - 1) if box.live else []
-        box.unsent = deque(frame for _, frames in runs for frame in frames)
+        box.resend(publication.acked + 1, (frame for _, frames in runs for frame in frames))
 
     def check_swarm_acks(self, topic: str) -> None:
         """Fall back from gossip to sending straight to the hub, if the hub has not acknowledged a topic's events for
@@ -467,10 +480,12 @@ class Publisher(Component):
         code, message, topic, action = refusal
         if code == "STORE_FAILS":
             self._store_failure = refusal
+        elif action in (None, "publish"):
+            self._stream.on_answered(topic)
         if code in REFUSAL_CODES and action in (None, "publish") and (box := self._boxes.get(topic)) is not None:
             first, box.refused, box.rechecking = box.refused is None, f"{code}: {message}", False
             box.unsent.clear()
-            self._sending.pop(topic, None)
+            self._gossiping.pop(box, None)
             wake_all(box.waiters)
             self._boxes.refresh(box)
             reason = message if code == AccessDenied.code else box.refused
@@ -485,31 +500,24 @@ class Publisher(Component):
         events that may be lost."""
         if self._closed:
             return
-        for topic, box in self._boxes.items():
+        for box in self._boxes.values():
             box.holding.reset()
             if box.by_swarm:
-                self._sending[topic] = box
+                self._gossiping[box] = None
         self._pump()
+        self._stream.reset()
         self._leaving = self._closed = True
         self._cancel_unstarted_warning()
         self._boxes.release_waiters()
         if refused := self._refusals.unreported():
             log.warning("closing, and no flush has reported these refused events: %s", error_for(refused))
-        if left := [box.publication for box in self._boxes.unacked if box.refused is None]:
-            named = [
-                f"topic {one.topic!r}, seq {one.acked + 1} to {one.next_seq - 1}" for one in left[:MAX_LISTED_TOPICS]
-            ]
-            others = (
-                [format_count(len(left) - MAX_LISTED_TOPICS, "more topic")] if len(left) > MAX_LISTED_TOPICS else []
-            )
-            log.warning(
-                "closing with %s, which may be lost (%s)",
-                format_count(self.unacknowledged, "unacknowledged event"),
-                "; ".join(named + others),
-            )
+        if left := self._boxes.describe_unacked():
+            count = format_count(self.unacknowledged, "unacknowledged event")
+            log.warning("closing with %s, which may be lost (%s)", count, left)
 
     def on_hub_writable(self) -> None:
         """Continue sending, because the connection to the hub has capacity again."""
+        self._stream.congested = False
         self._pump()
 
     # Refusals.
@@ -535,6 +543,7 @@ class Publisher(Component):
             box.refused = None
             self._withdraw_refusal(box)
             self._end_recheck(box)
+            self._boxes.flushes.unclaimed[box] = box.publication.next_seq - 1
             self._boxes.refresh(box)
 
     def _drop_refused(self, box: Outbox) -> Outbox:
@@ -548,11 +557,10 @@ class Publisher(Component):
             return box
         topic = box.publication.topic
         box.live, box.by_swarm, box.held_from = False, False, None  # a timer may still refer to it
-        self._sending.pop(topic, None)
+        box.unsent.clear()
         self._boxes.remove(topic)
         new = self._new_box(topic)
         new.refused = box.refused
-        self._boxes.refresh(new)
         return new
 
     def _take_refusals(self, topic: str | None = None) -> list[Share]:
@@ -589,12 +597,14 @@ class Publisher(Component):
 
     async def _open(self, topic: str, timeout: float | None) -> Outbox:
         check_topic(topic)
-        await self._wait(self._boxes.waiters, self._boxes.evict_idle, f"topic, {topic},", timeout)
-        if (other := self._boxes.get(topic)) is not None:
-            return other  # another caller created it while we waited
+        if not self._boxes.evict_idle():
+            await self._wait(self._boxes.waiters, self._boxes.evict_idle, f"topic, {topic},", timeout)
+            if (other := self._boxes.get(topic)) is not None:
+                return other  # another caller created it while we waited
         box = self._new_box(topic)
         box.live = self._connected
-        self.update_route(topic)
+        if self._swarms.is_open(topic):
+            self.update_route(topic)
         return box
 
     def _new_box(self, topic: str) -> Outbox:
@@ -602,8 +612,7 @@ class Publisher(Component):
         publisher = self._link.node_id or self._link.future_node_id  # a lifespan publishes before the start
         if not self._link.node_id and self._unstarted_warning is None and not self._closed:
             self._unstarted_warning = weakref.finalize(self, _warn_never_started, self._boxes)
-        box = self._boxes[topic] = Outbox(self._publication(topic, publisher, epoch, self._limits))
-        return box
+        return self._boxes.add(self._publication(topic, publisher, epoch, self._limits))
 
     def _apply_size_limit(self, box: Outbox, limit: int) -> None:
         """Discard a topic's buffered events that are too large for the newly connected hub.
@@ -613,7 +622,7 @@ class Publisher(Component):
         discarded = box.publication.set_max_event_bytes(limit)
         if not discarded:
             return
-        box.unsent = deque(frame for frame in box.unsent if len(frame) <= limit)
+        box.unsent = deque(event for event in box.unsent if len(event[1]) <= limit)
         self.given_up += len(discarded)
         (seq, size), others = discarded[0], len(discarded) - 1
         also = f" (and {others} more)" if others else ""
@@ -634,7 +643,7 @@ class Publisher(Component):
         self._on_capacity_freed(box)
 
     async def _wait(
-        self, waiters: deque[asyncio.Future[None]], ready: Callable[[], bool], what: str, timeout: float | None
+        self, waiters: list[asyncio.Future[None]], ready: Callable[[], bool], what: str, timeout: float | None
     ) -> None:
         """Wait until ``ready()`` is true or the spoke is closing. Raises CallTimeout, whose message names ``what``.
 
@@ -647,7 +656,7 @@ class Publisher(Component):
         if is_over():
             return
         try:
-            async with asyncio.timeout(timeout) as limit:
+            async with timeout_for(timeout) as limit:
                 with extended_by_progress(limit, timeout, self._link, self._boxes):
                     while not is_over():
                         waiters.append(waiter := asyncio.get_running_loop().create_future())
@@ -667,33 +676,41 @@ class Publisher(Component):
 
     def _schedule(self, box: Outbox) -> None:
         """Schedule a topic for sending. All events published in one iteration of the event loop are sent together."""
-        if box.by_swarm or box.held_from is not None or (self._connected and box.live and box.unsent):
-            self._sending[box.publication.topic] = box
-            if not self._pump_due:
-                self._pump_due = True
-                self._clock.call_soon(self._pump)
+        if box.by_swarm or box.held_from is not None:
+            self._gossiping[box] = None
+        elif not (box.live and box.unsent):
+            return
+        if box.live:
+            self._stream.pending[box] = None
+        self._schedule_pump()
+
+    def _schedule_pump(self) -> None:
+        if not self._pump_due:
+            self._pump_due = True
+            self._clock.call_soon(self._pump)
 
     def _pump(self) -> None:
-        """Send the pending events of all topics, until the connection to the hub is full."""
+        """Send the pending events of all topics, until the connection to the hub or a swarm's queue is full."""
         self._pump_due = False
         if self._closed:
             return
-        for topic, box in list(self._sending.items()):
-            if not self._pump_one(box):
-                return
-            del self._sending[topic]
-
-    def _pump_one(self, box: Outbox) -> bool:
-        """Send one topic's pending events. Return False if the connection is full; `on_hub_writable` then continues."""
-        if box.held_from is not None:
-            if box.publication.acked + 1 >= box.held_from or box.window == 0:  # 0: the hub withholds the other acks
-                self._switch_to_swarm(box, box.publication.acked + 1)
-            elif not self._pump_stream(box, len(box.unsent) - (box.publication.next_seq - box.held_from)):
-                return False
-        if box.by_swarm:
-            self._pump_swarm(box)
-            return True
-        return box.held_from is not None or self._pump_stream(box, len(box.unsent))
+        gossiping, self._gossiping = self._gossiping, {}
+        for box in gossiping:
+            acked = box.publication.acked
+            # A window of 0 means that the hub withholds the other acknowledgements.
+            if box.held_from is not None and (acked + 1 >= box.held_from or box.window == 0):
+                self._switch_to_swarm(box, acked + 1)
+            if box.by_swarm:
+                self._pump_swarm(box)
+        # The request follows the events, in the same packet if they leave room.
+        sent = self._stream.pump(FLUSH_FRAME if self._caller_waits and self._hub_delays_acks else None)
+        if not self.hub_acknowledges:
+            for box in sent:
+                box.publication.ack(box.publication.next_seq - 1 - len(box.unsent))
+                self._boxes.retain(box, durable=False)
+                self._on_capacity_freed(box)
+        elif self._stream.is_drained:
+            self._caller_waits = False
 
     def _pump_swarm(self, box: Outbox) -> None:
         """Hand a topic's unsent events to its gossip swarm.
@@ -746,20 +763,3 @@ class Publisher(Component):
                 if not self._send([frame]):
                     return
                 box.streamed = seq
-
-    def _pump_stream(self, box: Outbox, limit: int) -> bool:
-        """Send up to ``limit`` unsent events of a topic to the hub. Return False if the connection is full
-        or closed."""
-        unsent = box.unsent
-        while limit > 0:
-            batch = list(islice(unsent, min(MAX_SEND_BATCH, limit)))
-            limit -= len(batch)
-            if not self._connected or not self._send(batch):
-                return False
-            for _ in batch:
-                unsent.popleft()
-            if not self.hub_acknowledges:
-                box.publication.ack(box.publication.next_seq - 1 - len(unsent))
-                self._boxes.retain(box, durable=False)
-                self._on_capacity_freed(box)
-        return True

@@ -105,7 +105,7 @@ class Refusals:
     def on_publish(self, caller: Caller) -> None:
         if isinstance(caller, ForeignCaller):
             self._publishers.add(caller.thread)
-        elif caller is not None:
+        elif caller is not None and caller not in self._publishers:
             self._publishers.add(caller)
             remember_publishing_task()
 

@@ -1,8 +1,8 @@
-"""`Subscription`: the handle from which a program reads events, and the bounded queue behind it.
+"""`Subscription`: the handle from which a program reads events, and the rules by which they enter its queue.
 
 Arriving events pass the sequence trackers (protocol/topics/sequence.py), which order them, drop duplicates and detect
-gaps. They then wait in the queue until the program reads them. The handshake with the hub, which decides where the
-subscription starts and what its verdict is, is a separate state machine (protocol/topics/handshake.py).
+gaps. They then wait in the queue until the program reads them (readable.py). The handshake with the hub, which decides
+where the subscription starts and what its verdict is, is a separate state machine (protocol/topics/handshake.py).
 
 The queue is bounded in events and in bytes. When it reaches either bound, the subscription's policy applies:
 
@@ -10,9 +10,6 @@ The queue is bounded in events and in bytes. When it reaches either bound, the s
   still queued up to a hard bound. Beyond that they are discarded, which leaves a gap that is repaired later.
 * ``drop_oldest``: The oldest unread event is discarded and reported as lost.
 * ``disconnect``: The subscription ends, and raises SlowConsumer once the queued events have been read.
-
-Datagrams have no sequence numbers. They wait in a second queue, which is read when the first is empty, so they never
-delay other events. When that queue is full, its oldest datagram is discarded and counted.
 """
 
 from __future__ import annotations
@@ -20,9 +17,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import math
-from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from datetime import datetime, timedelta
+from functools import partial
 from itertools import groupby
 from numbers import Real
 from types import TracebackType
@@ -30,23 +27,26 @@ from typing import Any, Literal, Protocol, Self, get_args
 
 from broker.errors import BrokerError, SlowConsumer, TopicError
 from broker.events import Event
-from broker.protocol.codec import Run
 from broker.protocol.reports.positions import SequenceKey
+from broker.protocol.topics.checkpoints import Checkpoints
 from broker.protocol.topics.handshake import CONFIRMED, Handshake, HubWatermark
 from broker.protocol.topics.patterns import MAX_BLOCK_SECONDS
-from broker.protocol.topics.positions import WATERMARKS_KEY, Positions, SequenceStart
+from broker.protocol.topics.positions import Positions, SequenceStart
+from broker.protocol.topics.retention import all_durable
 from broker.protocol.topics.sequence import Repair, Sequences, Summary, Verdict
+from broker.protocol.topics.times import StartTime, unix_time_warning
 from broker.runtime.clock import Clock
 from broker.spoke.topics.loss_log import LossLog
 from broker.spoke.topics.observer import Observer
-from broker.spoke.topics.unread import UnreadQueue, estimate_size
+from broker.spoke.topics.readable import Readable
+from broker.spoke.topics.unread import Interleaved, estimate_size
 
-__all__ = ["ONE_READER", "Policy", "Since", "Subscription"]
+__all__ = ["Policy", "Since", "Subscription"]
 
 log = logging.getLogger("broker.spoke")
 
 Policy = Literal["block", "drop_oldest", "disconnect"]
-Since = Literal["start", "last"] | int | Positions | None
+Since = Literal["start", "last"] | int | Positions | datetime | timedelta | None
 
 MAX_IN_TRANSIT_EVENTS = 65_536
 """The number of further events that a subscription's full queue accepts after it has asked the hub to pause.
@@ -70,18 +70,9 @@ for missing earlier ones. Each normally holds as much as the queue. This minimum
 is asked to pause.
 """
 
-MAX_UNREAD_DATAGRAMS = 1_024
-"""The most unread datagrams that a subscription holds: about one second's worth on a busy topic."""
-
 MAX_UNSEQUENCED_TOPICS = 16_384
 """The most topics for which a subscription numbers events itself, because the hub sends them without sequence numbers.
 Beyond this limit, the numbering of all of them restarts under a new id (epoch)."""
-
-MAX_PENDING_WATERMARKS = 64
-"""The most watermarks (hub-wide counter values from which a subscriber can resume) that a subscription queues. Each
-waits until the program has read the events before it. At the limit, a new one replaces the newest."""
-
-ONE_READER = "a subscription can have only one reader at a time; subscribe a second time for a second reader"
 
 
 class SubscriptionOwner(Protocol):
@@ -121,7 +112,7 @@ def _max_block_problem(max_block: Any) -> str | None:
     return f"max_block must be from 0 to {MAX_BLOCK_SECONDS:g} seconds; got {max_block!r}"
 
 
-class Subscription:
+class Subscription(Readable):
     """A stream of the events whose topics match a set of patterns. Create one with :meth:`Spoke.subscribe`.
 
     Enter it with ``async with``, then iterate over it::
@@ -179,8 +170,14 @@ class Subscription:
         """
         if policy not in get_args(Policy):
             raise ValueError(f"policy must be one of {', '.join(get_args(Policy))}, not {policy!r}")
-        if not (since in (None, "start", "last") or isinstance(since, int | Mapping)):
-            raise ValueError(f"since must be a sequence number, 'start', 'last', positions or None, not {since!r}")
+        start: Any = StartTime.of(since) or since
+        hint = unix_time_warning(since)
+        if not (start in (None, "start", "last") or isinstance(start, int | Mapping | StartTime)):
+            forms = "a sequence number, 'start', 'last', a datetime, a timedelta, positions or None"
+            raise ValueError(f"since must be {forms}, not {since!r}" + (f" ({hint})" if hint else ""))
+        if hint:
+            log.warning("%s", hint)
+        super().__init__()
         self.patterns = tuple(dict.fromkeys(patterns))
         self.policy, self.patience = policy, patience
         if problem := _max_block_problem(patience):
@@ -191,10 +188,6 @@ class Subscription:
         self.dropped = 0
         """The number of events discarded because the subscription's queue was full. Under ``block`` they are requested
         again."""
-        self.datagrams = 0
-        """The number of datagrams received."""
-        self.datagrams_dropped = 0
-        """The number of datagrams discarded because the program did not read them in time."""
         self.tag = ""
         """The id of this subscription in messages to the hub."""
         self.observer = Observer()
@@ -206,17 +199,14 @@ class Subscription:
         self._max_bytes = max(DEFAULT_QUEUE_BYTES, bound * DEFAULT_BYTES_PER_EVENT) if max_bytes is None else max_bytes
         spare_bytes = max(self._max_bytes, MIN_SPARE_BYTES)
         self._hard_max_bytes = self._max_bytes + spare_bytes
-        self._unread = UnreadQueue()
-        self._datagrams: deque[Event] = deque()
-        self._paused = False
         self._overflowed = False
         """Whether arriving events were discarded since the subscription's queue filled up and the hub was asked to
         pause."""
 
         self._sequences = sequences(
-            since, repair_delays=gap_patience, max_held_bytes=spare_bytes, size_of=estimate_size
+            start, repair_delays=gap_patience, max_held_bytes=spare_bytes, size_of=estimate_size
         )
-        self.handshake = Handshake(self.patterns, since, self._sequences, gap_patience)
+        self.handshake = Handshake(self.patterns, start, self._sequences, gap_patience)
         """The state machine that tracks the hub's confirmation of where this subscription starts, and derives its
         delivery status. It is internal to the spoke."""
         self.since = self.handshake.since
@@ -229,22 +219,11 @@ class Subscription:
 
         self._queued_total = 0
         """The number of events that were ever put into the subscription's queue of unread events."""
-        self._checkpoints: deque[tuple[int, HubWatermark, float]] = deque()
-        """The watermarks (hub-wide counter values from which a subscriber can resume) that wait for the program to read
-        earlier events. Each entry is (number of events queued before it, watermark, arrival time)."""
-        self._consumed_watermarks = dict(self.handshake.watermarks)
-        """The point from which the program could resume at each hub without skipping an unread event, by NodeId. Each
-        is a watermark: the id of the hub's history, and a hub-wide counter."""
-        self._consumed_at = -math.inf
-        """The time at which the hub's latest usable watermark (counter from which subscribers resume) arrived. A
-        watermark is usable once the program has read all events before it."""
+        self._checkpoints = Checkpoints(self._sequences, self.handshake.watermarks)
 
-        self._waiter: asyncio.Future[None] | None = None
         self._settling: list[asyncio.Future[None]] = []
         """The futures of the :meth:`settle` calls that are waiting until no event is outstanding."""
         self._registering: asyncio.Future[None] | None = None
-        self._error: BrokerError | None = None
-        self._entered = self._ended = False
         self._last_verdict = "complete"
 
     # The interface for programs.
@@ -295,11 +274,6 @@ class Subscription:
         return self.handshake.unknown_reason
 
     @property
-    def queued(self) -> int:
-        """The number of events and datagrams that can be read without waiting."""
-        return len(self._unread) + len(self._datagrams)
-
-    @property
     def paused(self) -> bool:
         """Whether the subscription's queue has filled up under the policy ``block``, and has not yet been read down to
         half."""
@@ -333,9 +307,7 @@ class Subscription:
         Returns:
             A value that can be stored as JSON and passed as ``since=`` to resume, also in another process.
         """
-        self._consume_checkpoints()
-        found = self._sequences.consumed_positions(self._first_unread(), self._consumed_at)
-        return {**found, WATERMARKS_KEY: dict(self._consumed_watermarks)} if self._consumed_watermarks else found
+        return self._checkpoints.positions(self._read_total, self._first_unread())
 
     async def __aenter__(self) -> Self:
         self._owner.begin(self)
@@ -355,91 +327,6 @@ class Subscription:
         self._owner.end(self)
         self.finish(None)
 
-    def __aiter__(self) -> Self:
-        return self
-
-    async def __anext__(self) -> Event:
-        unread = self._unread
-        while not unread.next and not unread.refill():
-            if self._datagrams:
-                return self._datagrams.popleft()
-            await self._wait_for_arrival()
-        event = unread.next.popleft()
-        if self._paused:
-            self._resume_if_drained()
-        return event
-
-    async def batches(self) -> AsyncIterator[list[Event]]:
-        """Read events in bulk.
-
-        Yields:
-            A list of all queued events, whenever there is at least one.
-        """
-        while await self._wait_readable():
-            batch = [*self._unread.pop_all_events(), *self._datagrams]
-            self._datagrams.clear()
-            if self._paused:
-                self._resume_if_drained()
-            yield batch
-
-    async def details(self) -> AsyncIterator[list[Any]]:
-        """Read payloads in bulk, without topics and metadata. Over gossip this takes half the time of ``async for``.
-
-        Yields:
-            A list of the payloads of all queued events, whenever there is at least one. Do not modify them.
-        """
-        while await self._wait_readable():
-            batch = [detail for run in self._unread.pop_all_runs() for detail in _details(run)]
-            batch += [event.detail for event in self._datagrams]
-            self._datagrams.clear()
-            if self._paused:
-                self._resume_if_drained()
-            yield batch
-
-    async def runs(self) -> AsyncIterator[Sequence[Event]]:
-        """Read events in runs: consecutive events of one publisher on one topic, grouped as they arrived.
-
-        An `Event` object is only built when it is accessed, so this also suits programs that merely count events
-        (``SpokeOptions.counts_gossip``).
-
-        Yields:
-            One run at a time. Do not modify it. A datagram is a run of its own.
-        """
-        while await self._wait_readable():
-            run = self._unread.pop_run() if len(self._unread) else [self._datagrams.popleft()]
-            if self._paused:
-                self._resume_if_drained()
-            yield run
-
-    async def _wait_readable(self) -> bool:
-        """Wait until an event is queued. Return False if the subscription has ended and the queue is empty."""
-        while not len(self._unread) and not self._datagrams:
-            try:
-                await self._wait_for_arrival()
-            except StopAsyncIteration:
-                return False
-        return True
-
-    async def _wait_for_arrival(self) -> None:
-        """Wait until an event arrives for this subscription or it ends. If the subscription has ended, raise its error
-        or StopAsyncIteration."""
-        if self._ended:
-            if self._error is not None:
-                raise self._error
-            raise StopAsyncIteration
-        if not self._entered:
-            raise RuntimeError(
-                "this subscription has not been started: write `async with spoke.subscribe(...) as events:`, and then "
-                "`async for event in events:`"
-            )
-        if self._waiter is not None:
-            raise RuntimeError(ONE_READER)
-        self._waiter = asyncio.get_running_loop().create_future()
-        try:
-            await self._waiter
-        finally:
-            self._waiter = None
-
     # Everything below is for the spoke, not for programs. First, the lifecycle.
 
     def attach(self, tag: str, observer: Observer) -> None:
@@ -458,9 +345,7 @@ class Subscription:
     def wake(self) -> None:
         """Wake the task that reads this subscription if there is something to read, and the callers of :meth:`settle`
         if no event is outstanding."""
-        waiter = self._waiter
-        if waiter is not None and (len(self._unread) or self._datagrams or self._ended) and not waiter.done():
-            waiter.set_result(None)
+        self._wake_reader()
         if (registering := self._registering) is not None and (self._ended or self._is_registered()):
             self._registering = None
             if not registering.done():
@@ -500,14 +385,31 @@ class Subscription:
         order for the program to read. Call :meth:`wake` after a batch."""
         if self._ended or not (self.handshake.phase is CONFIRMED or self.handshake.accepts(topic)):
             return
-        blocks = self.policy == "block"
-        max_events, max_bytes = (self._hard_bound, self._hard_max_bytes) if blocks else (self._bound, self._max_bytes)
-        if len(self._unread) + len(events) < max_events and self._unread.bytes + size < max_bytes:
+        if self._has_capacity(len(events), size):
             if ready := self._sequences.on_run(topic, publisher, epoch, first, events, now):
                 self._enqueue(ready, size if ready is events else None)
             return
         for seq, event in enumerate(events, first):
             self._receive_one(topic, publisher, epoch, seq, event, now, size // len(events))
+
+    def receive_interleaved(self, keys: list[SequenceKey], events: list[Event], sizes: list[int], now: float) -> None:
+        """Do what :meth:`receive` does for each of some events of any sequences, but queue them as one batch."""
+        size = sum(sizes)
+        if self._ended or self.handshake.phase is not CONFIRMED or not self._has_capacity(len(events), size):
+            for key, event, size in zip(keys, events, sizes, strict=True):
+                self.receive(*key, event.meta["seq"], [event], now, size)
+            return
+        ready, on_run = Interleaved(), self._sequences.on_run
+        for (topic, publisher, epoch), event in zip(keys, events, strict=True):
+            ready += on_run(topic, publisher, epoch, event.meta["seq"], (event,), now)
+        if ready:
+            self._enqueue(ready, size if ready == events else None)
+
+    def _has_capacity(self, count: int, size: int) -> bool:
+        """Return whether the queue takes that many more events and bytes without discarding any."""
+        blocks = self.policy == "block"
+        max_events, max_bytes = (self._hard_bound, self._hard_max_bytes) if blocks else (self._bound, self._max_bytes)
+        return len(self._unread) + count < max_events and self._unread.bytes + size < max_bytes
 
     def _receive_one(
         self, topic: str, publisher: str, epoch: str, seq: int, event: Event, now: float, size: int
@@ -557,16 +459,6 @@ class Subscription:
             epoch, seq = self._next_local_seq(topic)
         self._loss_log.on_too_large()
         self.lost(topic, publisher, epoch, seq, seq, now)
-
-    def receive_datagram(self, event: Event) -> None:
-        """Queue an event that arrived as a datagram, discarding the oldest unread one if there are too many."""
-        if self._ended:
-            return
-        self.datagrams += 1
-        if len(self._datagrams) >= MAX_UNREAD_DATAGRAMS:
-            self._datagrams.popleft()
-            self.datagrams_dropped += 1
-        self._datagrams.append(event)
 
     def _count_overflow(self) -> bool:
         """Return whether an arriving event must be discarded, and if so count it as dropped. That happens when the
@@ -649,17 +541,20 @@ class Subscription:
         event sequences (topic, publisher, epoch) that the reply mentioned. ``gap`` means that the hub cannot tell
         whether other sequences have changed.
         """
+        self._checkpoints.note(mark, now)
         changed, checkpoint = self.handshake.on_reply(mark, named, now, unknown_history=gap)
         for key in changed:
             self.observer.on_change(key)
         if checkpoint is not None:
-            self._add_checkpoint(checkpoint, now)
+            self._checkpoints.add(checkpoint, now, self._queued_total, self._read_total)
 
-    def sent(self, mark: HubWatermark, now: float) -> None:
+    def sent(self, mark: HubWatermark, now: float, durable: Mapping[str, bool] | None = None) -> None:
         """Handle the hub's notice that it has sent all events up to ``mark``, a hub-wide counter (watermark) from which
-        the subscription can later resume."""
+        the subscription can later resume. ``durable`` is the field of `BeginMessage`."""
+        self._checkpoints.note(mark, now)
         if (checkpoint := self.handshake.on_watermark(mark, now)) is not None:
-            self._add_checkpoint(checkpoint, now)
+            covers = None if durable is None else partial(all_durable, durable)
+            self._checkpoints.add(checkpoint, now, self._queued_total, self._read_total, covers)
 
     def head(self, topic: str, author: str, epoch: str, seq: int, *, baseline: bool, now: float) -> None:
         """Record a publisher's newest sequence number on a topic, as announced by a hub too old to report where a
@@ -717,32 +612,22 @@ class Subscription:
         """Return the next time at which missing events are due to be requested or given up as lost, or None."""
         return None if self._paused or self._ended else self._sequences.next_due()
 
+    def is_replaying(self) -> bool:
+        """Return whether events are missing, and the hub is sending all of them without being asked."""
+        return not (self._paused or self._sequences.is_gapless) and self._sequences.next_due() is None
+
     # Positions.
 
-    def _add_checkpoint(self, watermark: HubWatermark, now: float) -> None:
-        """Queue a watermark (the hub-wide counter from which subscribers resume) until the program has read all events
-        received so far. From then on it is part of the offsets that :meth:`positions` returns."""
-        if len(self._checkpoints) >= MAX_PENDING_WATERMARKS:
-            self._checkpoints.pop()
-        self._checkpoints.append((self._queued_total, watermark, now))
-        self._consume_checkpoints()
-
-    def _consume_checkpoints(self) -> None:
-        """Advance the point from which the program can later resume, according to the events that it has read.
-
-        That point is the newest watermark (a hub-wide counter) with no unread event before it. :meth:`positions`
-        returns it.
-        """
-        consumed = self._queued_total - len(self._unread)
-        while self._checkpoints and self._checkpoints[0][0] <= consumed:
-            _, watermark, self._consumed_at = self._checkpoints.popleft()
-            self._consumed_watermarks[watermark.hub] = watermark.incarnation, watermark.number
+    @property
+    def _read_total(self) -> int:
+        """The number of events that have left the queue."""
+        return self._queued_total - len(self._unread)
 
     def _first_unread(self) -> dict[SequenceKey, int]:
         """Return the sequence number of the first unread event for each topic, publisher and epoch in the queue."""
         unread: dict[SequenceKey, int] = {}
-        for run in self._unread.peek_runs():
-            if (first := run[0]).meta["author"]:
+        for first in self._unread.peek_run_starts():
+            if first.meta["author"]:
                 unread.setdefault(_sequence_key(first), first.meta["seq"])
         return unread
 
@@ -777,11 +662,6 @@ class Subscription:
         """Return the number of events that never arrived, without optional ones, and the number that the policy
         ``drop_oldest`` discarded."""
         return self._sequences.never_arrived, self.dropped if self.policy == "drop_oldest" else 0
-
-    def replays(self, event: Event) -> bool:
-        """Return whether an event was published before this subscription began, and comes because of ``since``."""
-        replayed = self.handshake.replayed_up_to
-        return bool(replayed) and event.seq <= replayed.get(_sequence_key(event), 0)
 
     # Released names that forward to the handshake.
 
@@ -835,7 +715,3 @@ class Subscription:
 
 def _sequence_key(event: Event) -> tuple[str, str, str]:
     return event.type, event.meta["author"], event.meta["epoch"]
-
-
-def _details(run: Sequence[Event]) -> list[Any]:
-    return run.details if isinstance(run, Run) else [event.detail for event in run]

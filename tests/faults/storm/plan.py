@@ -24,7 +24,8 @@ FaultKind = Literal["kill", "freeze", "cut"]
 @dataclass(frozen=True)
 class Program:
     name: str
-    module: Literal["publisher", "subscriber"]
+    module: str
+    """The module that the process runs, relative to this package."""
     hub: int
     arguments: dict[str, Any]
 

@@ -129,6 +129,7 @@ async def test_subscriptions() -> None:
         assert (complaint["action"], "limits.subscriptions_per_node" in complaint["message"]) == ("subscribe", True)
         one.send("__subscribe", {"topics": ["a", "b"]})  # what it has already does not count again
         one.send("__unsubscribe", {"topics": ["a"]})
+        await until(lambda: len(hub.router.topics.subscriptions) == 2)
         two.send("__subscribe", {"topics": ["d"]})
         await until(lambda: hub.router.topics.subscriptions.rows() == [("b", 1), ("c", 1), ("d", 1)])
         assert MetricValues(hub)("limited_total", limit="subscriptions") == 1

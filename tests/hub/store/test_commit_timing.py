@@ -63,3 +63,11 @@ def test_events_that_overlap_commits_are_gathered(rig):
         rig.publish(fanned_out=False)
         assert rig.stored_after(0) == 1
     assert rig.stored_after(COMMIT_DELAY) == 4
+
+
+def test_events_are_not_gathered_for_a_publisher_that_says_it_waits(rig):
+    rig.publish()
+    rig.store.hurry()
+    assert rig.stored_after(0) == 1
+    rig.store.hurry()
+    assert not rig.store.is_committing

@@ -68,6 +68,14 @@ def test_any_page_of_events_or_of_their_indexes_costs_at_most_its_own_events(tmp
             assert len(found) >= count - 4, page
             assert found == [one for one in runs if one in found]
             assert found == [one for one in store.find("t", ANN, EPOCH, 1, ALL) if one.frames]
+            head = store.load().head
+            for topics in ({"t"}, {"t", *map(str, range(100))}):  # by the index, and by a scan
+                assert found == [one for one in store.read_log(topics, 0, head, ALL).runs if one.frames]
+            headers = store.oldest("t", 0, count)
+            for one in runs:
+                later = next((header for header in headers if header.start >= one.start), None)
+                assert store.next_row(one.offsets[0]) == store.rows_at({"t": one.start}, None)["t"] == later
+                assert store.rows_from({"t"}, one.offsets[0]).get("t") == later
             store.write(batch_of(new := run(count, count + 1, 1, size=900)))
             assert [one for one in store.read("t", 0, ALL) if one.frames] == [*found, new]
             store.write(WriteBatch(cuts={"t": count}, topics={"t": TopicRow(count, count + 1)}))
@@ -76,6 +84,24 @@ def test_any_page_of_events_or_of_their_indexes_costs_at_most_its_own_events(tmp
             (tmp_path / "topics.db.damaged").unlink()
             rebuilt += 1
     assert rebuilt
+
+
+@pytest.mark.parametrize("column", ["author", "events", "size", "at", "slots", "frames"])
+@pytest.mark.parametrize("value", ["NULL", "x'ff00'", "CAST(x'ff' AS TEXT)", "1e300", "-7"])
+def test_a_garbled_value_costs_at_most_its_own_row(tmp_path, column, value):
+    runs = [run(index, index + 1, 1) for index in range(5)]
+    with contextlib.closing(SqliteStore(tmp_path / "topics.db")) as store:
+        store.write(batch := batch_of(*runs))
+        with contextlib.closing(sqlite3.connect(store.path, isolation_level=None)) as db:
+            db.execute(f"UPDATE run SET {column} = {value} WHERE next = 3")
+        pages, start = [], 0
+        while start < batch.head:
+            page, start = store.read_log({"t", "u"}, start, batch.head, ALL)
+            pages += page
+        by_topic = store.read("t", 0, ALL)
+        for found in (pages, by_topic + store.read("t", by_topic[-1].end, ALL)):
+            assert [one for one in found if one.start != 2] == runs[:2] + runs[3:]
+            assert all(one.frames in ([], runs[2].frames) for one in found if one.start == 2)
 
 
 async def test_a_hub_acknowledges_nothing_while_its_file_is_gone(tmp_path, caplog):

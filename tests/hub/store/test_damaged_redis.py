@@ -7,7 +7,7 @@ import pytest
 
 from broker.hub.store import TopicRow, WriteBatch
 from broker.hub.store.redis import RedisStore
-from tests.hub.store.contract import ALL, ANN, EPOCH, batch_of, run
+from tests.hub.store.contract import ALL, ANN, EPOCH, batch_of, header, run
 from tests.hub.store.test_durable_topics import publish_all, read
 from tests.redis.servers import DURABLE, RedisServer
 from tests.rig import TIMEOUT, a_hub, details, spokes, take
@@ -79,6 +79,10 @@ def test_any_damage_to_entries_costs_only_their_own_events(server):
             rewrite(server, f"broker:hub:{number}:runs:t", {1, 2, 5}, damage)
             assert store.read("t", 0, ALL) == store.find("t", ANN, EPOCH, 1, ALL) == intact, number
             assert store.read("t", 1, 1) == store.find("t", ANN, EPOCH, 2, 1) == [runs[3]], number
+            assert store.read_log({"t"}, 0, 2**30, ALL).runs == intact, number
+            assert store.rows_at({"t": 1}, ALL) == {"t": runs[3]}, number
+            after = runs[0].offsets[-1] + 1
+            assert store.rows_from({"t"}, after) == {"t": store.next_row(after)} == {"t": header(runs[3])}, number
             assert [one.start for one in store.oldest("t", 0, 2)] == [0, 3], number
             store.write(WriteBatch(cuts={"t": 4}, topics={"t": TopicRow(4, 6)}))
             assert store.read("t", 0, ALL) == store.find("t", ANN, EPOCH, 1, ALL) == [runs[4]], number

@@ -165,7 +165,7 @@ async def test_events_of_forgotten_publishers_are_delivered_and_not_stored_twice
         peer.send("topic.head", {"topic": "t", "epoch": "0" * 16, "seq": 1, "acked": 1})
         assert (await peer.receive("topic.ack", epoch="0" * 16))["seq"] == 1
     async with a_hub(data=tmp_path, topics=SMALL) as hub:
-        assert await read(hub, "t") == (list(range(40)), "unknown")
+        assert await read(hub, "t") == (list(range(40)), "complete")
     store = SqliteStore(tmp_path / "topics.db")
     assert sum(topic == "t" for topic, *_ in store.load().sequences) <= 6
     store.close()

@@ -8,10 +8,22 @@ import sys
 
 import pytest
 
-from broker.hub.store import StoreError, TopicRow, WriteBatch, sqlite
+from broker.hub.store import StoreError, WriteBatch, sqlite
 from broker.hub.store.memory import MemoryStore
 from broker.hub.store.sqlite import SqliteStore
-from tests.hub.store.contract import ALL, RUNS, Contract, batch_of, run
+from tests.hub.store.contract import RUNS, Contract, batch_of, run
+
+
+def count_sqlite_steps(monkeypatch):
+    """Return a list that gets an item for every 100 instructions that SQLite runs on connections opened from now on."""
+    connect, counted = sqlite3.connect, []
+
+    def counting(*args, **options):
+        (db := connect(*args, **options)).set_progress_handler(lambda: counted.append(None), 100)
+        return db
+
+    monkeypatch.setattr(sqlite3, "connect", counting)
+    return counted
 
 
 class TestMemory(Contract):
@@ -29,18 +41,10 @@ class TestSqlite(Contract):
     def test_only_its_owner_reads_it(self, store, tmp_path):
         assert {path.stat().st_mode & 0o777 for path in tmp_path.glob("*.db*")} == {0o600}
 
-    def test_an_older_format_is_migrated_atomically_and_a_newer_one_refused(self, store, monkeypatch):
-        store.write(batch_of(*RUNS))
+    def test_a_newer_format_is_refused(self, store):
         store.close()
-        steps = sqlite.MIGRATIONS
-        with monkeypatch.context() as newer:
-            newer.setattr(sqlite, "FORMAT", len(steps) + 1)
-            newer.setattr(sqlite, "MIGRATIONS", (*steps, "DELETE FROM run; SELECT nothing_like_it;"))
-            with pytest.raises(StoreError, match="nothing_like_it"):
-                store.load()
-            newer.setattr(sqlite, "MIGRATIONS", (*steps, "CREATE TABLE more (one);"))
-            assert store.read("t", 0, ALL) == RUNS
-            store.close()
+        with contextlib.closing(sqlite3.connect(store.path)) as db:
+            db.execute(f"PRAGMA user_version = {sqlite.FORMAT + 1}")
         before = store.path.read_bytes()
         with pytest.raises(StoreError, match="run a newer one"):
             store.load()
@@ -53,12 +57,23 @@ class TestSqlite(Contract):
         with pytest.raises(StoreError, match="another program"):
             store.load()
 
-    def test_free_pages_are_returned_to_the_file_system(self, store, monkeypatch):
-        monkeypatch.setattr(sqlite, "SPARE_PAGES", 100)
-        store.write(batch_of(run(0, 1, 1, size=1 << 20)))
-        store.write(WriteBatch(cuts={"t": 1}, topics={"t": TopicRow(1, 1)}))
-        store.close()
-        assert store.path.stat().st_size < 800_000
+    @pytest.mark.parametrize("wanted", [1, 2, 5, 50])
+    def test_a_page_of_the_log_is_read_without_visiting_the_rest(self, opened, monkeypatch, wanted):
+        counted = count_sqlite_steps(monkeypatch)
+        runs = [run(at // 50, at // 50 + 1, 1, topic=f"t{at % 50}", block=at) for at in range(10_000)]
+        with contextlib.closing(opened()) as store:
+            store.write(batch := batch_of(*runs))
+            counted.clear()
+            assert len(store.read_log({f"t{number}" for number in range(wanted)}, 0, batch.head, 60).runs) == 3
+        assert 100 * len(counted) < len(runs)
+
+    def test_the_head_never_decreases(self, store, opened):
+        store.write(batch := batch_of(*RUNS))
+        for later in (WriteBatch(), WriteBatch(deleted={"t"})):
+            store.close()
+            store.write(later)
+            with contextlib.closing(opened()) as again:
+                assert again.load().head == batch.head
 
 
 SQLITE_LOAD = """
@@ -69,7 +84,8 @@ from broker.hub.store.sqlite import SqliteStore
 store, end, frames = SqliteStore(pathlib.Path(sys.argv[1])), 0, [bytes(50_000)]
 before = psutil.Process().memory_info().rss
 for count in range(1, 65):
-    runs = [StoredRun("t", at, "a", "e", at + 1, 1, 50_000, 1, 1.0, 0.0, frames) for at in range(end, end + count)]
+    runs = [StoredRun("t", at, "a", "e", at + 1, 1, 50_000, 1, 1.0, 0.0, frames, range(at, at + 1))
+        for at in range(end, end + count)]
     store.write(WriteBatch(runs=runs, cuts={"t": end}, topics={"t": TopicRow(end, end + count)}))
     end += count
 # A statement that changes many existing pages writes them to a journal of its own first.

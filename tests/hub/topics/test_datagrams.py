@@ -12,7 +12,7 @@ import pytest
 from broker import Event, Spoke
 from broker.errors import EventTooLarge, TopicError
 from broker.hub.topics import datagrams
-from broker.spoke.topics.subscription import MAX_UNREAD_DATAGRAMS
+from broker.spoke.topics.readable import MAX_UNREAD_DATAGRAMS
 from broker.targets.event_target import Event as TargetEvent
 from broker.targets.iroh import create_spoke_iroh_event_target
 from broker.targets.iroh_endpoint import IrohEndpoint

@@ -58,7 +58,7 @@ class OneTopic:
         endpoint = self.endpoint = Endpoint()
         sessions = self.sessions = Mock(spec=Sessions, is_hub=lambda peer: False)
         clock, subscriptions = ManualClock(), SubscriptionTable()
-        registry = TopicRegistry(max_topics=1, max_bytes=1 << 30, is_required=bool, record_limit=Mock())
+        registry = TopicRegistry(max_topics=1, max_bytes=1 << 30, retention=Mock(), record_limit=Mock())
         self.fan_out = FanOut(registry, sessions, clock, send=Mock())
         self.lagging = LaggingSubscribers(
             cast(Any, endpoint), registry, self.fan_out, subscriptions, sessions, Mock(spec=HubMetrics), clock

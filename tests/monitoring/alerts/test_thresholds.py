@@ -101,6 +101,7 @@ ROWS = [
     ("StoreSlow", {"store_commit_age_seconds": Either(1, 1.1)}),
     ("StoreSlow", {COMMITS: grows(1_000), QUICK_COMMITS: rate(991, 989)}),
     ("StoreFull", {"store_removed_total why=room": ONE_MORE, "store_removed_total why=age": grows(9)}),
+    ("PublishersBlocked", {"store_blocked_publishers": ONE}),
     ("ClockJumped", {"store_clock_jumped": ONE}),
     ("NameLoses", {"name_lost_total": ONE_MORE}),
     ("NameHistoryUnknown", {"name_unknown": ONE}),

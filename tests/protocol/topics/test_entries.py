@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -18,8 +20,8 @@ def filled(sizes: Sizes, in_bulk: int = 0) -> tuple[Entries, list[bytes]]:
     entries, frames = Entries(), [bytes([number % 256]) * size for number, size in enumerate(sizes)]
     single = max(0, len(frames) - in_bulk)
     for seq, frame in enumerate(frames[:single], 1):
-        entries.append(SOURCE, seq, frame)
-    assert entries.extend(SOURCE, single + 1, frames[single:]) == sum(sizes[single:])
+        entries.append(SOURCE, seq, frame, 0)
+    assert entries.extend(SOURCE, single + 1, frames[single:], itertools.count()) == sum(sizes[single:])
     return entries, frames
 
 
@@ -58,7 +60,7 @@ def test_indexes_are_unchanged_by_compaction(kept: int) -> None:
     for index in range(count - kept):
         entries.evict(index)
     assert len(entries) < COMPACTION_THRESHOLD + kept
-    entries.append(SOURCE, count + 1, b"new")
+    entries.append(SOURCE, count + 1, b"new", 0)
     assert entries.frames(count - kept, count + 1) == [*frames[-kept:], b"new"]
     assert entries.bytes(count - kept, count + 1) == 3 * (kept + 1)
     assert entries.batch_end(count - kept, count, 3 * kept) == count

@@ -373,3 +373,13 @@ def test_the_slots_of_evicted_entries_are_freed() -> None:
 def _after_start(ring: Ring) -> ReadResult:
     ring.seek(9, "start", BLOCK, 0.0)
     return read(ring, 9)
+
+
+def test_a_commit_of_other_events_does_not_repeat_an_acknowledgement():
+    ring = Ring()
+    ring.make_durable()
+    for publisher, seq in ("a", 1), ("b", 1), ("a", 2):
+        ring.append(publisher, E, seq, b"x")
+    for stored, head in enumerate([("a", E, 1), ("b", E, 1), ("a", E, 2)], 1):
+        ring.on_stored(stored)
+        assert ring.newly_ackable() == [head]

@@ -88,7 +88,7 @@ async def test_nothing_overlaps_with_a_thread_that_still_runs(ending, group, key
         assert not group or row(hub)["failed"] == 0
         release.set()
         await until(lambda: runs[:2] == [False, True])
-    assert "holding their keys" not in caplog.text
+        assert "holding their keys" not in caplog.text  # closing may log it, if the second thread has not ended
 
 
 async def test_a_closing_worker_holds_the_key_until_its_thread_has_ended(caplog):

@@ -81,3 +81,23 @@ async def test_unacknowledged_events_have_one_bound_over_all_topics(monkeypatch)
         hub.router.endpoint.admit(open=True, allow=[], deny=[])
         assert (await waiting).seq == 2
         await pub.flush()
+
+
+async def test_flushes_that_give_up_behind_a_stuck_topic_keep_no_evicted_buffers():
+    def publish(topic):
+        box = boxes.get(topic) or boxes.add(Publication(topic, "author", "0" * 16))
+        boxes.on_published(box, box.publication.next_seq, len(box.publication.publish(0)))
+        return box
+
+    boxes = outbox.Outboxes()
+    stuck = publish("stuck")
+    for number in range(20):
+        first = boxes.flushes.begin()
+        box = publish(f"t.{number}")
+        boxes.flushes.abandon(first)
+        second = boxes.flushes.begin()
+        box.publication.ack(1)
+        boxes.refresh(box)
+        boxes.remove(box.publication.topic)
+        boxes.flushes.abandon(second)
+    assert list(boxes.flushes.unclaimed) == [stuck]

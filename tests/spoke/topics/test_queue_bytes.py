@@ -49,7 +49,8 @@ async def test_block_leaves_out_what_exceeds_the_limit_and_delivers_it_later(car
         subscriber.subscribe("a", carrier=carrier) as fast,
     ):
         await asyncio.gather(slow.settle(TIMEOUT), fast.settle(TIMEOUT))
-        await asyncio.gather(publish(publisher, 60, carrier=carrier), take(fast, 60))
+        for _ in range(60):  # one at a time: events that overtake another wait in a buffer with a limit of its own
+            await asyncio.gather(publish(publisher, 1, carrier=carrier), take(fast, 1))
         assert subscriber.carrier("a") == carrier
         assert slow.queued <= MAX_PAUSED
         assert slow.verdict == "pending"

@@ -226,7 +226,10 @@ async def test_with_a_hub_that_reports_no_starts_sequences_start_where_first_see
     ("wrong", "message"),
     [
         ({"policy": "foo"}, "block, drop_oldest, disconnect, not 'foo'"),
-        ({"since": "begin"}, "a sequence number, 'start', 'last', positions or None, not 'begin'"),
+        (
+            {"since": "begin"},
+            "a sequence number, 'start', 'last', a datetime, a timedelta, positions or None, not 'begin'",
+        ),
     ],
 )
 def test_invalid_options_are_refused(wrong: dict[str, Any], message: str) -> None:

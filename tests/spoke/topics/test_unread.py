@@ -50,7 +50,7 @@ def test_each_event_is_read_once_and_in_order(steps: list[tuple[str, int]]) -> N
                     assert read == waiting[: len(read)]
                     del waiting[: len(read)]
             case _:
-                assert [event.seq for run in unread.pop_all_runs() for event in run] == waiting
+                assert [event.seq for run in unread.pop_all_batches() for event in run] == waiting
                 waiting.clear()
         assert len(unread) == len(waiting)
 
@@ -63,7 +63,7 @@ def test_runs_are_returned_unchanged() -> None:
         unread.add(events)
     assert unread.pop_run() is run
     assert unread.pop_run() is events
-    assert [one is other for one, other in zip(unread.pop_all_runs(), (run, events), strict=True)] == [True, True]
+    assert [one is other for one, other in zip(unread.pop_all_batches(), (run, events), strict=True)] == [True, True]
 
 
 def test_the_rest_of_a_partly_read_run_comes_first() -> None:

@@ -12,6 +12,7 @@ const MAX_HEADERS_BYTES = 8192; // for all headers of a message, as JSON
 const REPAIR_SCHEDULE = [1, 2, 4, 8, 16, 30]; // ages of a gap, in seconds, at which a repair is requested
 const REPAIR_TIMEOUT = 32; // age of a gap, in seconds, at which its events are reported as lost
 const PING_TIMEOUT = 10e3; // idle milliseconds before a ping, and the time allowed for the reply
+const HEAD_TIMEOUT = 10e3; // milliseconds for which events wait for the hub to say where each topic continues
 const TIMEOUT = 30e3; // milliseconds; for calls and acknowledgements, and the longest reconnect delay
 const TOPIC = /^(?!call\.|hub\.|topic\.|__)[\w-]+(\.[\w-]+)*$/;
 const PATTERN = /^(([\w-]+|\*)\.)*([\w-]+|\*|>)$/;
@@ -280,6 +281,8 @@ class Hub extends EventTarget {
   /** @type {"connecting" | "open" | "closed"} */
   state = "connecting";
   #calls = new Map(); #runningHandlers = new Map(); #operations = new Map(); #outboxes = new Map(); #listeners = new Map();
+  #published = 0; #unsent = []; // the events of all topics, in publish order
+  #resuming = new Set(); #resumeDeadline = 0; // the topics whose topic.head the hub has not answered
   #subscriptions = new Set(); #lifetime = new AbortController();
   #failedAttempts = 0; #url; #options; #key; #socket; #lastReceivedAt; #waitingSince; #retryTimer; #maxFrameBytes; #hubCarriesHeaders;
   #link = {
@@ -386,36 +389,46 @@ class Hub extends EventTarget {
     if (this.state === "closed") throw this.error;
     check(topic, TOPIC, "BAD_TOPIC");
     const boxes = this.#outboxes;
-    const box = boxes.get(topic) ?? { epoch: random(), seq: 0, acked: 0, sent: 0, events: [] };
+    const box = boxes.get(topic) ?? { epoch: random(), seq: 0, acked: 0, events: [] };
     if (!box.seq && boxes.size >= MAX_OUTBOXES) boxes.delete([...boxes].find(([, one]) => one.acked === one.seq)?.[0]);
     const full = box.seq ? box.seq - box.acked >= MAX_UNACKED : boxes.size >= MAX_OUTBOXES;
     if (full) throw retryable("too many events are waiting for the hub's acknowledgement; retry later");
     const meta = { author: this.nodeId, epoch: box.epoch, seq: box.seq + 1, ts: Date.now(), key, headers: checkHeaders(headers) };
     const text = this.#encode(topic, detail, meta);
     boxes.set(topic, box);
+    if (!box.seq) this.#resuming.delete(topic);
     let timer;
     await new Promise((resolve, reject) => {
       timer = setTimeout(() => reject(failure("TIMEOUT", "the hub has not acknowledged the event yet; it is still being sent")), TIMEOUT);
-      box.events.push({ seq: ++box.seq, text, resolve, reject });
-      this.#sendOutbox(box);
+      const event = { box, seq: ++box.seq, order: this.#published++, text, resolve, reject };
+      box.events.push(event);
+      if (!this.#resuming.has(topic)) this.#unsent.push(event);
+      this.#sendEvents();
     }).finally(() => clearTimeout(timer));
   }
-  #sendOutbox(box) {
-    while (this.state === "open" && box.sent < Math.min(box.seq, box.acked + CREDIT)) {
-      this.#write(box.events.at(box.sent++ - box.seq).text);
-    }
+  // An event within its topic's credit takes all earlier ones along, so it neither overtakes them nor waits for them.
+  #sendEvents() {
+    if (this.state !== "open" || (this.#resuming.size && Date.now() < this.#resumeDeadline)) return;
+    const unsent = this.#unsent.sort((a, b) => a.order - b.order);
+    const count = unsent.findLastIndex(({ box, seq }) => seq <= box.acked + CREDIT) + 1;
+    for (const { text } of unsent.splice(0, count)) this.#write(text);
   }
   #onAck({ topic, epoch, seq }) {
-    const box = this.#outboxes.get(topic);
-    if (box?.epoch !== epoch) return;
-    box.sent ??= Math.max(seq, box.seq - box.events.length);
-    while (box.acked < seq) box.events.at(box.acked++ - box.seq).resolve();
-    box.events = box.events.slice(Math.min(box.sent, box.acked) - box.seq - CREDIT); // retain some for a hub that restarts
-    this.#sendOutbox(box);
+    const box = this.#outboxes.get(topic), resumed = this.#resuming.delete(topic);
+    if (box?.epoch === epoch) {
+      if (resumed) this.#unsent.push(...box.events.filter(one => one.seq > seq));
+      while (box.acked < seq) box.events.at(box.acked++ - box.seq).resolve();
+      box.events = box.events.slice(box.acked - box.seq - CREDIT); // retain some for a hub that restarts
+    }
+    this.#sendEvents();
   }
   #rejectOutbox(topic, error) {
-    for (const one of this.#outboxes.get(topic)?.events ?? []) one.reject(error);
+    const box = this.#outboxes.get(topic);
+    for (const one of box?.events ?? []) one.reject(error);
     this.#outboxes.delete(topic);
+    this.#resuming.delete(topic);
+    this.#unsent = this.#unsent.filter(one => one.box !== box);
+    this.#sendEvents();
   }
 
   dispatchEvent({ type, detail }) {
@@ -500,6 +513,7 @@ class Hub extends EventTarget {
     if (this.state !== "open" || this.#waitingSince) return;
     if (now - this.#lastReceivedAt > PING_TIMEOUT) this.#send("hub.ping", { n: (this.#waitingSince = now) });
     for (const one of this.#subscriptions) one._tick();
+    this.#sendEvents();
   }
   #registration() {
     const capabilities = ["topic.begin", "topic.pending"];
@@ -517,11 +531,11 @@ class Hub extends EventTarget {
     this.#hubCarriesHeaders = capabilities?.includes("call.headers");
     [this.state, this.error, this.#maxFrameBytes, this.#failedAttempts] = ["open", null, maxFrameBytes, 0];
     if (this.#operations.size) this.#send("hub.register", this.#registration());
+    [this.#unsent, this.#resuming, this.#resumeDeadline] = [[], new Set(this.#outboxes.keys()), Date.now() + HEAD_TIMEOUT];
     for (const one of this.#subscriptions) one._onConnect();
     this.#link.pause();
     for (const [topic, box] of this.#outboxes) {
       const { epoch, seq, acked, events } = box;
-      box.sent = undefined; // until the hub reports what it has received
       this.#send("topic.head", { topic, epoch, seq, acked, first: events[0].seq });
     }
     this.#emit("__state", "open");

@@ -1,0 +1,225 @@
+"""Administration of consumer groups and stored topics from Python. ``broker group``, ``broker purge`` and
+``broker store --restored`` do the same on the command line."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import AsyncIterator, Iterable
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
+
+from broker.errors import ExecutionFailed, OperationNotFound, ValidationFailed
+from broker.events import Event
+from broker.protocol.topics.times import StartTime
+
+if TYPE_CHECKING:
+    from broker.spoke import Spoke
+
+__all__ = ["Admin", "DeadLetter", "mark_restored"]
+
+RELEASED_USAGE: Final = "the input has name, and one of"
+"""The start of the error message with which an older hub refuses a change of a group that it does not know."""
+PURGE_TIMEOUT: Final = 300.0
+"""Seconds to wait for a purge, which takes longer the more it deletes."""
+
+When = Literal["start", "now"] | datetime | timedelta
+
+
+class DeadLetter(NamedTuple):
+    """An event that a consumer group has given up on, and that has been neither retried nor discarded.
+
+    Attributes:
+        id: The number by which `Admin.retry_dead_letters` and `Admin.discard_dead_letters` select it.
+        event: The original event. Its payload is None if ``truncated`` is true.
+        attempts: How often it failed.
+        reason: The last error.
+        at: When it became a dead letter.
+        truncated: Whether the payload was too large to include.
+    """
+
+    id: int
+    event: Event
+    attempts: int
+    reason: str
+    at: datetime
+    truncated: bool
+
+
+class Admin:
+    """Changes a hub's consumer groups and stored topics. A method returns once its change is stored.
+
+    All methods raise AccessDenied unless the spoke is an administrator, ValidationFailed if the hub refuses the request
+    (the message says why), and OperationNotFound if the hub is too old for it.
+
+    Args:
+        spoke: A connected spoke, for example with the secret key in the file ``admin.key`` of the hub's data directory.
+    """
+
+    def __init__(self, spoke: Spoke) -> None:
+        self._spoke = spoke
+
+    async def set_patterns(self, group: str, *patterns: str, since: When | None = None) -> dict[str, Any]:
+        """Replace a consumer group's patterns. Its progress stays in the topics that match before and after.
+
+        Args:
+            group: The group's name.
+            *patterns: All its patterns from now on.
+            since: Where it starts in the added topics. None is the time at which the group itself started, or on an
+                ``until_acked`` topic the first event that is still needed, if that is earlier.
+        Returns:
+            ``added``: events that now wait in the added topics. ``dropped``: unacknowledged events of the topics that
+            no longer match. ``waiting``: all its unacknowledged events.
+        Raises:
+            TypeError: The patterns were passed as a list instead of one by one, or ``since`` is not a time.
+        """
+        if not all(isinstance(pattern, str) for pattern in patterns):
+            raise TypeError(f"a pattern must be a string; pass several one by one; got {patterns!r:.100}")
+        start = {} if since is None else {"since": encode_when(since)}
+        return await self._change(group, patterns=patterns, **start)
+
+    async def rewind(self, group: str, to: When) -> dict[str, Any]:
+        """Restart a consumer group that has no members at "start", "now", a time, or that long ago.
+
+        Returns:
+            ``waiting``: its unacknowledged events. ``dropped``: earlier unacknowledged events, which it now skips.
+        Raises:
+            TypeError: ``to`` is none of these.
+            ValueError: ``to`` is in the future.
+        """
+        return await self._change(group, rewind=encode_when(to))
+
+    async def delete_group(self, group: str) -> int:
+        """Delete a consumer group that has no members. Its events stay in their topics.
+
+        Returns:
+            The number of events that it had not acknowledged; 0 if the hub is too old to count them.
+        """
+        return int((await self._change(group, forget=True)).get("dropped", 0))
+
+    async def accept_loss(self, group: str | None = None) -> bool:
+        """Accept the losses that have been reported so far, so that verdicts can be ``complete`` again. No event is
+        skipped or repeated.
+
+        Args:
+            group: A consumer group's name, or None for the whole store.
+        Returns:
+            Whether there was a loss to accept.
+        """
+        return bool((await self._change(group, acceptLoss=True))["accepted"])
+
+    async def dead_letters(self, group: str) -> AsyncIterator[DeadLetter]:
+        """Yield a consumer group's dead letters that have been neither retried nor discarded, oldest first."""
+        after: dict[str, int] = {}
+        while True:
+            page = await self._change(group, listDead=True, **after)
+            for letter in page["letters"]:
+                yield _read_dead_letter(letter)
+            if page["next"] is None:
+                return
+            if page["next"] <= after.get("after", -1):
+                raise ExecutionFailed("hub.name returned a page of dead letters again, which is a bug in the hub")
+            after = {"after": page["next"]}
+
+    async def retry_dead_letters(self, group: str, ids: Iterable[int] | None = None) -> int:
+        """Deliver dead letters to their consumer group again. One that fails again gets a new id.
+
+        Args:
+            group: The group's name.
+            ids: The `DeadLetter.id` of each, or None for all that have been neither retried nor discarded.
+        Returns:
+            Their number.
+        """
+        selection = {} if ids is None else {"ids": list(ids)}
+        return int((await self._change(group, retryDead=True, **selection))["retried"])
+
+    async def discard_dead_letters(self, group: str, ids: Iterable[int] | None = None) -> int:
+        """Dismiss dead letters, so that they are no longer listed, retried or alerted on.
+
+        Args:
+            group: The group's name.
+            ids: The `DeadLetter.id` of each, or None for all.
+        Returns:
+            Their number.
+        """
+        selection = {} if ids is None else {"ids": list(ids)}
+        return int((await self._change(group, discardDead=True, **selection))["discarded"])
+
+    async def purge(
+        self, pattern: str, *, before: datetime | timedelta | None = None, force: bool = False
+    ) -> dict[str, int]:
+        """Delete the stored events of a topic or pattern at the connected hub, which then frees their disk space.
+
+        Groups and subscribers that had not read the events report them as lost.
+
+        Args:
+            pattern: A topic name or pattern.
+            before: Delete only events that arrived before this time, or more than this long ago.
+            force: Also delete unacknowledged events that ``until_acked`` protects.
+        Returns:
+            The numbers of ``topics``, ``events`` and ``bytes``, and of the events that were ``unacknowledged``.
+        Raises:
+            TypeError: ``before`` is not a time.
+            ValueError: ``before`` is in the future.
+        """
+        limit = {} if before is None else {"before": _to_unix_time(before)}
+        try:
+            answer = await self._spoke.call(
+                "hub.purge", {"topic": pattern, "force": force, **limit}, timeout=PURGE_TIMEOUT
+            )
+        except OperationNotFound:
+            raise OperationNotFound("this hub is too old to purge topics: upgrade it") from None
+        return dict(answer)
+
+    async def _change(self, group: str | None, **change: Any) -> dict[str, Any]:
+        answer = await change_group(self._spoke, change if group is None else {"name": group, **change})
+        return {key: value for key, value in answer.items() if key != "name"}
+
+
+def mark_restored(directory: str | os.PathLike[str]) -> None:
+    """Mark the SQLite store in a stopped hub's data directory as restored from a copy, so that subscribers and consumer
+    groups report ``unknown`` instead of ``complete``. A backup from ``broker store --copy`` is marked already.
+
+    Raises:
+        StoreError: The directory has no store, or it cannot be changed.
+        ConfigError: A hub is running in the directory.
+    """
+    from broker.hub.restoring import mark_directory_restored
+
+    mark_directory_restored(Path(directory))
+
+
+async def change_group(spoke: Spoke, input: dict[str, Any]) -> dict[str, Any]:
+    """Call ``hub.name``, and raise OperationNotFound if the hub is too old for the change."""
+    try:
+        return dict(await spoke.call("hub.name", input))
+    except ValidationFailed as error:
+        if error.message.startswith(RELEASED_USAGE):
+            raise OperationNotFound("this hub is too old for that change of a consumer group: upgrade it") from None
+        raise
+
+
+def encode_when(when: When) -> str | float:
+    """Return "start", "now" or a Unix time, as ``hub.name`` takes them."""
+    if isinstance(when, str) and when in ("start", "now"):
+        return when
+    return _to_unix_time(when)
+
+
+def _to_unix_time(when: object) -> float:
+    if isinstance(when, timedelta) and when < timedelta(0):
+        raise ValueError(f"a timedelta says how long ago, so it must not be negative; got {when!r}")
+    if (start := StartTime.of(when)) is None:
+        raise TypeError(f"a time must be a datetime or a timedelta, not {when!r:.60}")
+    if (seconds := start.resolve(now := time.time())) > now:
+        raise ValueError(f"the time {when} is in the future")
+    return seconds
+
+
+def _read_dead_letter(letter: dict[str, Any]) -> DeadLetter:
+    meta = dict(letter["meta"])
+    dead = meta.pop("dead")
+    meta |= {key: dead[key] for key in ("author", "epoch", "seq")}
+    event, at = Event(dead["topic"], letter["detail"], meta), datetime.fromtimestamp(letter["at"], UTC)
+    return DeadLetter(letter["id"], event, dead["tries"], dead["why"], at, bool(dead.get("cut") or letter.get("cut")))

@@ -1,0 +1,293 @@
+"""Keeps consumer groups in step with the store's log: tells them what is stored and removed, and runs their reads."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from broker.hub.groups.index import GroupIndex
+from broker.hub.groups.loading import locate, unfold_all
+from broker.hub.store import LogPage, StoredRun, StoreReader, TopicRow
+from broker.hub.store.blocks import in_log_order
+from broker.hub.store.log_history import LogHistory
+from broker.hub.store.topic_store import StoredTopic, StoreListener
+from broker.hub.topics.topics import Topics
+from broker.protocol.codec import decode, new_tuple
+from broker.protocol.groups.dispatcher import Reread
+from broker.protocol.groups.group import KIND, ConsumerGroup, TopicBounds
+from broker.protocol.groups.progress import LogRead
+from broker.protocol.groups.records import CURSOR, Deleted, GroupRecords, by_group, forget_deleted, unfold
+from broker.protocol.groups.tracks import EventRun, TopicProgress
+from broker.protocol.wire import DEAD_LETTER_PREFIX
+
+__all__ = ["GroupLog", "Starts", "bounds_of"]
+
+SEARCH_INTERVAL: Final = 1.0
+"""The least seconds between two look-ups of the age of a group's backlog in each topic, while it has members."""
+SEARCH_INTERVAL_PER_TOPIC: Final = 0.002
+"""Seconds that each topic of such a look-up adds to the interval, which keeps their cost to about 1 % of the time."""
+REREAD_BYTES: Final = 1024 * 1024
+"""The bytes that are read at a time for the payloads that a dispatcher has dropped."""
+
+Starts = Mapping[StoredTopic, int]
+"""The index of the event at which a consumer group starts in each topic. Other topics start at their oldest event."""
+
+
+@dataclass(slots=True, eq=False)
+class _Reader:
+    """A consumer group, and the state of its reads from the store."""
+
+    group: ConsumerGroup
+    has_members: bool = False
+    is_busy: bool = False
+    is_rereading: bool = False
+    search_at: float | None = None
+    """When the group looks up how old its backlog is in each topic; None if nothing has been read since it did."""
+
+
+class GroupLog(StoreListener):
+    """The consumer groups' view of the store. ``on_changed`` is called with a group whose progress has changed."""
+
+    def __init__(self, topics: Topics, history: LogHistory, on_changed: Callable[[ConsumerGroup], None]) -> None:
+        self._store, self._matching_topics, self._on_changed = topics.store, topics.matching, on_changed
+        self._readers: dict[str, _Reader] = {}
+        self._index = GroupIndex()
+        self._history, self._numbering = history, history.numbering
+        self._store.add_listener(self)
+
+    # Groups.
+
+    def add(self, group: ConsumerGroup) -> None:
+        self._readers[group.name] = _Reader(group)
+        self._index.add(group.name, group.patterns)
+        self._count_deleted(group)
+        for pattern in (*group.patterns, group.dead_letter_topic):
+            self._store.require(pattern)
+
+    def remove(self, group: ConsumerGroup) -> None:
+        for pattern in (*group.patterns, group.dead_letter_topic):
+            self._store.release(pattern)
+        self._index.remove(group.name, group.patterns)
+        del self._readers[group.name]
+
+    def set_patterns(self, group: ConsumerGroup, patterns: Sequence[str]) -> None:
+        """Replace a group's patterns. The caller adds and drops the topics in its progress."""
+        before, group.patterns = group.patterns, sorted(set(patterns))
+        self._index.remove(group.name, before)
+        self._index.add(group.name, group.patterns)
+        self._count_deleted(group)
+        for pattern in group.patterns:
+            self._store.require(pattern)
+        for pattern in before:
+            self._store.release(pattern)
+
+    def topics_of(self, name: str, patterns: Sequence[str]) -> list[StoredTopic]:
+        """Return the stored topics that a group with this name and these patterns consumes."""
+        letters = DEAD_LETTER_PREFIX + name
+        return [one.stored for one in self._matching_topics(patterns) if one.stored and one.topic != letters]
+
+    def find_starts(self, topics: list[StoredTopic], time: float, then: Callable[[int, Starts], object]) -> None:
+        """Find the offset at which the system time ``time`` was reached, and each topic's first event from there on."""
+
+        def on_offset(offset: int) -> None:
+            self._store.indexes_at(topics, offset, lambda found: then(offset, {one: found[one.name] for one in topics}))
+
+        self._store.offset_at(time, on_offset)
+
+    def tracks_of(self, topic: str) -> Iterator[tuple[ConsumerGroup, TopicProgress]]:
+        """Yield the groups that record their progress through a topic, each with that progress.
+
+        A group also does so for its own dead-letter topic, if some of its dead letters were redelivered.
+        """
+        owner = [topic.removeprefix(DEAD_LETTER_PREFIX)] if topic.startswith(DEAD_LETTER_PREFIX) else []
+        for name in (*self._index.matching(topic), *owner):
+            if (reader := self._readers.get(name)) and (track := reader.group.progress.tracks.get(topic)):
+                yield reader.group, track
+
+    def first_unfinished(self, topic: str) -> int | None:
+        """Return the lowest index of a topic that some group has not settled, or None if no group needs the topic.
+
+        A group needs the dead letters that it is retrying. If retention protects its events and no other group consumes
+        its dead letters, it needs all open ones.
+        """
+        indexes: list[int] = []
+        for name in self._index.matching(topic):
+            track = self._readers[name].group.progress.tracks.get(topic)
+            indexes.append(track.settled.first_missing(0) if track else 0)
+        if topic.startswith(DEAD_LETTER_PREFIX) and (owner := self._readers.get(topic[len(DEAD_LETTER_PREFIX) :])):
+            track = owner.group.progress.tracks.get(topic)
+            index, end = (track.settled.first_missing(0), track.end) if track else (0, 0)
+            if not indexes and any(map(self._store.retention.protects, (*owner.group.patterns, topic))):
+                indexes += [index, *(track.parked.edges[:1] if track else ())]
+            elif index < end:
+                indexes.append(index)
+        return min(indexes, default=None)
+
+    # Loading.
+
+    def prepare_loading(self) -> Callable[[StoreReader], dict[str, GroupRecords]]:
+        """Return a function that reads the stored groups' unfolded records, for `TopicStore.query`."""
+        groups = by_group(self._store.records(KIND))
+        rows = {name: _row_of(topic) for name, topic in self._store.topics.items()} if groups else {}
+        return partial(unfold_all, groups, rows, self._history.deleted())
+
+    def refresh(self, name: str, records: GroupRecords, topics: Mapping[str, TopicBounds]) -> GroupRecords:
+        """Return a group's unfolded records without the topics that were deleted while they were being read."""
+        if CURSOR not in records:
+            return records
+        created = {topic: bounds.created for topic, bounds in topics.items()}
+        remaining = forget_deleted(name, records, created, self._deleted(name, records[""]["patterns"]))
+        return records if remaining == records else unfold(remaining, {})
+
+    # Deleted topics. Their events are counted in each group's records, as its hub may not be the one to see them go.
+
+    def _deleted(self, name: str, patterns: Sequence[str]) -> Deleted:
+        numbering, events = self._history.deleted(patterns)
+        return Deleted(numbering, {topic: one for topic, one in events.items() if topic != DEAD_LETTER_PREFIX + name})
+
+    def _count_deleted(self, group: ConsumerGroup) -> None:
+        numbering, events = self._deleted(group.name, group.patterns)
+        group.deleted = numbering, sum(events.values())
+
+    def check_numbering(self) -> None:
+        """Have all groups count their deleted events again if the store has forgotten some deleted topics."""
+        if self._numbering != self._history.numbering:
+            self._numbering = self._history.numbering
+            for reader in self._readers.values():
+                self._count_deleted(reader.group)
+                self._on_changed(reader.group)
+
+    # The store.
+
+    def on_log_advanced(self, runs: list[StoredRun]) -> None:
+        consumed: dict[str, list[StoredRun]] = {}
+        for run in runs if self._readers else ():
+            for name in self._index.matching(run.topic):
+                consumed.setdefault(name, []).append(run)
+        for name, rows in consumed.items():
+            reader, topics = self._readers[name], self._store.topics
+            group, progress = reader.group, reader.group.progress
+            for row in rows:
+                if row.topic not in progress.tracks:
+                    group.track(row.topic, topics[row.topic].created_offset)
+            buffer = reader.has_members and progress.can_buffer
+            progress.on_stored(_event_runs(progress.tracks, rows, in_order=buffer), buffer=buffer)
+            self._on_changed(group)
+
+    def on_events_removed(self, topic: str) -> None:
+        stored = self._store.topics[topic]
+        for group, track in self.tracks_of(topic):
+            lost = group.progress.lost
+            group.on_events_removed(track, stored.first, stored.removal_reason)
+            self._on_removed(group, lost)
+
+    def on_topic_deleted(self, topic: str) -> None:
+        stored = self._store.topics[topic]
+        for name in self._index.matching(topic):  # events that are not stored yet get acknowledged, so they count too
+            group = self._readers[name].group
+            group.progress.extend(group.track(topic, stored.created_offset), stored.next, stored.last_offset)
+            group.deleted = group.deleted[0], group.deleted[1] + stored.next
+        for group, track in self.tracks_of(topic):
+            lost = group.progress.lost
+            group.drop_topic(track)
+            self._on_removed(group, lost)
+        self.check_numbering()
+
+    def _on_removed(self, group: ConsumerGroup, lost_before: int) -> None:
+        if lost := group.progress.lost - lost_before:
+            self._store.retention.count_unacknowledged(group.name, lost)
+            self._readers[group.name].search_at = 0.0
+        self._on_changed(group)
+
+    # Reading.
+
+    def read(self, group: ConsumerGroup, now: float, *, has_members: bool) -> float | None:
+        """Start a group's next read if it needs one, and return when to call this again if nothing changes.
+
+        A group without members reads no events. It only looks up the headers that tell how old its backlog is.
+        """
+        reader, progress = self._readers[group.name], group.progress
+        reader.has_members = has_members
+        if not reader.is_rereading and (again := group.dispatcher.next_reread()) is not None:
+            reader.is_rereading = True
+            stored = filter(None, map(self._store.topics.get, again.topics))
+            self._store.read_log(stored, again.offset, REREAD_BYTES, partial(self._on_reread, reader, again))
+        if reader.is_busy or not progress.is_behind:
+            return None
+        if progress.must_search or (reader.search_at is not None and (reader.search_at <= now or not has_members)):
+            reader.search_at = None
+            if asked := progress.next_search():
+                self._search(reader, asked)
+                return None
+            progress.on_found({}, {})
+        if has_members and (request := progress.next_read()) is not None:
+            reader.is_busy = True
+            if reader.search_at is None:
+                reader.search_at = now + max(SEARCH_INTERVAL, SEARCH_INTERVAL_PER_TOPIC * len(request.tracks))
+            topics = [self._store.topics[track.topic] for track in request.tracks]
+            self._store.read_log(topics, request.start, request.max_bytes, partial(self._on_read, reader, request))
+        return reader.search_at
+
+    def _search(self, reader: _Reader, asked: dict[TopicProgress, int]) -> None:
+        def on_found(rows: dict[str, StoredRun | None]) -> None:
+            found = {track: locate(row, index) for track, index in asked.items() if (row := rows.get(track.topic))}
+            reader.group.progress.on_found(asked, found)
+            self._on_answered(reader)
+
+        reader.is_busy, indexes = True, {track.topic: index for track, index in asked.items()}
+        self._store.query(lambda store: store.rows_at(indexes, None), on_found)
+
+    def _on_read(self, reader: _Reader, request: LogRead, page: LogPage) -> None:
+        group, tracks = reader.group, {track.topic: track for track in request.tracks}
+        if (letters := tracks.get(group.dead_letter_topic)) is not None:
+            for index in _truncated_dead_letters(run for run in page.runs if run.topic == letters.topic):
+                group.progress.lose(letters, index, index + 1, "size")
+        group.progress.on_read(request, _event_runs(tracks, page.runs, in_order=True), page.end)
+        self._on_answered(reader)
+
+    def _on_reread(self, reader: _Reader, request: Reread, page: LogPage) -> None:
+        group, reader.is_rereading = reader.group, False
+        if self._readers.get(group.name) is reader:
+            group.dispatcher.on_reread(request, ((run.topic, run.start, run.frames) for run in page.runs), page.end)
+            self._on_changed(group)
+
+    def _on_answered(self, reader: _Reader) -> None:
+        reader.is_busy = False
+        if self._readers.get(reader.group.name) is reader:
+            self._on_changed(reader.group)
+
+
+def bounds_of(topic: StoredTopic) -> TopicBounds:
+    return TopicBounds(
+        topic.name, topic.created_offset, topic.first, topic.stored, topic.last_offset, topic.removal_reason
+    )
+
+
+def _row_of(topic: StoredTopic) -> TopicRow:
+    return TopicRow(
+        topic.first, topic.stored, removal_reason=topic.removal_reason, last_offset=topic.last_offset,
+        removed_offset=topic.removed_offset, created_offset=topic.created_offset,
+    )  # fmt: skip
+
+
+def _event_runs(
+    tracks: Mapping[str, TopicProgress], rows: list[StoredRun], *, in_order: bool
+) -> Iterator[tuple[TopicProgress, EventRun]]:
+    """Yield the events of stored rows, each run with the group's progress in its topic. For ``in_order``, rows are cut
+    where events of other rows lie between theirs."""
+    for row, begin, end in in_log_order(rows) if in_order else ((row, 0, row.events) for row in rows):
+        frames, offsets = row.frames, row.offsets
+        if end - begin < row.events:
+            frames, offsets = frames[begin:end], offsets[begin:end]
+        yield tracks[row.topic], new_tuple(EventRun, (row.start + begin, row.at, row.expires, frames, offsets))
+
+
+def _truncated_dead_letters(runs: Iterator[StoredRun]) -> Iterator[int]:
+    """Find the stored dead letters whose payload was left out because it was too large, and yield their indexes in the
+    topic."""
+    for run in runs:
+        for index, frame in enumerate(run.frames, run.start):
+            if "cut" in (decode(frame).meta or {}).get("dead", ()):
+                yield index

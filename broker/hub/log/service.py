@@ -1,0 +1,378 @@
+"""The hub component that serves subscriptions to the log.
+
+A reader that has caught up and has credit is sent each commit's rows as they are. Any other reads the store, and the
+readers of one connection take turns at that. So the hub holds at most one page of events for each connection, and no
+reader ever delays a publisher.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from typing import Any, Final
+
+from broker.errors import TopicError
+from broker.hub.access.limits import NodeLimits
+from broker.hub.cluster_state import Cluster
+from broker.hub.component import Component, Scheduler
+from broker.hub.log.reader import Batch, LogReader
+from broker.hub.log.starts import Search, Starts
+from broker.hub.metrics.metrics import HubMetrics
+from broker.hub.session import Session
+from broker.hub.sessions import MAX_ERROR_CHARS, Sessions
+from broker.hub.store import BLOCK_BYTES, LogPage, StoredRun
+from broker.hub.store.log_history import LogHistory
+from broker.hub.store.topic_store import StoreListener
+from broker.hub.topics.topics import NO_OPTIONS, Topics
+from broker.hub.topics.watermarks import EVICTED_RECORDS
+from broker.protocol.log.messages import (
+    BATCH_OVERHEAD,
+    LogBatch,
+    LogClose,
+    LogCredit,
+    LogOpen,
+    batch_frames,
+    batch_text,
+)
+from broker.protocol.topics.patterns import check_pattern
+from broker.protocol.topics.retention import any_durable
+from broker.runtime.clock import Clock
+from broker.transport import TOPICS, Transport
+
+__all__ = ["LogService"]
+
+PAGE_BYTES: Final = BLOCK_BYTES
+"""Bytes of events that a reader gets from the store in one turn."""
+MAX_LIVE_BYTES: Final = 4 * BLOCK_BYTES
+"""Maximum bytes of a commit's events that a reader is sent without a read."""
+MAX_BATCH_BYTES: Final = 16 * 1024
+"""Maximum bytes of events in one message, which take 0.5 s at 256 kbit/s. A call cannot overtake a message that is
+being sent, and a reader that is disconnected keeps only whole messages."""
+MAX_VALUES_PER_READ: Final = 2_000
+MAX_IDLE_PATTERNS: Final = 1_024
+"""Maximum number of patterns without a reader whose topics a hub without a disk goes on storing, for readers that
+return. Beyond it the older half is released, and the tokens issued until then say `unknown`."""
+CLUSTER_CHECK_INTERVAL: Final = 1.0
+"""Seconds between checks whether events at other hubs fail to reach the readers' topics."""
+
+
+class _Connection:
+    """The readers of one connection, those among them that wait for a turn, and the frames that it has not accepted."""
+
+    def __init__(self) -> None:
+        self.readers: dict[str, int] = {}
+        self.queue: dict[LogReader, None] = {}
+        self.turn: LogReader | None = None
+        self.unsent: deque[bytes] = deque()
+
+
+class LogService(Component, StoreListener):
+    """Handles the ``topic.log.*`` messages, and sends each subscription the committed events in the log's order."""
+
+    def __init__(
+        self,
+        transport: Transport,
+        sessions: Sessions,
+        topics: Topics,
+        history: LogHistory,
+        cluster: Cluster,
+        limits: NodeLimits,
+        metrics: HubMetrics,
+        scheduler: Scheduler,
+        clock: Clock,
+    ) -> None:
+        self._transport, self._sessions, self._topics, self._history = transport, sessions, topics, history
+        self._cluster, self._limits, self._metrics, self._scheduler = cluster, limits, metrics, scheduler
+        self._store, self._starts = topics.store, Starts(topics, history, clock)
+        self._serials = itertools.count(1)
+        self._readers: dict[int, LogReader] = {}
+        self._index = topics.log_subscriptions
+        """The patterns of the readers, under their keys in ``_readers``."""
+        self._connections: dict[int, _Connection] = {}
+        self._ready: dict[int, _Connection] = {}
+        """The connections on which a reader may be able to take a turn."""
+        self._searches: dict[LogReader, Search] = {}
+        self._idle_patterns: dict[str, None] = {}
+        self._cut_off: set[LogReader] = set()
+        """The readers that have been told that events of another hub do not reach them."""
+        self.controls = {LogOpen.TYPE: self._on_open, LogCredit.TYPE: self._on_credit, LogClose.TYPE: self._on_close}
+        history.on_unknown, history.on_renumbered = self._on_unknown, self._renew_tokens
+        self._store.add_listener(self)
+        for topic in self._store.records(EVICTED_RECORDS) if history.is_new else ():  # evicted without a tombstone
+            history.record_gap(topic)
+        if cluster.has_other_hubs and self._store.head:  # they may have accepted events while this hub was down
+            history.distrust_tokens()
+
+    # Messages.
+
+    def _on_open(self, session: Session, detail: Any) -> None:
+        request = LogOpen.read(detail)
+        connection = self._connections.setdefault(session.peer, _Connection())
+        self._remove(session, request.id)
+        patterns = list(dict.fromkeys(request.topics))
+        try:
+            self._check(session, patterns)
+        except TopicError as error:
+            self._refuse(session, request.id, error)
+            return
+        count = partial(self._count, session)
+        reader = LogReader(session.peer, request.id, patterns, request.credit, request.largest, count)
+        serial = connection.readers[reader.id] = next(self._serials)
+        self._readers[serial] = reader
+        session.log_patterns += len(patterns)
+        for pattern in patterns:
+            self._store.require(pattern)
+            self._index.add(serial, pattern, NO_OPTIONS)
+        if search := self._starts.place(reader, request.since):
+            self._searches[reader] = search
+        self._sync(reader)
+        self._wake(reader)
+
+    def _check(self, session: Session, patterns: Sequence[str], *, is_new: bool = True) -> None:
+        """Raise TopicError unless a connection may read the log with these patterns."""
+        for pattern in patterns:
+            check_pattern(pattern)
+            if not session.permissions.may("subscribe", pattern):
+                self._sessions.record_denial(session, "subscribe", pattern)
+                raise TopicError(session.permissions.denial("subscribe", pattern), code="ACCESS_DENIED")
+            if not any_durable(self._store.rules, pattern):
+                message = f"{pattern} is not stored, so it is not in the log; change topics.retention, or the carrier"
+                raise TopicError(message, code="NOT_KEPT")
+        if is_new:
+            self._limits.check_subscriptions(session, len(patterns))
+
+    def _refuse(self, session: Session, id: str, error: TopicError) -> None:
+        self._sessions.send(
+            session.peer, LogBatch.TYPE, {"id": id, "code": error.code, "why": str(error)[:MAX_ERROR_CHARS]}
+        )
+
+    def _on_credit(self, session: Session, detail: Any) -> None:
+        request = LogCredit.read(detail)
+        connection = self._connections.get(session.peer)
+        if connection and (reader := self._readers.get(connection.readers.get(request.id, 0))):
+            reader.credit += request.credit
+            if request.sync > reader.sync:
+                reader.sync = request.sync
+                self._sync(reader)
+            self._wake(reader)
+
+    def _sync(self, reader: LogReader) -> None:
+        """Have a reader's latest request for the log's end answered once the events accepted so far are committed."""
+        sync = reader.sync
+
+        def committed() -> None:
+            reader.awaits_commit, reader.sync_due = False, sync
+            if reader.sync > sync:
+                self._sync(reader)
+            self._wake(reader)
+
+        if not self._store.is_committing:
+            reader.sync_due = sync
+        elif not reader.awaits_commit:
+            reader.awaits_commit = True
+            self._store.when_stored(committed)
+
+    def _on_close(self, session: Session, detail: Any) -> None:
+        self._remove(session, LogClose.read(detail).id)
+
+    def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
+        if (connection := self._connections.get(session.peer)) is not None:
+            for id in list(connection.readers):
+                self._remove(session, id)
+            del self._connections[session.peer]
+            connection.unsent.clear()
+
+    def on_access_changed(self, sessions: Sequence[Session]) -> None:
+        for session in sessions:
+            connection = self._connections.get(session.peer)
+            for id, serial in list(connection.readers.items()) if connection else ():
+                try:
+                    self._check(session, self._readers[serial].patterns, is_new=False)
+                except TopicError as error:
+                    self._remove(session, id)
+                    self._refuse(session, id, error)
+
+    def _remove(self, session: Session, id: str) -> None:
+        connection = self._connections.get(session.peer)
+        if connection is None or (serial := connection.readers.pop(id, None)) is None:
+            return
+        reader = self._readers.pop(serial)
+        connection.queue.pop(reader, None)
+        self._searches.pop(reader, None)
+        self._cut_off.discard(reader)
+        session.log_patterns -= len(reader.patterns)
+        for pattern in self._index.remove_peer(serial):
+            if self._store.persistent or pattern in self._idle_patterns:
+                self._store.release(pattern)
+            if not self._store.persistent:
+                self._idle_patterns.pop(pattern, None)
+                self._idle_patterns[pattern] = None
+        if len(self._idle_patterns) > MAX_IDLE_PATTERNS:
+            for pattern in list(self._idle_patterns)[: -MAX_IDLE_PATTERNS // 2]:
+                del self._idle_patterns[pattern]
+                self._store.release(pattern)
+            self._history.distrust_tokens()
+            self._renew_tokens()
+
+    def _is_open(self, reader: LogReader) -> bool:
+        connection = self._connections.get(reader.peer)
+        return connection is not None and self._readers.get(connection.readers.get(reader.id, 0)) is reader
+
+    def _count(self, session: Session, topic: str, delivered: int, lost: int) -> None:
+        session.dropped += lost
+        counters = state.counters if (state := self._topics.by_name.get(topic)) else self._metrics.other_topics()
+        counters.delivered += delivered
+        counters.lost += lost
+
+    def count_waiting(self, peer: int) -> int:
+        """Count the committed events that have not been sent to a connection's subscriptions to the log."""
+        connection = self._connections.get(peer)
+        return sum(self._readers[serial].count_waiting() for serial in connection.readers.values()) if connection else 0
+
+    # News from the store.
+
+    def on_log_advanced(self, runs: list[StoredRun]) -> None:
+        if not self._readers:
+            return
+        matched: dict[int, list[StoredRun]] = {}
+        for run in runs:
+            for serial in self._index.match(run.topic):
+                matched.setdefault(serial, []).append(run)
+        store = self._store
+        for serial, rows in matched.items():
+            reader = self._readers[serial]
+            if not reader.has_started:
+                continue
+            connection = self._connections[reader.peer]
+            is_live = reader.is_caught_up and not (
+                reader.has_removals or connection.unsent or connection.turn is reader
+            )
+            reader.on_committed(rows, store.topics)
+            if is_live and sum(row.size for row in rows) <= min(reader.credit, MAX_LIVE_BYTES):
+                self._send(reader, reader.take_page(LogPage(rows, store.head), store.topics, store.now()))
+            else:
+                self._wake(reader)
+
+    def on_topic_deleted(self, topic: str) -> None:
+        for reader in self._matching(topic):
+            if reader.has_started:
+                reader.on_topic_deleted(self._store.topics[topic])
+                self._wake(reader)
+
+    def _matching(self, topic: str | None) -> Iterable[LogReader]:
+        return self._readers.values() if topic is None else [self._readers[one] for one in self._index.match(topic)]
+
+    def _on_unknown(self, topic: str | None) -> None:
+        for reader in self._matching(topic):
+            reader.fields["gap"] = "restored" if topic is None else "missed"
+            self._wake(reader)
+
+    def _renew_tokens(self) -> None:
+        """Send every reader a new token, because its last one may say `unknown` from now on."""
+        for reader in self._readers.values():
+            reader.fields.setdefault("gap", "")
+            self._wake(reader)
+
+    def tick(self, now: float) -> None:
+        for reader in self._readers.values():
+            self._check_cluster(reader)
+
+    def _check_cluster(self, reader: LogReader) -> None:
+        if reader not in self._cut_off and (reason := self._topics.missing.reason(reader.patterns)):
+            self._cut_off.add(reader)
+            reader.fields["gap"] = reason
+            self._wake(reader)
+
+    # Taking turns.
+
+    def _wake(self, reader: LogReader) -> None:
+        if self._is_open(reader):
+            connection = self._ready[reader.peer] = self._connections[reader.peer]
+            connection.queue[reader] = None
+            self._scheduler.schedule_flush(self)
+
+    def on_drained(self, conn: int) -> None:
+        if (connection := self._connections.get(conn)) is not None:
+            self._write(conn, connection)
+            self._ready[conn] = connection
+
+    def flush(self, now: float) -> float | None:
+        while self._ready:
+            _, connection = self._ready.popitem()
+            while connection.queue and connection.turn is None and not connection.unsent:
+                reader = connection.turn = next(iter(connection.queue))
+                del connection.queue[reader]
+                if not self._take_turn(reader, partial(self._end_turn, connection, reader)):
+                    connection.turn = None
+        return now + CLUSTER_CHECK_INTERVAL if self._readers and self._cluster.has_other_hubs else None
+
+    def _take_turn(self, reader: LogReader, done: Callable[..., None]) -> bool:
+        """Begin a reader's next step, which ends by passing any batches to ``done``. Return False if it has none."""
+        store = self._store
+        if reader.is_caught_up and reader.token.numbering != self._history.numbering:
+            start = self._history.at_head(reader.patterns)
+            reader.token = start.token._replace(origin=reader.token.origin)
+            reader.has_removals |= start.provisional
+            reader.fields.setdefault("gap", "")
+        if search := self._searches.pop(reader, None):
+            search(done)
+        elif reader.values is None:
+            self._starts.find_values(reader, done)
+        elif reader.fields or reader.has_removals or reader.sync_due is not None:
+            if reader.sync_due is not None:
+                self._check_cluster(reader)
+                reader.fields.update(sync=reader.sync_due, head=store.head, waiting=reader.count_waiting())
+                reader.sync_due = None
+            done([reader.take_notice(store.head)])
+        elif reader.credit <= 0 or reader.is_caught_up:
+            return False
+        elif reader.token.values:
+            wanted = {topic.name: index for _, topic, index in itertools.islice(reader.values, MAX_VALUES_PER_READ)}
+            store.query(
+                lambda engine: engine.rows_at(wanted, PAGE_BYTES),
+                lambda rows: done(reader.take_values(rows, store.now())),
+            )
+        else:
+            store.read_log(
+                reader.unread,
+                reader.token.offset,
+                min(reader.credit, PAGE_BYTES),
+                lambda page: done(reader.take_page(page, store.topics, store.now())),
+            )
+        return True
+
+    def _end_turn(self, connection: _Connection, reader: LogReader, batches: Sequence[Batch] = ()) -> None:
+        if batches and reader.has_removals:
+            reader.has_removals = False
+            self._history.confirm(partial(self._finish_turn, connection, reader, batches))
+        else:
+            self._finish_turn(connection, reader, batches)
+
+    def _finish_turn(self, connection: _Connection, reader: LogReader, batches: Sequence[Batch]) -> None:
+        connection.turn = None
+        if self._is_open(reader):
+            self._send(reader, batches)
+            connection.queue[reader] = None
+        self._ready[reader.peer] = connection
+        self._scheduler.schedule_flush(self)
+
+    def _send(self, reader: LogReader, batches: Sequence[Batch]) -> None:
+        connection = self._connections[reader.peer]
+        for batch in (part for whole in batches for part in whole.split(MAX_BATCH_BYTES)):
+            detail = {"id": reader.id, "token": self._history.issue(batch.token).encode(), **batch.fields}
+            if gap := reader.fields.get("gap"):  # found after the batch was made; the token's version covers it
+                detail["gap"] = gap
+            text = batch_text(batch.offsets, batch.frames) if batch.frames else b""
+            if text:
+                detail["size"] = size = len(text) + BATCH_OVERHEAD
+                reader.credit -= size
+            if batch.lost:
+                detail["lost"] = batch.lost
+            connection.unsent += batch_frames(detail, text, self._sessions.max_frame_bytes)
+        self._write(reader.peer, connection)
+
+    def _write(self, peer: int, connection: _Connection) -> None:
+        while connection.unsent and self._transport.send(peer, [connection.unsent[0]], TOPICS):
+            connection.unsent.popleft()

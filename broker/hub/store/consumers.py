@@ -1,0 +1,105 @@
+"""Tracks which stored events consumer groups still wait for, and so what may be deleted first, last or never.
+
+A topic whose policy has ``until_acked`` is *protected*. Nothing here visits unrelated topics or groups: the groups
+report each topic in which they advance, and retention.py reports each one that changes.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Mapping
+
+from broker.hub.store.sizes import SizeIndex
+from broker.hub.store.stored_topic import StoredTopic
+from broker.protocol.wire import DEAD_LETTER_PREFIX
+
+__all__ = ["Consumption", "FirstUnfinished"]
+
+FirstUnfinished = Callable[[str], int | None]
+"""Returns the lowest index of a topic that some consumer group has not finished, or None if no group consumes it."""
+
+
+class Consumption:
+    """The consumer groups' progress through the stored ``topics``, as retention and eviction need it."""
+
+    def __init__(self, topics: Mapping[str, StoredTopic]) -> None:
+        self._topics = topics
+        self.first_unfinished: FirstUnfinished | None = None
+        """None while this hub does not run the groups. Then a protected topic's events are needed from its index in
+        ``finished`` on, or else all."""
+        self.finished: dict[str, int] = {}
+        """By topic, the index before which the groups at another hub are known to have finished all events."""
+        self.protected: dict[str, int] = {}
+        """The size of each protected topic that has had events, including those that wait for a commit."""
+        self.protected_bytes = 0
+        self.spare, self.spare_protected = SizeIndex(), SizeIndex()
+        """The unprotected and the protected topics whose oldest stored row may be one that no group waits for."""
+        self.awaited = SizeIndex()
+        """The unprotected topics whose oldest stored row a group waits for."""
+        self._pinned: set[str] = set()
+        """The protected topics whose oldest stored row a group waits for."""
+        self._advanced: tuple[OrderedDict[str, None], ...] = OrderedDict(), OrderedDict()
+        """The unprotected and the protected topics that the groups may have finished, in the order of that news."""
+
+    def first_needed(self, topic: StoredTopic) -> int:
+        """Return the index of a topic's first event that a group waits for or, in a protected topic, that a future
+        group may need. If there is none, return the index of the topic's next event."""
+        index = self.first_unfinished(topic.name) if self.first_unfinished else self.finished.get(topic.name)
+        if index is not None:
+            return max(index, topic.first)
+        is_orphan = self.first_unfinished is not None and topic.name.startswith(DEAD_LETTER_PREFIX)
+        return topic.first if topic.policy.until_acked and not is_orphan else topic.next
+
+    def is_consumed(self, topic: str) -> bool:
+        """Return whether some consumer group is known to consume a topic."""
+        return self.first_unfinished is not None and self.first_unfinished(topic) is not None
+
+    def find_finished(self, *, protected: bool) -> str | None:
+        """Return a protected or an unprotected topic that its groups have finished, or None."""
+        names = self._advanced[protected]
+        while names:
+            topic = self._topics[name := next(iter(names))]
+            if self.first_needed(topic) >= topic.next and (not protected or name in self.protected):
+                return name
+            del names[name]
+        return None
+
+    def on_resized(self, topic: StoredTopic, arriving: int = 0) -> None:
+        """Take note of a topic's new size. ``arriving`` is the size of an event that it is about to get."""
+        name = topic.name
+        if not topic.policy.until_acked:
+            (self.awaited if name in self.awaited else self.spare).put(name, topic.size)
+            return
+        size = topic.size + topic.ring.bytes_from(topic.stored) + arriving
+        self.protected_bytes += size - self.protected.get(name, 0)
+        self.protected[name] = size
+        if name not in self._pinned:
+            self.spare_protected.put(name, topic.size)
+
+    def on_awaited(self, topic: StoredTopic) -> None:
+        """Take note that a group waits for a topic's oldest stored row."""
+        if topic.policy.until_acked:
+            self.spare_protected.discard(topic.name)
+            self._pinned.add(topic.name)
+        else:
+            self.spare.discard(topic.name)
+            self.awaited.put(topic.name, topic.size)
+
+    def is_pinned(self, topic: str) -> bool:
+        """Return whether a protected topic cannot be trimmed until its groups advance."""
+        return topic in self._pinned
+
+    def on_advanced(self, topic: StoredTopic) -> None:
+        """Take note that fewer of a topic's events may be needed."""
+        self._advanced[topic.policy.until_acked][topic.name] = None
+        if topic.name in self._pinned or self.awaited.discard(topic.name):
+            self._pinned.discard(topic.name)
+            self.on_resized(topic)
+
+    def forget(self, name: str) -> None:
+        """Drop all knowledge of a deleted topic."""
+        self.protected_bytes -= self.protected.pop(name, 0)
+        for index in (self.spare, self.spare_protected, self.awaited, self._pinned):
+            index.discard(name)
+        for names in self._advanced:
+            names.pop(name, None)

@@ -1,0 +1,166 @@
+"""Deletes the stored events of some topics at an administrator's request (``hub.purge``).
+
+A purge is a trim: the topics keep their counters, so groups and subscribers that had not read the events report them as
+lost, with the reason "purged". It works in small steps, between which commits go on.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections import deque
+from concurrent.futures import Future
+from typing import Any, Final, NamedTuple
+
+from broker.errors import TopicError, ValidationFailed
+from broker.hub.store import StoredRun
+from broker.hub.store.retention import MAX_RUNS_PER_STEP, MAX_TOPICS_PER_STEP
+from broker.hub.store.stored_topic import StoredTopic
+from broker.hub.store.topic_store import TopicStore
+from broker.protocol.topics.patterns import check_pattern
+
+__all__ = ["PURGE_INPUT", "Purge", "PurgeRequest"]
+
+log = logging.getLogger("broker.hub")
+
+REASON: Final = "purged"
+MAX_TIME: Final = 1e11
+"""The latest time that a purge accepts. A greater number is probably in milliseconds."""
+PURGE_INPUT: Final = {
+    "type": "object",
+    "properties": {
+        "topic": {"type": "string", "description": "a topic or a pattern"},
+        "before": {"type": "number", "description": "delete only events that arrived before this Unix time"},
+        "force": {"type": "boolean", "description": "delete also unacknowledged events that until_acked protects"},
+    },
+    "required": ["topic"],
+}
+
+
+class PurgeRequest(NamedTuple):
+    """The input of ``hub.purge``; see `PURGE_INPUT`."""
+
+    topic: str
+    before: float = math.inf
+    force: bool = False
+
+    @classmethod
+    def read(cls, input: Any) -> PurgeRequest:
+        """Validate the input of ``hub.purge``. An unknown field is an error, since ignoring it could delete too much.
+
+        Raises:
+            ValidationFailed: The input is invalid.
+        """
+        if not isinstance(input, dict) or not isinstance(input.get("topic"), str):
+            raise ValidationFailed('the input must be an object with a topic or pattern, such as {"topic": "logs.>"}')
+        if unknown := input.keys() - cls._fields:
+            raise ValidationFailed(f"{min(unknown)!r:.60} is not a field of hub.purge; give topic, before and force")
+        request = cls(**{key: value for key, value in input.items() if value is not None})
+        if type(request.before) not in (int, float) or MAX_TIME < request.before < math.inf:
+            raise ValidationFailed(f"before must be a time in seconds since 1970, not {request.before!r:.60}")
+        if not isinstance(request.force, bool):
+            raise ValidationFailed(f"force must be true or false, not {request.force!r:.60}")
+        try:
+            check_pattern(request.topic)
+        except TopicError as error:
+            raise ValidationFailed(str(error)) from None
+        return request
+
+
+class Purge:
+    """One purge of the stored topics ``names``. It covers the events that the hub had received when it began.
+
+    Attributes:
+        result: The totals, once the deletion is committed; or ValidationFailed if nothing was deleted because that
+            needs ``force``.
+    """
+
+    def __init__(self, store: TopicStore, request: PurgeRequest, names: list[str]) -> None:
+        self._store, self._retention, self._request = store, store.retention, request
+        store.now()
+        self._before = request.before - store.now.jump
+        includes_own = request.topic.startswith("hub.")
+        topics = (store.topics[name] for name in names if includes_own or not name.startswith("hub."))
+        self._pending = deque((topic, topic.next) for topic in topics if topic.first < topic.next)
+        """The topics that are still to be purged, each with the index at which the purge ends."""
+        self._purged: set[str] = set()
+        self._events = self._bytes = self._unacknowledged = 0
+        self.result: Future[dict[str, int]] = Future()
+        store.when_stored(self._check)
+
+    def _exists(self, topic: StoredTopic) -> bool:
+        return self._store.topics.get(topic.name) is topic
+
+    def _limit(self, topic: StoredTopic, end: int) -> int:
+        """Return the index up to which ``until_acked`` lets the purge delete a topic's events, at most ``end``."""
+        is_protected = topic.policy.until_acked and not self._request.force
+        return min(end, self._retention.first_needed(topic)) if is_protected else end
+
+    def _check(self) -> None:
+        """Refuse the whole purge if it would reach a protected event, and otherwise begin it."""
+        needed = {
+            topic.name: limit
+            for topic, end in self._pending
+            if self._exists(topic) and (limit := self._limit(topic, end)) < end
+        }
+
+        def on_read(rows: dict[str, StoredRun | None]) -> None:
+            if not (names := sorted(name for name, run in rows.items() if run and run.at < self._before)):
+                self._step()
+                return
+            others = f" and {len(names) - 1} more topic(s)" if len(names) > 1 else ""
+            message = (
+                f"nothing was purged: until_acked protects unacknowledged events of {names[0]}{others}; "
+                "let a consumer group finish them, give an earlier time, or force the purge"
+            )
+            self.result.set_exception(ValidationFailed(message, details={"protected": len(names)}))
+
+        self._store.query(lambda store: store.rows_at(needed, None), on_read)
+
+    def _step(self) -> None:
+        if not self._pending:
+            self._store.when_stored(self._finish)
+            return
+        selected = [self._pending.popleft() for _ in range(min(len(self._pending), MAX_TOPICS_PER_STEP))]
+        firsts = [(topic.name, topic.first) for topic, _ in selected]
+
+        def on_read(oldest: list[list[StoredRun]]) -> None:
+            for (topic, end), runs in zip(selected, oldest, strict=True):
+                if self._exists(topic) and self._trim(topic, runs, self._limit(topic, end)):
+                    self._pending.append((topic, end))
+            self._step()
+
+        self._store.query(lambda store: [store.oldest(*first, MAX_RUNS_PER_STEP) for first in firsts], on_read)
+
+    def _trim(self, topic: StoredTopic, runs: list[StoredRun], end: int) -> bool:
+        """Delete a topic's events before the index ``end`` from among its oldest rows, and return whether more may
+        follow."""
+        first, size, has_more = topic.first, topic.size, len(runs) == MAX_RUNS_PER_STEP
+        needed, is_consumed = self._retention.first_needed(topic), self._retention.consumption.is_consumed(topic.name)
+        for run in runs:
+            if run.start >= end or run.at >= self._before:
+                has_more = False
+                break
+            if min(run.end, end) > topic.first:
+                topic.remove(run, min(run.end, end), REASON)
+        if topic.first > first:
+            self._purged.add(topic.name)
+            self._events, self._bytes = self._events + topic.first - first, self._bytes + size - topic.size
+            self._retention.removed[REASON] += topic.first - first
+            lost = self._retention.on_trimmed(topic, size - topic.size)
+            self._unacknowledged += lost if is_consumed else max(topic.first - needed, 0)
+            self._retention.on_consumed(topic.name)
+            self._retention.review(topic)
+        return has_more
+
+    def _finish(self) -> None:
+        log.warning(
+            "purged %d event(s) of %d topic(s) that match %s; %d were unacknowledged",
+            *(self._events, len(self._purged), self._request.topic, self._unacknowledged),
+        )
+        self.result.set_result({
+            "topics": len(self._purged),
+            "events": self._events,
+            "bytes": self._bytes,
+            "unacknowledged": self._unacknowledged,
+        })  # fmt: skip

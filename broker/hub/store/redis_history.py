@@ -1,0 +1,356 @@
+"""Reads one hub's history in Redis, which lies in keys under ``broker:hub:NODEID:``. redis.py writes them.
+
+head               the format, the incarnation id of the process that may write, the number of its last commit, and the
+                   offset at which the log ends
+topics, records    hashes of JSON values
+names              the records of consumer groups, which only the holder of the coordinator lease may write
+changed            each topic's last commit, for other hubs
+runs:TOPIC         a stream of runs; an entry's id is the topic index after its run
+index:TOPIC        the topic's runs by sequence and last sequence number
+sequences:TOPIC    a hash of JSON values
+log                the runs of all topics, as "INDEX TOPIC", by the offset of their last event
+newest, removed,   sorted sets with each topic's newest offset, its newest removed offset, and the offset at which it
+created            was created
+
+Format 1 lacks the offsets: the last four keys, and the entries' field ``slots``. All else is the same, so hubs of both
+formats can read each other's histories. Each topic has its own stream, because deleting entries from the
+middle of a stream frees no memory.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence, Set
+from typing import Final, NamedTuple
+
+import orjson
+
+from broker.hub.store import BLOCK_OFFSETS, LogPage, SequenceRow, StoredRun, TopicRow, as_offsets, unpack
+from broker.hub.store.timeline import JUMPS_RECORD, Corrections
+from broker.hub.store.topic_store import LOSS_RECORD
+from broker.redis.server import Server, script
+
+__all__ = ["MAX_RUNS", "History", "encode_slots", "log_member", "pairs"]
+
+MAX_RUNS: Final = 256
+"""Maximum number of stream entries of one topic, or of topics to search, in one read from Redis. Redis serves no other
+client during the read."""
+SCANNED_RUNS: Final = 4 * BLOCK_OFFSETS
+"""Number of the log's runs that one read across topics considers."""
+SCAN_SHARE: Final = 0.1
+"""The share of the log's runs that must belong to the wanted topics for a scan to beat a search of each topic."""
+
+# KEYS[1] is the log. Any entry may be damaged or missing. `describe` returns an entry's id, header, frames, last offset
+# and slots, and its events' size.
+_COMMON: Final = """#!lua flags=no-writes
+local function offset(topic, entry) return redis.call('ZSCORE', KEYS[1], entry[1]:match('%d*') .. ' ' .. topic) end
+local function describe(topic, entry, with_frames)
+  entry = entry or {'', {}}
+  local id, fields = unpack(entry)
+  local head, frames = fields[2] or '', with_frames and fields[6] or ''
+  local decoded, size = pcall(function() return 0 + cjson.decode(head)[6] end)
+  return {id, head, frames, offset(topic, entry) or '', fields[8] or ''}, decoded and size or #frames
+end
+local function entry_from(runs, index) return redis.pcall('XRANGE', runs, index, '+', 'COUNT', 1)[1] end
+"""
+# Reads a topic's runs along the stream or, if a sequence is given, along the index. Without a byte limit it returns
+# only headers. Returns where to continue, and the entries.
+_RUNS: Final = f"""{_COMMON}
+local found, from, sequence, bytes = {{}}, ARGV[1], ARGV[2], tonumber(ARGV[3])
+repeat
+  local entry, at, size
+  if sequence == '' then
+    entry = redis.call('XRANGE', KEYS[2], from, '+', 'COUNT', 1)[1]
+    at = entry and entry[1]
+  else
+    at = redis.call('ZRANGE', KEYS[3], from, '(' .. sequence .. '~', 'BYLEX', 'LIMIT', 0, 1)[1]
+    local id = at and at:match('%d+$')
+    entry = id and redis.pcall('XRANGE', KEYS[2], id, id)[1]
+  end
+  if not at then break end
+  found[#found + 1], size = describe(ARGV[5], entry, bytes)
+  from, bytes = '(' .. at, bytes and bytes - size
+until #found >= tonumber(ARGV[4]) or (bytes and bytes <= 0)
+return {{from, found}}
+"""
+# Takes the streams' prefix, a byte limit, and (topic, index, batch) triples. Returns each topic's entry from that index
+# on, and stops between two batches once the limit is reached.
+_FETCH: Final = f"""{_COMMON}
+local found, bytes, size = {{}}, tonumber(ARGV[2])
+for at = 3, #ARGV, 3 do
+  if at > 3 and bytes and bytes <= 0 and ARGV[at + 2] ~= ARGV[at - 1] then break end
+  found[#found + 1], size = describe(ARGV[at], entry_from(ARGV[1] .. ARGV[at], ARGV[at + 1]), bytes)
+  bytes = bytes and bytes - size
+end
+return found
+"""
+# Takes the streams' prefix, an offset, a count and topics. Bisects each topic's stream, and returns the index and last
+# offset of up to that many of its runs that end at the offset or later.
+_SEARCH: Final = f"""{_COMMON}
+local found = {{}}
+for at = 4, #ARGV do
+  local topic, runs, own = ARGV[at], ARGV[1] .. ARGV[at], {{}}
+  local function index(entry) return entry and tonumber(entry[1]:match('%d*')) or 0 end
+  local function from(low) return entry_from(runs, string.format('%d', low)) end
+  local low, high = index(from(0)), index(redis.pcall('XREVRANGE', runs, '+', '-', 'COUNT', 1)[1]) + 1
+  while low < high do
+    local probe = math.floor((low + high) / 2)
+    local entry = from(probe)
+    local last = entry and offset(topic, entry)
+    if last and tonumber(last) < tonumber(ARGV[2]) then low = index(entry) + 1 else high = probe end
+  end
+  for entry in function() return #own < 2 * ARGV[3] and from(low) or nil end do
+    local last = offset(topic, entry)
+    low = index(entry) + 1
+    if last and tonumber(last) >= tonumber(ARGV[2]) then own[#own + 1] = low - 1; own[#own + 1] = last end
+  end
+  found[#found + 1] = own
+end
+return found
+"""
+# Redis 7 sends a score as text or as a double, depending on the protocol version. From a script it is always text.
+_SCORES: Final = """#!lua flags=no-writes
+return redis.call('ZRANGE', KEYS[1], ARGV[1], ARGV[2], 'BYSCORE', 'LIMIT', 0, ARGV[3], 'WITHSCORES')
+"""
+_HEAD_TYPES: Final = (int, str, str, int, int, int, int, int | float, int | float)
+_SNAPSHOT: Final = "return {redis.call('HGET', KEYS[1], ARGV[1]), redis.call('HGETALL', KEYS[2])}"
+
+
+class _Listed(NamedTuple):
+    """A run as the log lists it: its last offset, its topic, and the topic index after it."""
+
+    offset: int
+    topic: str
+    end: int
+
+    @property
+    def block(self) -> int:
+        return self.offset // BLOCK_OFFSETS
+
+
+class History:
+    """Reads what one hub has stored in Redis, on behalf of that hub or any other. A Redis failure raises RedisFails.
+
+    With ``needs_offsets``, a run that the log does not list counts as damaged. Otherwise its ``offsets`` are empty, as
+    in a history of format 1.
+    """
+
+    def __init__(self, server: Server, hub: str, *, needs_offsets: bool = False) -> None:
+        self._server, self.hub, self._needs_offsets = server, hub, needs_offsets
+
+    def key(self, *words: str) -> str:
+        return ":".join(("broker:hub", self.hub, *words))
+
+    def keys(self, topic: str) -> list[str]:
+        return [self.key(kind, topic) for kind in ("runs", "index", "sequences")]
+
+    async def topics(self) -> dict[str, TopicRow]:
+        newest, removed, created = [dict(await self._scores(name)) for name in ("newest", "removed", "created")]
+        return {
+            name.decode(): _topic(row)._replace(
+                last_offset=newest.get(name, -1),
+                removed_offset=removed.get(name, -1),
+                created_offset=created.get(name, 0),
+            )
+            for name, row in await self._hash("topics")
+        }
+
+    async def head(self) -> int:
+        """Return the offset at which the log ends; 0 in format 1."""
+        return int(await self._server.execute(("HGET", self.key("head"), "offset")) or 0)
+
+    async def end(self, topic: str) -> int:
+        """Return the position in a topic's log just after its last stored event."""
+        return _topic(await self._server.execute(("HGET", self.key("topics"), topic))).next
+
+    async def snapshot(self, topic: str) -> tuple[TopicRow, dict[tuple[str, str], SequenceRow]]:
+        """Read from Redis, atomically, a topic's metadata and the range of sequence numbers of each of its
+        publishers."""
+        row, rows = await self._server.execute(
+            script(_SNAPSHOT, [self.key("topics"), self.key("sequences", topic)], topic)
+        )
+        return _topic(row), {_pair(key): SequenceRow(*orjson.loads(one)) for key, one in pairs(rows)}
+
+    async def records(self, table: str) -> dict[tuple[str, str], bytes]:
+        return {_pair(key): value for key, value in await self._hash(table)}
+
+    async def record(self, key: tuple[str, str]) -> bytes | None:
+        """Return the JSON of one stored record, other than a consumer group's, given its (kind, key)."""
+        value: bytes | None = await self._server.execute(("HGET", self.key("records"), orjson.dumps(key)))
+        return value
+
+    async def last_loss(self) -> float:
+        """Return when the hub's store was last found to have lost events, in seconds since 1970; 0 for never."""
+        return float(await self.record(LOSS_RECORD) or 0)
+
+    async def corrections(self, today: float) -> Corrections:
+        """Return the offsets that correct this hub's stored timestamps for jumps of its system clock, given that the
+        current time is ``today``."""
+        return Corrections(orjson.loads(await self.record(JUMPS_RECORD) or b"[]"), today)
+
+    async def read(self, topic: str, index: int, max_bytes: int | None, count: int = MAX_RUNS) -> list[StoredRun]:
+        """Read up to ``count`` stream entries of a topic's events that end after log position ``index``. If
+        ``max_bytes`` is None, omit their frames."""
+        return await self._runs(topic, str(index + 1), b"", max_bytes, count)
+
+    async def find(self, topic: str, publisher: str, epoch: str, first: int, max_bytes: int | None) -> list[StoredRun]:
+        """Read the stored events of one publisher and epoch from sequence number ``first`` on. If ``max_bytes`` is
+        None, return only the header of the first stream entry."""
+        sequence = orjson.dumps([publisher, epoch])
+        return await self._runs(
+            topic, b"[%b%020d" % (sequence, first), sequence, max_bytes, MAX_RUNS if max_bytes else 1
+        )
+
+    async def _runs(
+        self, topic: str, begin: str | bytes, sequence: bytes, max_bytes: int | None, count: int
+    ) -> list[StoredRun]:
+        """Read stream entries of a topic's events from Redis, skipping those with a damaged header. Those leave gaps,
+        which are reported as lost."""
+        runs: list[StoredRun] = []
+        while True:
+            size = max_bytes - sum(run.size for run in runs) if max_bytes else ""
+            keys = [self.key("log"), *self.keys(topic)]
+            begin, found = await self._server.execute(script(_RUNS, keys, begin, sequence, size, count, topic))
+            intact = [run for entry in found if (run := self._decode(topic, *entry))]
+            runs += intact
+            count -= len(intact)
+            if len(intact) == len(found) or (max_bytes and sum(run.size for run in runs) >= max_bytes):
+                return runs
+
+    async def read_log(self, topics: Set[str], start: int, end: int, max_bytes: int | None) -> LogPage:
+        """Read like `StoreReader.read_log`. If ``max_bytes`` is None, omit the frames."""
+        if start >= end or not topics:
+            return LogPage([], max(start, end))
+        scanned = await self._scan(start, SCANNED_RUNS)
+        known = scanned[-1].offset if len(scanned) == SCANNED_RUNS else end
+        listed, until = _whole_blocks([one for one in scanned if one.topic in topics], known, end)
+        if until < end and len(listed) < SCAN_SHARE * SCANNED_RUNS and len(topics) <= MAX_RUNS:
+            count = SCANNED_RUNS // len(topics)
+            found = await self._search(list(topics), start, count)
+            known = min((own[-1].offset for own in found if len(own) == count), default=end)
+            if known > until:
+                listed, until = _whole_blocks(sorted(one for own in found for one in own), known, end)
+        runs = await self._fetch([(one.topic, one.end, one.block) for one in listed], max_bytes)
+        if len(runs) < len(listed):
+            until = listed[len(runs)].block * BLOCK_OFFSETS
+        return LogPage([run for run, one in zip(runs, listed, strict=False) if run and run.end == one.end], until)
+
+    async def rows_at(self, indexes: Mapping[str, int], max_bytes: int | None) -> dict[str, StoredRun | None]:
+        """Read like `StoreReader.rows_at`."""
+        found: dict[str, StoredRun | None] = {}
+        wanted = [(topic, index + 1, number) for number, (topic, index) in enumerate(indexes.items())]
+        while (some := wanted[len(found) : len(found) + MAX_RUNS]) and (
+            max_bytes is None or max_bytes > 0 or not found
+        ):
+            runs = await self._fetch(some, max_bytes, skip_damaged=True)
+            found.update((topic, run) for (topic, *_), run in zip(some, runs, strict=False))
+            max_bytes = max_bytes and max_bytes - sum(run.size for run in runs if run)
+        return found
+
+    async def rows_from(self, topics: Set[str], offset: int) -> dict[str, StoredRun]:
+        """Read like `StoreReader.rows_from`."""
+        names, indexes = list(topics), dict[str, int]()
+        for at in range(0, len(names), MAX_RUNS):
+            found = await self._search(names[at : at + MAX_RUNS], offset, 1)
+            indexes |= {own[0].topic: own[0].end - 1 for own in found if own}
+        return {topic: run for topic, run in (await self.rows_at(indexes, None)).items() if run}
+
+    async def next_row(self, offset: int) -> StoredRun | None:
+        """Read like `StoreReader.next_row`."""
+        while listed := await self._scan(offset, 1):
+            [(last, topic, end)] = listed
+            if (run := (await self._fetch([(topic, end, 0)], None))[0]) and run.end == end:
+                return run
+            offset = last + 1
+        return None
+
+    async def _scan(self, start: int, count: int) -> list[_Listed]:
+        """Return the log's first ``count`` runs that end at the offset ``start`` or later."""
+        members = ((offset, *member.partition(b" ")) for member, offset in await self._scores("log", start, count))
+        return [
+            _Listed(offset, topic.decode(errors="replace"), int(end) if end.isdigit() else 0)
+            for offset, end, _, topic in members
+        ]
+
+    async def _search(self, topics: list[str], start: int, count: int) -> list[list[_Listed]]:
+        """Return each topic's first ``count`` runs that end at the offset ``start`` or later."""
+        command = script(_SEARCH, [self.key("log")], self.key("runs", ""), start, count, *topics)
+        return [
+            [_Listed(int(float(last)), topic, end) for end, last in zip(own[::2], own[1::2], strict=True)]
+            for topic, own in zip(topics, await self._server.execute(command), strict=True)
+        ]
+
+    async def _fetch(
+        self, wanted: list[tuple[str, int, int]], max_bytes: int | None, *, skip_damaged: bool = False
+    ) -> list[StoredRun | None]:
+        """Read the first run that ends at a topic index or later, for each (topic, index, batch). Stop between two
+        batches once ``max_bytes`` are read. A damaged run gives None, or with ``skip_damaged`` the next intact one."""
+        words = (word for one in wanted for word in one)
+        command = script(_FETCH, [self.key("log")], self.key("runs", ""), max_bytes or "", *words)
+        runs: list[StoredRun | None] = []
+        for (topic, index, _), entry in zip(wanted, await self._server.execute(command), strict=False):
+            run = self._decode(topic, *entry)
+            if run is None and entry[0] and skip_damaged:
+                run = next(iter(await self.read(topic, index - 1, max_bytes and 1, 1)), None)
+            runs.append(run)
+        return runs
+
+    def _decode(
+        self, topic: str, entry_id: bytes, head: bytes, packed: bytes, last: bytes, slots: bytes
+    ) -> StoredRun | None:
+        """Decode a stream entry into the consecutive events that it holds, or return None if its header is damaged."""
+        try:
+            run = StoredRun._make([topic, *orjson.loads(head), [], ()])
+            if not all(map(isinstance, run[1:10], _HEAD_TYPES)) or run.events <= 0 or entry_id != b"%d-0" % run.end:
+                return None
+            if last or self._needs_offsets:
+                run = run._replace(offsets=_decode_offsets(run.events, int(float(last)), slots))
+        except (ValueError, TypeError):
+            return None
+        return unpack(run, packed)
+
+    async def _scores(self, name: str, start: int | str = "-inf", count: int = -1) -> list[tuple[bytes, int]]:
+        """Return the members of a sorted set with their offsets, from the offset ``start`` on."""
+        found = await self._server.execute(script(_SCORES, [self.key(name)], start, "+inf", count))
+        return [(member, int(float(offset))) for member, offset in pairs(found)]
+
+    async def _hash(self, *words: str) -> Iterable[tuple[bytes, bytes]]:
+        return pairs(await self._server.execute(("HGETALL", self.key(*words))))
+
+
+def log_member(run: StoredRun) -> str:
+    """Return the name of a run in the sorted set ``log``."""
+    return f"{run.end} {run.topic}"
+
+
+def encode_slots(run: StoredRun) -> bytes:
+    """Return the positions of a run's events in their block, or nothing if the events are adjacent."""
+    return b"" if isinstance(run.offsets, range) else orjson.dumps([offset % BLOCK_OFFSETS for offset in run.offsets])
+
+
+def _decode_offsets(events: int, last: int, slots: bytes) -> Sequence[int]:
+    if not slots:
+        return range(last + 1 - events, last + 1)
+    offsets = [last - last % BLOCK_OFFSETS + slot for slot in orjson.loads(slots)]
+    if len(offsets) != events or offsets[-1] != last or offsets != sorted(set(offsets)):
+        raise ValueError("damaged slots")
+    return as_offsets(offsets)
+
+
+def _whole_blocks(listed: list[_Listed], known: int, end: int) -> tuple[list[_Listed], int]:
+    """Return those runs that lie in blocks which end by the offsets ``known`` and ``end``, and where these end."""
+    end = min(end, known - known % BLOCK_OFFSETS)
+    return [one for one in listed if one.offset < end], end
+
+
+def _topic(row: bytes | None) -> TopicRow:
+    return TopicRow(*orjson.loads(row or b"[]"))
+
+
+def _pair(text: bytes) -> tuple[str, str]:
+    one, other = orjson.loads(text)
+    return one, other
+
+
+def pairs(answer: list[bytes] | dict[bytes, bytes]) -> Iterable[tuple[bytes, bytes]]:
+    """Return the (field, value) pairs of a Redis reply, which is a flat list in RESP2 and a dict in RESP3."""
+    return answer.items() if isinstance(answer, dict) else zip(answer[::2], answer[1::2], strict=True)

@@ -1,0 +1,310 @@
+"""Replays the topics of one subscription in the order in which their events arrived.
+
+The subscriber lags on all of these topics until it has caught up on all, so no live event overtakes an older one. Its
+cursor in each ring is the only record of what it has been sent. While any cursor lies before its ring, the reader takes
+pages of the store's log, for all stored topics. After that it merges the rings by arrival number, which is the same
+order. backlog.py decides when a reader runs.
+
+With many topics a row of the store holds one event, and rows cost more than events. So after a page of many rows that
+needed no special treatment, the next is read as a `PlainPage`. If it is none, it is read again with its rows.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from heapq import heapify, heappop, heappush
+from itertools import chain
+from operator import attrgetter, itemgetter
+from typing import Final
+
+from broker.hub.store import BLOCK_BYTES, BLOCK_OFFSETS, LogPage, PlainPage, StoredRun
+from broker.hub.store.blocks import frames_in_order
+from broker.hub.store.stored_topic import StoredTopic
+from broker.hub.store.topic_store import TopicStore
+from broker.hub.topics.lagging import MAX_READ_BYTES, LaggingSubscribers
+from broker.hub.topics.seeks import SeekTarget, seek
+from broker.hub.topics.state import TopicState, lost_frame
+from broker.hub.topics.stored_frames import StoredFrames
+from broker.protocol.topics.cursor import Cursor
+
+__all__ = ["LogReader"]
+
+PAGE_BYTES: Final = BLOCK_BYTES
+"""Bytes of events that one read of the log asks for."""
+MANY_TOPICS: Final = 256
+"""Number of topics from which pages are twice as large, because each read takes a few steps for every topic."""
+LOOKAHEAD_OFFSETS: Final = 64 * BLOCK_OFFSETS
+"""How far beyond the start of a page a topic's next unread event may lie for the topic to be read. Without this limit,
+one old unread event would make the reader fetch all that the subscriber already has of the other topics."""
+MANY_ROWS: Final = 256
+"""Number of rows in a page from which the next one is read without its rows, if they needed no special treatment."""
+MERGE_ARRIVALS: Final = 2_048
+"""The most arrival numbers that one step of merging the rings covers."""
+
+_Member = tuple[TopicState, StoredTopic, Cursor]
+
+
+class LogReader:
+    """Sends one connection the unread events of some topics, in the order of their arrival.
+
+    Attributes:
+        name: Identifies the subscription among those of the connection.
+        topics: The topics. The subscriber lags on each.
+    """
+
+    def __init__(self, store: TopicStore, lagging: LaggingSubscribers, peer: int, name: str) -> None:
+        self._store, self._lagging, self.peer, self.name = store, lagging, peer, name
+        self.topics: dict[TopicState, None] = {}
+        self.waiting: dict[TopicState, float] = {}
+        """The topics that have had new events during the replay, each with the time of the first, oldest first."""
+        self._targets: dict[TopicState, SeekTarget] = {}
+        """The starts that have yet to be looked up in the store."""
+        self._offsets: dict[TopicState, int] = {}
+        """By topic, an offset before which it has no unread event. A topic without an entry needs a seek."""
+        self._reading: dict[str, _Member] = {}
+        """By name, the topics to which the result of the running read still applies."""
+        self._expects_plain = False
+        """Whether the next page is likely to be a `PlainPage` of many rows."""
+
+    def add(self, state: TopicState) -> None:
+        """Add a topic, or take note that its cursor may have moved back."""
+        self.topics[state] = None
+        self._offsets.pop(state, None)
+        self._reading.pop(state.topic, None)
+
+    def add_new(self, state: TopicState) -> None:
+        """Add a topic that has just been created. It needs no seek, so a stream of new topics cannot stall a replay."""
+        self.topics[state], self._offsets[state] = None, self._store.head
+
+    def target(self, state: TopicState) -> SeekTarget:
+        """Return the record of a topic's starts that must be looked up, for the caller to add to."""
+        return self._targets.setdefault(state, SeekTarget())
+
+    def remove(self, state: TopicState) -> None:
+        """Stop reading a topic."""
+        del self.topics[state]
+        self.waiting.pop(state, None)
+        self._targets.pop(state, None)
+        self._offsets.pop(state, None)
+        self._reading.pop(state.topic, None)
+
+    def move(self, state: TopicState, to: LogReader) -> None:
+        """Hand a topic over to another reader of the connection."""
+        to.add(state)
+        if state in self._targets:
+            to._targets[state] = self._targets[state]
+        self.remove(state)
+
+    def active(self) -> list[TopicState]:
+        """Return the topics that may be sent now. A paused one must not stall those of another subscription."""
+        peer = self.peer
+        return [state for state in self.topics if not (peer in state.paused or state.swarm_first)]
+
+    def needs_store(self, states: Iterable[TopicState]) -> bool:
+        """Return whether an unread event of the topics may have left its ring."""
+        now, peer = self._store.now(), self.peer
+        for state in states:
+            if state.stored:
+                state.stored.expire(now)
+                cursor = state.ring.cursor(peer)
+                if (cursor.reads_store and cursor.index < state.ring.first_index) or state in self._targets:
+                    return True
+        return False
+
+    # From the store.
+
+    def read_store(self, states: list[TopicState], then: Callable[[], None]) -> None:
+        """Do one seek, or read and send one page of the log, for the `active` topics. Then call ``then``."""
+        peer, members, unknown = self.peer, list[_Member](), list[_Member]()
+        for state in states:
+            if state.stored:
+                cursor = state.ring.cursor(peer)
+                if not cursor.reads_store:  # waiting for older events of other topics must not delay publishers
+                    state.ring.move_cursor(peer, cursor.index, from_store=True)
+                    self._lagging.progressed[state] = None
+                (members if state in self._offsets else unknown).append((state, state.stored, cursor))
+        self._reading = {member[1].name: member for member in unknown or members}
+        if unknown:
+            self._seek(unknown, then)
+        else:
+            self._read_page(members, then)
+
+    def _seek(self, members: list[_Member], then: Callable[[], None]) -> None:
+        head = self._store.head
+        targets = {
+            topic.name: SeekTarget(target.watermark, dict(target.first_seqs))
+            for state, topic, _ in members
+            if (target := self._targets.get(state))
+        }
+        ends = {topic.name: topic.stored for _, topic, _ in members}
+        indexes = {
+            topic.name: min(cursor.index, topic.stored)
+            for _, topic, cursor in members
+            if cursor.index < topic.stored or topic.name in targets
+        }
+
+        def found(starts: dict[str, tuple[int, int | None]]) -> None:
+            for state, topic, cursor in self._reading.values():
+                index, offset = starts.get(topic.name, (cursor.index, None))
+                if index < ends[topic.name]:
+                    cursor.index = min(cursor.index, index)
+                self._offsets[state] = head if offset is None else min(offset, head)
+                self._targets.pop(state, None)
+            then()
+
+        self._store.query(lambda store: seek(store, indexes, targets), found)
+
+    def _read_page(self, members: list[_Member], then: Callable[[], None]) -> None:
+        offsets, head = self._offsets, self._store.head
+        unread = [(offset, topic) for state, topic, _ in members if (offset := offsets[state]) <= topic.last_offset]
+        start = min(map(itemgetter(0), unread), default=head)
+        horizon = start - start % BLOCK_OFFSETS + LOOKAHEAD_OFFSETS
+        limit = min((offset - offset % BLOCK_OFFSETS for offset, _ in unread if offset >= horizon), default=head)
+
+        def found(page: LogPage) -> None:
+            runs = page.runs
+            if page.end > limit or len(self._reading) < len(members):
+                runs = [run for run in runs if run.offsets[0] < limit and run.topic in self._reading]
+            self._send_page(LogPage(runs, min(page.end, limit)))
+            then()
+
+        def found_plain(page: PlainPage | None) -> None:
+            self._expects_plain = page is not None and self._send_plain(page)
+            then()
+
+        size = PAGE_BYTES if len(members) < MANY_TOPICS else 2 * PAGE_BYTES
+        topics = [topic for offset, topic in unread if offset < horizon]
+        if self._expects_plain and topics:
+            names = {topic.name for topic in topics}
+            self._store.query(lambda store: store.read_plain(names, start, limit, size), found_plain)
+        else:
+            self._store.read_log(topics, start, size, found)
+
+    def _send_plain(self, page: PlainPage) -> bool:
+        """Send a page and return True if it has exactly the next unread events of its topics. Otherwise change nothing,
+        so that it is read again with its rows."""
+        members, ends = self._reading, page.ends
+        if not members.keys() >= ends.keys() or max(map(len, page.frames)) > self._store.max_frame_bytes:
+            return False
+        for name, start in page.starts.items():
+            _, topic, cursor = members[name]
+            if cursor.index != start or start < topic.first or cursor.skip:
+                return False
+        sent: dict[TopicState, int] = {}
+        for name, end in ends.items():
+            state, _, cursor = members[name]
+            sent[state], cursor.index = end - cursor.index, end
+        self._finish_page(page.end, [], page.frames, sent)
+        return True
+
+    def _send_page(self, page: LogPage) -> None:
+        """Send the unread events of a page, after the reports of earlier events that are gone."""
+        builder, members = StoredFrames(self._store, self._lagging, self.peer), self._reading
+        reports, runs = list[bytes](), list[StoredRun]()
+        sent: dict[TopicState, int] = {}
+        max_bytes, interleaved = self._store.max_frame_bytes, False
+        self._expects_plain = len(page.runs) >= MANY_ROWS
+        for run in page.runs:
+            name, start, _, _, _, events, size, _, _, expires, intact, at = run
+            state, topic, cursor = members[name]
+            end = start + events
+            if cursor.index != start or cursor.skip or expires or size > max_bytes or not intact:
+                self._expects_plain = False
+                if cursor.index >= end:
+                    continue
+                if cursor.index < start:
+                    reports += self._pass_over(state, topic, cursor, start)
+                run, events = builder.unread(state, cursor, run)
+            cursor.index, sent[state] = end, sent.get(state, 0) + events
+            interleaved = interleaved or type(at) is not range
+            runs.append(run)
+        frames = frames_in_order(runs) if interleaved else chain.from_iterable(map(attrgetter("frames"), runs))
+        self._finish_page(page.end, reports, frames, sent)
+
+    def _finish_page(
+        self, end: int, reports: list[bytes], frames: Iterable[bytes], sent: dict[TopicState, int]
+    ) -> None:
+        """Move all topics on to the offset ``end``, and send the loss reports and the events of the page before it."""
+        offsets = self._offsets
+        for state, topic, cursor in self._reading.values():
+            if offsets[state] < end:
+                offsets[state] = end
+            if cursor.index < (index := topic.ring.stored if topic.last_offset < end else topic.first):
+                reports += self._pass_over(state, topic, cursor, index)
+        self._lagging.send_replies()
+        self._lagging.send_in_order(self.peer, [*reports, *frames], sent)
+
+    def _pass_over(self, state: TopicState, topic: StoredTopic, cursor: Cursor, index: int) -> list[bytes]:
+        """Move a cursor to ``index``, and return the frames that report the events before it as lost."""
+        self._store.report_missing(topic.name, index - max(cursor.index, topic.first))
+        frames = StoredFrames(self._store, self._lagging, self.peer).pass_over(state, topic, cursor, index)
+        cursor.index = index
+        return frames
+
+    # From the rings.
+
+    def read_rings(self, states: list[TopicState], now: float) -> bool:
+        """Send the unread events of the topics until the send queue is full, and return whether all have been sent."""
+        lagging, peer = self._lagging, self.peer
+        self._offsets.clear()
+        heap: list[tuple[int, int]] = []
+        for at, state in enumerate(states):
+            lagging.flush_topic(state)
+            if cursor := state.ring.store_cursor(peer):
+                state.ring.move_cursor(peer, cursor.index)
+            if (arrival := self._next_arrival(state)) is not None:
+                heap.append((arrival, at))
+        heapify(heap)
+        while heap and not lagging.is_waiting(peer):
+            if len(heap) == 1:  # nothing to merge, so the batch may be shared with other subscribers
+                state, taken = states[heap[0][1]], [heap.pop()[1]]
+                batch = lagging.read_ring(state, peer)
+                lagging.send_in_order(peer, batch.frames, {state: batch.events})
+            else:
+                first, taken = heap[0][0], []
+                while heap and heap[0][0] < first + MERGE_ARRIVALS:
+                    taken.append(heappop(heap)[1])
+                lagging.send_in_order(peer, *self._merge([states[at] for at in taken], first, now))
+            for at in taken:
+                lagging.progressed[states[at]] = None
+                if (arrival := self._next_arrival(states[at])) is not None:
+                    heappush(heap, (arrival, at))
+        return not lagging.is_waiting(peer)
+
+    def _next_index(self, state: TopicState) -> int:
+        return max(state.ring.cursor(self.peer).index, state.ring.first_index)
+
+    def _next_arrival(self, state: TopicState) -> int | None:
+        index = self._next_index(state)
+        return state.ring.arrivals(index, index + 1)[0] if index < state.ring.next_index else None
+
+    def _merge(self, states: list[TopicState], first: int, now: float) -> tuple[list[bytes], dict[TopicState, int]]:
+        """Read one batch from the rings, whose oldest unread event has the arrival number ``first``. Return its frames,
+        and the number of each topic's events."""
+        lagging, peer, width = self._lagging, self.peer, MERGE_ARRIVALS
+        spans = [(state, self._next_index(state), 0) for state in states]
+        while True:
+            spans = [
+                (state, begin, end)
+                for state, begin, _ in spans
+                if (end := state.ring.index_of_arrival(first + width)) > begin
+            ]
+            size = sum(state.ring.bytes_from(begin) - state.ring.bytes_from(end) for state, begin, end in spans)
+            if width == 1 or size <= MAX_READ_BYTES:
+                break
+            width = max(1, width * MAX_READ_BYTES // (size + size // 8))
+        lost: list[bytes] = []
+        events: dict[TopicState, int] = {}
+        pairs: list[Iterable[tuple[int, bytes]]] = []
+        for state, begin, end in spans:
+            batch = state.ring.read(peer, MERGE_ARRIVALS, MAX_READ_BYTES, now, end)
+            arrivals = state.ring.arrivals(begin, end)
+            if len(batch.frames) < end - begin:
+                arrivals = [arrivals[index - begin] for index in batch.indexes]
+            pairs.append(zip(arrivals, batch.frames, strict=True))
+            events[state] = len(batch.frames)
+            if batch.lost:
+                state.counters.dropped += batch.too_slow
+                lagging.count_lost(state, peer, batch.lost)
+                lost += (lost_frame(state.topic, *span) for span in batch.lost)
+        return [*lost, *map(itemgetter(1), sorted(chain.from_iterable(pairs), key=itemgetter(0)))], events

@@ -1,0 +1,174 @@
+"""The store's records of consumer groups, and the conversion of a cursor back into progress in each topic.
+
+==========================  ===========================================================================
+key                         value
+==========================  ===========================================================================
+``GROUP``                   patterns, members, losses and the like
+``GROUP >``                 the cursor and its window (cursor.py), and counts of settled and deleted events
+``GROUP TOPIC``             a `TopicRecord`, for a topic that the cursor does not describe
+``GROUP TOPIC INDEX``       the failed attempts of an event
+==========================  ===========================================================================
+
+Records are *unfolded* when every topic of a group has a complete `TopicRecord`. Earlier releases stored them like that,
+without a cursor. A group is always rebuilt from that form, and a failover translates it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final, NamedTuple
+
+from broker.protocol.groups.tracks import IndexRanges, Location
+from broker.protocol.topics.patterns import matches
+from broker.protocol.wire import DEAD_LETTER_PREFIX
+
+__all__ = [
+    "CURSOR",
+    "Deleted",
+    "GroupRecords",
+    "TopicLog",
+    "TopicRecord",
+    "by_group",
+    "consumes",
+    "forget_deleted",
+    "unfold",
+]
+
+CURSOR: Final = ">"
+"""The suffix of the record key of a group's cursor. No topic has this name. The value is an object, on which a
+hub of an earlier release fails to take over, instead of delivering all events again."""
+
+GroupRecords = dict[str, Any]
+"""The records of one consumer group, by what follows the group's name in their key."""
+
+
+class TopicRecord(NamedTuple):
+    """The stored progress of a consumer group in one topic. The fields are those of `TopicProgress`.
+
+    ``settled``, ``unstarted`` and ``parked`` are the edges of ranges. ``passed`` and ``location`` are not stored, but
+    added by `unfold`.
+    """
+
+    generation: int
+    settled: Sequence[int]
+    end: int
+    dispatched: int
+    listed: int = 0
+    unstarted: Sequence[int] = ()
+    created: int | None = None
+    parked: Sequence[int] = ()
+    passed: int = 0
+    location: Location = Location()
+
+
+class Deleted(NamedTuple):
+    """A store's summary of its deleted topics.
+
+    Attributes:
+        numbering: Changes whenever the store forgets some of them, after which earlier sums of ``events`` are useless.
+        events: The number of events that each topic had, in all its earlier lives together.
+    """
+
+    numbering: int
+    events: Mapping[str, int]
+
+
+class TopicLog(NamedTuple):
+    """The store's facts about a topic and a group's cursor.
+
+    Attributes:
+        created: The offset at which the topic was created.
+        end: The index after its newest event.
+        at_cursor: Its first retained event from the cursor on. If there is none, the index is ``end``.
+        removal_reason: Why events after the cursor were removed; empty if none were.
+        in_window: The indexes of its events whose offsets the window lists as settled.
+    """
+
+    created: int
+    end: int
+    at_cursor: Location
+    removal_reason: str
+    in_window: Sequence[int]
+
+
+def consumes(name: str, patterns: Iterable[str], topic: str) -> bool:
+    """Return whether a consumer group gets a topic's new events. It never does for its own dead letters."""
+    return topic != DEAD_LETTER_PREFIX + name and any(matches(pattern, topic) for pattern in patterns)
+
+
+def by_group(records: Mapping[str, Any]) -> dict[str, GroupRecords]:
+    """Sort the store's records of consumer groups by the name of their group."""
+    groups: dict[str, GroupRecords] = {}
+    for key, value in records.items():
+        name, _, rest = key.partition(" ")
+        if name:
+            groups.setdefault(name, {})[rest] = value
+    return groups
+
+
+def unfold(records: GroupRecords, topics: Mapping[str, TopicLog]) -> GroupRecords:
+    """Return the records of a group that has a cursor, with a complete record for each of its ``topics``.
+
+    Events that were removed or damaged since the records were written now seem to lie before the cursor. They show as a
+    rise in the number of settled events, and are counted as lost.
+    """
+    unfolded, head, cursor = dict(records), records[""], records[CURSOR]
+    for topic, log in topics.items():
+        passed = log.at_cursor.topic_index
+        one = TopicRecord(*records.get(topic, (head["generation"] + log.created, (), 0, 0)))
+        settled, listed = IndexRanges(one.settled), one.listed
+        settled.add(listed, passed)
+        for index in log.in_window:
+            if index >= one.listed:
+                settled.add(index, index + 1)
+                listed = max(listed, index + 1)
+        # The cursor may have passed listed events that no member has had.
+        dispatched = max(one.dispatched, listed if log.in_window else 0, passed if passed > one.listed else 0)
+        unfolded[topic] = TopicRecord(
+            one.generation, settled.edges, max(one.end, log.end), dispatched, listed, one.unstarted, log.created,
+            passed=passed, location=log.at_cursor,
+        )  # fmt: skip
+    tracks = (TopicRecord(*one) for key, one in unfolded.items() if key not in ("", CURSOR) and " " not in key)
+    count = sum(one.end - IndexRanges(one.settled).count_missing(0, one.end) for one in tracks)
+    if (lost := count - cursor["settled"]) > 0:
+        causes = {topic: log.removal_reason for topic, log in topics.items() if log.removal_reason}
+        causes |= dict.fromkeys(cursor.get("evicted", ()), "size")
+        where = next(iter(causes)) if len(causes) == 1 else ", ".join(head["patterns"])[:200]
+        unfolded[""] = _with_loss(head, where, next(iter(causes.values()), "damaged"), lost)
+    unfolded[CURSOR] = cursor | {"settled": count}
+    return unfolded
+
+
+def forget_deleted(name: str, records: GroupRecords, created: Mapping[str, int], deleted: Deleted) -> GroupRecords:
+    """Return a group's records without the topics that the store has deleted since they were written.
+
+    The events that the group had not settled count as lost; if it has a cursor, only after `unfold`.
+
+    Args:
+        created: The offset at which each existing topic was created.
+        deleted: The deleted topics that the group consumes.
+    """
+    head, cursor = records[""], records.get(CURSOR)
+    tracks = {key: TopicRecord(*one) for key, one in records.items() if key not in ("", CURSOR) and " " not in key}
+    if cursor is None:  # an earlier release wrote the records, and so before all deletions that the store remembers
+        gone = set(deleted.events)
+        for topic, events in deleted.events.items():
+            if lost := IndexRanges(tracks[topic].settled if topic in tracks else ()).count_missing(0, events):
+                head = _with_loss(head, topic, "size", lost)
+        changed = {"": head}
+    else:
+        gone = {topic for topic, one in tracks.items() if created.get(topic, -1) != one.created}
+        (numbering, before), total = cursor["deleted"], sum(deleted.events.values())
+        if numbering != deleted.numbering or total < before:
+            head, before = head | {"bypassed": True}, total
+        letters = tracks[topic].end if (topic := DEAD_LETTER_PREFIX + name) in gone else 0
+        cursor = cursor | {"deleted": [deleted.numbering, total]}
+        recorded = sum(tracks[topic].end for topic in gone)  # damage to the store leaves no tombstone
+        if events := max(total - before + letters, recorded):
+            cursor |= {"settled": cursor["settled"] - events, "evicted": list(gone | deleted.events.keys())[:2]}
+        changed = {"": head, CURSOR: cursor}
+    return {key: value for key, value in records.items() if key.partition(" ")[0] not in gone} | changed
+
+
+def _with_loss(head: dict[str, Any], topic: str, reason: str, events: int) -> dict[str, Any]:
+    return head | {"lost": head["lost"] + events, "losses": [*head["losses"], [topic, reason, events]]}

@@ -1,0 +1,97 @@
+"""Decides whether a resume token belongs to the history of a store.
+
+A store that is restored from a backup issues the same offsets again, for other events. So each run of the hub is an
+*incarnation* with a random id, and the store records where each earlier one ended. A token that was issued beyond that
+end comes from a history that the store no longer has.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from itertools import pairwise
+from typing import Any, Final, NamedTuple
+
+from broker.protocol.groups.durability import hides_events
+from broker.protocol.log.token import Token
+
+__all__ = ["MAX_INCARNATIONS", "REASONS", "Incarnations"]
+
+MAX_INCARNATIONS: Final = 1_000
+"""Maximum number of ended incarnations that a store remembers. A token of an older one is not recognised."""
+REASONS: Final = {
+    "other_log": "the position is from another hub or store, or the hub has restarted without a disk",
+    "restored": "the hub's store has lost events, was restored from a backup, or was down while other hubs ran",
+    "rules": "retention rules excluded some of the topics for a time",
+    "patterns": "the position was saved with other patterns",
+    "forgot": "the hub cannot count the earlier events that it has deleted or may never have had",
+    "missed": "events were published that did not reach this hub's log",
+}
+"""The explanation for each code with which a hub says that it cannot tell what a reader of its log has missed."""
+
+
+class _Ended(NamedTuple):
+    """An incarnation with its last head and version. ``rules`` are its durability rules if the next one had others."""
+
+    id: int
+    head: int
+    version: int
+    rules: Mapping[str, bool] | None
+
+
+class Incarnations:
+    """The current incarnation of a store, and a bounded list of the earlier ones.
+
+    Args:
+        saved: The result of `record` in the previous incarnation, or None for a new store.
+        new_id: A random 63-bit number.
+        head: The offset at which the stored log ends.
+        version: The store's version, which every commit of events raises.
+        rules: By pattern, whether topics are stored from now on.
+    """
+
+    def __init__(
+        self, saved: Mapping[str, Any] | None, new_id: int, head: int, version: int, rules: Mapping[str, bool]
+    ) -> None:
+        self.current, self._rules = new_id, rules
+        self.store: int = saved["store"] if saved else new_id
+        self._ended: list[_Ended] = []
+        self._forgot_rules = False
+        if saved:
+            last = _Ended(saved["current"], head, version, None if saved["rules"] == rules else saved["rules"])
+            ended = [*map(_Ended._make, saved["ended"]), last]
+            self._ended, dropped = ended[-MAX_INCARNATIONS:], ended[:-MAX_INCARNATIONS]
+            self._forgot_rules = saved["forgot_rules"] or any(one.rules is not None for one in dropped)
+
+    def record(self) -> dict[str, Any]:
+        """Return the incarnations as JSON, to be stored before any token is issued."""
+        return {
+            "store": self.store,
+            "current": self.current,
+            "rules": self._rules,
+            "ended": list(map(list, self._ended)),
+            "forgot_rules": self._forgot_rules,
+        }
+
+    def check(self, token: Token, patterns: Sequence[str], head: int, version: int) -> tuple[int | None, str]:
+        """Return the offset at which the holder of a token resumes, and a key of `REASONS` if its history is unknown.
+
+        The offset is None if the token says nothing about this log. ``head`` and ``version`` are the store's now.
+        """
+        if token.store != self.store:
+            return None, "other_log"
+        if token.incarnation == self.current:
+            return (token.offset, "") if token.issued <= version and token.offset <= head else (None, "restored")
+        at = next((at for at, one in enumerate(self._ended) if one.id == token.incarnation), None)
+        if at is None:
+            return None, "restored"
+        if token.issued > (ended := self._ended[at]).version or token.offset > ended.head:
+            return min(token.offset, ended.head), "restored"
+        return token.offset, "rules" if self._hid_events(patterns, at) else ""
+
+    def ever_hid_events(self, patterns: Sequence[str]) -> bool:
+        """Return whether a change of the retention rules may ever have kept matching events out of the log."""
+        return self._forgot_rules or self._hid_events(patterns, 0)
+
+    def _hid_events(self, patterns: Sequence[str], since: int) -> bool:
+        rules = [*(one.rules for one in self._ended[since:] if one.rules is not None), self._rules]
+        return any(hides_events(old, new, pattern) for old, new in pairwise(rules) for pattern in patterns)

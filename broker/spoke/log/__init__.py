@@ -1,0 +1,1 @@
+"""A spoke's subscriptions to the hub's log (``carrier="log"``)."""

@@ -1,0 +1,130 @@
+"""Sends a publisher's events to the hub in the order in which they were published, across all topics.
+
+Each topic's `Outbox` holds its unsent events with their publisher-wide numbers, and `StreamSender` merges them. After a
+connect nothing is sent until the hub has said for every topic where to continue, because any of them may have to resend
+the oldest event.
+"""
+
+from __future__ import annotations
+
+import heapq
+import logging
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import chain, islice
+from typing import Final
+
+from broker.protocol.text import format_count
+from broker.runtime.clock import Alarm, Clock
+from broker.spoke.topics.outbox import Outbox
+
+__all__ = ["HEAD_TIMEOUT", "MAX_SEND_BATCH", "StreamSender"]
+
+log = logging.getLogger("broker.spoke")
+
+MAX_SEND_BATCH: Final = 256
+"""The most events passed to the Rust extension for sending in one call: enough to amortize the call, and few enough for
+a 1 MiB queue."""
+MAX_SORTED_EVENTS: Final = 4 * MAX_SEND_BATCH
+"""The most unsent events that are put in order all at once. More may not fit into the connection's queue."""
+HEAD_TIMEOUT: Final = 10.0
+"""Seconds without an answer to any ``topic.head`` after which a reconnected publisher sends the events of the topics
+that were answered. The others follow when their answers arrive."""
+
+
+class StreamSender:
+    """Merges the unsent events of a publisher's topics onto its connection to the hub, oldest first.
+
+    Args:
+        send: Queues frames on the connection. Returns False, and queues none, if the connection is full.
+        on_ready: Called when `pump` can continue after waiting for the hub's answers.
+    """
+
+    def __init__(self, send: Callable[[list[bytes]], bool], clock: Clock, on_ready: Callable[[], None]) -> None:
+        self._send, self._clock, self._on_ready = send, clock, on_ready
+        self.pending: dict[Outbox, None] = {}
+        """The send buffers that may have events to send on this connection. The publisher adds to it."""
+        self.congested = False
+        """Whether the connection has refused events. The publisher resets it when there is capacity again."""
+        self._unanswered: set[str] = set()
+        self._answered_at = 0.0
+        self._first: bytes | None = None
+        self._alarm = Alarm(clock, self._check_deadline)
+
+    def reset(self, unanswered: Iterable[str] = (), first: bytes | None = None) -> None:
+        """Start afresh because a connection has begun or ended, or the hub has discarded events.
+
+        Sending waits until `on_answered` has been called for each of the topics in ``unanswered``, and begins with the
+        frame ``first``.
+        """
+        self._first = first
+        self.pending.clear()
+        self.congested, self._unanswered, self._answered_at = False, set(unanswered), self._clock.monotonic()
+        self._alarm.cancel()
+        if self._unanswered:
+            self._alarm.set(self._answered_at + HEAD_TIMEOUT)
+
+    def on_answered(self, topic: str) -> None:
+        """Record that the hub has said where a topic continues, or has refused the topic."""
+        if topic in self._unanswered:
+            self._unanswered.remove(topic)
+            self._answered_at = self._clock.monotonic()
+            if not self._unanswered:
+                self._alarm.cancel()
+                self._on_ready()
+
+    def _check_deadline(self) -> None:
+        if self._clock.monotonic() < (deadline := self._answered_at + HEAD_TIMEOUT):
+            self._alarm.set(deadline)
+            return
+        log.warning(
+            "the hub has not said within %g s where to continue on %s, such as %r; events on other topics are sent "
+            "first, and may overtake theirs",
+            *(HEAD_TIMEOUT, format_count(len(self._unanswered), "topic"), min(self._unanswered)),
+        )
+        self._unanswered.clear()
+        self._on_ready()
+
+    @property
+    def is_drained(self) -> bool:
+        """Whether the last call of `pump` sent everything."""
+        return not (self._unanswered or self.congested)
+
+    def pump(self, last: bytes | None = None) -> list[Outbox]:
+        """Send the pending events, and then the frame ``last``, until the connection is full. Return the send buffers
+        that had events to send."""
+        if self._unanswered or self.congested:
+            return []
+        if self._first is not None and not self._send([self._first]):
+            self.congested = True
+            return []
+        self._first = None
+        counts = {box: count for box in self.pending if (count := box.sendable)}
+        queues = [islice(box.unsent, count) for box, count in counts.items()]
+        left, newest_sent = sum(counts.values()), -1
+        events = _merge(queues, left)
+        if last is not None and not left:
+            self._send([last])  # may be left out if the connection is full
+        while batch := list(islice(events, MAX_SEND_BATCH)):
+            frames, left = [frame for _, frame in batch], left - len(batch)
+            if last is not None and not left:
+                frames.append(last)
+            if not self._send(frames):
+                self.congested = True
+                break
+            newest_sent = batch[-1][0]
+        self.pending = {}
+        for box, count in counts.items():
+            unsent = box.unsent
+            while count and unsent[0][0] <= newest_sent:
+                unsent.popleft()
+                count -= 1
+            if count:
+                self.pending[box] = None
+        return list(counts)
+
+
+def _merge(queues: Sequence[Iterator[tuple[int, bytes]]], count: int) -> Iterator[tuple[int, bytes]]:
+    """Merge the unsent events of some topics, ``count`` in all, into the order in which they were published."""
+    if len(queues) == 1:
+        return queues[0]
+    return iter(sorted(chain(*queues))) if count <= MAX_SORTED_EVENTS else heapq.merge(*queues)

@@ -1,0 +1,231 @@
+"""A consumer group's own retry settings, and handlers that reject or postpone an event."""
+
+import asyncio
+import math
+import time
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from broker import Client, Postpone, Reject, Retry, Spoke, connect
+from broker.errors import TopicError
+from broker.hub.spokes import registrations
+from broker.protocol.groups.dispatcher import Dispatcher
+from broker.protocol.wire import GROUP_POLICY, SINCE_TIME
+from tests.groups.rig import drop_connection
+from tests.groups.test_consumer_groups import handle, idle, publish, row, stage, working
+from tests.rig import FAST, details, take, until
+
+
+async def dead_letters(spoke, count):
+    """Return the payload, the number of attempts and the reason of the first dead letters of the group ``w``."""
+    async with spoke.subscribe("hub.dead.w", since="start") as letters:
+        return [(one.detail, one.meta["dead"]["tries"], one.meta["dead"]["why"]) for one in await take(letters, count)]
+
+
+async def join(spoke, **options):
+    async with spoke.subscribe("jobs", group="w", **options):
+        pass
+
+
+async def test_a_group_has_its_own_attempts_and_backoff():
+    times = []
+
+    async def work(event):
+        times.append(time.monotonic())
+        raise Retry("no")
+
+    async with stage({"delay": 600}) as (hub, admin), working(hub, work, max_attempts=5, backoff=[0, 0.05]):
+        await publish(admin, ["bad"])
+        assert await dead_letters(admin, 1) == [("bad", 5, "no")]
+    assert times[-1] - times[1] >= 0.14
+
+
+async def test_a_policy_is_stored_and_changes_only_in_what_a_member_gives(tmp_path, caplog):
+    async with stage(data=tmp_path) as (hub, admin):
+        await join(admin)
+        assert row(hub)["policy"] == {}
+        await join(admin, max_attempts=7, backoff=2, timeout=30)
+    async with stage(data=tmp_path) as (hub, admin):
+        await join(admin)
+        assert row(hub)["policy"] == {"maxAttempts": 7, "backoff": [2], "timeout": 30}
+        await join(admin, timeout=math.inf)
+        assert row(hub)["policy"] == {"maxAttempts": 7, "backoff": [2], "timeout": 0}
+        assert "to max_attempts=7 backoff=2 timeout=inf" in caplog.text
+        await admin.call("hub.name", {"name": "w", "rewind": "start"})
+        assert row(hub)["policy"] == {"maxAttempts": 7, "backoff": [2], "timeout": 0}
+
+
+async def test_a_member_that_reconnects_does_not_undo_a_deploy():
+    async with (
+        stage() as (hub, admin),
+        connect(hub.ticket, options=FAST) as old,
+        old.subscribe("jobs", group="w", max_attempts=2) as events,
+    ):
+        await join(admin, max_attempts=9)
+        drop_connection(old)
+        await until(lambda: events.verdict == "pending")
+        await until(lambda: events.verdict == "complete")
+        assert row(hub)["policy"] == {"maxAttempts": 9}
+
+
+async def test_an_ordered_group_can_stop_at_a_failing_event_until_a_deploy_lets_it_pass():
+    seen = []
+
+    async def work(event):
+        seen.append(event.detail)
+        if event.detail == "bad":
+            raise Retry("no", after=600 if event.tries == 9 else None)
+
+    async with stage() as (hub, admin), working(hub, work, in_order=True, max_attempts=math.inf, backoff=0):
+        await publish(admin, ["bad", "next"])
+        await until(lambda: len(seen) >= 10 and not row(hub)["out"])
+        assert (seen, row(hub)["dead"]) == (["bad"] * 10, 0)
+        await join(admin, in_order=True, max_attempts=3)
+        await idle(hub)
+        assert (seen[10:], await dead_letters(admin, 1)) == (["next"], [("bad", 10, "no")])
+
+
+@pytest.mark.parametrize("style", ["raise", "def", "loop"])
+async def test_reject_skips_the_retries_and_postpone_uses_none_and_keeps_key_order(style, caplog):
+    seen = []
+
+    def decide(event):
+        seen.append((event.detail, event.tries))
+        if event.detail == "bad":
+            if style != "loop":
+                raise Reject("invalid")
+            event.reject("invalid")
+        elif event.detail == "later" and len(seen) < 7:
+            if style != "loop":
+                raise Postpone(after=0.005)
+            event.postpone(0.005)
+
+    async def work(event):
+        decide(event)
+
+    async def consume(events):
+        if style != "loop":
+            await events.handle(decide if style == "def" else work)
+        async for event in events:
+            decide(event)
+
+    async with stage() as (hub, admin), admin.subscribe("jobs", group="w") as events:
+        consuming = asyncio.create_task(consume(events))
+        await publish(admin, ["bad", "later", "last"], key="k")
+        await idle(hub)
+        assert await dead_letters(admin, 1) == [("bad", 1, "invalid")]
+        consuming.cancel()
+        await asyncio.wait([consuming])
+    assert seen == [("bad", 0), *[("later", 0)] * 6, ("last", 0)]
+    assert not [record for record in caplog.records if record.levelname == "ERROR"]
+
+
+async def test_a_postponed_event_waits_through_a_restart(tmp_path):
+    async with stage(data=tmp_path) as (_, admin), admin.subscribe("jobs", group="w") as events:
+        await publish(admin, ["later", "behind"], key="k")
+        await publish(admin, ["other"])
+        (await anext(events)).postpone(600)
+    async with stage(data=tmp_path) as (_, admin), admin.subscribe("jobs", group="w") as events:
+        assert (await anext(events)).detail == "other"
+
+
+async def test_the_blocking_client_takes_a_policy():
+    def work(ticket):
+        with Client(ticket) as client, client.subscribe("jobs", group="w", max_attempts=1) as events:
+            client.publish("jobs", "bad")
+            events.get().retry()
+
+    async with stage() as (hub, admin):
+        await asyncio.to_thread(work, hub.ticket)
+        assert [letter[:2] for letter in await dead_letters(admin, 1)] == [("bad", 1)]
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        *({"max_attempts": one} for one in (0, -1, 1.5, True, "3", 10**7)),
+        *({"backoff": one} for one in (-1, [], [1, "2"], "1s", math.nan, math.inf, [1] * 33, timedelta(1))),
+        *({"timeout": one} for one in (0, -1, math.nan, "1s", True, 1e12)),
+    ],
+    ids=str,
+)
+def test_an_invalid_setting_is_refused_by_name(options):
+    with pytest.raises(ValueError, match=f"^{next(iter(options))} must be .*; got "):
+        Spoke("w").on("jobs", group="w", **options)
+
+
+async def test_settings_need_a_group_and_must_agree_within_one():
+    app = Spoke("w")
+    with pytest.raises(ValueError, match="only a consumer group has timeout"):
+        app.on("jobs", timeout=1)
+    async with stage() as (hub, admin):
+        with pytest.raises(ValueError, match="only a consumer group has max_attempts and backoff"):
+            admin.subscribe("jobs", max_attempts=1, backoff=0)
+        app.on("a", group="w", max_attempts=2)(lambda event: None)
+        app.on("b", group="w", timeout=9)(lambda event: None)
+        with pytest.raises(ValueError, match="one policy, but this handler asks for max_attempts=3"):
+            app.on("c", group="w", max_attempts=3)(lambda event: None)
+        app.start(hub.ticket)
+        try:
+            await until(lambda: row(hub).get("policy") == {"maxAttempts": 2, "timeout": 9})
+        finally:
+            await app.close()
+
+
+@pytest.fixture
+def old_hub(monkeypatch):
+    """Make hubs lack policies and start times, as earlier releases do."""
+    capabilities = tuple(one for one in registrations.CAPABILITIES if one not in (GROUP_POLICY, SINCE_TIME))
+    monkeypatch.setattr(registrations, "CAPABILITIES", capabilities)
+    monkeypatch.setattr(Dispatcher, "adopt_policy", lambda *_: None)
+
+
+@pytest.mark.usefixtures("old_hub")
+@pytest.mark.parametrize("options", [{"max_attempts": 2}, {"backoff": 0}, {"timeout": 1}, {"since": timedelta(1)}])
+async def test_an_old_hub_causes_an_error_and_creates_no_group(options):
+    async with stage() as (hub, admin):
+        with pytest.raises(TopicError, match="upgrade it"):
+            await join(admin, **options)
+        assert not row(hub)
+
+
+@pytest.mark.usefixtures("old_hub")
+@pytest.mark.parametrize("request_", [Reject("invalid"), Postpone(0)], ids=["Reject", "Postpone"])
+async def test_at_an_old_hub_reject_and_postpone_log_an_error_and_fail_the_attempt(request_, caplog):
+    async def work(event):
+        raise request_
+
+    async with stage() as (hub, admin), working(hub, work):
+        await publish(admin, ["job"])
+        assert await dead_letters(admin, 1) == [("job", 3, str(request_))]
+    assert f"too old for {type(request_).__name__}" in caplog.text
+
+
+@pytest.mark.parametrize("form", ["aware", "local", "ago"])
+async def test_a_new_group_can_start_at_a_time(form, tmp_path):
+    async with stage(data=tmp_path) as (_, admin):
+        await publish(admin, ["before"])
+        await asyncio.sleep(0.01)
+        start = datetime.now(UTC)
+        await publish(admin, ["after"])
+        since = {"aware": start, "local": start.astimezone().replace(tzinfo=None), "ago": timedelta(hours=1)}[form]
+        expected = ["before", "after"] if form == "ago" else ["after"]
+        assert details(await handle(admin, len(expected), since=since)) == expected
+
+
+async def test_settle_waits_for_the_backlog_after_a_loss():
+    async with stage() as (_, admin):
+        await join(admin)
+        await publish(admin, ["expires"], ttl=0.01)
+        await publish(admin, range(3))
+        await asyncio.sleep(0.02)
+        async with admin.subscribe("jobs", group="w") as events:
+            first = await anext(events)
+            await until(lambda: events.verdict == "lost(1)")
+            settling = asyncio.create_task(events.settle(60))
+            await first.ack()
+            await (await anext(events)).ack()
+            assert not settling.done()
+            await (await anext(events)).ack()
+            assert await settling == "lost(1)"

@@ -1,0 +1,39 @@
+"""No hub on a shared Redis deletes protected work, and each learns what the groups have finished."""
+
+# ruff: noqa: F811 - fixtures of other files
+import contextlib
+
+import pytest
+
+from broker import connect, keys
+from tests.hub.store.test_no_silent_deletion import prompt_retention, retention_has_run  # noqa: F401 - a fixture
+from tests.hub.store.test_until_acked import publish_apart, retained, rules
+from tests.redis.test_replication import hub_on  # noqa: F401 - a fixture
+from tests.rig import TIMEOUT, details, spokes, take, until
+
+pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
+
+
+async def test_the_hub_that_takes_over_has_deleted_only_finished_jobs(hub_on, tmp_path):
+    topics = rules(age=0.001, events=6)
+    async with contextlib.AsyncExitStack() as first:
+        a = await first.enter_async_context(hub_on("a", topics=topics))
+        async with connect(a.ticket, secret=keys.load(keys.admin_key_path(tmp_path / "a"))) as admin:
+            invite = await admin.call("hub.invite", {"scopes": ["realm"]})
+        async with hub_on("b", join=invite["ticket"], topics=topics) as b, spokes(b.ticket, "pub") as (pub,):
+            await until(lambda: a.router.sessions.hubs() and b.router.sessions.hubs())
+            await publish_apart(pub, range(6), "jobs.a")
+            await until(lambda: retained(a, "jobs.a") == 6)
+            await retention_has_run(b)
+            assert retained(b, "jobs.a") == 6
+            for number in range(6, 9):
+                await pub.publish("jobs.a", number)
+            async with spokes(a.ticket, "worker") as (worker,), worker.subscribe("jobs.a", group="w") as events:
+                await (await take(events, 3))[-1].ack()
+            await pub.flush(TIMEOUT)
+            await until(lambda: retained(a, "jobs.a") == retained(b, "jobs.a") == 6)
+            await first.aclose()
+            async with spokes(b.ticket, "next") as (worker,), worker.subscribe("jobs.a", group="w") as events:
+                taken = await take(events, 6)
+                await taken[-1].ack()
+                assert (details(taken), await events.settle(TIMEOUT)) == (list(range(3, 9)), "complete")

@@ -1,0 +1,25 @@
+"""Simulated subscribers resume from saved positions, and the checker finds bugs that are planted there."""
+
+import pytest
+
+from tests.sim.mutations import RESUME_BUGS
+from tests.sim.scenario import WITH_DEPARTURES, WITH_RESUMES, draw
+from tests.sim.shrink import find_failure
+
+SEEDS = (120, 23, 3, 5, *range(200))
+"""The seeds to try for a planted bug, starting with those that are known to find them."""
+
+
+def test_no_stored_event_is_skipped_or_read_twice():
+    assert [find_failure(draw(WITH_RESUMES + seed)) for seed in range(30)] == [None] * 30
+
+
+def test_subscriptions_that_are_not_told_of_departed_publishers_get_what_is_due():
+    assert [find_failure(draw(WITH_DEPARTURES + seed)) for seed in range(3)] == [None] * 3
+
+
+@pytest.mark.parametrize("bug", RESUME_BUGS)
+def test_a_planted_bug_is_found(bug, monkeypatch):
+    monkeypatch.setattr(*RESUME_BUGS[bug])
+    found = next(filter(None, (find_failure(draw(WITH_RESUMES + seed)) for seed in SEEDS)), "")
+    assert found.startswith("Failure: ")
