@@ -100,7 +100,7 @@ def observer(
 ) -> int:
     """Subscribe to topics and expose metrics on whether their events arrived: complete, repaired or lost."""
     from broker import Spoke, SpokeOptions
-    from broker.lab.observer import VerdictCollector
+    from broker.lab.observer import VerdictCollector, log_incomplete
 
     start_logging(log_level or "info", log_format or "text")
     spoke = Spoke(name or "observer", options=SpokeOptions(relay_ca=relay_ca))
@@ -108,8 +108,12 @@ def observer(
 
     async def read() -> None:
         async with events:
-            async for _ in events.batches():
-                pass
+            logger = asyncio.create_task(log_incomplete(events))
+            try:
+                async for _ in events.batches():
+                    pass
+            finally:
+                logger.cancel()
 
     return run(_LabSpoke(spoke, ticket, http, json, (VerdictCollector(events),)).serve(read))
 

@@ -1,10 +1,12 @@
-"""The metrics of the testbed's observer, a subscriber that reports whether every event arrived.
+"""The metrics and the log of the testbed's observer, a subscriber that reports whether every event arrived.
 
 ``broker lab observer`` (cli/lab_node.py) runs it. The verdicts come from protocol/topics/sequence.py.
 """
 
 from __future__ import annotations
 
+import asyncio
+import logging
 from collections import Counter
 from collections.abc import Iterable
 
@@ -13,8 +15,12 @@ from prometheus_client.registry import Collector
 
 from broker.spoke.topics.subscription import Subscription
 
-__all__ = ["VERDICT_STATUSES", "VerdictCollector"]
+__all__ = ["VERDICT_STATUSES", "VerdictCollector", "log_incomplete"]
 
+log = logging.getLogger("broker.lab")
+
+CHECK_INTERVAL = 5.0
+"""Seconds between the observer's searches for incomplete sequences. Most gaps are repaired sooner."""
 VERDICT_STATUSES = ("complete", "repaired", "lost", "pending", "unknown")
 """The possible delivery statuses (verdicts) of a publisher's events at a subscriber, without the details in
 parentheses."""
@@ -46,3 +52,22 @@ class VerdictCollector(Collector):
         summary = self._events.summary
         for name, text in COUNTER_HELP.items():
             yield CounterMetricFamily(f"broker_observer_events_{name}", text, value=getattr(summary, name))
+
+
+async def log_incomplete(events: Subscription, interval: float = CHECK_INTERVAL) -> None:
+    """Log the sequences whose verdict has stayed pending, lost or unknown for ``interval`` seconds, until cancelled.
+
+    The metrics only count them. Each is logged again when its verdict or its first missing number changes.
+    """
+    previous, logged = set[str](), set[str]()
+    while True:
+        await asyncio.sleep(interval)
+        current = {
+            f"{one.topic} from {one.author} (epoch {one.epoch}) is {one.status}"
+            + (f": event {one.missing[0][0]} is missing" if one.missing else "")
+            for one in events.verdicts
+            if one.missing or one.lost or one.unsure
+        }
+        for line in sorted((current & previous) - logged):
+            log.warning("%s", line)
+        previous, logged = current, current & previous
