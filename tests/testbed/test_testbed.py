@@ -1,4 +1,7 @@
-"""End-to-end tests of the Docker testbed: start, monitor, scale, inject faults and shut down."""
+"""End-to-end tests of the Docker testbed: start, monitor, scale, inject faults and shut down.
+
+The tests share one testbed. Each must also pass alone, because CI reruns a failed test that way.
+"""
 
 from __future__ import annotations
 
@@ -64,7 +67,12 @@ def _wait_until_complete(bed: Testbed, sequences: int) -> None:
     """Wait until at least ``sequences`` are tracked and all are complete or repaired. Assert that nothing was lost."""
     good = 'sum(broker_observer_sequences{verdict=~"complete|repaired"})'
     whole = f"{good} == sum(broker_observer_sequences)"
-    until(lambda: bed.value(whole) >= sequences, f"{sequences} sequences, all of them complete or repaired")
+    try:
+        until(lambda: bed.value(whole) >= sequences, f"{sequences} sequences, all of them complete or repaired")
+    except AssertionError as error:
+        verdicts = {labels["verdict"]: count for labels, count in bed.query("broker_observer_sequences")}
+        logs = bed.compose("logs", "--no-color", "--tail", "20", "observer", "hub1", "hub2")
+        raise AssertionError(f"{error}; the observer has {verdicts}\n{logs}") from None
     assert bed.value("sum(broker_observer_events_lost_total)") == 0
 
 
@@ -113,8 +121,8 @@ def test_containers_leave_no_volumes_when_they_go(testbed: Testbed) -> None:
 
 
 def test_the_broker_command_works_in_a_hubs_container(testbed: Testbed) -> None:
-    output = testbed.compose("exec", "-T", "hub1", "broker", "ls", "@/tickets/hub1", "spokes", "--json")
-    assert '"name":"observer"' in output
+    command = "exec", "-T", "hub1", "broker", "ls", "@/tickets/hub1", "spokes", "--json"
+    until(lambda: '"name":"observer"' in testbed.compose(*command), "the observer is listed")
 
 
 def test_the_hubs_form_a_cluster(testbed: Testbed) -> None:
@@ -197,6 +205,7 @@ def test_scaled_nodes_appear_by_themselves(testbed: Testbed) -> None:
 
 
 def test_a_hub_that_is_killed_comes_back_and_nothing_is_lost(testbed: Testbed) -> None:
+    _wait_until_complete(testbed, nodes := int(testbed.env["SPOKES"]))
     testbed.compose("kill", "hub1")
     until(lambda: testbed.value('sum(up{job="hub"})') == 1, "Prometheus sees that a hub is gone")
     until(lambda: testbed.query('ALERTS{alertname="HubDown", alertstate="firing"}'), "the alert fires")
@@ -204,10 +213,11 @@ def test_a_hub_that_is_killed_comes_back_and_nothing_is_lost(testbed: Testbed) -
     testbed.compose("start", "hub1")
     until(lambda: testbed.value("min(broker_spoke_connected)") == 1, "all nodes have their hub again")
     _wait_for_traffic(testbed)
-    _wait_until_complete(testbed, 10)
+    _wait_until_complete(testbed, nodes)
 
 
 def test_after_down_and_up_with_other_addresses_events_cross_and_the_group_continues(testbed: Testbed) -> None:
+    _wait_for_jobs(testbed)
     testbed.compose("stop", "worker")
     testbed.broker("hub1", "pub", "@/tickets/hub1", "lab.jobs", '"left for later"')
     before = {testbed.address(hub) for hub in ("hub1", "hub2")}
