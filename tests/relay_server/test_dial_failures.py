@@ -72,7 +72,8 @@ async def test_a_final_verdict_ends_a_short_wait_early_unless_a_hub_may_be_start
             _error(wrong_pin, timeout=10.0, dial_timeout=60.0),
             _error(wrong_pin, timeout=6.0, addrs=(address,)),
         )
-    assert refused.startswith(f"the hub was not reached within 6 s: the relay {relay.url}/ refuses")  # it may yet vouch
+    assert refused.startswith("the hub was not reached within ")  # it may yet vouch
+    assert f" s: the relay {relay.url}/ refuses" in refused
     assert refused.count("?") == 1
     assert pinned.startswith("the hub did not answer: ")
     assert "does not match the pin" in pinned

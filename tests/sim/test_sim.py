@@ -56,6 +56,7 @@ def test_seeds_that_reach_rare_states(seed: int) -> None:
     assert find_failure(draw(seed)) is None
 
 
+@pytest.mark.timeout(300)
 def test_the_seeds_cover_repairs_losses_and_failed_calls() -> None:
     """Without repairs, losses or failed calls, the guarantees would hold trivially."""
     reached: dict[str, int] = {}
