@@ -169,6 +169,12 @@ class Handshake(Generic[T]):
         """Whether the subscription knows, for at least one pattern, where it starts."""
         return self.phase is not Phase.UNCONFIRMED
 
+    @property
+    def is_refused(self) -> bool:
+        """Whether the hub's reply says that it has refused a pattern. The error that ends the subscription travels on
+        another stream, and may arrive later."""
+        return self.unknown_reason == UNKNOWN_HISTORY_REASONS["refused"]
+
     def accepts(self, topic: str) -> bool:
         """Return whether the subscription knows where it starts in ``topic``, and so may take its events."""
         if self.phase is Phase.UNCONFIRMED:

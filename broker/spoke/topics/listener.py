@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from broker.errors import BrokerError, Closed
-from broker.protocol.topics.handshake import UNKNOWN_HISTORY_REASONS, Phase
+from broker.protocol.topics.handshake import Phase
 from broker.spoke.handlers.context import SerialRunner
 from broker.spoke.handlers.declared import Declared
 from broker.spoke.handlers.pipeline import Pipeline
@@ -34,8 +34,8 @@ class Listener:
         """Whether the listener was stopped without learning from the hub which events were waiting for it."""
 
     def is_subscribed(self, _declared: Declared | None = None) -> bool:
-        if (events := self._events) is None or events.why == UNKNOWN_HISTORY_REASONS["refused"]:
-            return False  # a hub also answers a request of which it refuses a pattern
+        if (events := self._events) is None or events.handshake.is_refused:
+            return False
         return events.begun or events.handshake.phase is Phase.ASSUMED
 
     def busy(self) -> list[Declared]:

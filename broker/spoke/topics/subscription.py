@@ -357,7 +357,8 @@ class Subscription(Readable):
                     settled.set_result(None)
 
     def _is_registered(self) -> bool:
-        return self._paused or (self.handshake.has_start and not self.handshake.open_requests)
+        handshake = self.handshake
+        return not handshake.is_refused and (self._paused or (handshake.has_start and not handshake.open_requests))
 
     def _is_settled(self) -> bool:
         pending = self.handshake.is_pending(connected=self._owner.connected, paused=self._paused)

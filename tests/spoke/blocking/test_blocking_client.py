@@ -102,6 +102,21 @@ async def test_a_subscription_resumes_from_its_positions_and_reports_a_refusal()
         await to_thread(work, client)
 
 
+async def test_subscribe_raises_a_refusal_that_arrives_after_the_hubs_reply(monkeypatch):
+    """The error and the reply travel on different streams, so either can be first."""
+    access = {"default": ["app"], "scopes": {"app": {"subscribe": ["ok.*"]}}}
+    async with a_hub(access=access) as hub, a_client(hub.ticket) as client:
+        deny, delayed = hub.router.sessions.deny, []
+        monkeypatch.setattr(hub.router.sessions, "deny", lambda *arguments: delayed.append(arguments))
+        subscribing = asyncio.create_task(to_thread(client.subscribe, "secret"))
+        await until(lambda: delayed)
+        with await to_thread(client.subscribe, "ok.a"):  # its reply follows the other one
+            deny(*delayed[0])
+            hub.router.sessions.flush()
+        with pytest.raises(AccessDenied):
+            await subscribing
+
+
 async def test_closing_a_client_ends_the_waits_of_other_threads():
     called = asyncio.Event()
 
