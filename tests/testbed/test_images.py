@@ -7,6 +7,7 @@ import re
 import shutil
 import socket
 import subprocess
+import uuid
 import zipfile
 from pathlib import Path
 
@@ -106,10 +107,11 @@ def build():
 @pytest.mark.timeout(BUILD_TIMEOUT)
 def test_only_a_rust_edit_compiles_rust_again(checkout: Path, build) -> None:
     """The stand-in base image has no Rust, so a script in place of cargo delivers the extension that the tests use."""
+    unique = uuid.uuid4().hex  # Docker's cache keeps the intermediate stages of earlier runs of this test
     (tools := checkout / "gossip_ext/stand-in").mkdir()
     shutil.copy(_gossip_ext.__file__, tools / "extension")
     script = "install -D /usr/local/bin/extension /target/release/lib_gossip_ext.so"
-    (tools / "cargo").write_text(f"#!/bin/sh\ntest -f Cargo.lock -a -f src/lib.rs && {script}  # {checkout}\n")
+    (tools / "cargo").write_text(f"#!/bin/sh\ntest -f Cargo.lock -a -f src/lib.rs && {script}  # {unique}\n")
     (tools / "cargo").chmod(0o755)
     dockerfile, stage = checkout / "Dockerfile", " AS extension\n"
     dockerfile.write_text(dockerfile.read_text().replace(stage, f"{stage}COPY gossip_ext/stand-in /usr/local/bin/\n"))
@@ -117,11 +119,11 @@ def test_only_a_rust_edit_compiles_rust_again(checkout: Path, build) -> None:
 
     for name in ("broker/version.py", "README.md", "pyproject.toml"):
         with (checkout / name).open("a") as file:
-            file.write("VERSION += ' edited'\n" if name.endswith(".py") else "# edited\n")
+            file.write(f"VERSION += ' {unique}'\n" if name.endswith(".py") else "# edited\n")
     tag, commands = build(checkout)
     assert "compileall" in commands
     assert re.findall(r"cargo rustc|-r /requirements.txt|apt-get", commands) == []
-    assert run("docker", "run", "--rm", tag, "--version") == f"broker {VERSION} edited\n"
+    assert run("docker", "run", "--rm", tag, "--version") == f"broker {VERSION} {unique}\n"
 
     with (checkout / "gossip_ext/src/lib.rs").open("a") as file:
         file.write("// edited\n")
