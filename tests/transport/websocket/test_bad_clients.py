@@ -243,7 +243,8 @@ async def test_a_client_that_stops_reading_has_a_bounded_queue_and_later_gets_ev
         client.transport.pause_reading()
         for number in range(600):
             await publisher.publish("t", [number, "x" * 20_000])
-        await publisher.flush(TIMEOUT)
+            if number % 10 == 9:  # an empty queue accepts a larger batch than its limit, so keep the batches small
+                await publisher.flush(TIMEOUT)
         assert 0 < MetricValues(hub)("queue_bytes") < 1 << 20
         assert MetricValues(hub)("slow_consumers") == 1
         assert MetricValues(hub)("full_queues_total") > 0
