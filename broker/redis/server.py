@@ -11,7 +11,7 @@ import inspect
 import math
 import random
 import re
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final
@@ -23,6 +23,8 @@ from broker.protocol.backoff import backoff_delay
 if TYPE_CHECKING:
     from redis.asyncio import ConnectionPool, Redis
     from redis.asyncio.connection import AbstractConnection
+
+    from broker.redis.sentinel import Sentinels
 
 __all__ = [
     "SCHEMES",
@@ -38,20 +40,20 @@ __all__ = [
 ]
 
 REPLY_TIMEOUT: Final = 10.0
-"""Seconds to wait for a connection to Redis, and for its reply to a command."""
+"""Seconds to wait for a connection to Redis, for its reply to a command, and for it to take `PIECE_BYTES` of a long
+command."""
+PIECE_BYTES: Final = 256 * 1024
 FIRST_RETRY_DELAY, MAX_RETRY_DELAY = 0.05, 2.0
 """The first and the longest backoff between attempts to reach Redis, in seconds."""
-SENTINEL: Final = "redis+sentinel://"
-SCHEMES: Final = ("redis://", "rediss://", "unix://", SENTINEL)
+SENTINEL_SCHEMES: Final = ("redis+sentinel://", "rediss+sentinel://")
+SCHEMES: Final = ("redis://", "rediss://", "unix://", *SENTINEL_SCHEMES)
 
 _HOST: Final = r"(?:[\w.-]+|\[[0-9A-Fa-f:.]+\])(?::\d{1,5})?"
 _LOCATIONS: Final = re.compile(
-    rf"rediss?://{_HOST}(/\d*)?|unix:///.+|redis\+sentinel://{_HOST}(,{_HOST})*/[\w.-]+(/\d+)?", re.ASCII
+    rf"rediss?://{_HOST}(/\d*)?|unix:///.+|rediss?\+sentinel://{_HOST}(,{_HOST})*/[\w.-]+(/\d+)?", re.ASCII
 )
 _URL: Final = re.compile(r"(?P<scheme>[a-z+]+://)(?P<who>[^/?#\s]*@)?(?P<place>[^@?#\n]+)(?P<options>\?[^@#\s]*)?")
-_PERMANENT_ERRORS: Final = re.compile(
-    r"WRONGTYPE|CROSSSLOT|unknown command|compiling script|DB index|executing the script"
-)
+_PERMANENT_ERRORS: Final = re.compile(r"WRONGTYPE|unknown command|compiling script|DB index|executing the script")
 """Matches the Redis errors that a retry would repeat, apart from failed logins and missing permissions."""
 
 Argument = bytes | str | int | float
@@ -96,36 +98,70 @@ def _parse_url(url: str) -> re.Match[str]:
     if parts is None or not _LOCATIONS.fullmatch(parts["scheme"] + parts["place"]):
         raise UsageError(
             "invalid Redis URL; expected redis[s]://[USER:PASSWORD@]HOST[:PORT][/DB], unix:///PATH or "
-            "redis+sentinel://HOST:PORT,HOST:PORT/NAME\nin a password, write / ? # @ as %2F %3F %23 %40"
+            "redis[s]+sentinel://HOST:PORT,HOST:PORT/NAME\nin a password, write / ? # @ as %2F %3F %23 %40"
         )
     return parts
 
 
-def _pools(url: str) -> list[ConnectionPool]:
-    """Return the connection pools for a Redis URL: the server's, followed by those of its sentinels."""
+def _open_pool(url: str, on_switch: Callable[[], None]) -> tuple[ConnectionPool, Sentinels | None]:
+    """Return the connection pool for a Redis URL, and the sentinels that it names, which call ``on_switch`` after a
+    failover."""
     parts = _parse_url(url)
     try:
-        from redis.asyncio import ConnectionPool, RedisError, Sentinel, SentinelConnectionPool
+        from redis.asyncio import Connection, ConnectionPool, RedisError, SentinelConnectionPool, SSLConnection
         from redis.asyncio.connection import parse_url
+
+        from broker.redis.sentinel import Sentinels
     except ImportError:
         raise UsageError("Redis support needs the redis package: pip install 'iroh-broker[redis]'") from None
     defaults: dict[str, Any] = {"protocol": 2, "socket_timeout": None}
+    sentinels = None
     try:
-        if parts["scheme"] == SENTINEL:
+        if parts["scheme"] in SENTINEL_SCHEMES:
             hosts, name, *db = parts["place"].split("/")
-            options = dict(parse_url(f"redis://{parts['who'] or ''}/{''.join(db)}{parts['options'] or ''}"))
-            sentinel_options = {"socket_timeout": 1, "socket_connect_timeout": 1, "retry": None, "protocol": 2}
-            sentinel_options |= {"password": options.pop("sentinel_password", None)}  # type: ignore[dict-item]
-            addresses = [(at.hostname, at.port or 26379) for at in (urlsplit(f"//{host}") for host in hosts.split(","))]
-            sentinel = Sentinel(addresses, sentinel_kwargs=sentinel_options)  # type: ignore[no-untyped-call]
-            pool: ConnectionPool = SentinelConnectionPool(name, sentinel, **defaults | options)  # type: ignore[no-untyped-call]
-            pools = [pool, *(one.connection_pool for one in sentinel.sentinels)]
+            options = defaults | parse_url(f"redis://{parts['who'] or ''}/{''.join(db)}{parts['options'] or ''}")
+            own = defaults | {key: options.pop(f"sentinel_{key}", None) for key in ("username", "password")}
+            if parts["scheme"].startswith("rediss"):
+                own |= {key: value for key, value in options.items() if key.startswith("ssl_")}
+                options["ssl"] = True
+            own["connection_class"] = SSLConnection if parts["scheme"].startswith("rediss") else Connection
+            places = (urlsplit(f"//{host}") for host in hosts.split(","))
+            sentinels = Sentinels([(at.hostname or "", at.port or 26379) for at in places], name, own, on_switch)
+            pool: ConnectionPool = SentinelConnectionPool(name, sentinels, **options)  # type: ignore[no-untyped-call]
         else:
-            pools = [ConnectionPool.from_url(parts[0], **defaults)]
-        pools[0].make_connection()  # type: ignore[no-untyped-call]
+            pool = ConnectionPool.from_url(parts[0], **defaults)
+        pool.make_connection()  # type: ignore[no-untyped-call]
     except (ValueError, TypeError, RedisError):
         raise UsageError(f"{redact_url(url)}: redis-py rejects the port, or an option after the ?") from None
-    return pools
+    return pool, sentinels
+
+
+def _describe(error: BaseException) -> tuple[str, bool]:
+    """Return the reason for an error of redis-py or of a socket, and whether a retry may succeed."""
+    from redis.exceptions import AskError, AuthenticationError, ClusterCrossSlotError, ClusterError, NoPermissionError
+
+    reason = str(error) or f"no answer within {REPLY_TIMEOUT:g} s"
+    if isinstance(error, AskError | ClusterCrossSlotError | ClusterError) or "in cluster mode" in reason:
+        return "Redis Cluster is not supported; use a single primary, with Sentinel for failover", False
+    if "unexpected symbol near '#'" in reason:  # the flags in a script's first line
+        return "this version is too old: Redis 7 or later is needed", False
+    permanent = isinstance(error, AuthenticationError | NoPermissionError) or _PERMANENT_ERRORS.search(reason)
+    return reason.partition(", with args")[0], not permanent  # Redis quotes an unknown command, secrets included
+
+
+def _pieces(buffers: Iterable[bytes]) -> Iterator[list[bytes | memoryview]]:
+    """Regroup buffers into lists of `PIECE_BYTES` each, without copying them."""
+    piece: list[bytes | memoryview] = []
+    free = PIECE_BYTES
+    for buffer in buffers:
+        rest: bytes | memoryview = buffer
+        while len(rest) > free:
+            rest = memoryview(rest)
+            yield [*piece, rest[:free]] if free else piece
+            piece, rest, free = [], rest[free:], PIECE_BYTES
+        piece.append(rest)
+        free -= len(rest)
+    yield piece
 
 
 def script(text: str, keys: Sequence[str], *arguments: Argument) -> Command:
@@ -163,15 +199,31 @@ def _cancellable() -> Iterator[None]:
             raise asyncio.CancelledError
 
 
+@asynccontextmanager
+async def _progress_timeout(seconds: float) -> AsyncIterator[Callable[[], None]]:
+    """Raise TimeoutError if the block goes ``seconds`` without calling the function that it is given."""
+    now = asyncio.get_running_loop().time
+
+    def on_progress() -> None:
+        if not timeout.expired() and (timeout.when() or 0) < now() + 0.9 * seconds:  # a new timer costs time
+            timeout.reschedule(now() + seconds)
+
+    async with asyncio.timeout(seconds) as timeout:
+        yield on_progress
+
+
 class Server:
     """Runs commands on one Redis server, given by a URL or by a redis-py client that the caller still has to close."""
 
     def __init__(self, where: str | Redis) -> None:
+        self._owns_pool = isinstance(where, str)
         if isinstance(where, str):
-            self.name, self._owned_pools = f"Redis at {redact_url(where)}", _pools(where)
-            self._pool = self._owned_pools[0]
+            self.name = f"Redis at {redact_url(where)}"
+            self._pool, self._sentinels = _open_pool(where, self._on_switch)
         else:
-            self.name, self._owned_pools, self._pool = "Redis", [], where.connection_pool
+            self.name, self._pool, self._sentinels = "Redis", where.connection_pool, None
+        self._loans: set[asyncio.Timeout] = set()
+        """For each borrowed connection, the timeout by which a failover interrupts its user."""
         # Before 5.3, redis-py requires a command name that it does not use. Later versions warn if they get one.
         name = inspect.signature(self._pool.get_connection).parameters.get("command_name")
         self._borrow_arguments = ("",) if name is not None and name.default is name.empty else ()
@@ -188,9 +240,18 @@ class Server:
     async def exchange(
         self, connection: AbstractConnection, commands: Sequence[Command], blocks: float = 0
     ) -> list[Any]:
-        async with asyncio.timeout(REPLY_TIMEOUT + blocks):
-            await self.send(connection, commands)
-            return [await connection.read_response(True, math.inf) for _ in commands]
+        """Send commands on a borrowed connection and return their replies. Only a lack of progress times out, so a
+        large command gets through a slow link."""
+        async with _progress_timeout(REPLY_TIMEOUT + blocks) as on_progress:
+            for piece in _pieces(connection.pack_commands(commands)):
+                with _cancellable():
+                    await connection.send_packed_command(piece, check_health=False)  # type: ignore[arg-type]
+                on_progress()
+            replies = []
+            for _ in commands:
+                replies.append(await connection.read_response(True, math.inf))
+                on_progress()
+            return replies
 
     @staticmethod
     async def send(connection: AbstractConnection, commands: Sequence[Command]) -> None:
@@ -200,28 +261,45 @@ class Server:
     @asynccontextmanager
     async def connection(self) -> AsyncIterator[AbstractConnection]:
         """Borrow a Redis connection from the pool, and turn its errors into RedisFails. After an error it is closed,
-        because it may have unread replies."""
-        from redis.exceptions import AuthenticationError, NoPermissionError, RedisError
+        because it may have unread replies. A Sentinel failover interrupts the block with RedisFails."""
+        from redis.exceptions import RedisError
 
-        connection = None
+        connection, loan = None, asyncio.timeout(None)
         try:
-            async with asyncio.timeout(REPLY_TIMEOUT):
-                with _cancellable():
-                    connection = await self._pool.get_connection(*self._borrow_arguments)  # type: ignore[no-untyped-call]
-            yield connection
+            async with loan:
+                self._loans.add(loan)
+                try:
+                    async with asyncio.timeout(REPLY_TIMEOUT):
+                        with _cancellable():
+                            connection = await self._pool.get_connection(*self._borrow_arguments)  # type: ignore[no-untyped-call]
+                            await self._follow_primary(connection)
+                    yield connection
+                finally:
+                    self._loans.remove(loan)
         except BaseException as errors:
             if connection is not None:
                 await connection.disconnect(nowait=True)
             if not isinstance(error := unwrap_group(errors), RedisError | OSError):
                 raise
-            reason = str(error) or f"no answer within {REPLY_TIMEOUT:g} s"
-            permanent = isinstance(error, AuthenticationError | NoPermissionError) or _PERMANENT_ERRORS.search(reason)
-            # Cut off what may hold secrets: Redis quotes an unknown command, and redis-py lists sentinels' options.
-            reason = re.split(r", with args| : <", reason)[0]
-            raise RedisFails(f"{self.name}: {reason}", retryable=not permanent) from None
+            reason, retryable = ("Sentinel has promoted another primary", True) if loan.expired() else _describe(error)
+            raise RedisFails(f"{self.name}: {reason}", retryable=retryable) from None
         finally:
             if connection is not None:
                 await self._pool.release(connection)
 
+    async def _follow_primary(self, connection: Any) -> None:
+        """Reconnect an idle connection that leads to a former primary."""
+        if self._sentinels and (connection.host, connection.port) != await self._sentinels.discover_master(""):
+            await connection.disconnect(nowait=True)
+            await connection.connect()
+
+    def _on_switch(self) -> None:
+        for loan in self._loans:
+            if not loan.expired():
+                loan.reschedule(0)
+
     async def aclose(self) -> None:
-        await asyncio.gather(*(pool.disconnect() for pool in self._owned_pools), return_exceptions=True)
+        if self._sentinels is not None:
+            await self._sentinels.aclose()
+        if self._owns_pool:
+            await asyncio.gather(self._pool.disconnect(), return_exceptions=True)

@@ -1,0 +1,108 @@
+"""Finds the Redis primary through Sentinel, and notices when another server is promoted.
+
+redis-py asks only when it connects. But after a planned failover the former primary stays up and accepts writes for
+about ten seconds, and then discards them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final
+
+from redis.asyncio import ConnectionPool
+from redis.exceptions import AuthenticationError, RedisError, ResponseError
+from redis.exceptions import ConnectionError as RedisConnectionError
+
+__all__ = ["Sentinels"]
+
+POLL_INTERVAL: Final = 0.25
+"""Seconds between two questions to Sentinel for the primary's address."""
+ANSWER_TIMEOUT: Final = 1.0
+"""Seconds for which a sentinel's answer is awaited."""
+STRAGGLER_TIMEOUT: Final = 0.1
+"""Seconds for which the other sentinels' answers are awaited once one has named a primary."""
+
+Address = tuple[str, int]
+
+
+class Sentinels:
+    """The sentinels that monitor one primary. It takes the place of redis-py's ``Sentinel`` in a connection pool.
+
+    Args:
+        options: redis-py's options for the connections to the sentinels.
+        on_switch: Called when the sentinels name another primary than before.
+    """
+
+    def __init__(
+        self, addresses: Sequence[Address], name: str, options: Mapping[str, Any], on_switch: Callable[[], None]
+    ) -> None:
+        self._name, self._on_switch = name, on_switch
+        self._connections = [
+            ConnectionPool(host=host, port=port, **options).make_connection()  # type: ignore[no-untyped-call]
+            for host, port in addresses
+        ]
+        self._questions: dict[Any, asyncio.Task[tuple[int, Address] | Exception]] = {}
+        """The latest question on each connection to a sentinel."""
+        self._primary: Address | None = None
+        self._polling: asyncio.Task[None] | None = None
+
+    async def discover_master(self, _name: str) -> Address:
+        """Return the primary's address, and follow it from now on. Raises a RedisError if no sentinel names one."""
+        if self._primary is None:
+            self._primary = await self._find_primary()
+        self._polling = self._polling or asyncio.create_task(self._poll(), name="broker-sentinel")
+        return self._primary
+
+    async def aclose(self) -> None:
+        tasks = [*self._questions.values(), *filter(None, [self._polling])]
+        self._primary = self._polling = None
+        self._questions = {}
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        await asyncio.gather(*(one.disconnect(nowait=True) for one in self._connections), return_exceptions=True)
+
+    async def _poll(self) -> None:
+        while True:
+            await asyncio.sleep(POLL_INTERVAL)
+            with contextlib.suppress(RedisError):  # while no sentinel answers, the primary stays the same
+                before, self._primary = self._primary, await self._find_primary()
+                if self._primary != before:
+                    self._on_switch()
+
+    async def _find_primary(self) -> Address:
+        """Ask all sentinels. Where they disagree, the one that knows of the latest failover is right."""
+        for connection in self._connections:
+            if connection not in self._questions or self._questions[connection].done():
+                self._questions[connection] = asyncio.create_task(self._ask(connection))
+        questions = list(self._questions.values())
+        for question in asyncio.as_completed(questions):
+            if not isinstance(await question, Exception):
+                await asyncio.wait(questions, timeout=STRAGGLER_TIMEOUT)
+                break
+        answers = [one.result() for one in questions if one.done()]
+        if found := [one for one in answers if not isinstance(one, Exception)]:
+            return max(found, key=lambda one: (one[0], one[1] == self._primary))[1]
+        reasons = "; ".join(
+            f"{connection.host}:{connection.port}: {str(error) or f'no answer within {ANSWER_TIMEOUT:g} s'}"
+            for connection, error in zip(self._connections, answers, strict=True)
+        )
+        refused = all(isinstance(one, AuthenticationError) for one in answers)
+        raise (AuthenticationError if refused else RedisConnectionError)(f"no sentinel names a primary ({reasons})")
+
+    async def _ask(self, connection: Any) -> tuple[int, Address] | Exception:
+        """Return one sentinel's config epoch and its address of the primary, or the reason why it gave none."""
+        # The second command names the promoted server immediately; the first does so only when the failover has ended.
+        commands = [("SENTINEL", "MASTER", self._name), ("SENTINEL", "GET-MASTER-ADDR-BY-NAME", self._name)]
+        try:
+            async with asyncio.timeout(ANSWER_TIMEOUT):
+                await connection.send_packed_command(connection.pack_commands(commands), check_health=False)
+                state, address = [await connection.read_response() for _ in commands]
+            return int(state[state.index(b"config-epoch") + 1]), (address[0].decode(), int(address[1]))
+        except (RedisError, OSError, ValueError, TypeError, LookupError) as error:
+            await connection.disconnect(nowait=True)
+            if isinstance(error, ResponseError) and "unknown command" in str(error):
+                return ResponseError("this server is not a sentinel")
+            return error
