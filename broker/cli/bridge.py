@@ -20,6 +20,7 @@ from broker.cli.running import run, stop_signal, wait_for_either
 from broker.cli.spoke_http import HttpOption, http_address, optional_spoke_http
 from broker.errors import UsageError
 from broker.protocol.topics.patterns import check_pattern
+from broker.redis.channels import check_channel_prefix
 from broker.redis.server import Server
 from broker.redis.stream import KEY
 from broker.runtime.signals import stop_on_hangup
@@ -71,6 +72,15 @@ def bridge(
     stream: Annotated[
         str, typer.Option("--stream", metavar="KEY", help="With --history: the key of the Redis stream.")
     ] = KEY,
+    channel_prefix: Annotated[
+        str,
+        typer.Option(
+            "--channel-prefix",
+            metavar="TEXT",
+            help="Without --history: text before the topic in the names of the Pub/Sub channels.",
+            show_default=False,
+        ),
+    ] = "",
     name: Annotated[
         str,
         typer.Option(
@@ -93,6 +103,10 @@ def bridge(
     for pattern in (*outs, *ins):
         check_pattern(pattern)
     server, address = Server(url), http_address(http)
+    try:
+        check_channel_prefix(server, channel_prefix, uses_pubsub=not history)
+    except ValueError as error:
+        raise UsageError(f"--channel-prefix: {error}") from None
 
     async def main() -> int:
         writer = LineWriter()
@@ -105,7 +119,15 @@ def bridge(
         async with aclosing(server), common.connect(ticket, name) as spoke, optional_spoke_http(address, spoke):
             await server.execute(("PING",))  # fail now for a wrong address; later outages are retried
             one = RedisBridge(
-                spoke, server, name=name, outward=outs, inward=ins, history=history, stream=stream, on_status=tell
+                spoke,
+                server,
+                name=name,
+                outward=outs,
+                inward=ins,
+                history=history,
+                stream=stream,
+                channel_prefix=channel_prefix,
+                on_status=tell,
             )
             with stop_signal() as stop:
                 work = asyncio.create_task(one.run())

@@ -7,7 +7,9 @@ targets/redis.py and targets/redis_bridge.py.
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
+import re
 import time
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
@@ -19,7 +21,9 @@ from broker.redis.server import Missed, Server
 if TYPE_CHECKING:
     from redis.asyncio.connection import AbstractConnection
 
-__all__ = ["RedisChannels"]
+__all__ = ["RedisChannels", "check_channel_prefix"]
+
+log = logging.getLogger("broker.targets")
 
 PING_INTERVAL: Final = 5.0
 """Seconds of silence after which a Pub/Sub subscriber pings the Redis server. After as many more, the connection counts
@@ -28,19 +32,38 @@ YIELD_EVERY: Final = 64
 """The number of received Redis Pub/Sub messages after which the reader yields to other asyncio tasks."""
 
 
+def check_channel_prefix(server: Server, prefix: str, *, uses_pubsub: bool) -> None:
+    """Raise ValueError for a channel prefix that cannot be used. Warn if there is none and the URL names a database,
+    because Pub/Sub ignores that."""
+    if not isinstance(prefix, str) or not re.fullmatch(r"[\w.:/-]*", prefix):
+        raise ValueError(f"a channel prefix must consist of letters, digits and . : / _ -; got {prefix!r}")
+    if prefix and not uses_pubsub:
+        raise ValueError("a channel prefix applies only to Pub/Sub; with a history, choose the stream's key instead")
+    if uses_pubsub and server.database and not prefix:
+        log.warning(
+            "%s: Pub/Sub ignores the database number, so users of the other databases exchange events with this one; "
+            "to keep them apart, set a channel prefix",
+            server.name,
+        )
+
+
 class RedisChannels:
-    """A Redis Pub/Sub client that calls ``on_event(data, channel)`` once for each message, and ``on_missed`` after an
+    """A Redis Pub/Sub client that calls ``on_event(data, topic)`` once for each message, and ``on_missed`` after an
     outage.
 
-    It receives on one connection and publishes on others.
+    It receives on one connection and publishes on others. The name of a topic's channel is ``prefix`` and the topic.
     """
 
     _subscriber: AbstractConnection
 
     def __init__(
-        self, server: Server, on_event: Callable[[bytes, str], None], on_missed: Callable[[Missed], None]
+        self,
+        server: Server,
+        on_event: Callable[[bytes, str], None],
+        on_missed: Callable[[Missed], None],
+        prefix: str = "",
     ) -> None:
-        self._server, self._on_event, self._on_missed = server, on_event, on_missed
+        self._server, self._on_event, self._on_missed, self.prefix = server, on_event, on_missed, prefix
         self.subscribed: dict[str, None] = {}
         """The channels and globs whose subscription the Redis server has confirmed, as of the last message read."""
         self._received = 0
@@ -70,7 +93,7 @@ class RedisChannels:
     async def listen(self, patterns: Iterable[str]) -> None:
         """Subscribe to exactly these topic patterns, and wait for the Redis server's confirmation. A glob may match
         more than its pattern."""
-        wanted = dict.fromkeys(pattern.replace(">", "*") for pattern in patterns)
+        wanted = dict.fromkeys(self.prefix + pattern.replace(">", "*") for pattern in patterns)
         added = [name for name in wanted if name not in self.subscribed]
         removed = [name for name in self.subscribed if name not in wanted]
         for command, names in (("SUBSCRIBE", added), ("UNSUBSCRIBE", removed)):
@@ -98,7 +121,7 @@ class RedisChannels:
             self._on_missed(Missed(f"{len(events)} events were being sent to {self._server.name} and may be lost"))
         else:
             self._in_doubt = True
-            await self._server.execute_all([("PUBLISH", *event) for event in events])
+            await self._server.execute_all([("PUBLISH", self.prefix + topic, data) for topic, data in events])
         self._in_doubt = False
 
     async def finish(self) -> None:
@@ -115,10 +138,10 @@ class RedisChannels:
             self._last_received_at = time.monotonic()
             match message:
                 case [b"message", channel, data]:
-                    self._on_event(data, _text(channel))
+                    self._on_event(data, _text(channel).removeprefix(self.prefix))
                 case [b"pmessage", glob, channel, data]:
                     if self._is_first_match(_text(glob), _text(channel)):
-                        self._on_event(data, _text(channel))
+                        self._on_event(data, _text(channel).removeprefix(self.prefix))
                 case [b"subscribe" | b"psubscribe", name, _]:
                     self.subscribed[_text(name)] = None
                     self._subscriptions_changed.set()

@@ -228,6 +228,11 @@ class Server:
         name = inspect.signature(self._pool.get_connection).parameters.get("command_name")
         self._borrow_arguments = ("",) if name is not None and name.default is name.empty else ()
 
+    @property
+    def database(self) -> int:
+        """The number of the Redis database in use."""
+        return int(self._pool.connection_kwargs.get("db") or 0)
+
     async def execute(self, command: Command) -> Any:
         return (await self.execute_all([command]))[0]
 

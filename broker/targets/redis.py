@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final, Literal, Self
 from broker.errors import BrokerError, ConnectionLost, FrameError
 from broker.protocol.codec import MAX_FRAME_BYTES, decode, encode
 from broker.protocol.wire import CloseCode
-from broker.redis.channels import RedisChannels
+from broker.redis.channels import RedisChannels, check_channel_prefix
 from broker.redis.server import RedisFails, Server, pauses, unwrap_group
 from broker.redis.stream import END, KEY, START, RedisStream
 from broker.runtime.owner_loop import OwnerLoop
@@ -51,7 +51,13 @@ class RedisEventTarget:
     describes its arguments."""
 
     def __init__(
-        self, client: str | Redis, *, history: int = 0, since: Literal["start"] | None = None, stream: str = KEY
+        self,
+        client: str | Redis,
+        *,
+        history: int = 0,
+        since: Literal["start"] | None = None,
+        stream: str = KEY,
+        channel_prefix: str = "",
     ) -> None:
         if type(history) is not int or history < 0:
             raise ValueError(f"history must be the number of events to retain, or 0 for Pub/Sub; got {history!r}")
@@ -61,12 +67,13 @@ class RedisEventTarget:
                 f"no events; got since={since!r}, stream={stream!r}, history={history}"
             )
         self._server = server = Server(client)
+        check_channel_prefix(server, channel_prefix, uses_pubsub=not history)
         self._backend = (
             RedisStream(
                 server, self._on_message, self._report_error, key=stream, length=history, since=START if since else END
             )
             if history
-            else RedisChannels(server, self._on_message, self._report_error)
+            else RedisChannels(server, self._on_message, self._report_error, channel_prefix)
         )
         self._reconnects = isinstance(client, str) or history > 0
         self._backoff: Iterator[float] | None = None
@@ -259,7 +266,12 @@ def event_of(data: bytes, channel: str | None) -> Event:
 
 
 def create_redis_event_target(
-    client: str | Redis, *, history: int = 0, since: Literal["start"] | None = None, stream: str = KEY
+    client: str | Redis,
+    *,
+    history: int = 0,
+    since: Literal["start"] | None = None,
+    stream: str = KEY,
+    channel_prefix: str = "",
 ) -> RedisEventTarget:
     """Create an event target that exchanges events with all other targets on a Redis server.
 
@@ -272,9 +284,11 @@ def create_redis_event_target(
         history: 0 to use Pub/Sub. Otherwise a Redis stream is used, which retains this many events.
         since: ``"start"`` to begin with the events that the stream has retained; None for new events only.
         stream: The key of the Redis stream.
+        channel_prefix: Text before the topic in the names of the Pub/Sub channels, such as ``"staging:"``. Pub/Sub
+            ignores the database number, so this is what separates environments on one server.
     Returns:
         The event target. Close it with ``close`` or ``async with``.
     Raises:
         ValueError: An argument is invalid, such as ``since`` or ``stream`` without ``history``.
     """
-    return RedisEventTarget(client, history=history, since=since, stream=stream)
+    return RedisEventTarget(client, history=history, since=since, stream=stream, channel_prefix=channel_prefix)

@@ -94,13 +94,14 @@ class RedisBridge:
         inward: Sequence[str],
         history: int = 0,
         stream: str = KEY,
+        channel_prefix: str = "",
         on_status: Callable[[str], Awaitable[None]],
     ) -> None:
         self._spoke, self._server, self._on_status = spoke, server, on_status
         self._outward, self._inward, self._history, self._stream = outward, inward, history, stream
         self._key, self._id_prefix = f"broker:bridge:{name}", f"redis:{name}:"
         self._lease = Lease(server, f"{self._key}:lease", secrets.token_hex(8))
-        self._channels = RedisChannels(server, self._on_message, self._record_loss)
+        self._channels = RedisChannels(server, self._on_message, self._record_loss, channel_prefix)
         self._inbox: deque[tuple[bytes, str]] = deque()
         self._inbox_bytes = 0
         self._inbox_filled, self._listening = asyncio.Event(), asyncio.Event()
@@ -232,7 +233,10 @@ class RedisBridge:
             async with asyncio.timeout(POSITION_INTERVAL):
                 async for event in events:
                     if not str(event.meta.get("id")).startswith(self._id_prefix):
-                        arguments += event.type, (payload := encode(event.type, event.detail, event.meta))
+                        arguments += (
+                            self._channels.prefix + event.type,
+                            (payload := encode(event.type, event.detail, event.meta)),
+                        )
                         size += len(payload)
                     if not events.queued or size >= PAGE_BYTES or len(arguments) >= 2 * PAGE_EVENTS:
                         return arguments

@@ -52,6 +52,10 @@ class RedisServer:
                 return
             time.sleep(0.01)
 
+    def add_settings(self, *settings):
+        """Add settings for the next start."""
+        self._settings += settings
+
     def kill(self):
         self.client.connection_pool.disconnect()
         self.process.kill()

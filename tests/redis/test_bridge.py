@@ -116,6 +116,19 @@ async def test_one_topic_goes_both_ways_without_a_loop(scene, server, history):
     assert (row["in"], row["bad"], row["lost"]) == (3, 1, 0)
 
 
+async def test_a_channel_prefix_applies_in_both_directions(scene, server):
+    await scene.bridge("--out", "out.>", "--in", "in.>", "--channel-prefix", "staging:")
+    async with create_redis_event_target(server.url, channel_prefix="staging:") as target:
+        outward, inward = EventRecorder(target, "out.*"), EventRecorder(target, "in.t")
+        server.client.publish("in.t", encode("in.t", "without the prefix"))
+        target.dispatch_event(Event("in.t", 1))
+        await inward.wait_for()
+        assert details(await take(scene.events, 1)) == [1]
+        await scene.publish([2])
+        await outward.wait_for()
+    assert outward.details == [2]
+
+
 async def test_a_restarted_bridge_resumes_and_sends_nothing_older(scene):
     await scene.publish([0])
     scene.add([0])

@@ -182,3 +182,24 @@ async def test_a_command_can_be_cancelled_at_every_turn_of_the_loop(server):
             await asyncio.wait([asking])
             assert asking.cancelled() == in_time, turns
     assert not in_time
+
+
+async def test_channel_prefixes_separate_targets_and_a_database_number_only_warns(server, caplog):
+    async with (
+        create_redis_event_target(f"{server.url}/1", channel_prefix="staging:") as staging,
+        create_redis_event_target(f"{server.url}/2", channel_prefix="live:") as live,
+    ):
+        assert "database" not in caplog.text
+        ear, _ = await ears(live)
+        await ears(staging)
+        live.dispatch_event(Event("t", 1))
+        await ear.wait_for(2)
+    assert ear.details == [0, 1]
+    async with create_redis_event_target(f"{server.url}/1"):
+        assert "ignores the database number" in caplog.text
+
+
+@pytest.mark.parametrize("options", [{"channel_prefix": "a*"}, {"channel_prefix": "a:", "history": 10}])
+async def test_a_channel_prefix_that_cannot_work_is_refused(server, options):
+    with pytest.raises(ValueError, match="channel prefix"):
+        create_redis_event_target(server.url, **options)

@@ -3,6 +3,7 @@
 import asyncio
 import socket
 import subprocess
+from contextlib import ExitStack
 
 import pytest
 
@@ -13,22 +14,32 @@ from tests.rig import TIMEOUT, a_hub, details, spokes, take
 pytestmark = pytest.mark.system
 
 
-async def test_a_hub_keeps_its_topics_over_tls_and_refuses_a_certificate_it_does_not_trust(tmp_path):
+def reserve_port(stack):
+    held = stack.enter_context(socket.socket())
+    held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    held.bind(("127.0.0.1", 0))
+    return held.getsockname()[1]
+
+
+@pytest.mark.parametrize("sentinel", [False, True], ids=["direct", "sentinel"])
+async def test_a_hub_keeps_its_topics_over_tls_and_refuses_a_certificate_it_does_not_trust(tmp_path, sentinel):
     key, cert = tmp_path / "key.pem", tmp_path / "cert.pem"
     make = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 1 -subj /CN=redis"
     command = [*make.split(), "-addext", "subjectAltName=IP:127.0.0.1", "-keyout", key, "-out", cert]
     await asyncio.to_thread(subprocess.run, command, check=True, capture_output=True)
-    with socket.socket() as held:
-        held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        held.bind(("127.0.0.1", 0))
-        port = held.getsockname()[1]
-        tls = f"tls-port {port}", f"tls-cert-file {cert}", f"tls-key-file {key}", "tls-auth-clients no"
-        url = f"rediss://:{PASSWORD}@127.0.0.1:{port}"
-        with RedisServer(tmp_path / "redis", *DURABLE, *tls):
+    tls = f"tls-cert-file {cert}", f"tls-key-file {key}", f"tls-ca-cert-file {cert}", "tls-auth-clients no"
+    with ExitStack() as stack:
+        port, watch = reserve_port(stack), reserve_port(stack)
+        url = f"rediss://:{PASSWORD}@127.0.0.1:{port}?protocol=2"
+        if sentinel:
+            rules = f"tls-port {watch}", "tls-replication yes", f"sentinel monitor m 127.0.0.1 {port} 1"
+            stack.enter_context(RedisServer(tmp_path / "sentinel", *tls, *rules, sentinel=True))
+            url = f"rediss+sentinel://:{PASSWORD}@127.0.0.1:{watch}/m?sentinel_password={PASSWORD}"
+        with RedisServer(tmp_path / "redis", *DURABLE, *tls, f"tls-port {port}"):
             with pytest.raises(StoreError, match="certificate verify failed") as refused:
                 await a_hub(data=tmp_path / "a", store={"engine": url}).__aenter__()
             assert PASSWORD not in str(refused.value)
-            config = {"data": tmp_path / "a", "store": {"engine": f"{url}?ssl_ca_certs={cert}"}}
+            config = {"data": tmp_path / "a", "store": {"engine": f"{url}&ssl_ca_certs={cert}"}}
             async with a_hub(**config) as hub, spokes(hub.ticket, "s") as [spoke]:
                 await spoke.publish("t", 7)
                 await spoke.flush(TIMEOUT)

@@ -16,6 +16,8 @@ from broker.hub.store.memory import MemoryStore
 from broker.hub.store.redis import RedisStore
 from broker.hub.store.topic_store import OpenedStore, TopicStore
 from broker.hub.store.worker import LoopWorker, ThreadWorker
+from broker.redis.server import RedisFails
+from broker.redis.waiting import wait_for_redis
 from broker.runtime.clock import Clock
 
 __all__ = ["open_memory_store", "open_store", "wait_until_stored"]
@@ -44,8 +46,10 @@ async def open_store(config: HubConfig, node_id: str, clock: Clock) -> AsyncIter
     worker = ThreadWorker()
     try:
         try:
+            if isinstance(store, RedisStore):
+                await wait_for_redis(store.url)
             state = await worker.run(store.load)
-        except StoreError as error:
+        except (StoreError, RedisFails) as error:
             raise StoreError(f"the store cannot be opened: {error}") from None
         yield OpenedStore(store, worker, state)
     finally:

@@ -225,8 +225,7 @@ class RedisStore:
             await self._record_rollback()
         records = await history.records("records") | await history.records("names")
         state = StoreState(await history.topics(), {}, records, await history.head())
-        for topic in state.topics:
-            state.sequences.update(((topic, *key), one) for key, one in (await history.snapshot(topic))[1].items())
+        state.sequences.update(await history.sequences(list(state.topics)))
         self._sizes = {name: topic.size for name, topic in state.topics.items()}
         return state
 

@@ -170,6 +170,16 @@ class History:
         )
         return _topic(row), {_pair(key): SequenceRow(*orjson.loads(one)) for key, one in pairs(rows)}
 
+    async def sequences(self, topics: Sequence[str]) -> dict[tuple[str, str, str], SequenceRow]:
+        """Read the ranges of sequence numbers of many topics, by topic, publisher and epoch, in few round trips."""
+        found: dict[tuple[str, str, str], SequenceRow] = {}
+        for at in range(0, len(topics), MAX_RUNS):
+            some = topics[at : at + MAX_RUNS]
+            tables = await self._server.execute_all([("HGETALL", self.key("sequences", topic)) for topic in some])
+            for topic, rows in zip(some, tables, strict=True):
+                found.update(((topic, *_pair(key)), SequenceRow(*orjson.loads(one))) for key, one in pairs(rows))
+        return found
+
     async def records(self, table: str) -> dict[tuple[str, str], bytes]:
         return {_pair(key): value for key, value in await self._hash(table)}
 
