@@ -153,7 +153,7 @@ class SimSpoke(Process):
         self._receivers: dict[str, Callable[[Any], None]] = {
             "hub.register": self._on_registered,
             "hub.error": self._on_refusal,
-            "hub.realm": lambda detail: self.hubs.on_cluster_update(detail["hubs"]),
+            "hub.realm": lambda detail: self.hubs.on_cluster_update(detail["hubs"], self._hub_id()),
             **merge_controls(self._components),
             **{type: self._bind_type(self.calls.receive, type) for type in RESPONSE_TYPES},
             **{type: self._bind_type(self.callee.receive, type) for type in REQUEST_TYPES},

@@ -17,11 +17,12 @@ from typing import Final, NamedTuple, Protocol
 
 from broker.discovery.connector import Connector
 from broker.discovery.routes import NetworkState, NetworkWatch
-from broker.errors import Closed, ConnectError, ConnectionLost, Unreachable
+from broker.errors import Closed, ConnectError, ConnectionLost, Refused, Unreachable
 from broker.protocol.backoff import backoff_delay
 from broker.protocol.dial_failure import is_turned_away
 from broker.protocol.ticket import Ticket
 from broker.runtime.clock import Clock
+from broker.runtime.ffi import explain, is_wrong_node
 from broker.spoke.link.connections import HANDSHAKE_LINGER
 from broker.spoke.link.failures import FailureLog, dial_error
 from broker.spoke.link.hubs import KnownHubs
@@ -96,6 +97,8 @@ class HubDialler:
         """The dials in progress, by token."""
         self._dial_counts = Counter[str]()
         """How often each hub has been dialled in this outage."""
+        self._replaced: set[str] = set()
+        """The hubs at whose address another node has answered in this outage."""
         self._abandoned_at = self._hurried_until = -math.inf
         self._logged = FailureLog()
         self._restart_delay: float | None = None
@@ -135,8 +138,13 @@ class HubDialler:
         self._changed.set()
 
     def on_dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
-        del self._dials[token]
-        self._fail(dial_error(kind, code, message, self._link.node_id))
+        node_id, hubs = self._dials.pop(token).node_id, self._link.hubs
+        failure = dial_error(kind, code, message, self._link.node_id)
+        if isinstance(failure, Refused) and is_wrong_node(message):
+            self._replaced.add(node_id)
+            if not self._replaced.issuperset(hubs.dial_order()):  # a refusal would end the program's wait
+                failure = Unreachable(f"hub {node_id[:10]} is skipped: {explain(message)}")
+        self._fail(failure)
 
     def on_network_change(self, presumed_dead: bool) -> None:
         """Dial soon, without backoff. ``presumed_dead`` says that the relay connection must be renewed as well."""
@@ -160,24 +168,31 @@ class HubDialler:
         """Keep the spoke connected to a hub, reconnecting until cancelled. After a failure, try the next hub
         immediately, and back off once all have been tried."""
         link = self._link
-        attempt = turn = 0
+        attempt = 0
+        tried: set[str] = set()
+        lost: str | None = None
         while True:
             if link.conn is None and self._restart_delay is not None:
                 await asyncio.sleep(self._restart_delay)
                 self._cancel_dials()
                 self._dial_counts.clear()
-                self._restart_delay, attempt, turn = None, 0, 0
+                self._restart_delay, attempt, tried, lost = None, 0, set(), None
             if link.conn is None:
                 await self._prepare()
             if link.conn is None:
-                await self._dial(link.hubs.nth(turn))
+                order = link.hubs.dial_order(lost)
+                node_id = next((one for one in order if one not in tried), order[0])
+                tried.add(node_id)
+                if (ticket := link.hubs.find(node_id)) is not None:
+                    await self._dial(ticket)
             if link.conn is not None:
-                turn = link.hubs.turn_of(link.hub_node_id, turn)
                 if await self._wait_for_disconnect():
-                    attempt = 0
-            turn += 1
-            if len(link.hubs) > 1 and turn % len(link.hubs):
+                    attempt, tried = 0, set()
+                lost = link.hub_node_id
+                tried.add(link.hub_node_id)
+            if len(link.hubs) > 1 and not tried.issuperset(link.hubs.dial_order()):
                 continue
+            tried.clear()
             maximum = link.options.backoff_most
             if self._is_urgent():
                 maximum = min(maximum, MAX_SWARM_BACKOFF)
@@ -309,6 +324,7 @@ class HubDialler:
     def _stop_dialling(self) -> None:
         self._cancel_dials()
         self._dial_counts.clear()
+        self._replaced.clear()
         self._restart_delay = None
         if self._watch is not None:
             self._watch.stop()

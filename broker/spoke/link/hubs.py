@@ -34,6 +34,8 @@ class KnownHubs:
         self._book = AddressBook(None if book is None else Path(book))
         self._hubs: dict[str, Ticket] = {}
         """The ticket of each known hub by NodeId, starting with the primary hub."""
+        self._is_primary_listed = True
+        """Whether the cluster still lists the primary hub. If not, it is kept as a last resort."""
         self._file: TicketFile | None = None
         self._ticket: Ticket | None = None
 
@@ -62,7 +64,7 @@ class KnownHubs:
         """Replace the hubs that the spoke can connect to with those that ``ticket`` names. ``file`` is the ticket file
         that it was read from, if any."""
         self._hubs = {one.node_id: one for one in (ticket, *ticket.others)}
-        self._ticket, self._file = ticket, file
+        self._ticket, self._file, self._is_primary_listed = ticket, file, True
 
     def reload_ticket_file(self) -> Ticket | None:
         """Read the ticket file again. If it has been rewritten, switch to its ticket and return that."""
@@ -94,13 +96,25 @@ class KnownHubs:
         return self._hubs[own].secret if own is not None and own in (node_id, ANYBODY) else None
 
     def nth(self, turn: int) -> Ticket:
-        """Return the ticket of the hub to dial on connection attempt number ``turn``, cycling through the hubs, with
-        all known addresses, relays and host names."""
+        """Return the ticket of hub number ``turn``, cycling through the hubs, with all known addresses, relays and host
+        names."""
         return self._with_address_book(list(self._hubs.values())[turn % len(self._hubs)])
 
-    def turn_of(self, node_id: str, default: int) -> int:
-        """Return the first turn on which `nth` gives this hub, or ``default`` if the hub is not known."""
-        return list(self._hubs).index(node_id) if node_id in self._hubs else default
+    def find(self, node_id: str) -> Ticket | None:
+        """Return a hub's ticket with all known addresses, relays and host names, or None if the hub is not known."""
+        return self._with_address_book(self._hubs[node_id]) if node_id in self._hubs else None
+
+    def dial_order(self, lost: str | None = None) -> list[str]:
+        """Return the NodeIds of all hubs in the order in which to dial them.
+
+        The primary hub comes first, unless it has left the cluster. After the connection to the hub ``lost`` has ended,
+        the order starts behind that hub instead.
+        """
+        order = list(self._hubs)
+        if lost in order:
+            after = order.index(lost) + 1
+            order = order[after:] + order[:after]
+        return sorted(order, key=lambda one: one == self.primary and not self._is_primary_listed)
 
     def as_ticket(self) -> Ticket | None:
         """Return the spoke's ticket with all that is known of its hubs, or None before a ticket is set."""
@@ -124,25 +138,32 @@ class KnownHubs:
         # An older hub announces only its home relay. If that fails, it moves to another relay of its ticket.
         return combine(Ticket(given.node_id), self._book.find(given.node_id), given)
 
-    def on_cluster_update(self, hubs: Sequence[Any]) -> None:
-        """Add the other hubs that the cluster announces. They are ignored if the spoke connected by URL, since it
-        cannot dial them."""
+    def on_cluster_update(self, hubs: Sequence[Any], sender: str) -> None:
+        """Replace the known hubs with the connected one, ``sender``, and the others that it announces. They are ignored
+        if the spoke connected by URL, since it cannot dial them."""
         if self.primary == ANYBODY:
             return
+        announced: dict[str, Ticket] = {}
         for entry in hubs[:MAX_HUBS]:
             with contextlib.suppress(TicketError):  # skip entries in a format that this version cannot read
                 one = Ticket.at(entry)
-                if one.node_id == self.primary:
-                    self._book.record(one)  # the spoke has failed over, and its first hub may have moved
-                elif (known := self._hubs.get(one.node_id)) is not None:
-                    # A hub of an earlier release passes on no host names.
-                    self._hubs[one.node_id] = replace(one, hosts=one.hosts or known.hosts)
-                elif len(self._hubs) < MAX_HUBS:
-                    self._hubs[one.node_id] = one
+                announced[one.node_id] = one
+        listed = {sender, *announced}
+        self._is_primary_listed = self.primary in listed
+        self._hubs = {id: one for id, one in self._hubs.items() if id in listed or id == self.primary}
+        for one in announced.values():
+            if one.node_id == self.primary:
+                self._book.record(one)  # the spoke has failed over, and its first hub may have moved
+            elif (known := self._hubs.get(one.node_id)) is not None:
+                # A hub of an earlier release passes on no host names.
+                self._hubs[one.node_id] = replace(one, hosts=one.hosts or known.hosts)
+            elif len(self._hubs) < MAX_HUBS:
+                self._hubs[one.node_id] = one
 
     def on_registered(self, node_id: str, registration: Registration, seen: str | None) -> None:
         """Save a known hub's announced addresses in the address book, preceded by ``seen``, the address at which it
         answered."""
+        self._is_primary_listed |= node_id == self.primary
         addrs = tuple(dict.fromkeys((*([seen] if seen else ()), *registration.addrs)))
         if node_id in self._hubs and (addrs or registration.relays or registration.hosts):
             with contextlib.suppress(TicketError):

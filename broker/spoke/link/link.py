@@ -553,7 +553,7 @@ class Link:
             self._signal()
 
     def _on_cluster_update(self, detail: Any) -> None:
-        self.hubs.on_cluster_update(ClusterHubsMessage.read_leniently(detail).hubs)
+        self.hubs.on_cluster_update(ClusterHubsMessage.read_leniently(detail).hubs, self.hub_node_id)
 
     # Connection state.
 

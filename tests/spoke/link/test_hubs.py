@@ -11,6 +11,7 @@ import pytest
 from broker import Spoke, SpokeOptions, connect
 from broker import _gossip_ext as ext
 from broker.discovery.address_book import AddressBook
+from broker.errors import Refused
 from broker.hub import addresses as whereabouts
 from broker.keys import save
 from broker.protocol.messages import ClusterHubsMessage
@@ -45,10 +46,45 @@ def test_unknown_hubs_and_malformed_updates_are_ignored() -> None:
     hubs.on_registered(OTHER, Registration(addrs=("10.0.0.2:2",)), None)
     hubs.on_registered(HUB, Registration(addrs=("x\n",)), None)
     for detail in (None, {}, {"hubs": 7}, {"hubs": [7, {"id": "x"}]}):
-        hubs.on_cluster_update(ClusterHubsMessage.read_leniently(detail).hubs)
+        hubs.on_cluster_update(ClusterHubsMessage.read_leniently(detail).hubs, HUB)
     assert (len(hubs), hubs.nth(0).addrs) == (1, ("10.0.0.1:1",))
-    hubs.on_cluster_update([{"id": OTHER, "addrs": ["10.0.0.4:4"]}])
+    hubs.on_cluster_update([{"id": OTHER, "addrs": ["10.0.0.4:4"]}], HUB)
     assert (len(hubs), hubs.nth(1).node_id) == (2, OTHER)
+
+
+def announce(hubs: KnownHubs, sender: str, *others: str) -> None:
+    hubs.on_cluster_update([{"id": one, "addrs": ["10.0.0.4:4"]} for one in others], sender)
+
+
+def test_each_update_replaces_the_other_hubs() -> None:
+    hubs = KnownHubs(None)
+    hubs.set_ticket(Ticket(HUB, ("10.0.0.1:1",), others=(Ticket(OTHER, ("10.0.0.2:2",)),)))
+    for number in range(40):
+        announce(hubs, HUB, replacement := f"{number + 1:064x}")
+        assert hubs.dial_order() == [HUB, replacement]
+    announce(hubs, HUB)
+    assert hubs.dial_order() == [HUB]
+
+
+def test_the_hub_of_the_ticket_is_dialled_last_while_the_cluster_does_not_list_it() -> None:
+    hubs, third = KnownHubs(None), "c" * 64
+    hubs.set_ticket(Ticket(HUB, ("10.0.0.1:1",), others=(Ticket(OTHER, ("10.0.0.2:2",)),)))
+    announce(hubs, OTHER, third)
+    assert (hubs.primary, hubs.dial_order(), hubs.dial_order(third)) == (HUB, [OTHER, third, HUB], [OTHER, third, HUB])
+    announce(hubs, OTHER, third, HUB)
+    assert (hubs.dial_order(), hubs.dial_order(OTHER)) == ([HUB, OTHER, third], [third, HUB, OTHER])
+
+
+async def test_a_hub_whose_address_has_another_node_is_skipped() -> None:
+    async with a_hub() as stranger, a_hub() as live:
+        gone, also_gone = (
+            replace(Ticket.decode(stranger.ticket), node_id=ext.node_id(ext.generate_secret())) for _ in range(2)
+        )
+        async with connect(replace(gone, others=(Ticket.decode(live.ticket),)), timeout=TIMEOUT) as spoke:
+            assert spoke.hub_node_id == live.node_id
+        with pytest.raises(Refused, match="another NodeId than the ticket's"):
+            async with connect(replace(gone, others=(also_gone,)), timeout=TIMEOUT):
+                pass
 
 
 async def test_a_spoke_finds_its_hub_by_its_address_book_alone(tmp_path: Path) -> None:
