@@ -37,6 +37,8 @@ MAX_ACKS_PER_MESSAGE = 256
 MAX_BACKLOG_BYTES = 2 * 1024 * 1024
 """Maximum bytes that may wait for a connection whose send queue for calls and control messages (the CALLS lane) is
 full. Beyond that, the connection is closed."""
+MAX_HUB_BACKLOG_BYTES = 32 * 1024 * 1024
+"""Replaces `MAX_BACKLOG_BYTES` for a connection to another hub, which carries the calls of many spokes."""
 
 
 class Sessions(dict[int, Session]):
@@ -71,6 +73,7 @@ class Sessions(dict[int, Session]):
         """The acknowledgements that are to follow the frames in ``_out`` as one message, by connection id."""
         self.backlog: dict[int, list[bytes]] = {}
         """Call and control frames that wait because their connection's send queue was full, by connection id."""
+        self._backlog_bytes: dict[int, int] = {}
 
     # The table.
 
@@ -83,7 +86,7 @@ class Sessions(dict[int, Session]):
         it had none."""
         if (session := self.pop(conn, None)) is None:
             return None
-        for waiting in (self._out, self._out_bytes, self._acks, self.backlog):
+        for waiting in (self._out, self._out_bytes, self._acks, self.backlog, self._backlog_bytes):
             waiting.pop(conn, None)
         of_node = self.by_node[session.node_id]
         del of_node[conn]
@@ -220,8 +223,10 @@ class Sessions(dict[int, Session]):
         That is so if its send queue is full and the bytes waiting behind it would exceed half of `MAX_BACKLOG_BYTES`.
         Callers check this so that a busy spoke is not disconnected because of what others send to it.
         """
-        backlog = self.backlog.get(peer)
-        return backlog is not None and sum(map(len, backlog)) + extra_bytes > MAX_BACKLOG_BYTES // 2
+        return peer in self.backlog and self._backlog_bytes[peer] + extra_bytes > self._max_backlog(peer) // 2
+
+    def _max_backlog(self, peer: int) -> int:
+        return max(MAX_HUB_BACKLOG_BYTES, 2 * self.max_frame_bytes) if self.is_hub(peer) else MAX_BACKLOG_BYTES
 
     def flush(self) -> None:
         """Hand the frames queued for all connections to the transport."""
@@ -237,18 +242,20 @@ class Sessions(dict[int, Session]):
 
     def _flush_peer(self, peer: int) -> None:
         frames = self._out.pop(peer)
-        del self._out_bytes[peer]
+        size = self._out_bytes.pop(peer)
         session = self.get(peer)
         if session is None or session.closing:
             return
         if (backlog := self.backlog.get(peer)) is not None:
             backlog += frames
-            if sum(map(len, backlog)) > MAX_BACKLOG_BYTES:
+            self._backlog_bytes[peer] += size
+            if self._backlog_bytes[peer] > self._max_backlog(peer):
                 # Calls are never dropped silently: closing the connection fails them at their callers.
                 reason = "slow consumer: the queue of calls and control messages is full"
                 self.close(peer, CloseCode.SLOW_CONSUMER, reason)
         elif not self._transport.send(peer, frames, CALLS) and self._transport.stats(peer) is not None:
             self.backlog[peer] = self._shed(peer, frames)
+            self._backlog_bytes[peer] = sum(map(len, self.backlog[peer]))
 
     def _replace_oversized(self, session: Session, frame: bytes) -> bytes:
         """Log a frame that exceeds the size limit, and return the ``hub.error`` to send in its place."""

@@ -22,6 +22,7 @@ from broker.hub.admin import add_admin_operations
 from broker.hub.calls.listings import Listings
 from broker.hub.calls.messages import CallRouter
 from broker.hub.calls.operations import HubOperations
+from broker.hub.cluster.calls import ClusterCalls
 from broker.hub.cluster.links import ClusterLinks
 from broker.hub.cluster_state import Cluster
 from broker.hub.component import Component, Scheduler
@@ -134,7 +135,11 @@ class HubRouter(Router):
         )
         scheduler = Scheduler(clock, sessions.flush)
         subscriptions = SubscriptionTable()
-        calls = self.calls = factories.calls(_call_limits(config), leg_prefix=rng.randbytes(4).hex())
+        calls = self.calls = factories.calls(
+            _call_limits(config),
+            leg_prefix=rng.randbytes(4).hex(),
+            other_hubs=lambda: self.links.status.expected_names(),
+        )
 
         # Access.
         admission = self.admission = Admission(
@@ -165,7 +170,12 @@ class HubRouter(Router):
             metrics,
             clock,
             on_local_call=lambda type, detail: operations.on_message(type, detail),
+            on_forwarded=lambda session, request: cluster_calls.on_forwarded(session, request),
         )
+        cluster_calls: ClusterCalls = ClusterCalls(
+            transport.node_id, sessions, call_messages, metrics, scheduler, clock,
+            on_providers_changed=lambda: self.shortcuts.on_providers_changed(),
+        )  # fmt: skip
         operations: HubOperations = HubOperations(transport.node_id, call_messages, scheduler, clock)
         self.call_messages, self.operations = call_messages, operations
 
@@ -222,9 +232,10 @@ class HubRouter(Router):
         book = AddressBook(None) if book is None else book
         dialling = self.dialling = Dialler(config, transport, endpoint, sessions, admission, book, clock, rng)
         self.registrations = Registrations(
-            config, transport, endpoint, sessions, calls, admission, limits, dialling, swarms,
+            config, transport, endpoint, sessions, calls, admission, limits, dialling, swarms, clock,
             addrs=addrs, accept_hub=lambda session, detail: self.links.on_register(session, detail),
             on_registered=partial(self.notify, Component.on_registered),
+            on_hub_registered=cluster_calls.on_hub_registered,
         )  # fmt: skip
         hosts = tuple(dict.fromkeys(filter(is_host, config.advertise)))
         self.links: ClusterLinks = ClusterLinks(
@@ -253,7 +264,7 @@ class HubRouter(Router):
             self.coordinator, transport, sessions, admission, operations, listings,
             has_independent_hubs=lambda: cluster.has_other_hubs and not cluster.shares_store,
         )  # fmt: skip
-        self.shortcuts = ShortcutGrants(config, sessions, calls, self.introductions, metrics)
+        self.shortcuts: ShortcutGrants = ShortcutGrants(config, sessions, calls, self.introductions, metrics, scheduler)
         receipts: ReceiptService = ReceiptService(
             sessions, subscriptions, admission, cluster, operations, listings, metrics, scheduler, clock,
             restarted=saved_state.port is not None, file=roster,
@@ -291,6 +302,7 @@ class HubRouter(Router):
             swarm_messages,
             self.links,
             self.introductions,
+            cluster_calls,  # must announce a disconnect before the calls to that spoke fail
             call_messages,
             self.shortcuts,
             dialling,

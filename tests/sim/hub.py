@@ -371,6 +371,15 @@ class RecordedCalls(CallTable):
     def on_error(self, *args: Any) -> list[Effect]:
         return self._counted(super().on_error(*args))
 
+    def on_offers(self, *args: Any) -> list[Effect]:
+        return self._counted(super().on_offers(*args))
+
+    def on_returned(self, *args: Any) -> list[Effect]:
+        return self._counted(super().on_returned(*args))
+
+    def on_liveness_changed(self, *args: Any) -> list[Effect]:
+        return self._counted(super().on_liveness_changed(*args))
+
     def on_credit(self, *args: Any) -> list[Effect]:
         return self._counted(super().on_credit(*args))
 

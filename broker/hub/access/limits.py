@@ -244,7 +244,7 @@ class NodeLimits(Component):
         """Close the fullest connection of each NodeId with too many queued bytes, and forget idle token buckets."""
         queued: dict[str, list[tuple[int, int]]] = {}
         for conn, size in self._transport.queued():
-            if (session := self._sessions.get(conn)) is not None and not session.closing:
+            if (session := self._sessions.get(conn)) is not None and not session.closing and not session.is_hub:
                 queued.setdefault(session.node_id, []).append((size, conn))
         limit = self._config.queued_bytes_per_node
         for sizes in queued.values():

@@ -27,9 +27,16 @@ from broker.runtime.clock import Clock
 
 __all__ = ["CallRouter"]
 
+SPOKE_IS_FULL = "the receiving spoke has a full queue: it reads more slowly than it is sent messages"
+LINK_IS_FULL = "the connection between the caller's hub and the provider's hub has a full queue"
+MAX_ERROR_BYTES_ON_FULL_LINK = 1_024
+"""Size above which a ``call.error`` loses its text on a congested link to another hub, so that it cannot overflow the
+link's queue and close it."""
+
 
 class CallRouter(Component):
-    """The hub component that routes all calls. ``on_local_call`` receives the messages for the hub's own operations."""
+    """The hub component that routes all calls. ``on_local_call`` receives the messages for the hub's own operations,
+    and ``on_forwarded`` the requests that other hubs address to this hub's providers."""
 
     def __init__(
         self,
@@ -40,10 +47,13 @@ class CallRouter(Component):
         clock: Clock,
         *,
         on_local_call: Callable[[str, dict[str, Any]], None],
+        on_forwarded: ControlHandler,
     ) -> None:
         self._sessions, self.table, self._limits, self._metrics = sessions, table, limits, metrics
         self._clock = clock
-        self._on_local_call = on_local_call
+        self._on_local_call, self._on_forwarded = on_local_call, on_forwarded
+        self._link_limits: dict[int, int] = {}
+        """The frame limit of each link that carries calls to and from another hub, by connection id."""
         self._not_offered = LimitedLog(
             "more than %d operations were called that no spoke offers; no more are logged for %d s", logging.INFO
         )
@@ -56,7 +66,19 @@ class CallRouter(Component):
             "call.credit": self._handler_for(table.on_credit),
         }
 
+    def add_link(self, session: Session) -> None:
+        """Accept forwarded calls on a connection to another hub, and respect that hub's frame limit."""
+        own = self._sessions.max_frame_bytes
+        self._link_limits[session.peer] = min(own, session.registration.max_frame_bytes or own)
+
+    def frame_limit(self, peer: int) -> int:
+        """Return the size in bytes of the largest frame that may be sent to a peer."""
+        return self._link_limits.get(peer, self._sessions.max_frame_bytes)
+
     def _on_requested(self, session: Session, detail: Any) -> None:
+        if session.peer in self._link_limits and type(detail) is dict and "to" in detail:
+            self._on_forwarded(session, detail)
+            return
         now_ms = self._clock.time() * 1e3
         grant, refused, denied_probe = session.permissions, self._limits.check_call(session), False
         if not grant.everything:
@@ -103,6 +125,7 @@ class CallRouter(Component):
 
     def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
         self.perform(self.table.on_disconnected(session.peer, self._clock.monotonic()))
+        self._link_limits.pop(session.peer, None)
 
     def perform(self, effects: list[Effect]) -> None:
         """Carry out the actions that the call routing table has returned: send messages and errors, and record ended
@@ -115,7 +138,7 @@ class CallRouter(Component):
                 elif effect.type != "call.completed" or failed != (effect.peer, effect.detail["requestId"]):
                     sent = self._send(effect) or "from" in effect.detail
                     failed = None if sent else (effect.peer, effect.detail["requestId"])
-            elif type(effect) is CallEnded:
+            elif type(effect) is CallEnded and effect.caller not in self._link_limits:  # the caller's hub counts it
                 code = "EXECUTION_ERROR" if failed and failed == (effect.caller, effect.request_id) else effect.code
                 # a stream's duration is not a latency
                 seconds = None if effect.kind == "subscription" else effect.seconds
@@ -137,7 +160,8 @@ class CallRouter(Component):
         The table of calls in flight is told of such a failure. A message can exceed the frame limit because the hub
         adds fields to what the sender wrote.
         """
-        frame, max_bytes = encode_again(effect.type, effect.detail), self._sessions.max_frame_bytes
+        frame = encode_again(effect.type, effect.detail)
+        max_bytes = self._link_limits.get(effect.peer, self._sessions.max_frame_bytes)
         if len(frame) > max_bytes:
             reason = f"{effect.type} has {len(frame)} bytes, but the frame limit is {max_bytes}"
             if effect.type not in ("call.error", "call.completed"):
@@ -146,14 +170,15 @@ class CallRouter(Component):
             code = effect.detail.get("code", "EXECUTION_ERROR")
             error = {"requestId": effect.detail["requestId"], "code": code, "message": reason}
             frame = encode("call.error", error)
-        elif (
-            self._sessions.backlog
-            and effect.type in ("call.requested", "call.responded")
-            and self._sessions.is_congested(effect.peer, len(frame))
-        ):
-            reason = "the receiving spoke has a full queue: it reads more slowly than it is sent messages"
-            self.perform(self.table.on_undeliverable(effect, reason, self._clock.monotonic()))
-            return False
+        elif self._sessions.backlog and self._sessions.is_congested(effect.peer, len(frame)):
+            is_link = effect.peer in self._link_limits
+            if effect.type in ("call.requested", "call.responded"):
+                reason = LINK_IS_FULL if is_link else SPOKE_IS_FULL
+                self.perform(self.table.on_undeliverable(effect, reason, self._clock.monotonic()))
+                return False
+            if is_link and effect.type == "call.error" and len(frame) > MAX_ERROR_BYTES_ON_FULL_LINK:
+                error = {"requestId": effect.detail["requestId"], "code": effect.detail["code"]}
+                frame = encode("call.error", {**error, "message": f"the error's text was dropped: {LINK_IS_FULL}"})
         self._sessions.queue(effect.peer, frame)
         return True
 
@@ -161,8 +186,11 @@ class CallRouter(Component):
         """Fail the streaming calls whose caller, ``peer``, reads their responses too slowly.
 
         ``frames`` did not fit into the caller's send queue. Each stream with a response among them is failed, and the
-        other frames are returned to wait for capacity.
+        other frames are returned to wait for capacity. On a link to another hub all frames wait, because they belong
+        to many callers.
         """
+        if peer in self._link_limits:
+            return frames
         remaining: list[bytes] = []
         ended: set[str] = set()
         for frame in frames:

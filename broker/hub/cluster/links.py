@@ -5,7 +5,7 @@ Each hub holds a connection to every other one. Of two connections between the s
 NodeId dialled stays. A hub sends ``hub.realm`` when another connects and whenever its state changes, and a receiver
 passes it on only if it learned something, so the exchange ends.
 
-Events travel by gossip: every hub is a member of every swarm. Calls stay at the hub where they are made.
+Events travel by gossip: every hub is a member of every swarm. Calls cross these connections (calls.py).
 """
 
 from __future__ import annotations

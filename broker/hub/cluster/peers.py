@@ -63,6 +63,10 @@ class PeerStatus(Collector):
             outage.warn_at, outage.reason = now + WARNING_INTERVAL, reason
             log.warning("hub %s of this cluster is unreachable, still trying: %s", self._describe(node_id), reason)
 
+    def expected_names(self) -> dict[str, str | None]:
+        """Return the names, by NodeId, of the other hubs that should be connected."""
+        return {node_id: self._cluster.names.get(node_id) for node_id in self._expected()}
+
     def collect(self) -> Iterable[Metric]:
         family = GaugeMetricFamily(
             "broker_cluster_peer_up",

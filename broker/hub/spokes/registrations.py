@@ -19,6 +19,7 @@ from broker.hub.gossip.swarms import SwarmManager
 from broker.hub.session import Session
 from broker.hub.sessions import MAX_ERROR_CHARS, Sessions
 from broker.hub.spokes.dialling import Dialler
+from broker.protocol.calls.remote import CLUSTER_CALLS
 from broker.protocol.calls.table import HUB, CallTable
 from broker.protocol.codec import encode
 from broker.protocol.log.messages import LOG_CAPABILITY
@@ -52,6 +53,7 @@ from broker.protocol.wire import (
     SYNC,
     CloseCode,
 )
+from broker.runtime.clock import Clock
 from broker.transport import Transport
 
 __all__ = ["UNNAMED", "Registrations"]
@@ -77,14 +79,15 @@ CAPABILITIES = (
     SINCE_TIME,
     REPORTS,
 )
-GOSSIP_CAPABILITIES = (GOSSIP, MANAGED_GOSSIP, CLUSTER_CAPABILITY, HISTORY)
+GOSSIP_CAPABILITIES = (GOSSIP, MANAGED_GOSSIP, CLUSTER_CAPABILITY, CLUSTER_CALLS, HISTORY)
 
 
 class Registrations(Component):
     """The hub component that handles ``hub.register``, ``hub.ping`` and ``hub.error``.
 
     ``addrs`` returns the hub's addresses. ``accept_hub`` sees each registration first and returns True if it has
-    handled it as another hub's. ``on_registered`` is called after each registration of a spoke.
+    handled it as another hub's. ``on_registered`` is called after each registration of a spoke, and
+    ``on_hub_registered`` after each of another hub, with that hub's name if it has one.
     """
 
     def __init__(
@@ -98,16 +101,18 @@ class Registrations(Component):
         limits: NodeLimits,
         dialler: Dialler,
         swarms: SwarmManager,
+        clock: Clock,
         *,
         addrs: Callable[[], list[str]],
         accept_hub: Callable[[Session, Any], bool],
         on_registered: Callable[[Session], None],
+        on_hub_registered: Callable[[Session, str | None], None],
     ) -> None:
         self._endpoint, self._sessions, self._calls, self._admission = endpoint, sessions, calls, admission
         self._limits, self._dialler, self._swarms, self._transport = limits, dialler, swarms, transport
         self._name, self._accept_hub, self._on_registered = config.name or UNNAMED, accept_hub, on_registered
         self._addrs, self._hosts = addrs, tuple(dict.fromkeys(filter(is_host, config.advertise)))
-        self._relays = config.relays
+        self._relays, self._clock, self._on_hub_registered = config.relays, clock, on_hub_registered
         self._max_block = min(config.topics.max_block, MAX_BLOCK_SECONDS)
         self.controls = {"hub.register": self.on_register, "hub.error": _on_peer_error, "hub.ping": self._on_ping}
 
@@ -125,6 +130,9 @@ class Registrations(Component):
             # A spent invite is not an error: reconnecting spokes send theirs again.
             self._admission.redeem(session.node_id, secret)
         if self._accept_hub(session, detail):
+            if session.is_hub:
+                name = session.registration.name
+                self._on_hub_registered(session, None if name == UNNAMED else name)
             return
         session.registration = parse(detail)
         if "join" in detail:
@@ -144,7 +152,9 @@ class Registrations(Component):
     def on_access_changed(self, sessions: Sequence[Session]) -> None:
         """Tell spokes that earlier refusals no longer count, and check their operations again."""
         for session in sessions:
-            if session.registration.capabilities and not session.is_hub:  # other clients may not ignore a new type
+            if session.is_hub:
+                continue
+            if session.registration.capabilities:  # other clients may not ignore a new type
                 self._sessions.send(session.peer, "hub.access", {})
             self.update_operations(session)
 
@@ -196,7 +206,7 @@ class Registrations(Component):
         accepted = allowed[: self._limits.check_operations(session, [one.id for one in allowed])]
         if len(accepted) < len(registration.operations):
             registration = replace(registration, operations=accepted)
-        self._calls.register(session.peer, session.node_id, registration.name, registration)
+        self._calls.register(session.peer, session.node_id, registration.name, registration, self._clock.monotonic())
 
 
 def _on_peer_error(session: Session, detail: Any) -> None:

@@ -1,9 +1,9 @@
 """The hub's side of shortcuts: direct connections that a spoke sets up automatically for operations it calls often.
 
-The hub allows a shortcut (``hub.shortcut``) only while it has nothing to decide: exactly one spoke provides the
-operation, the caller's scopes are unchanged, and no call limit is stricter than those that spokes enforce themselves.
-When that changes, the hub tells the caller, whose calls go through the hub again. Callers report their direct calls
-(``hub.called``) for the hub's metrics.
+The hub allows a shortcut (``hub.shortcut``) only while it has nothing to decide: exactly one spoke in the cluster
+provides the operation and is at this hub, the caller's scopes are unchanged, and no call limit is stricter than those
+that spokes enforce themselves. When that changes, the hub tells the caller, whose calls go through the hub again.
+Callers report their direct calls (``hub.called``) for the hub's metrics.
 
 Grants are issued by introductions.py; the caller's side is spoke/direct/shortcuts.py.
 """
@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from broker.config import CallsConfig, HubConfig, LimitsConfig
 from broker.errors import CallError, ExecutionFailed
-from broker.hub.component import Component
+from broker.hub.component import Component, Scheduler
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
@@ -64,8 +64,15 @@ class ShortcutGrants(Component):
     """
 
     def __init__(
-        self, config: HubConfig, sessions: Sessions, calls: CallTable, introductions: Introductions, metrics: HubMetrics
+        self,
+        config: HubConfig,
+        sessions: Sessions,
+        calls: CallTable,
+        introductions: Introductions,
+        metrics: HubMetrics,
+        scheduler: Scheduler,
     ) -> None:
+        self._scheduler = scheduler
         self._sessions, self._calls, self._introductions, self._metrics = sessions, calls, introductions, metrics
         self._strict_limit = _strict_limit(config)
         self._callers: dict[int, _ShortcutCaller] = {}
@@ -106,7 +113,8 @@ class ShortcutGrants(Component):
             or not self._exclusive_operations(callee.node_id)
         ):
             raise ExecutionFailed(
-                "the operation must have exactly one provider, another spoke that accepts automatic direct connections"
+                "the operation must have exactly one provider, another spoke at this hub that accepts automatic direct "
+                "connections"
             )
         return callee
 
@@ -145,6 +153,11 @@ class ShortcutGrants(Component):
         return frozenset(id for id in offered if self._calls.sole_provider(id) == callee.peer)
 
     # Withdrawing.
+
+    def on_providers_changed(self) -> None:
+        """Check the shortcuts again, because the providers at other hubs have changed."""
+        self._changed = True
+        self._scheduler.schedule_flush(self)
 
     def on_registered(self, session: Session) -> None:
         self._changed = True

@@ -21,6 +21,9 @@ Invariants:
 7. A stream's window is the caller's ``credit``. If the caller sends none, the hub gives the provider credit itself, and
    the caller's bounded send queue is the limit (see ``on_undeliverable``).
 8. A call waits for a silent provider, which may have run it. A scatter-gather call lists an absent one as missing.
+9. A leg to a provider at another hub (remote.py) goes over the link to that hub, and names the provider in ``to``.
+   There the link is the caller, and the call goes to that provider or is returned, but never to a third hub. Only a
+   returned call, which has not run, is sent to another provider.
 
 This project extends ``call.requested`` with ``timeoutMs``, ``all``, ``credit``, ``again``, ``headers`` and ``stream``
 (true: items until ``call.completed``, even from a query; false: only the first response, even from a subscription;
@@ -29,9 +32,9 @@ absent: the operation's kind decides).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
-from typing import Any, Final, TypeAlias
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any, Final
 
 from broker.errors import FrameError
 from broker.protocol.access.policy import Action
@@ -44,12 +47,24 @@ from broker.protocol.calls.answering import (
     parse_request,
     parse_timeout,
 )
-from broker.protocol.calls.balancing import LoadBalancer, OperationRow, Provider
+from broker.protocol.calls.balancing import LoadBalancer, OperationRow
 from broker.protocol.calls.caller import MAX_WINDOW
+from broker.protocol.calls.records import (
+    HUB,
+    CallEnded,
+    CallPeer,
+    Effect,
+    Leg,
+    Peer,
+    RoutedCall,
+    SendHubError,
+    SendToPeer,
+)
+from broker.protocol.calls.remote import OffersMessage, RemoteProviders
 from broker.protocol.codec import request_id_of
 from broker.protocol.deadlines import Deadlines
 from broker.protocol.liveness import Liveness
-from broker.protocol.registration import MAX_OPERATION_ID, Kind, Operation, Registration
+from broker.protocol.registration import MAX_OPERATION_ID, Operation, Registration
 from broker.protocol.wire import CloseCode
 
 __all__ = [
@@ -77,10 +92,10 @@ MAX_REASON_LENGTH = 1_024
 """Maximum characters of the reason in a ``call.aborted`` that the hub forwards."""
 MAX_QUOTED_LENGTH = 80
 """Maximum characters of a peer's text that are quoted in one of the hub's error messages."""
-
-Peer: TypeAlias = int
-HUB: Final[Peer] = 0
-"""The peer id of the hub itself, as a caller and as the provider of the ``hub.*`` operations."""
+MAX_RETURNS = 3
+"""How often a call that another hub has returned is sent to a further provider before it fails."""
+TIMEOUT_RESOLUTION = 0.002
+"""Seconds by which a call can time out earlier at the provider's hub, because ``timeoutMs`` is rounded down."""
 
 _RETRYABLE: Final = {"retryable": True}
 
@@ -90,8 +105,8 @@ class CallLimits:
     """The hub's limits on the RPC calls that it routes. Times are in seconds, and windows count responses."""
 
     in_flight_per_peer: int = 1_024
-    """Maximum calls in flight from one caller, and maximum requests in flight to one provider. The hub itself is
-    limited only by ``in_flight``."""
+    """Maximum calls in flight from one caller, and maximum requests in flight to one provider. The hub itself and
+    the links to other hubs are limited only by ``in_flight``."""
     in_flight: int = 100_000
     """Maximum number of requests that the hub has in flight to all providers together; each takes about 1 kB."""
     default_timeout: float = 30.0
@@ -111,7 +126,7 @@ class CallLimits:
         ``legs`` is the number of requests that the hub has in flight to all providers.
         """
         limit = self.in_flight_per_peer
-        if len(caller.calls) >= limit and caller.peer != HUB:
+        if len(caller.calls) >= limit and caller.peer != HUB and not caller.is_link:
             raise CallRefused(
                 "EXECUTION_ERROR", f"{limit} calls of yours are in flight, which is the limit", _RETRYABLE
             )
@@ -126,154 +141,27 @@ class CallLimits:
             )
 
 
-@dataclass(slots=True)
-class SendToPeer:
-    """An instruction from the hub's call table to send a message to a peer. A message for ``HUB`` goes to the hub's own
-    operations."""
-
-    peer: Peer
-    type: str
-    detail: dict[str, Any]
-
-
-@dataclass(slots=True)
-class CallEnded:
-    """A notice from the hub's call table that a call has ended, with ``OK`` or an error code. Refused calls are
-    reported too, without an ``answerer``."""
-
-    operation: str
-    kind: Kind | None
-    code: str
-    seconds: float
-    caller: Peer
-    answerer: Peer | None
-    request_id: str = field(default="", compare=False)
-    """The request id that the caller chose."""
-
-
-@dataclass(slots=True)
-class SendHubError:
-    """An instruction from the hub's call table to send a ``hub.error`` to a peer whose mistake does not end its
-    connection."""
-
-    peer: Peer
-    code: str
-    message: str
-    about: str | None
-
-
-Effect: TypeAlias = SendToPeer | CallEnded | SendHubError
-
-
-class CallPeer(Provider):
-    """The hub's RPC state for one connected peer: the operations that it provides, the requests that it is working on,
-    and its own calls."""
-
-    __slots__ = ("calls", "live", "outgoing_legs", "peer")
-
-    def __init__(self, peer: Peer, node_id: str, name: str | None):
-        super().__init__(node_id, name)
-        self.peer = peer
-        self.live = True
-        self.outgoing_legs = 0
-        self.calls: dict[str, RoutedCall] = {}
-        self.legs: dict[str, Leg] = {}
-
-    def to_json(self) -> dict[str, Any]:
-        """Return the peer's id and name, as the responses to a scatter-gather call show them."""
-        return {"id": self.node_id, "name": self.name}
-
-
-class RoutedCall:
-    """An RPC call that the hub has accepted, with the requests (``legs``) that it has forwarded to providers for it."""
-
-    __slots__ = (
-        *("auto_window", "caller", "windowed", "kind", "legs", "live"),
-        *("missing", "operation", "parent", "request_id", "started", "streaming"),
-    )
-
-    def __init__(
-        self,
-        caller: CallPeer,
-        request_id: str,
-        operation: str,
-        kind: Kind,
-        started: float,
-        is_roll_call: bool,
-        stream: bool | None,
-    ):
-        self.caller, self.request_id = caller, request_id
-        self.operation, self.kind = operation, kind
-        self.started = started
-        self.live = True
-        self.legs: dict[str, Leg] = {}
-        self.parent: Leg | None = None
-        self.missing: list[CallPeer] | None = [] if is_roll_call else None
-        """For a scatter-gather call, the disconnected or absent providers that did not respond; otherwise None."""
-        self.streaming = not is_roll_call and (kind == "subscription" if stream is None else stream)
-        """Whether the call returns a stream of responses, which ends with ``call.completed``, instead of a
-        single one."""
-        self.windowed = self.streaming and kind == "subscription"
-        """Whether the call's responses are subject to flow control, which applies when it streams from a subscription
-        operation."""
-        self.auto_window = 0
-        """The most stream items that a provider may have in flight when the hub does flow control on the caller's
-        behalf.
-
-        It is 0 unless this is a streaming call whose caller sends no flow control messages (``call.credit``).
-        """
-
-    def missing_responders(self) -> list[dict[str, Any]]:
-        """Return the providers that have not responded to a scatter-gather call: the disconnected ones, then the late
-        ones."""
-        late = [leg.spoke for leg in self.legs.values()]
-        return [spoke.to_json() for spoke in (*(self.missing or ()), *late)]
-
-    def remove_leg(self, leg: Leg) -> None:
-        """Remove the request to one provider from this call and from that provider; the requests to other providers
-        continue."""
-        del self.legs[leg.id], leg.spoke.legs[leg.id]
-        self.caller.outgoing_legs -= 1
-
-
-class Leg:
-    """The request that the hub forwarded to one provider for a call, under an id that the hub chose."""
-
-    __slots__ = ("call", "children", "credit", "id", "spoke")
-
-    def __init__(self, id: str, call: RoutedCall, spoke: CallPeer, credit: int):
-        self.id, self.call, self.spoke = id, call, spoke
-        self.credit = credit
-        self.children: dict[RoutedCall, None] | None = None
-        """The nested calls that the provider made while handling this request, oldest first."""
-
-    def add_child(self, child: RoutedCall) -> None:
-        child.parent = self
-        if self.children is None:
-            self.children = {}
-        self.children[child] = None
-
-    def grant_credit(self, more: int, effects: list[Effect]) -> None:
-        """Allow the provider ``more`` further responses, and append the ``call.credit`` to ``effects``."""
-        if more > 0:
-            self.credit += more
-            effects.append(SendToPeer(self.spoke.peer, "call.credit", {"requestId": self.id, "n": more}))
-
-
 class CallTable:
     """The hub's RPC router: a state machine that forwards calls to providers and tracks each one until it ends.
 
     ``leg_prefix`` starts every leg id. It must differ from those of earlier runs, so that a response from before a
     restart matches nothing. ``stray`` counts messages about unknown calls: late responses, races with an abort, and
-    guesses.
+    guesses. ``other_hubs`` returns the names, by NodeId, of the cluster's hubs that should be connected.
     """
 
-    def __init__(self, limits: CallLimits | None = None, *, leg_prefix: str = "h"):
+    def __init__(
+        self,
+        limits: CallLimits | None = None,
+        *,
+        leg_prefix: str = "h",
+        other_hubs: Callable[[], Mapping[str, str | None]] = dict,
+    ):
         self.limits = limits or CallLimits()
         self.stray = 0
         self._prefix = leg_prefix
         self._peers: dict[Peer, CallPeer] = {HUB: CallPeer(HUB, "hub", "hub")}
         self._balancer: LoadBalancer[CallPeer] = LoadBalancer()
+        self._remote = RemoteProviders(self._balancer, other_hubs)
         self._deadlines: Deadlines[RoutedCall] = Deadlines()
         self._aborted: dict[str, None] = {}
         self._legs_made = 0
@@ -306,36 +194,94 @@ class CallTable:
 
     # Providers
 
-    def register(self, peer: Peer, node_id: str, name: str | None, registration: Registration) -> None:
+    def register(
+        self, peer: Peer, node_id: str, name: str | None, registration: Registration, now: float = 0.0
+    ) -> None:
         """Add a peer as a caller and provider, or replace the operations that it provides. Calls in flight are not
         affected."""
         spoke = self._peers.get(peer)
         if spoke is None:
             spoke = self._peers[peer] = CallPeer(peer, node_id, name)
         spoke.node_id, spoke.name = node_id, name
-        self._balancer.replace(spoke, registration.operations)
+        self._balancer.replace(spoke, registration.operations, now)
 
     def operations_of(self, peer: Peer) -> tuple[Operation, ...]:
         spoke = self._peers.get(peer)
         return tuple(spoke.operations.values()) if spoke else ()
 
+    def count_providers(self, operation: str) -> int:
+        """Return the number of providers of ``operation`` in the cluster."""
+        return len(self._balancer.providers_of(operation))
+
     def sole_provider(self, operation: str) -> Peer | None:
-        """Return the only provider of ``operation``, or None if it has none or several."""
+        """Return the only provider of ``operation``, or None if the cluster has none or several, or it is at another
+        hub."""
         spokes = self._balancer.providers_of(operation)
-        return spokes[0].peer if len(spokes) == 1 else None
+        return spokes[0].peer if len(spokes) == 1 and not spokes[0].is_remote else None
 
     def liveness_of_providers(self, operation: str) -> list[Liveness]:
         """Return the liveness of each provider of ``operation``, in the order of its `OperationRow`."""
-        return [spoke.liveness for spoke in self._balancer.providers_of(operation)]
+        return [spoke.liveness for spoke in self._balancer.providers_of(operation) if not spoke.is_remote]
 
     def operations(self) -> list[OperationRow]:
-        """Return all available operations with their providers, sorted by id."""
+        """Return the operations of this hub's own providers, sorted by id."""
         return list(self._balancer.rows())
 
     def operations_from(self, first: str) -> Iterator[OperationRow]:
         """Yield the available operations from the id ``first`` on. The iterator must be consumed before the table
         changes."""
         return self._balancer.rows(first)
+
+    # Other hubs
+
+    def add_link(self, peer: Peer, name: str | None, *, is_preferred: bool) -> None:
+        """Treat a registered peer as the link to another hub. ``is_preferred`` means that it is the one of two
+        connections to that hub that stays open."""
+        self._peers[peer].name = name
+        self._remote.add_link(self._peers[peer], is_preferred=is_preferred)
+
+    def on_offers(self, link: Peer, offers: OffersMessage, now: float) -> list[Effect]:
+        """Handle another hub's ``hub.offers``. That hub itself ends the ordinary calls of a provider that is gone."""
+        effects: list[Effect] = []
+        if (lost := self._remote.on_offers(link, offers, now)) is not None:
+            self._skip_in_roll_calls(lost, now, effects, abort=not offers.gone)
+        return effects
+
+    def can_deliver(self, request: dict[str, Any]) -> bool:
+        """Return whether the spoke to which another hub has addressed a request still provides the operation, with the
+        kind that the other hub assumed."""
+        to, id = request["to"], request.get("operationId")
+        spoke = self._peers.get(to) if type(to) is int and to != HUB else None
+        operation = spoke.operations.get(id) if spoke is not None and type(id) is str else None
+        return operation is not None and (operation.kind == "subscription") == ("credit" in request)
+
+    def on_returned(self, link: Peer, request: Any, now: float) -> list[Effect]:
+        """Handle ``call.returned``, a request that another hub could not deliver: send it to another provider."""
+        effects: list[Effect] = []
+        if (leg := self._find_leg(link, request, "call.returned")) is None:
+            return effects
+        call = leg.call
+        if call.missing is not None:
+            self._remove_roll_call_leg(leg, now, effects)
+            return effects
+        call.returns += 1
+        spoke = None if "again" in request or call.returns > MAX_RETURNS else self._balancer.pick(call.operation)
+        if (
+            spoke is None
+            or spoke.operations[call.operation].kind != call.kind
+            or len(spoke.legs) >= self.limits.in_flight_per_peer
+        ):
+            message = f"{leg.spoke.name or leg.spoke.node_id} no longer offers {call.operation}"
+            self._fail_leg(leg, "EXECUTION_ERROR", message, _RETRYABLE, now, effects)
+            return effects
+        call.remove_leg(leg)
+        self.legs -= 1
+        request.pop("to", None)
+        if "credit" in request:
+            request["credit"] = leg.credit
+        if call.due is not None:
+            request["timeoutMs"] = max(int((call.due - now) * 1000), 1)
+        return [self._add_leg(call, spoke, request, leg.credit)]
 
     # Messages from callers
 
@@ -347,10 +293,12 @@ class CallTable:
         now: float,
         now_ms: float,
         refused: CallRefused | None = None,
+        to: Peer | None = None,
     ) -> list[Effect]:
         """Handle ``call.requested``: forward it to one provider or to all, or reply with an error.
 
         If ``refused`` is given, the hub's access or limit checks have rejected the call, and that error is the reply.
+        ``to`` is the provider that another hub has chosen, for a request that `can_deliver` has accepted.
         """
         request_id = request_id_of(detail, "call.requested")
         caller = self._peers.get(peer)
@@ -362,7 +310,7 @@ class CallTable:
         try:
             if refused is not None:
                 raise refused
-            return self._accept(caller, request_id, identity, detail, now, now_ms)
+            return self._accept(caller, request_id, identity, detail, now, now_ms, to)
         except CallRefused as refusal:
             operation = detail.get("operationId")
             named = operation[:MAX_OPERATION_ID] if isinstance(operation, str) else ""
@@ -455,7 +403,9 @@ class CallTable:
         effects: list[Effect] = []
         if leg is None:
             return effects
-        code, message = detail.get("code"), detail.get("message")
+        code, message, call = detail.get("code"), detail.get("message"), leg.call
+        if code == "TIMEOUT" and leg.spoke.is_remote and call.due is not None and now > call.due - TIMEOUT_RESOLUTION:
+            return effects  # `tick` ends the call, and lists the provider as missing from a scatter-gather call
         if not isinstance(code, str) or not 0 < len(code) <= MAX_CODE_LENGTH:
             code = "UNKNOWN_ERROR"
         if not isinstance(message, str):
@@ -472,12 +422,15 @@ class CallTable:
         if spoke is None:
             return effects
         spoke.live = False
-        self._balancer.replace(spoke, ())
+        self._balancer.replace(spoke, (), now)
         if peer == HUB:
             self._peers[HUB] = CallPeer(HUB, spoke.node_id, spoke.name)
         while spoke.calls:
             call = next(iter(spoke.calls.values()))
             self._abort(self._remove(call, "ABORTED", now, effects), "the caller disconnected", now, effects)
+        if spoke.is_link:
+            self._remote.remove_link(spoke, now)
+            self._fail_link(spoke, now, effects)
         message = f"{spoke.name or spoke.node_id} disconnected before it answered"
         while spoke.legs:
             leg = next(iter(spoke.legs.values()))
@@ -494,7 +447,7 @@ class CallTable:
         ``denial`` returns why an action on an operation is denied, or None if it is allowed.
         """
         effects: list[Effect] = []
-        if (spoke := self._peers.get(peer)) is not None:
+        if (spoke := self._peers.get(peer)) is not None and not spoke.is_link:
             for call in list(spoke.calls.values()):
                 if call.live and call.streaming and (reason := denial("call", call.operation)):
                     self._fail(call, "ACCESS_DENIED", reason, None, now, effects)
@@ -506,17 +459,43 @@ class CallTable:
 
     def on_liveness_changed(self, peer: Peer, liveness: Liveness, now: float) -> list[Effect]:
         """Record that a peer has fallen silent, become absent, or been heard again. Scatter-gather calls stop waiting
-        for an absent one."""
+        for an absent one, and all calls over an absent link fail."""
         effects: list[Effect] = []
         if (spoke := self._peers.get(peer)) is None:
             return effects
         self._balancer.set_liveness(spoke, liveness)
-        for leg in list(spoke.legs.values()) if liveness is Liveness.ABSENT else ():
+        if spoke.is_link:
+            self._remote.select_link(spoke.node_id, now)
+        if liveness is Liveness.ABSENT and spoke.is_link:
+            self._fail_link(spoke, now, effects)
+        elif liveness is Liveness.ABSENT:
+            self._skip_in_roll_calls(spoke, now, effects, abort=True)
+        return effects
+
+    def _skip_in_roll_calls(self, spoke: CallPeer, now: float, effects: list[Effect], *, abort: bool) -> None:
+        """List a provider as missing from the scatter-gather calls that wait for it."""
+        for leg in list(spoke.legs.values()):
             if (missing := leg.call.missing) is not None and leg.id in spoke.legs:
                 missing.append(spoke)
                 self._remove_roll_call_leg(leg, now, effects)
-                self._abort({leg.id: leg}, "the hub heard nothing from this spoke", now, effects)
-        return effects
+                if abort:
+                    self._abort({leg.id: leg}, "the hub heard nothing from this spoke", now, effects)
+
+    def _fail_link(self, link: CallPeer, now: float, effects: list[Effect]) -> None:
+        """Fail the calls in both directions over a link that is closed or absent."""
+        while link.calls:
+            call = next(iter(link.calls.values()))
+            self._fail(call, "EXECUTION_ERROR", "the hubs lost contact with each other", _RETRYABLE, now, effects)
+        message = f"the provider's hub {link.name or link.node_id[:10]} became unreachable; the call may have run"
+        for leg in list(link.legs.values()):
+            if leg.id not in link.legs:
+                continue
+            if (missing := leg.call.missing) is None:
+                self._fail(leg.call, "EXECUTION_ERROR", message, _RETRYABLE, now, effects)
+                continue
+            missing += [leg.spoke] if link in missing else [link, leg.spoke]
+            self._remove_roll_call_leg(leg, now, effects)
+            self._abort({leg.id: leg}, message, now, effects)
 
     def tick(self, now: float) -> list[Effect]:
         """End the calls whose deadline has passed: with TIMEOUT, or for a scatter-gather call with the missing
@@ -568,12 +547,23 @@ class CallTable:
         detail: dict[str, Any],
         now: float,
         now_ms: float,
+        to: Peer | None,
     ) -> list[Effect]:
         operation, is_roll_call, stream, again = parse_request(detail)
-        picked = None if is_roll_call or again else self._balancer.pick(operation)
-        spokes = self._select_providers(operation, again) if picked is None else [picked]
-        kind = spokes[0].operations[operation].kind
+        picked = None if is_roll_call or again or to else self._balancer.pick(operation)
+        unreachable = self._remote.unreachable_hubs() if is_roll_call and not operation.startswith("hub.") else None
+        if picked is not None:
+            spokes = [picked]
+        elif to:
+            spokes = [self._peers[to]]
+        elif unreachable and operation not in self._balancer:
+            spokes = []
+        else:
+            spokes = self._select_providers(operation, again, now)
+        kind = spokes[0].operations[operation].kind if spokes else "query"
         call = RoutedCall(caller, request_id, operation, kind, now, is_roll_call, stream)
+        if unreachable:
+            call.missing = unreachable
         request = {"requestId": "", "operationId": operation, "input": detail.get("input"), "identity": identity}
         window = 0
         if kind == "subscription":
@@ -583,7 +573,7 @@ class CallTable:
         if "headers" in detail and (headers := parse_headers(detail)):
             request["headers"] = headers
         timeout = parse_timeout(detail, now_ms, self.limits.max_timeout)
-        if timeout is None and not call.streaming:
+        if timeout is None and not call.streaming and not to:
             timeout = self.limits.default_timeout
         parent = self._find_parent(caller, detail["parentRequestId"]) if "parentRequestId" in detail else None
         self.limits.check_capacity(caller, spokes, self.legs)
@@ -594,7 +584,8 @@ class CallTable:
         if parent is not None:
             parent.add_child(call)
         if timeout is not None:
-            self._deadlines.add(now + timeout, call, self._calls)
+            call.due = now + timeout
+            self._deadlines.add(call.due, call, self._calls)
             request["timeoutMs"] = int(timeout * 1000) or 1
             request["deadline"] = int(now_ms + timeout * 1000)
         effects: list[Effect] = []
@@ -602,17 +593,23 @@ class CallTable:
             if call.missing is not None and spoke.liveness is Liveness.ABSENT:
                 call.missing.append(spoke)
                 continue
-            self._legs_made += 1
-            self.legs += 1
-            caller.outgoing_legs += 1
-            id = request["requestId"] = f"{self._prefix}{self._legs_made}"
-            call.legs[id] = spoke.legs[id] = Leg(id, call, spoke, window)
-            effects.append(SendToPeer(spoke.peer, "call.requested", request.copy() if is_roll_call else request))
+            effects.append(self._add_leg(call, spoke, request.copy() if is_roll_call else request, window))
         if not call.legs:
-            self._end_roll_call(call, "OK", now, effects)
+            self._end_roll_call(call, "OK" if spokes else "OPERATION_NOT_FOUND", now, effects)
         return effects
 
-    def _select_providers(self, operation: str, again: dict[str, Any] | None) -> list[CallPeer]:
+    def _add_leg(self, call: RoutedCall, spoke: CallPeer, request: dict[str, Any], window: int) -> SendToPeer:
+        """Record a request to one provider, address ``request`` to it, and return the message to send."""
+        self._legs_made += 1
+        self.legs += 1
+        call.caller.outgoing_legs += 1
+        id = request["requestId"] = f"{self._prefix}{self._legs_made}"
+        leg = call.legs[id] = spoke.legs[id] = Leg(id, call, spoke, window)
+        if spoke.link is not None:
+            spoke.link.legs[id], request["to"] = leg, spoke.number
+        return SendToPeer(spoke.peer, "call.requested", request)
+
+    def _select_providers(self, operation: str, again: dict[str, Any] | None, now: float) -> list[CallPeer]:
         """Return the spokes to which a scatter-gather call or a resumed call is forwarded, or raise CallRefused if
         there are none.
 
@@ -620,13 +617,23 @@ class CallTable:
         callee, because no other spoke knows whether it has run.
         """
         offering = self._balancer.providers_of(operation)
+        if any(one.liveness is not Liveness.RESPONSIVE for one in offering):
+            # A spoke that has failed over is still listed, as silent, by the hub that it has left.
+            heard_at = {one.node_id: one.link for one in offering if one.liveness is Liveness.RESPONSIVE}
+            offering = [
+                one
+                for one in offering
+                if one.liveness is Liveness.RESPONSIVE or heard_at.get(one.node_id, one.link) is one.link
+            ]
         if again is not None:
             if original := [one for one in offering if one.node_id == again["id"]]:
                 return original[-1:]
             message = f"the spoke that received {operation[:MAX_QUOTED_LENGTH]} is not connected; the call may have run"
             raise CallRefused("EXECUTION_ERROR", message, _RETRYABLE)
         if not offering:
-            raise CallRefused("OPERATION_NOT_FOUND", f"no connected spoke offers {operation[:MAX_QUOTED_LENGTH]}")
+            details = _RETRYABLE if self._balancer.was_recently_provided(operation, now) else None
+            message = f"no connected spoke offers {operation[:MAX_QUOTED_LENGTH]}"
+            raise CallRefused("OPERATION_NOT_FOUND", message, details)
         if spokes := [spoke for spoke in offering if spoke.operations[operation].kind != "subscription"]:
             return spokes
         raise CallRefused(
@@ -734,6 +741,8 @@ class CallTable:
         legs, call.legs = call.legs, {}  # breaks the reference cycle, so no garbage collection is needed
         for leg in legs.values():
             del leg.spoke.legs[leg.id]
+            if leg.spoke.link is not None:
+                del leg.spoke.link.legs[leg.id]
             self.legs -= 1
             caller.outgoing_legs -= 1
             answerer = leg.spoke.peer if call.missing is None else None
@@ -750,7 +759,7 @@ class CallTable:
         """
         ending = list(legs.values())
         for leg in ending:
-            if leg.spoke.live:
+            if (leg.spoke.link or leg.spoke).live:
                 effects.append(SendToPeer(leg.spoke.peer, "call.aborted", {"requestId": leg.id, "reason": reason}))
                 self._remember_aborted(leg.id)
             for child in list(leg.children or ()):

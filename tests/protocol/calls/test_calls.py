@@ -194,7 +194,7 @@ def test_the_hub_provides_and_calls_operations_like_any_peer(talk: TableRig) -> 
     talk.leg(HUB, "2", "get")
     assert len(talk.table.on_disconnected(HUB, talk.now)) == 2
     assert talk.request(HUB, "3", "hub.ls")[0] == error(
-        HUB, "3", "OPERATION_NOT_FOUND", "no connected spoke offers hub.ls"
+        HUB, "3", "OPERATION_NOT_FOUND", "no connected spoke offers hub.ls", details={"retryable": True}
     )
 
 

@@ -1,0 +1,284 @@
+"""Calls, streams and scatter-gather calls between spokes at different hubs of a cluster."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from typing import Any
+
+import pytest
+
+from broker import Hub
+from broker.errors import AccessDenied, ExecutionFailed, OperationNotFound
+from broker.protocol.codec import encode
+from broker.protocol.ticket import Ticket
+from tests.hub.cluster.rig import invite_ticket
+from tests.rig import TIMEOUT, MetricValues, Peer, a_hub, a_peer, serving, spokes, until
+
+
+@asynccontextmanager
+async def cluster(tmp_path, *configs: dict[str, Any]) -> AsyncIterator[list[Hub]]:
+    """Run one hub for each config, by default two, named hub0, hub1 and so on."""
+    async with AsyncExitStack() as stack:
+        hubs: list[Hub] = []
+        for number, config in enumerate(configs or ({}, {})):
+            join = {"join": invite_ticket(hubs[0], "realm").encode()} if hubs else {}
+            name = f"hub{number}"
+            hubs.append(await stack.enter_async_context(a_hub(name=name, data=tmp_path / name, **join, **config)))
+        await until(lambda: all(len(hub.router.sessions.hubs()) == len(hubs) - 1 for hub in hubs))
+        yield hubs
+
+
+def only(hub: Hub) -> str:
+    """Return a ticket that leads to this hub alone."""
+    return Ticket(hub.node_id, tuple(hub.router.endpoint.addrs())).encode()
+
+
+async def knows(hub: Hub, operation: str, providers: int = 1) -> None:
+    """Wait until a hub knows that many providers of an operation."""
+    await until(lambda: hub.router.calls.count_providers(operation) == providers)
+
+
+def request(peer: Peer, id: str, operation: str, **more: Any) -> None:
+    peer.send("call.requested", {"requestId": id, "operationId": operation, **more})
+
+
+async def answer(peer: Peer, output: Any) -> dict[str, Any]:
+    asked = await peer.receive("call.requested")
+    peer.send("call.responded", {"requestId": asked["requestId"], "output": output})
+    return asked
+
+
+async def echo(text: str) -> str:
+    return text
+
+
+async def test_a_provider_at_another_hub_sees_the_real_caller_and_one_hub_counts_the_call(tmp_path):
+    async with (
+        cluster(tmp_path) as (one, two),
+        a_peer(two.ticket, operations=("t.get",)) as provider,
+        a_peer(one.ticket) as caller,
+    ):
+        await knows(one, "t.get")
+        request(caller, "1", "t.get", input=7, headers={"a": "b"}, timeoutMs=9_000, identity={"id": "x"}, to=99)
+        asked = await answer(provider, 8)
+        assert await caller.receive("call.responded") == {"requestId": "1", "output": 8}
+        assert asked["identity"]["id"] == caller.endpoint.node_id
+        assert (asked["input"], asked["headers"], asked["timeoutMs"]) == (7, {"a": "b"}, 9_000)
+        assert "to" not in asked
+        assert [MetricValues(hub)("calls_total", operation="t.get") for hub in (one, two)] == [1, 0]
+        assert [len(hub.router.calls) for hub in (one, two)] == [0, 0]
+
+
+async def test_the_callers_permissions_apply_and_only_hubs_announce_providers(tmp_path):
+    rules = {"access": {"default": ["app"], "scopes": {"app": {"call": ["t.open"], "offer": ["t.>"]}}}}
+    async with (
+        cluster(tmp_path, rules, rules) as (one, two),
+        serving(only(two), "s", t__open=echo, t__closed=echo),
+        spokes(only(one), "caller") as (caller,),
+        a_peer(one.ticket) as spoke,
+    ):
+        await knows(one, "t.closed")
+        assert await caller.call("t.open", {"text": "x"}) == "x"
+        with pytest.raises(AccessDenied):
+            await caller.call("t.closed", {"text": "x"})
+        for type in ("hub.offers", "call.returned"):
+            spoke.send(type, {"spoke": 1, "operations": {"t.open": "query"}, "requestId": "1"})
+            await spoke.receive("hub.error", code="ACCESS_DENIED")
+
+
+async def test_a_local_provider_wins_unless_it_is_busier(tmp_path):
+    async with (
+        cluster(tmp_path) as (one, two),
+        a_peer(two.ticket, operations=("t.get",)) as far,
+        a_peer(one.ticket, operations=("t.get",)) as near,
+        a_peer(one.ticket) as caller,
+    ):
+        await knows(one, "t.get", 2)
+        for id in "123":
+            request(caller, id, "t.get")
+            await answer(near, "near")
+            await caller.receive("call.responded", requestId=id)
+        request(caller, "4", "t.get")
+        request(caller, "5", "t.get")
+        await answer(far, "far")
+        await caller.receive("call.responded", requestId="5", output="far")
+
+
+@pytest.mark.parametrize("end", ["timeout", "cancel", "disconnect"])
+async def test_the_end_of_a_call_aborts_its_nested_calls_across_hubs(tmp_path, end):
+    async with (
+        cluster(tmp_path) as (one, two),
+        a_peer(two.ticket, operations=("t.outer",)) as outer,
+        a_peer(one.ticket, operations=("t.inner",)) as inner,
+        a_peer(one.ticket) as caller,
+    ):
+        await knows(one, "t.outer")
+        await knows(two, "t.inner")
+        request(caller, "1", "t.outer", timeoutMs=2_000 if end == "timeout" else 60_000)
+        request(outer, "2", "t.inner", parentRequestId=(await outer.receive("call.requested"))["requestId"])
+        nested = await inner.receive("call.requested")
+        if end == "timeout":
+            await caller.receive("call.error", code="TIMEOUT")
+        elif end == "cancel":
+            caller.send("call.aborted", {"requestId": "1"})
+        else:
+            caller.endpoint.close_connection(caller.conn, 0, "")
+        await outer.receive("call.aborted")
+        await inner.receive("call.aborted", requestId=nested["requestId"])
+        assert [len(hub.router.calls) for hub in (one, two)] == [0, 0]
+
+
+async def test_a_slow_reader_holds_back_only_its_own_stream(tmp_path):
+    sent = 0
+
+    async def numbers() -> AsyncIterator[int]:
+        nonlocal sent
+        for number in range(500):
+            sent = number + 1
+            yield number
+
+    async def endless() -> AsyncIterator[str]:
+        while True:
+            yield "x" * 20_000
+            await asyncio.sleep(0)
+
+    small = {"limits": {"calls_queue_bytes": 65_536}}
+    async with (
+        cluster(tmp_path, small, small) as (one, two),
+        serving(only(two), "s", t__numbers=numbers, t__endless=endless, t__echo=echo),
+        spokes(only(one), "caller") as (caller,),
+        a_peer(one.ticket, inbox_bytes=65_536) as stuck,
+    ):
+        await knows(one, "t.echo")
+        stream = caller.stream("t.numbers", window=10)
+        assert await anext(stream) == 0
+        stuck.stop_reading()
+        request(stuck, "1", "t.endless")
+        while not MetricValues(one)("calls_total", operation="t.endless", code="EXECUTION_ERROR"):
+            assert await caller.call("t.echo", {"text": "x"}) == "x"
+        assert sent <= 10 + 2
+        assert [item async for item in stream] == list(range(1, 500))
+        await until(lambda: not len(two.router.calls))
+
+
+async def test_the_limits_of_one_caller_do_not_apply_to_a_link(tmp_path):
+    async with (
+        cluster(tmp_path, {}, {"limits": {"calls_in_flight_per_peer": 1, "calls_in_flight_per_node": 1}}) as (one, two),
+        a_peer(two.ticket, operations=("t.a",)) as first,
+        a_peer(two.ticket, operations=("t.b",)) as second,
+        a_peer(one.ticket) as caller,
+    ):
+        await knows(one, "t.b")
+        for id, operation in enumerate(("t.a", "t.b", "t.b")):
+            request(caller, str(id), operation)
+        await first.receive("call.requested")
+        await second.receive("call.requested")
+        refusal = await caller.receive("call.error", requestId="2")
+        assert refusal["details"] == {"retryable": True}, "the provider's limit holds"
+
+
+async def test_a_request_above_the_other_hubs_frame_limit_fails_alone(tmp_path):
+    async with (
+        cluster(tmp_path, {}, {"limits": {"max_frame_bytes": 65_536}}) as (one, two),
+        serving(only(two), "s", t__echo=echo),
+        spokes(only(one), "caller") as (caller,),
+    ):
+        await knows(one, "t.echo")
+        with pytest.raises(ExecutionFailed, match="the frame limit is 65536"):
+            await caller.call("t.echo", {"text": "x" * 70_000})
+        assert await caller.call("t.echo", {"text": "x"}) == "x"
+
+
+async def test_a_roll_call_covers_all_hubs_and_names_who_did_not_answer(tmp_path):
+    async with (
+        cluster(tmp_path, {}, {}, {}) as hubs,
+        serving(only(hubs[0]), "s0", t__echo=echo),
+        serving(only(hubs[1]), "s1", t__echo=echo),
+        serving(only(hubs[2]), "s2", t__echo=echo),
+        spokes(only(hubs[0]), "caller") as (caller,),
+    ):
+        await knows(hubs[0], "t.echo", 3)
+        roll = await caller.roll_call("t.echo", {"text": "x"})
+        assert (sorted(one.name for one in roll.answers), roll.missing) == (["s0", "s1", "s2"], [])
+
+        async with a_peer(hubs[1].ticket, name="mute", operations=("t.echo",)) as mute:
+            await knows(hubs[0], "t.echo", 4)
+            roll = await caller.roll_call("t.echo", {"text": "x"}, timeout=0.5)
+            assert "mute" in [one.name for one in roll.missing]
+            await mute.receive("call.requested")
+            asking = asyncio.ensure_future(caller.roll_call("t.echo", {"text": "x"}, timeout=TIMEOUT))
+            await mute.receive("call.requested")
+        assert [one.name for one in (await asking).missing] == ["mute"]
+
+
+async def test_a_stopped_hub_fails_its_calls_and_is_missing_from_roll_calls(tmp_path):
+    async with (
+        cluster(tmp_path) as (one, two),
+        a_peer(two.ticket, name="far", operations=("t.get",)) as provider,
+        spokes(only(one), "caller") as (caller,),
+    ):
+        await knows(one, "t.get")
+        call = asyncio.ensure_future(caller.call("t.get", timeout=60))
+        asking = asyncio.ensure_future(caller.roll_call("t.get", timeout=60))
+        await provider.receive("call.requested")
+        await provider.receive("call.requested")
+        two.router.endpoint.close()
+        with pytest.raises(ExecutionFailed, match="hub1 became unreachable") as failed:
+            await call
+        assert failed.value.retryable
+        assert [one.name for one in (await asking).missing] == ["hub1", "far"]
+        assert [(hub.node_id, hub.name) for hub in (await caller.roll_call("t.get")).missing] == [(two.node_id, "hub1")]
+        for operation, retryable in (("t.get", True), ("t.never", False)):
+            with pytest.raises(OperationNotFound) as missing:
+                await caller.call(operation)
+            assert missing.value.retryable is retryable
+
+
+async def test_a_call_that_misses_a_draining_provider_goes_to_another(tmp_path):
+    async with (
+        cluster(tmp_path) as (one, two),
+        a_peer(two.ticket, operations=("t.get",)) as leaving,
+        a_peer(one.ticket, operations=("t.get",)) as near,
+        a_peer(one.ticket) as caller,
+    ):
+        await knows(one, "t.get", 2)
+        request(caller, "busy", "t.get")
+        await near.receive("call.requested")
+        request(caller, "running", "t.get")
+        running = await leaving.receive("call.requested")
+        request(caller, "busier", "t.get")
+        await near.receive("call.requested")
+        # Each hub handles its spoke's message before the other hub's reaction can arrive.
+        one.router.frames(
+            conn_with(one, caller),
+            [encode("call.requested", {"requestId": "late", "operationId": "t.get", "input": 5})],
+        )
+        two.router.frames(conn_with(two, leaving), [encode("hub.register", {"operations": []})])
+        one.router.flush_all()
+        assert (await answer(near, "near"))["input"] == 5
+        await caller.receive("call.responded", requestId="late", output="near")
+        leaving.send("call.responded", {"requestId": running["requestId"], "output": "done"})
+        await caller.receive("call.responded", requestId="running", output="done")
+        assert not [message for message in leaving.received if message["type"] == "call.requested"]
+
+
+def conn_with(hub: Hub, peer: Peer) -> int:
+    (conn,) = hub.router.sessions.open_peers(peer.endpoint.node_id)
+    return conn
+
+
+async def test_a_shortcut_ends_when_another_hub_has_a_provider_too(tmp_path):
+    async with (
+        cluster(tmp_path) as (one, two),
+        serving(only(one), "near", t__echo=echo) as near,
+        a_peer(one.ticket) as caller,
+    ):
+        caller.send("hub.shortcut", {"ref": "1", "operation": "t.echo", "addrs": [], "relays": []})
+        assert (await caller.receive("hub.shortcut", ref="1"))["operations"] == ["t.echo"]
+        async with serving(only(two), "far", t__echo=echo, t__far=echo):
+            await caller.receive("hub.shortcut", id=near.node_id, operations=[])
+            for operation in ("t.echo", "t.far"):
+                caller.send("hub.shortcut", {"ref": "2", "operation": operation, "addrs": [], "relays": []})
+                assert "exactly one provider" in (await caller.receive("hub.shortcut", ref="2"))["refused"]
