@@ -273,6 +273,8 @@ class Hub:
     async def drain(self, timeout: float | None = None) -> dict[str, int]:
         """Stop accepting new spokes, and wait for calls in flight to finish and send queues to empty.
 
+        In a cluster, also tell the spokes to move to another hub, and wait for that.
+
         Args:
             timeout: Seconds to wait at most. None uses ``config.drain_timeout``.
         Returns:
@@ -282,12 +284,17 @@ class Hub:
         self._draining = True
         router = self.router
         router.admission.drain([session.node_id for session in router.sessions.values()])
+        router.leaving.begin()
         try:
             async with asyncio.timeout(self.config.drain_timeout if timeout is None else timeout):
-                while any(self._outstanding_work().values()):  # noqa: ASYNC110 - see DRAIN_POLL_INTERVAL
+                # DRAIN_POLL_INTERVAL explains the polling.
+                while router.leaving.has_moving_spokes or any(self._outstanding_work().values()):  # noqa: ASYNC110
                     await asyncio.sleep(DRAIN_POLL_INTERVAL)
         except TimeoutError:
-            log.warning("the drain timed out with work outstanding: %s", self._outstanding_work())
+            if router.leaving.has_moving_spokes:
+                log.warning("the drain timed out before all spokes had left for other hubs")
+            if any((left := self._outstanding_work()).values()):
+                log.warning("the drain timed out with work outstanding: %s", left)
         store, outstanding = router.topics.store, self._outstanding_work()
         if store.failure and store.waiting_bytes:
             outstanding["unstored_bytes"] = store.waiting_bytes

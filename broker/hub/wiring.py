@@ -23,6 +23,7 @@ from broker.hub.calls.listings import Listings
 from broker.hub.calls.messages import CallRouter
 from broker.hub.calls.operations import HubOperations
 from broker.hub.cluster.calls import ClusterCalls
+from broker.hub.cluster.leaving import LeavingNotice
 from broker.hub.cluster.links import ClusterLinks
 from broker.hub.cluster_state import Cluster
 from broker.hub.component import Component, Scheduler
@@ -245,6 +246,7 @@ class HubRouter(Router):
             join_refusal=lambda: NEEDS_SHARED_STORE if len(groups) and not cluster.shares_store else "",
         )  # fmt: skip
         metrics.registry.register(self.links.status)
+        self.leaving = LeavingNotice(sessions, scheduler)
         silence = SilenceWatch(
             transport, sessions, clock,
             absent_after=config.limits.idle_timeout, is_draining=lambda: not_ready() == "draining",
@@ -301,6 +303,7 @@ class HubRouter(Router):
             swarms.unshared,
             swarm_messages,
             self.links,
+            self.leaving,
             self.introductions,
             cluster_calls,  # must announce a disconnect before the calls to that spoke fail
             call_messages,

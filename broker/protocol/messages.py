@@ -28,9 +28,9 @@ from broker.protocol.wire import CloseCode
 __all__ = [
     "LENIENT", "AccessMessage", "AckListMessage", "AckMessage", "BeginMessage", "ClusterHubsMessage", "Contact", "Flag",
     "FlushMessage", "HeadMessage",
-    "HubError", "InvitationMessage", "LostMessage", "Mode", "PauseMessage", "PeerList", "PendingMessage", "PingMessage",
-    "PongMessage", "ProgressMessage", "RepairMessage", "ResumeMessage", "Schema", "SignedBatch", "StartsMessage",
-    "SubscribeMessage", "SwarmStateMessage", "SyncMessage", "UnsubscribeMessage",
+    "HubError", "InvitationMessage", "LeavingMessage", "LostMessage", "Mode", "PauseMessage", "PeerList",
+    "PendingMessage", "PingMessage", "PongMessage", "ProgressMessage", "RepairMessage", "ResumeMessage", "Schema",
+    "SignedBatch", "StartsMessage", "SubscribeMessage", "SwarmStateMessage", "SyncMessage", "UnsubscribeMessage",
 ]  # fmt: skip
 
 MAX_PATTERNS_PER_MESSAGE: Final = 10_000
@@ -146,6 +146,15 @@ class ClusterHubsMessage(Schema):
     hubs: Annotated[list[Any], LENIENT] = field(default_factory=list)
     """The NodeId and addresses of each other hub of the cluster. The spoke skips entries that `Ticket.at`
     cannot read."""
+
+
+@dataclass(frozen=True)
+class LeavingMessage(Schema):
+    """A hub's notice that it is about to stop. A spoke that cannot move to another hub sends it back, empty."""
+
+    TYPE = "hub.leaving"
+    hubs: Annotated[list[str], LENIENT] = field(default_factory=list)
+    """The NodeIds of the hubs to which a spoke should move."""
 
 
 # Subscriptions.

@@ -57,6 +57,8 @@ DIRECT_STREAMS: Final = "direct.streams/1"
 """The capability of a spoke that can resume a streaming call through the hub after its direct connection has failed."""
 CALL_HEADERS: Final = "call.headers"
 """The capability of a hub that forwards the ``headers`` of a call to its provider."""
+LEAVING: Final = "hub.leaving"
+"""The message with which a hub announces its orderly stop, and the capability of a peer that understands it."""
 CLUSTER_SCOPE: Final = "realm"
 """The scope of an invite that admits another hub to the cluster."""
 

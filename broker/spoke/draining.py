@@ -16,6 +16,7 @@ from broker.spoke.calls.client import CallClient
 from broker.spoke.calls.server import CallServer
 from broker.spoke.direct.manager import DirectManager
 from broker.spoke.link.link import LEAVE_TIMEOUT, QUICK_CLOSE_TIMEOUT, Link
+from broker.spoke.moving import HubMover
 from broker.spoke.topics.datagrams import SpokeDatagrams
 from broker.spoke.topics.publisher import Publisher
 
@@ -28,7 +29,10 @@ POLL_INTERVAL: Final = 0.005
 class CallDrain:
     """Lets a spoke that is shutting down finish its incoming calls, and tracks whether their results have arrived."""
 
-    def __init__(self, link: Link, calls: CallClient, answers: CallServer, directs: DirectManager) -> None:
+    def __init__(
+        self, link: Link, calls: CallClient, answers: CallServer, directs: DirectManager, mover: HubMover
+    ) -> None:
+        self._mover = mover
         self._link, self._calls, self._answers, self._directs = link, calls, answers, directs
         self._is_confirmed = True
         """Whether a round trip has followed the last result."""
@@ -75,9 +79,10 @@ class CallDrain:
             self._busy_conn = self._link.conn
 
     async def _round_trips(self) -> None:
-        """Wait for a round trip to the hub and to each direct peer."""
+        """Wait for a round trip to the hub, to the hubs that the spoke has just left, and to each direct peer."""
         routes = [peer.link for peer in self._directs.peers.by_id.values() if peer.link is not None]
-        await asyncio.gather(*map(self._calls.round_trip, (*routes, *([None] if self._link.up else []))))
+        trips = map(self._calls.round_trip, (*routes, *([None] if self._link.up else [])))
+        await asyncio.gather(*trips, self._mover.confirm())
 
 
 async def flush_before_close(

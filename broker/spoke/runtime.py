@@ -20,7 +20,17 @@ from broker.protocol.reports.message import REPORTS
 from broker.protocol.text import format_count
 from broker.protocol.ticket import Ticket
 from broker.protocol.topics.publication import ACK_LISTS
-from broker.protocol.wire import BEGIN, DIRECT, GOSSIP, MANAGED_GOSSIP, PENDING, PROTOCOL_VERSION, REWIND, STARTS
+from broker.protocol.wire import (
+    BEGIN,
+    DIRECT,
+    GOSSIP,
+    LEAVING,
+    MANAGED_GOSSIP,
+    PENDING,
+    PROTOCOL_VERSION,
+    REWIND,
+    STARTS,
+)
 from broker.runtime.batch_sizes import BatchSizes
 from broker.runtime.clock import Clock
 from broker.runtime.owner_loop import OwnerLoop
@@ -42,6 +52,7 @@ from broker.spoke.link.resumption import ResumptionWatch
 from broker.spoke.link.silence import SilenceWatch
 from broker.spoke.link.stall import StallWatch
 from broker.spoke.log.manager import LogSubscriptions
+from broker.spoke.moving import HubMover
 from broker.spoke.options import SpokeOptions
 from broker.spoke.reports.reporter import Reporter
 from broker.spoke.ticket_wait import TicketWait
@@ -55,7 +66,18 @@ __all__ = ["SpokeRuntime"]
 
 log = logging.getLogger("broker.spoke")
 
-CAPABILITIES: Final = ("topic.ack", ACK_LISTS, "topic.repair", "call.credit", BEGIN, REPORTS, PENDING, REWIND, STARTS)
+CAPABILITIES: Final = (
+    "topic.ack",
+    ACK_LISTS,
+    "topic.repair",
+    "call.credit",
+    BEGIN,
+    REPORTS,
+    PENDING,
+    REWIND,
+    STARTS,
+    LEAVING,
+)
 INVITE_BYTES: Final = 512
 """Bytes of the ``hub.register`` message that are reserved for an invite's secret."""
 MAX_REASONS: Final = 5
@@ -113,7 +135,13 @@ class SpokeRuntime:
         self.directs = DirectManager(link, self.calls, offers, name, call_observers)
         self.shortcuts = Shortcuts(link, self.directs)
         self.answers = CallServer(
-            offers, link.send, link.control, clock, call_observers, resume=self.directs.resumer.resume
+            offers,
+            link.send,
+            link.control,
+            clock,
+            call_observers,
+            resume=self.directs.resumer.resume,
+            moved=link.moved_calls,
         )
         # Topics and gossip need each other, so the one that is built first looks the other up on use.
         self.subscriptions: SubscriptionManager = SubscriptionManager(
@@ -138,7 +166,8 @@ class SpokeRuntime:
         stall = StallWatch(link, self.calls)
         self._resumption = ResumptionWatch(link, self.calls)
         self._silence = SilenceWatch(link, stall, on_silent=self._on_hub_silent, has_swarm=self.swarms.needs_no_hub)
-        self._call_drain = CallDrain(link, self.calls, self.answers, self.directs)
+        mover = HubMover(self)
+        self._call_drain = CallDrain(link, self.calls, self.answers, self.directs, mover)
         self.components: tuple[Component, ...] = (
             self.ticket_wait,
             stall,
@@ -152,6 +181,7 @@ class SpokeRuntime:
             self.reporter,  # after the subscriptions: the hub ignores reports on other topics
             self.calls,
             self.answers,
+            mover,  # after the answers, whose last results it confirms
             self.deferred,
             self.publisher,
             self.swarms,

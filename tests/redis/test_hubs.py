@@ -217,3 +217,19 @@ async def test_large_events_dead_letters_and_administration_pass_through_another
         await asyncio.to_thread(a.end, signal.SIGTERM)
         async with far.subscribe("jobs", group="w") as work:
             assert await handle(work, 1) == ["poison"]
+
+
+async def test_a_group_member_and_a_publisher_move_before_the_coordinator_stops(hubs):
+    old = await hubs.start("a")
+    new = await hubs.start("b", joins=old)
+    async with connect(old.ticket, timeout=TIMEOUT) as spoke, spoke.subscribe("jobs", group="w") as work:
+        await publish(spoke, [0])
+        [held] = await take(work, 1)
+        stopping, last = asyncio.create_task(asyncio.to_thread(old.end, signal.SIGTERM)), 0
+        while not stopping.done():
+            assert spoke.connected
+            await spoke.publish("jobs", last := last + 1)
+            await asyncio.sleep(0.02)
+        assert (stopping.result(), spoke.hub_node_id) == (0, new.ready["node_id"])
+        await held.ack()
+        assert await handle(work, last) == list(range(1, last + 1))

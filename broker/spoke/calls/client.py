@@ -350,9 +350,25 @@ class CallClient(Component):
         reason, retryable = (
             (str(failure).splitlines()[0], failure.retryable) if failure else ("the connection was lost", True)
         )
-        for lost in self._outgoing.on_connection_lost(reason, keep=self._routes):
+        for lost in self._outgoing.on_connection_lost(reason, keep={*self._routes, *self._link.moved_calls}):
             self._fail(lost.request_id, HubAway(lost.message, retryable=retryable))
         self._release_round_trips(None)
+
+    def open_requests(self) -> list[str]:
+        """Return the request ids of the calls and probes that need the connection to the hub.
+
+        They include single calls on direct connections, since their provider may cancel them when the caller leaves the
+        hub.
+        """
+        return [*self._results, *(one for one in self._streams if one in self._outgoing and one not in self._routes)]
+
+    def fail_moved(self, request_ids: Iterable[str], reason: str) -> None:
+        """Fail with HubAway the calls that were to finish at a hub that the spoke has left."""
+        for request_id in request_ids:
+            if request_id not in self._routes:
+                for lost in self._outgoing.fail(request_id, reason):
+                    self._fail(request_id, HubAway(lost.message, retryable=True))
+                self._apply([caller.CallResolved(request_id, None)])  # it may be a probe
 
     # Events of direct connections.
 
@@ -409,7 +425,8 @@ class CallClient(Component):
         or resumed.
         """
         for request_id in [one for one in self._results if self._routes.get(one) is route]:
-            self._apply([caller.CallResolved(request_id, None)])
+            if route is not None or request_id not in self._link.moved_calls:
+                self._apply([caller.CallResolved(request_id, None)])
 
     def _start(
         self,
@@ -469,7 +486,9 @@ class CallClient(Component):
             raise ExecutionFailed(
                 f"{operation} was not sent: the queue to the hub is full, or the connection is closing", retryable=True
             )
-        if parent is not None and (route is not None or parent.hub_request_id is None):
+        if parent is not None and (
+            route is not None or parent.hub_request_id is None or parent.hub_request_id in self._link.moved_calls
+        ):
             parent.children[request_id] = self._abort_child
         if self._outgoing.last_deadline < self._alarm.due:
             self._alarm.set(self._outgoing.next_deadline())

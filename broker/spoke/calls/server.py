@@ -10,7 +10,17 @@ An exception in a handler affects only its own call. Aborting a call cancels its
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Container, Coroutine, Mapping, Sequence
+from collections.abc import (
+    AsyncGenerator,
+    Awaitable,
+    Callable,
+    Collection,
+    Container,
+    Coroutine,
+    Iterable,
+    Mapping,
+    Sequence,
+)
 from contextlib import aclosing
 from contextvars import ContextVar, copy_context
 from functools import partial
@@ -72,7 +82,7 @@ class RunningHandler:
         """The callbacks that abort the nested calls made by this handler, by request id.
 
         Only calls that the hub cannot abort are listed: those where the nested call, or the handler's own, uses a
-        direct connection.
+        direct connection, and those whose handler serves a hub that the spoke has left.
         """
 
     @property
@@ -112,13 +122,16 @@ class CallServer(Component):
         *,
         call: type[Call] = Call,
         resume: Callable[[answering.StartCall], Offer | None] | None = None,
+        moved: Collection[str] = (),
     ) -> None:
         """Create an RPC server for the operations in ``offers``.
 
         ``send`` sends outputs and may return False, in which case they wait for :meth:`on_drained`. ``control`` sends
         errors and stream ends. ``call`` is the class of the context that handlers receive. ``resume`` returns the offer
-        that serves a call resumed from a direct connection.
+        that serves a call resumed from a direct connection. ``moved`` holds the request ids of the calls that finish
+        at a hub that the spoke has left.
         """
+        self._moved = moved
         self._offers, self._send, self._control, self._new_call = offers, send, control, call
         self._clock, self._listeners, self._resume = clock, listeners, resume or unknown_result_offer
         self.controls = {
@@ -146,7 +159,10 @@ class CallServer(Component):
         )
 
     def on_hub_disconnected(self) -> None:
-        self.on_connection_lost()
+        if self._moved:
+            self.cancel([request_id for request_id in self._tasks if request_id not in self._moved])
+        else:
+            self.on_connection_lost()
 
     def on_hub_writable(self) -> None:
         self.on_drained()
@@ -206,6 +222,17 @@ class CallServer(Component):
         for task in self._other_tasks():
             self._cancel(task)
         self._incoming.on_connection_lost()
+
+    def open_requests(self) -> Iterable[str]:
+        """Return the request ids of the calls whose handlers are running."""
+        return self._tasks.keys()
+
+    def cancel(self, request_ids: Iterable[str]) -> None:
+        """Cancel the handlers of these calls, because their results can no longer be delivered."""
+        for request_id in request_ids:
+            self._incoming.end(request_id)
+            if (task := self._tasks.get(request_id)) is not None:
+                self._cancel(task)
 
     def suspend(self) -> None:
         """Pause the streaming calls of a direct connection that has ended, without cancelling any handler.

@@ -29,13 +29,9 @@ NOT_ADMITTED_REASON: Final = (
 )
 
 
-class ConnectionHandler(Protocol):
-    """The callbacks for the events (opened, frames, closed) of a spoke's connection to a peer other than its hub. They
-    arrive in order, and :meth:`on_closed` is the last for each connection."""
-
-    def on_opened(self, conn: int, node_id: str, token: int) -> None:
-        """Handle a new connection: an accepted one if ``token`` is 0, and otherwise the result of the dial with that
-        token."""
+class OpenConnectionHandler(Protocol):
+    """The callbacks for the events of a spoke's open connection to a peer other than its hub. They arrive in order, and
+    :meth:`on_closed` is the last for each connection."""
 
     def on_frames(self, conn: int, frames: list[bytes]) -> None:
         """Handle received frames. On an accepted connection, the first is the peer's ``hub.register``."""
@@ -45,6 +41,14 @@ class ConnectionHandler(Protocol):
 
     def on_closed(self, conn: int, code: int | None, reason: str, remote: bool) -> None:
         """Handle the end of a connection. ``code`` is None if its network path was lost."""
+
+
+class ConnectionHandler(OpenConnectionHandler, Protocol):
+    """The callbacks of a handler that also dials or accepts its connections."""
+
+    def on_opened(self, conn: int, node_id: str, token: int) -> None:
+        """Handle a new connection: an accepted one if ``token`` is 0, and otherwise the result of the dial with that
+        token."""
 
     def on_dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
         """Handle a failed dial. ``kind`` is ``unreachable``, ``refused`` or ``closed``."""
@@ -58,7 +62,7 @@ class PeerConnections:
         self, transport: Callable[[], Transport | None], incoming: PendingConnections, clock: Clock, rng: Random
     ) -> None:
         self._transport, self.incoming, self._clock, self._rng = transport, incoming, clock, rng
-        self._handlers: dict[int, ConnectionHandler] = {}
+        self._handlers: dict[int, OpenConnectionHandler] = {}
         self._dials: dict[int, ConnectionHandler] = {}
         self._failed_at = -math.inf
 
@@ -90,6 +94,23 @@ class PeerConnections:
         transport.dial(token, node_id, list(addrs), list(relays), timeout=timeout)
         self._dials[token] = handler
         return token
+
+    def expect(self, handler: ConnectionHandler) -> int:
+        """Return a token for a dial that ``handler`` makes itself, and whose result it then receives."""
+        token = self._rng.getrandbits(62) | 1
+        self._dials[token] = handler
+        return token
+
+    def forget_dial(self, token: int) -> None:
+        self._dials.pop(token, None)
+
+    def attach(self, conn: int, handler: OpenConnectionHandler) -> None:
+        """Pass the further events of an open connection to ``handler``."""
+        self._handlers[conn] = handler
+
+    def detach(self, conn: int) -> None:
+        """Stop passing a connection's events to its handler."""
+        self._handlers.pop(conn, None)
 
     def acceptor_for(self, handler: ConnectionHandler) -> Callable[[int, str], None]:
         """Return a callback that hands an admitted incoming connection over to ``handler``."""

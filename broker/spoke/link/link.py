@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from random import Random
@@ -47,6 +46,7 @@ from broker.spoke.link.failures import MAX_IMPATIENT_WAIT, POLL_INTERVAL, DialPr
 from broker.spoke.link.hubs import KnownHubs
 from broker.spoke.link.incoming import HubAdmission, PendingConnections
 from broker.spoke.link.network import QUICK_CLOSE_TIMEOUT, BoundTransport, Network
+from broker.spoke.link.sender import HubSender
 from broker.spoke.link.steps import extended_by_steps
 from broker.spoke.link.upkeep import EndpointUpkeep
 from broker.spoke.options import SpokeOptions, own_frame_limit, transport_frame_limit
@@ -61,9 +61,6 @@ LEAVE_TIMEOUT = 3.0
 acknowledgements for a slow subscriber's backpressure budget, 2 s by default."""
 CLOSE_TIMEOUT = 1.0
 """Seconds that a closing spoke waits for its last messages to reach the hub."""
-MAX_BACKLOG_BYTES = 8 * 1024 * 1024
-"""Maximum bytes of control messages that wait for capacity in a spoke's send queue to the hub. Beyond it, the spoke
-assumes that the hub is not reading, and reconnects."""
 COALESCE_DELAY = 0.005
 """Seconds during which changes to the spoke's operations are merged into one ``hub.register``, since each repeats all
 operations and can fill a frame."""
@@ -129,8 +126,9 @@ class Link:
         self._conn: int | None = None
         self.former_conn: int | None = None
         """The hub connection that ended last, which the transport may still be closing."""
-        self._backlog: deque[bytes] = deque()
-        self._backlog_bytes = 0
+        self.sender: HubSender | None = None
+        self.moved_calls: dict[str, HubSender] = {}
+        """The calls that finish on the connection to a hub that the spoke has left, by request id."""
         self._coalesced: Callable[[], None] | None = None
         """The postponed callback that announces the spoke's changed operations to the hub (see `coalesce`), or None."""
         self._registered = self._closing = False
@@ -322,8 +320,8 @@ class Link:
 
     def _flush_coalesced(self) -> None:
         """Send the postponed announcement of the spoke's changed operations, if any. While control messages are queued
-        it stays postponed, and `_send_backlog` calls this again."""
-        if self._coalesced is not None and not self._backlog:
+        it stays postponed, and `drained` calls this again."""
+        if self._coalesced is not None and not (self.sender and self.sender.has_backlog):
             send, self._coalesced = self._coalesced, None
             send()
 
@@ -340,6 +338,8 @@ class Link:
                 size=len(frame),
                 limit=limit,
             )
+        if self.moved_calls and (former := self.moved_calls.get(detail["requestId"])) is not None:
+            return former.try_send(frame)
         if self._coalesced is not None:
             self._flush_coalesced()
         # Before the hub has registered, a disconnect is not reported to components, so the call would never fail.
@@ -349,7 +349,9 @@ class Link:
     def control(self, type: str, detail: Any) -> None:
         """Send a control message to the hub, queueing it in order if necessary. It is dropped only if the connection
         ends or there is none."""
-        if self._conn is not None:
+        if self.moved_calls and type.startswith("call.") and (former := self.moved_calls.get(detail["requestId"])):
+            former.send_or_queue(encode(type, detail))
+        elif self._conn is not None:
             self._flush_coalesced()
             self.send_control_frame(encode(type, detail))
 
@@ -370,23 +372,8 @@ class Link:
 
     def send_control_frame(self, frame: bytes) -> None:
         """Send an encoded control message to the hub, or queue it for later if the transport's send queue is full."""
-        if self._conn is None or self.transport is None:
-            return
-        if not self._backlog and self.send_calls([frame]):
-            return
-        self._backlog.append(frame)
-        self._backlog_bytes += len(frame)
-        if self._backlog_bytes > MAX_BACKLOG_BYTES:
-            log.warning("the hub does not read what this spoke sends; connecting again")
-            self.transport.close_connection(self._conn, CloseCode.SLOW_CONSUMER, "the hub does not read")
-
-    def _send_backlog(self) -> None:
-        while self._backlog and self.send_calls([self._backlog[0]]):
-            self._backlog_bytes -= len(self._backlog.popleft())
-        self._flush_coalesced()
-
-    def send_calls(self, frames: list[bytes]) -> bool:
-        return self._conn is not None and self.transport is not None and self.transport.send(self._conn, frames, CALLS)
+        if self.sender is not None:
+            self.sender.send_or_queue(frame)
 
     def send_topics(self, frames: list[bytes]) -> bool:
         return self._conn is not None and self.transport is not None and self.transport.send(self._conn, frames, TOPICS)
@@ -454,9 +441,20 @@ class Link:
         assert self.transport is not None
         self.transport.close_connection(conn, CloseCode.NORMAL, "this spoke has a hub already")
 
+    def switch_to(self, conn: int, node_id: str) -> None:
+        """Replace the hub connection, without closing it, by one on which this spoke has registered. Call this while
+        the new hub's ``hub.register`` is being dispatched, which then completes the switch."""
+        self.peer_connections.detach(conn)
+        self._reset_connection()
+        self._use(conn, node_id)
+
+    def _use(self, conn: int, node_id: str) -> None:
+        assert self.transport is not None
+        self._conn, self.hub_node_id, self.sender = conn, node_id, HubSender(self.transport, conn)
+
     def _adopt(self, conn: int, node_id: str) -> None:
         """Make ``conn`` the hub connection, and send this spoke's ``hub.register`` on it."""
-        self._conn, self.hub_node_id = conn, node_id
+        self._use(conn, node_id)
         self.set_receive_limit(conn, transport_frame_limit(self.options))
         registration = self._listener.registration()
         if (invite := self.hubs.invite_for(node_id)) is not None:
@@ -513,7 +511,9 @@ class Link:
 
     def drained(self, conn: int) -> None:
         if conn == self._conn:
-            self._send_backlog()
+            assert self.sender is not None
+            self.sender.send_backlog()
+            self._flush_coalesced()
             self._listener.on_hub_writable()
         else:
             self.peer_connections.on_drained(conn)
@@ -570,8 +570,7 @@ class Link:
     def _reset_connection(self) -> None:
         self.former_conn = self._conn
         was_up, self._registered, self._conn = self._registered, False, None
-        self._backlog.clear()
-        self._backlog_bytes, self._coalesced = 0, None
+        self.sender = self._coalesced = None
         if was_up:
             self._listener.on_hub_disconnected()
         self._signal()

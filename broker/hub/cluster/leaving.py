@@ -1,0 +1,69 @@
+"""Tells a hub's spokes to move to the cluster's other hubs before an orderly stop (``hub.leaving``).
+
+The other hubs get the message too, so that they send no spokes here if they stop at the same time.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from broker.hub.component import Component, Scheduler
+from broker.hub.session import Session
+from broker.hub.sessions import Sessions
+from broker.protocol.liveness import Liveness
+from broker.protocol.wire import LEAVING
+
+__all__ = ["LeavingNotice"]
+
+
+class LeavingNotice(Component):
+    """The hub component that announces an orderly stop, and tracks which spokes are still moving."""
+
+    def __init__(self, sessions: Sessions, scheduler: Scheduler) -> None:
+        self._sessions, self._scheduler = sessions, scheduler
+        self.controls = {LEAVING: self._on_message}
+        self._is_leaving = False
+        self._notified: set[int] = set()
+        """The connections that were sent the notice."""
+        self._unavailable: set[int] = set()
+        """The connections of the spokes that cannot move, and of the hubs that are stopping too."""
+
+    def begin(self) -> None:
+        """Announce the stop to all peers that understand it, including the spokes that connect later."""
+        self._is_leaving = True
+        self._scheduler.schedule_flush(self)
+        hubs = self._destinations()
+        for session in self._sessions.values():
+            self._notify(session, hubs)
+
+    @property
+    def has_moving_spokes(self) -> bool:
+        """Whether a spoke that was told to move is still connected, and may yet do so."""
+        sessions = map(self._sessions.get, self._notified - self._unavailable)
+        return any(one and not one.is_hub and one.liveness is Liveness.RESPONSIVE for one in sessions)
+
+    def on_registered(self, session: Session) -> None:
+        if self._is_leaving and session.peer not in self._notified:
+            self._notify(session, self._destinations())
+
+    def _notify(self, session: Session, hubs: list[str]) -> None:
+        if hubs and session.peer not in self._notified and LEAVING in session.registration.capabilities:
+            self._notified.add(session.peer)
+            self._sessions.send(session.peer, LEAVING, {"hubs": hubs})
+
+    def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
+        self._notified.discard(session.peer)
+        self._unavailable.discard(session.peer)
+
+    def _on_message(self, session: Session, detail: Any) -> None:
+        self._unavailable.add(session.peer)
+
+    def _destinations(self) -> list[str]:
+        """Return the NodeIds of the hubs that can take this hub's spokes."""
+        return [
+            hub.node_id
+            for hub in self._sessions.hubs()
+            if hub.peer not in self._unavailable
+            and hub.liveness is Liveness.RESPONSIVE
+            and LEAVING in hub.registration.capabilities
+        ]

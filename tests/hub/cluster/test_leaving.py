@@ -1,0 +1,239 @@
+"""Spokes move to another hub before theirs stops, without a failed call or a lost event."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
+from dataclasses import replace
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from broker import Hub, Spoke, SpokeOptions, Will, connect
+from broker.errors import HubAway, OperationNotFound, ValidationFailed
+from tests.hub.cluster.rig import invite_ticket
+from tests.rig import FAST, TIMEOUT, a_hub, a_peer, details, serving, take, until
+
+THROUGH_HUB = replace(FAST, direct=False)
+NOTHING_LEFT = {"calls": 0, "queued_bytes": 0}
+
+
+class Cluster:
+    """Hubs that have joined the first one, each of which can be stopped by itself."""
+
+    def __init__(self) -> None:
+        self.hubs: list[Hub] = []
+        self.exits: dict[Hub, AsyncExitStack] = {}
+
+    async def stop(self, hub: Hub, timeout: float = TIMEOUT) -> dict[str, int]:
+        """Stop a hub as SIGTERM does, and return the work that was left."""
+        left = await hub.drain(timeout)
+        await self.exits[hub].aclose()
+        return left
+
+
+@asynccontextmanager
+async def a_cluster(directory: Path, size: int, **config: Any) -> AsyncIterator[Cluster]:
+    cluster = Cluster()
+    async with AsyncExitStack() as stack:
+        for number in range(size):
+            join = {"join": invite_ticket(cluster.hubs[0], "realm").encode()} if number else {}
+            own = await stack.enter_async_context(AsyncExitStack())
+            hub = await own.enter_async_context(a_hub(data=directory / str(number), **join, **config))
+            cluster.hubs.append(hub)
+            cluster.exits[hub] = own
+        await until(lambda: all(len(hub.router.sessions.hubs()) == size - 1 for hub in cluster.hubs))
+        yield cluster
+
+
+async def test_open_calls_and_streams_finish_at_the_old_hub_and_new_ones_use_the_new(tmp_path: Path) -> None:
+    started, release = asyncio.Event(), asyncio.Event()
+
+    async def slow() -> str:
+        started.set()
+        await release.wait()
+        return "slow"
+
+    async def quick() -> str:
+        return "quick"
+
+    async def numbers() -> AsyncIterator[int]:
+        for number in range(20):
+            yield number
+
+    async with a_cluster(tmp_path, 2) as cluster:
+        old, new = cluster.hubs
+        async with (
+            serving(old.ticket, "service", slow=slow, quick=quick, numbers=numbers) as service,
+            connect(old.ticket, options=THROUGH_HUB) as caller,
+        ):
+            call, stream = asyncio.create_task(caller.call("slow")), caller.stream("numbers", window=2)
+            assert await anext(stream) == 0
+            await started.wait()
+            stopping = asyncio.create_task(cluster.stop(old))
+            await until(lambda: service.hub_node_id == caller.hub_node_id == new.node_id)
+            assert await caller.call("quick") == "quick"
+            assert [number async for number in stream] == list(range(1, 20))
+            assert not stopping.done()
+            release.set()
+            assert (await call, await stopping) == ("slow", NOTHING_LEFT)
+            assert await caller.call("quick") == "quick"
+
+
+@pytest.mark.parametrize("options", [THROUGH_HUB, FAST], ids=["through the hub", "with shortcuts"])
+async def test_no_call_to_a_sole_provider_fails_while_two_hubs_stop_in_turn(
+    tmp_path: Path, options: SpokeOptions
+) -> None:
+    ran: list[int] = []
+    numbers, is_over = count(), False
+
+    async def work(number: int) -> None:
+        ran.append(number)
+        await asyncio.sleep(0.02)
+
+    async def keep_calling(caller: Spoke) -> None:
+        while not is_over:
+            await caller.call("work", {"number": next(numbers)}, timeout=TIMEOUT)
+
+    async with a_cluster(tmp_path, 3) as cluster, AsyncExitStack() as stack:
+        service = await stack.enter_async_context(serving(cluster.hubs[0].ticket, "service", work=work))
+        callers = [await stack.enter_async_context(connect(hub.ticket, options=options)) for hub in cluster.hubs]
+        for caller in callers:
+            await wait_for_operation(caller, "work")
+        async with asyncio.TaskGroup() as tasks:
+            for caller in callers * 2:
+                tasks.create_task(keep_calling(caller))
+            for _ in range(2):
+                enough = len(ran) + 250
+                await until(lambda enough=enough: len(ran) >= enough)
+                hub = next(one for one in cluster.hubs if one.node_id == service.hub_node_id)
+                assert await cluster.stop(hub) == NOTHING_LEFT
+            is_over = True
+        assert sorted(ran) == list(range(next(numbers)))
+
+
+async def wait_for_operation(spoke: Spoke, operation: str) -> None:
+    """Wait until the spoke's hub knows a provider of the operation, which must reject an empty input."""
+    async with asyncio.timeout(TIMEOUT):
+        while True:
+            with pytest.raises((OperationNotFound, ValidationFailed)) as raised:
+                await spoke.call(operation, {})
+            if raised.type is ValidationFailed:
+                return
+
+
+@pytest.mark.parametrize("gossip", [True, False])
+async def test_no_event_is_lost_or_repeated(tmp_path: Path, gossip: bool) -> None:
+    options = replace(FAST, gossip=gossip)
+    async with a_cluster(tmp_path, 2) as cluster:
+        old, new = cluster.hubs
+        async with (
+            connect(old.ticket, options=options) as publisher,
+            connect(old.ticket, options=options) as mover,
+            connect(new.ticket, options=options) as resident,
+            mover.subscribe("x") as moved,
+            resident.subscribe("x") as stayed,
+        ):
+            await publisher.publish("x", 0)
+            assert details(await take(moved, 1)) == details(await take(stayed, 1)) == [0]
+            stopping, last = asyncio.create_task(cluster.stop(old)), 0
+            while not stopping.done():
+                await publisher.publish("x", last := last + 1)
+                await asyncio.sleep(0.002)
+            await publisher.flush()
+            for events in (moved, stayed):
+                assert details(await take(events, last)) == list(range(1, last + 1))
+
+
+async def test_a_stream_that_outlasts_the_drain_fails_as_retryable_and_its_handler_is_cancelled(tmp_path: Path) -> None:
+    ended = asyncio.Event()
+
+    async def endless() -> AsyncIterator[int]:
+        try:
+            yield 0
+            await asyncio.Event().wait()
+        finally:
+            ended.set()
+
+    async with a_cluster(tmp_path, 2) as cluster:
+        old, new = cluster.hubs
+        async with serving(old.ticket, "service", endless=endless) as service, connect(old.ticket) as caller:
+            stream = caller.stream("endless")
+            await anext(stream)
+            await old.drain(0)
+            await until(lambda: service.hub_node_id == caller.hub_node_id == new.node_id)
+            assert (await cluster.stop(old, 0))["calls"] == 1
+            with pytest.raises(HubAway) as raised:
+                await anext(stream)
+            assert raised.value.retryable
+            await until(ended.is_set)
+            assert await anext(caller.stream("endless")) == 0
+
+
+async def test_the_drain_does_not_wait_for_spokes_that_cannot_move(tmp_path: Path) -> None:
+    async with a_cluster(tmp_path, 2, http="127.0.0.1:0") as cluster:
+        old, _ = cluster.hubs
+        async with connect(old.url) as by_url, a_peer(old.ticket) as foreign, asyncio.timeout(TIMEOUT):
+            assert await old.drain(10 * TIMEOUT) == NOTHING_LEFT
+            assert by_url.connected
+            assert by_url.hub_node_id == old.node_id
+            assert "hub.leaving" not in [message["type"] for message in foreign.received]
+
+
+async def test_hubs_that_stop_together_do_not_pass_spokes_back_and_forth(tmp_path: Path) -> None:
+    async with a_cluster(tmp_path, 2) as cluster:
+        one, two = cluster.hubs
+        async with connect(one.ticket) as first, connect(two.ticket) as second, asyncio.timeout(TIMEOUT):
+            await asyncio.gather(one.drain(10 * TIMEOUT), two.drain(10 * TIMEOUT))
+            assert first.connected
+            assert second.connected
+
+
+async def test_the_old_hub_publishes_no_will_for_a_spoke_that_moved_and_then_closed(tmp_path: Path) -> None:
+    async with a_cluster(tmp_path, 2) as cluster:
+        old, new = cluster.hubs
+        async with a_peer(old.ticket) as watcher:
+            watcher.send("__subscribe", {"topics": ["wills", "hub.presence.*"]})
+            async with connect(old.ticket, will=Will("wills", after=0)) as spoke:
+                presence = f"hub.presence.{spoke.node_id}"
+                await watcher.receive(presence, online=True)
+                await old.drain(0)
+                await until(lambda: spoke.hub_node_id == new.node_id)
+            await watcher.receive(presence, online=False)
+            assert "wills" not in [message["type"] for message in watcher.received]
+
+
+@asynccontextmanager
+async def a_load_balancer(port: int, hubs: Iterator[Hub]) -> AsyncIterator[None]:
+    """Pass each TCP connection to the HTTP port of the next of ``hubs``."""
+
+    async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer), suppress(ConnectionError):
+            while data := await reader.read(65_536):
+                writer.write(data)
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        hub_reader, hub_writer = await asyncio.open_connection(*next(hubs).http_address.split(":"))
+        await asyncio.gather(copy(reader, hub_writer), copy(hub_reader, writer))
+
+    with closing(await asyncio.start_server(serve, "127.0.0.1", port)):
+        yield
+
+
+async def test_a_spoke_behind_a_load_balancer_dials_until_it_gets_another_hub(
+    tmp_path: Path, unused_tcp_port: int
+) -> None:
+    web = {"origins": [f"http://127.0.0.1:{unused_tcp_port}"]}
+    async with a_cluster(tmp_path, 2, http="127.0.0.1:0", web=web) as cluster:
+        old, new = cluster.hubs
+        async with (
+            a_load_balancer(unused_tcp_port, iter([old, old, new])),
+            connect(f"ws://127.0.0.1:{unused_tcp_port}/ws") as spoke,
+        ):
+            assert await old.drain(TIMEOUT) == NOTHING_LEFT
+            assert spoke.hub_node_id == new.node_id
+            await spoke.publish("x", 1)
+            await spoke.flush()
