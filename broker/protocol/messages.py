@@ -146,6 +146,8 @@ class ClusterHubsMessage(Schema):
     hubs: Annotated[list[Any], LENIENT] = field(default_factory=list)
     """The NodeId and addresses of each other hub of the cluster. The spoke skips entries that `Ticket.at`
     cannot read."""
+    shuffle: Flag = False
+    """Whether all hubs forward calls, so that spokes can fail over to different ones."""
 
 
 @dataclass(frozen=True)

@@ -30,6 +30,7 @@ from broker.hub.sessions import Sessions
 from broker.hub.spokes.dialling import Dialler
 from broker.hub.spokes.registrations import UNNAMED, Registrations
 from broker.protocol.access.policy import MAX_ENTRIES
+from broker.protocol.calls.remote import CLUSTER_CALLS
 from broker.protocol.chunks import MORE, ChunkAssembler, split_message
 from broker.protocol.messages import Schema
 from broker.protocol.registration import HISTORY, parse
@@ -101,6 +102,8 @@ class ClusterLinks(Component):
         self._from_others: dict[str, Ticket] = {}
         """The other hubs' addresses according to the hub that last sent its state."""
         self._without_gossip: set[str] = set()
+        self._without_calls: set[str] = set()
+        """The hubs of an earlier release, which forward no calls."""
         self.status = PeerStatus(cluster, sessions, clock, self._expected_hubs)
         self._history = HistoryExchange(sessions, swarms)
         self.controls = {"hub.realm": self._on_state, HISTORY: self._history.on_message}
@@ -171,6 +174,7 @@ class ClusterLinks(Component):
             self._learn(Ticket(session.node_id, gossip.addrs, gossip.relays, hosts=registration.hosts))
         self._cluster.set_name(session.node_id, None if registration.name == UNNAMED else registration.name)
         self._without_gossip.discard(session.node_id)
+        self._note_call_forwarding(session)
         self._swarms.members.on_registered(session)
         self._send_state(session)
         self._swarms.on_hub_connected(session)
@@ -227,7 +231,19 @@ class ClusterLinks(Component):
         """Send a spoke the addresses of the cluster's other hubs, for failover."""
         if self._cluster.others:
             hubs = [one.place() for one in self._cluster.others.values()]
-            self._sessions.send(session.peer, "hub.realm", {"hubs": hubs})
+            apart = not self._swarms.enabled or self._cluster.others.keys() & (
+                self._without_calls | self._without_gossip
+            )
+            self._sessions.send(session.peer, "hub.realm", {"hubs": hubs, "shuffle": not apart})
+
+    def _note_call_forwarding(self, hub: Session) -> None:
+        """Record whether a hub forwards calls, and tell the spokes if that is news. Unless all hubs do, callers and
+        providers must fail over to the same hub."""
+        if (CLUSTER_CALLS in hub.registration.capabilities) == (hub.node_id in self._without_calls):
+            self._without_calls ^= {hub.node_id}
+            for session in self._sessions.values():
+                if session.registered and not session.is_hub:
+                    self.on_registered(session)
 
     def broadcast_state(self) -> None:
         """Send this hub's cluster state to all connected hubs."""

@@ -180,7 +180,7 @@ class HubDialler:
             if link.conn is None:
                 await self._prepare()
             if link.conn is None:
-                order = link.hubs.dial_order(lost)
+                order = link.hubs.dial_order(lost, link.rng)
                 node_id = next((one for one in order if one not in tried), order[0])
                 tried.add(node_id)
                 if (ticket := link.hubs.find(node_id)) is not None:

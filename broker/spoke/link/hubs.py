@@ -8,6 +8,7 @@ import logging
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
+from random import Random
 from typing import Any, Final
 
 from broker.discovery.address_book import AddressBook, combine
@@ -36,6 +37,7 @@ class KnownHubs:
         """The ticket of each known hub by NodeId, starting with the primary hub."""
         self._is_primary_listed = True
         """Whether the cluster still lists the primary hub. If not, it is kept as a last resort."""
+        self._may_shuffle = False
         self._file: TicketFile | None = None
         self._ticket: Ticket | None = None
 
@@ -104,13 +106,15 @@ class KnownHubs:
         """Return a hub's ticket with all known addresses, relays and host names, or None if the hub is not known."""
         return self._with_address_book(self._hubs[node_id]) if node_id in self._hubs else None
 
-    def dial_order(self, lost: str | None = None) -> list[str]:
+    def dial_order(self, lost: str | None = None, rng: Random | None = None) -> list[str]:
         """Return the NodeIds of all hubs in the order in which to dial them.
 
         The primary hub comes first, unless it has left the cluster. After the connection to the hub ``lost`` has ended,
-        the order starts behind that hub instead.
+        the order starts behind that hub instead, or is drawn from ``rng`` if the cluster allows that.
         """
         order = list(self._hubs)
+        if lost is not None and rng is not None and self._may_shuffle:
+            rng.shuffle(order)
         if lost in order:
             after = order.index(lost) + 1
             order = order[after:] + order[:after]
@@ -138,9 +142,9 @@ class KnownHubs:
         # An older hub announces only its home relay. If that fails, it moves to another relay of its ticket.
         return combine(Ticket(given.node_id), self._book.find(given.node_id), given)
 
-    def on_cluster_update(self, hubs: Sequence[Any], sender: str) -> None:
+    def on_cluster_update(self, hubs: Sequence[Any], sender: str, *, shuffle: bool = False) -> None:
         """Replace the known hubs with the connected one, ``sender``, and the others that it announces. They are ignored
-        if the spoke connected by URL, since it cannot dial them."""
+        if the spoke connected by URL, since it cannot dial them. ``shuffle`` allows failover in random order."""
         if self.primary == ANYBODY:
             return
         announced: dict[str, Ticket] = {}
@@ -149,7 +153,7 @@ class KnownHubs:
                 one = Ticket.at(entry)
                 announced[one.node_id] = one
         listed = {sender, *announced}
-        self._is_primary_listed = self.primary in listed
+        self._is_primary_listed, self._may_shuffle = self.primary in listed, shuffle
         self._hubs = {id: one for id, one in self._hubs.items() if id in listed or id == self.primary}
         for one in announced.values():
             if one.node_id == self.primary:

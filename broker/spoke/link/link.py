@@ -553,7 +553,8 @@ class Link:
             self._signal()
 
     def _on_cluster_update(self, detail: Any) -> None:
-        self.hubs.on_cluster_update(ClusterHubsMessage.read_leniently(detail).hubs, self.hub_node_id)
+        message = ClusterHubsMessage.read_leniently(detail)
+        self.hubs.on_cluster_update(message.hubs, self.hub_node_id, shuffle=message.shuffle)
 
     # Connection state.
 

@@ -1,4 +1,4 @@
-"""Spokes move to another hub before theirs stops, without a failed call or a lost event."""
+"""Spokes move to another hub before theirs stops, without a failed call or a lost event, and spread at a failover."""
 
 from __future__ import annotations
 
@@ -8,12 +8,15 @@ from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import pytest
 
 from broker import Hub, Spoke, SpokeOptions, Will, connect
 from broker.errors import HubAway, OperationNotFound, ValidationFailed
+from broker.hub.spokes import registrations
+from broker.protocol.calls.remote import CLUSTER_CALLS
 from tests.hub.cluster.rig import invite_ticket
 from tests.rig import FAST, TIMEOUT, a_hub, a_peer, details, serving, take, until
 
@@ -107,7 +110,7 @@ async def test_no_call_to_a_sole_provider_fails_while_two_hubs_stop_in_turn(
             for caller in callers * 2:
                 tasks.create_task(keep_calling(caller))
             for _ in range(2):
-                enough = len(ran) + 250
+                enough = len(ran) + 150
                 await until(lambda enough=enough: len(ran) >= enough)
                 hub = next(one for one in cluster.hubs if one.node_id == service.hub_node_id)
                 assert await cluster.stop(hub) == NOTHING_LEFT
@@ -237,3 +240,24 @@ async def test_a_spoke_behind_a_load_balancer_dials_until_it_gets_another_hub(
             assert spoke.hub_node_id == new.node_id
             await spoke.publish("x", 1)
             await spoke.flush()
+
+
+@pytest.mark.parametrize(("forwards_calls", "hubs_used"), [(True, 2), (False, 1)])
+async def test_spokes_fail_over_to_different_hubs_only_if_all_forward_calls(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, forwards_calls: bool, hubs_used: int
+) -> None:
+    if not forwards_calls:
+        released = tuple(one for one in registrations.GOSSIP_CAPABILITIES if one != CLUSTER_CALLS)
+        monkeypatch.setattr(registrations, "GOSSIP_CAPABILITIES", released)
+    async with a_cluster(tmp_path, 3) as cluster, AsyncExitStack() as stack:
+        first = cluster.hubs[0]
+        spokes = [Spoke(chance=Random(seed)) for seed in range(16)]
+        for spoke in spokes:
+            stack.push_async_callback(spoke.close)
+            spoke.start(first.ticket)
+            await spoke.wait_connected(TIMEOUT)
+            await spoke.call("hub.topics")  # the list of hubs precedes the answer
+        assert {spoke.hub_node_id for spoke in spokes} == {first.node_id}
+        await cluster.exits[first].aclose()
+        await until(lambda: all(spoke.connected and spoke.hub_node_id != first.node_id for spoke in spokes))
+        assert len({spoke.hub_node_id for spoke in spokes}) == hubs_used

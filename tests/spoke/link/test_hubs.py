@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 from pathlib import Path
+from random import Random
 
 import pytest
 
@@ -73,6 +74,15 @@ def test_the_hub_of_the_ticket_is_dialled_last_while_the_cluster_does_not_list_i
     assert (hubs.primary, hubs.dial_order(), hubs.dial_order(third)) == (HUB, [OTHER, third, HUB], [OTHER, third, HUB])
     announce(hubs, OTHER, third, HUB)
     assert (hubs.dial_order(), hubs.dial_order(OTHER)) == ([HUB, OTHER, third], [third, HUB, OTHER])
+
+
+@pytest.mark.parametrize(("shuffle", "next_hubs"), [(True, {OTHER, "c" * 64}), (False, {OTHER})])
+def test_the_failover_order_is_random_only_if_the_cluster_allows_it(shuffle: bool, next_hubs: set[str]) -> None:
+    hubs, rng = KnownHubs(None), Random(1)
+    hubs.set_ticket(Ticket(HUB, ("10.0.0.1:1",)))
+    hubs.on_cluster_update([{"id": one, "addrs": ["10.0.0.4:4"]} for one in (OTHER, "c" * 64)], HUB, shuffle=shuffle)
+    assert {hubs.dial_order(HUB, rng)[0] for _ in range(30)} == next_hubs
+    assert {hubs.dial_order(None, rng)[0] for _ in range(30)} == {HUB}
 
 
 async def test_a_hub_whose_address_has_another_node_is_skipped() -> None:
