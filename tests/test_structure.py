@@ -19,6 +19,7 @@ PACKAGE = ROOT / "broker"
 IO_MODULES = {
     "hub/hub.py", "hub/relay_watch.py", "hub/addresses.py", "hub/cluster/joining.py",
     "hub/store/opening.py", "hub/store/redis.py", "hub/store/worker.py",
+    "hub/cluster/opening.py", "hub/cluster/membership.py", "hub/cluster/stored_access.py",
     "hub/store/sqlite.py", "hub/store/sqlite_format.py",
     "hub/replication/replicator.py", "hub/replication/coordination.py", "hub/replication/translation.py",
 }  # fmt: skip

@@ -11,6 +11,7 @@ import typer
 from broker import keys
 from broker.cli.options import Json
 from broker.cli.output import dumps
+from broker.errors import UsageError
 from broker.protocol.access.login import TOKEN_PREFIX
 
 __all__ = ["app"]
@@ -44,6 +45,29 @@ def token(json: Json = False) -> None:
     made = TOKEN_PREFIX + secrets.token_hex(32)
     node_id = ext.node_id(keys.secret_of(made))
     typer.echo(dumps({"token": made, "node_id": node_id}) if json else f"{made}\n{node_id}\n", nl=False)
+
+
+@app.command()
+def admin(
+    file: KeyPath,
+    config: Annotated[
+        Path | None, typer.Option("--config", metavar="F", help="The hubs' TOML file, if it has the secret.")
+    ] = None,
+    json: Json = False,
+) -> None:
+    """Write the administrator's key that derives from cluster.secret (BROKER_CLUSTER_SECRET), and print its NodeId."""
+    from broker.config import load_config
+    from broker.hub.cluster.secret import ClusterSecret
+
+    # A hub's config must name its Redis, which this command does not use.
+    secret = load_config(config, overrides={"store.engine": "redis://unused"}).cluster.secret
+    if secret is None:
+        raise UsageError("cluster.secret is not set: set BROKER_CLUSTER_SECRET, or pass the hubs' file with --config")
+    key = ClusterSecret(bytes.fromhex(secret)).admin_key()
+    if file.exists() and keys.load(file) != key:
+        raise UsageError(f"{file} has another key already: give a new file")
+    keys.save(file, key)
+    _show(file, key, json)
 
 
 def _show(file: Path, secret: bytes, json: bool) -> None:

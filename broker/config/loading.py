@@ -191,7 +191,8 @@ def _syntax_error(message: str, text: str) -> tuple[str, int]:
         return message, 1
     lines, description = text.split("\n"), message[: position.start()]
     line = int(position[1] or len(text.splitlines()) or 1)
-    if bare := re.search(r"=\s*([0-9.]+ ?[A-Za-z][A-Za-z0-9./]*)\s*(?:[,}#]|$)", lines[line - 1]):
+    # The lengths are limited so that a secret without quotes is not repeated.
+    if bare := re.search(r"=\s*([0-9.]{1,20} ?[A-Za-z][A-Za-z0-9./]{0,20})\s*(?:[,}#]|$)", lines[line - 1]):
         description += f'; a value with a unit needs quotes: "{bare[1]}"'
     elif hidden := next((one for one in lines[line - 1] if not one.isprintable() and one != "\t"), None):
         description += f"; the line has the invisible character U+{ord(hidden):04X}"
@@ -451,8 +452,9 @@ def _explain(kind: str, message: str, value: Any, names: list[str], model: type[
         text = f"must be {unit.forms}"
     elif _current_key(model, names[:2]) == "topics.carriers" and isinstance(value, dict) and len(names) == 3:
         return _quoting_advice("topics.carriers", names[2:], value) or text
-    # A Redis URL may contain a password, so it is never quoted.
-    return text if any(scheme in given for scheme in SCHEMES) else f"{text}, not {given:.80}"
+    # The cluster's secret is never quoted, nor is a Redis URL, which may contain a password.
+    is_secret = names[:1] == ["cluster"] or any(scheme in given for scheme in SCHEMES)
+    return text if is_secret else f"{text}, not {given:.80}"
 
 
 def _quoting_advice(table: str, parts: list[str], value: Any) -> str | None:

@@ -19,6 +19,7 @@ from broker.config.values import (
     Amount,
     BindAddresses,
     CarrierChoice,
+    ClusterSecretText,
     Count,
     HttpAddress,
     LogFormat,
@@ -46,6 +47,7 @@ __all__ = [
     "AccessConfig",
     "AdmissionConfig",
     "CallsConfig",
+    "ClusterConfig",
     "GossipConfig",
     "GroupsConfig",
     "HubConfig",
@@ -148,6 +150,14 @@ class StoreConfig(Table):
     up to a quarter as much again for them. The default is lower under a cgroup memory limit."""
     unsafe: bool = False
     """Accept a Redis server that confirms writes before they are on disk. Acknowledged events can then be lost."""
+
+
+class ClusterConfig(Table):
+    """The cluster that hubs form through their shared Redis store."""
+
+    secret: Annotated[ClusterSecretText | None, Field(repr=False)] = None
+    """64 hex digits. Hubs with the same secret and the same Redis as ``store.engine`` form a cluster, and need neither
+    ``data`` nor ``join``. Whoever knows the secret can administer the cluster."""
 
 
 class TopicsConfig(Table):
@@ -393,7 +403,8 @@ class HubConfig(Table):
     name: Annotated[str, Field(min_length=1, max_length=128)] | None = None
     """Display name of the hub in its start-up output, on its status page and in the console."""
     realm: Annotated[str, Field(pattern=r"^[A-Za-z0-9_.-]{1,128}$")] | None = None
-    """Ignored; accepted so that config files that have it still load. Use ``join`` to form a cluster."""
+    """Ignored; accepted so that config files that have it still load. Use ``cluster.secret`` or ``join`` to form a
+    cluster."""
     drain_timeout: Duration = bounded(10.0, ge=0, le=3_600)
     """Seconds that calls and events in flight have to finish when the hub is told to stop."""
     log_level: LogLevel = "info"
@@ -408,6 +419,8 @@ class HubConfig(Table):
     """Buffering, retention, backpressure and delivery mode of topics."""
     store: StoreConfig = StoreConfig()
     """The storage engine of durable topics, and its size limits."""
+    cluster: ClusterConfig = ClusterConfig()
+    """The secret with which hubs on one Redis form a cluster."""
     groups: Annotated[GroupsConfig, renamed("names", to="groups")] = GroupsConfig()
     """Limits, retries and failure detection of consumer groups."""
     gossip: GossipConfig = GossipConfig()
@@ -431,6 +444,16 @@ class HubConfig(Table):
     def _check_store_has_directory(cls, value: StoreConfig, info: ValidationInfo) -> StoreConfig:
         if value.engine == "sqlite" and info.data.get("data", "") is None:
             raise ValueError("the engine sqlite needs a data directory: set data, or leave the engine out")
+        return value
+
+    @field_validator("cluster")
+    @classmethod
+    def _check_cluster_has_redis(cls, value: ClusterConfig, info: ValidationInfo) -> ClusterConfig:
+        store = info.data.get("store")
+        if value.secret is not None and store is not None and store.engine in (None, "sqlite", "memory"):
+            raise ValueError(
+                "cluster.secret needs a Redis URL as store.engine; without Redis, form a cluster with join"
+            )
         return value
 
     @field_validator("metrics")

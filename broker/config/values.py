@@ -240,10 +240,17 @@ def _store_engine(text: str) -> str:
     return text
 
 
+def _cluster_secret(text: str) -> str:
+    if not re.fullmatch(r"[0-9a-fA-F]{64}", text := text.strip()):
+        raise ValueError("must be 64 hex digits; make a secret with `openssl rand -hex 32`")
+    return text.lower()
+
+
 TableOrBoolean = BeforeValidator(lambda value: {} if value is True else None if value is False else value)
 """A pydantic validator that lets a config table be written as a boolean: ``true`` means the table's defaults, and
 ``false`` means None."""
 StoreEngine = Annotated[str, AfterValidator(_store_engine)]
+ClusterSecretText = Annotated[str, AfterValidator(_cluster_secret)]
 Amount = Annotated[int, Field(ge=0, le=2**53)]
 NodeId = Annotated[str, AfterValidator(_node_id)]
 NodeIds = Annotated[tuple[NodeId, ...], AfterValidator(_node_ids)]

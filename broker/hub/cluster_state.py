@@ -1,7 +1,8 @@
 """The state that the hubs of a cluster share: their addresses, and what they need to compute gossip swarm ids.
 
 The id of a topic's swarm derives from the cluster's secret and a counter, the topic's *generation*. The first hub
-creates the secret and stores it beside its key; further hubs receive it (cluster/joining.py).
+creates the secret and stores it beside its key; further hubs receive it (cluster/joining.py). Alternatively, every hub
+has it in its config.
 
 A ban raises the default (base) generation, which gives topics new ids that the banned NodeId cannot compute. Topics
 whose id it never knew keep their old generation, as *overrides*. When two hubs differ, the higher generation wins, so
@@ -14,7 +15,7 @@ import logging
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from random import Random
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import orjson
 
@@ -25,7 +26,7 @@ from broker.protocol.ticket import Ticket
 from broker.runtime.files import write_atomically
 from broker.runtime.identity import check_node_ids, load_or_create, save
 
-__all__ = ["Cluster", "can_be_dialled", "parse_address"]
+__all__ = ["CLUSTER_IS_FULL", "MAX_ADMINS", "MAX_HUBS", "MAX_OVERRIDES", "Cluster", "can_be_dialled", "parse_address"]
 
 log = logging.getLogger("broker.hub")
 
@@ -33,9 +34,21 @@ KEY_FILE: Final = "realm.key"
 STATE_FILE: Final = "realm.json"
 MAX_HUBS: Final = 8
 """The most other hubs that a hub knows in its cluster; it holds a connection to each."""
+CLUSTER_IS_FULL: Final = f"the cluster has {MAX_HUBS + 1} hubs already, which is the limit"
+MAX_DEPARTED: Final = 100
+"""Maximum number of departed hubs that a hub remembers, so that other hubs' lists do not bring them back."""
+MAX_ADMINS: Final = 1_000
+"""Maximum number of hubs whose ``admin.key`` is valid in the cluster. Beyond it, the oldest keys are dropped."""
 MAX_OVERRIDES: Final = 100_000
 """Maximum number of per-topic generations (counters from which gossip swarm ids derive) that a hub accepts from another
 hub."""
+
+
+class HubAdmin(NamedTuple):
+    """The NodeId of one hub's ``admin.key``, and the Unix time of its announcement. The greater tuple wins."""
+
+    version: int
+    node_id: str
 
 
 class Cluster:
@@ -54,12 +67,19 @@ class Cluster:
         overrides: Mapping[str, int] | None = None,
         others: Iterable[Ticket] = (),
         names: Mapping[str, str] | None = None,
+        departed: Iterable[str] = (),
+        admins: Mapping[str, HubAdmin] | None = None,
         restored: bool = False,
     ) -> None:
         self.hub = hub
         self.others = {one.node_id: one for one in others if one.node_id != hub}
         self.names = dict(names or {})
         """The display names of those other hubs that have one, by NodeId."""
+        self.departed = dict.fromkeys(departed)
+        """The hubs that have left the cluster, oldest first. Only hubs on Redis leave (cluster/membership.py)."""
+        self.had_other_hubs = bool(self.departed)
+        self.admins = dict(admins or {})
+        """The administrator of each hub that has a data directory, including this one and departed ones."""
         self.shares_store = False
         """Whether the hubs store their histories in one Redis, from which each copies what it lacks
         (hub/replication/)."""
@@ -68,7 +88,7 @@ class Cluster:
 
         A ban in that state normally comes with new gossip swarm ids, so this hub does not choose its own straight away.
         """
-        self._secret, self._path = secret, path
+        self.secret, self._path = secret, path
         self._base, self._overrides = base, dict(overrides or {})
         self._restored = self._old = base if restored else 0
 
@@ -80,11 +100,32 @@ class Cluster:
             return cls(rng.randbytes(32), hub)
         restored = (data / KEY_FILE).exists()
         secret = load_or_create(data / KEY_FILE)
+        return cls(secret, hub, path=data / STATE_FILE, restored=restored, **_read(data / STATE_FILE))
+
+    @classmethod
+    def with_secret(cls, data: Path | None, hub: str, secret: bytes) -> Cluster:
+        """Load the state of the cluster that has this secret. It replaces the state of a hub that has run alone.
+
+        Raises:
+            ConfigError: The data directory lists other hubs, and has another secret.
+        """
+        if data is None:
+            return cls(secret, hub)
         path = data / STATE_FILE
-        base, overrides, others, names = _read(path)
-        return cls(
-            secret, hub, path=path, base=base, overrides=overrides, others=others, names=names, restored=restored
-        )
+        if (data / KEY_FILE).exists():
+            stored = cls(load_or_create(data / KEY_FILE), hub, path=path, restored=True, **_read(path))
+            if stored.secret == secret:
+                return stored
+            if stored.others:
+                raise ConfigError(
+                    f"{data} belongs to a cluster with another secret\nset cluster.secret to the content of "
+                    f"{data / KEY_FILE}, or delete that file to leave its cluster",
+                    key="cluster.secret",
+                )
+        cluster = cls(secret, hub, path=path)
+        cluster._save()  # first, so that the former cluster's hubs are never stored beside the new secret
+        save(data / KEY_FILE, secret)
+        return cluster
 
     @classmethod
     def from_message(cls, data: Path | None, hub: str, detail: Mapping[str, Any]) -> Cluster:
@@ -101,24 +142,55 @@ class Cluster:
 
     @property
     def hubs(self) -> tuple[str, ...]:
-        """The NodeIds of all hubs, this one included. They may sign events for publishers that cannot gossip."""
-        return (self.hub, *self.others)
+        """The NodeIds that may sign events for publishers that cannot gossip: this hub, the other ones, and those that
+        departed last, whose events may still be on their way."""
+        return (self.hub, *self.others, *list(self.departed)[-MAX_HUBS:])
 
     @property
     def has_other_hubs(self) -> bool:
-        """Whether the cluster has other hubs, connected or not."""
-        return bool(self.others)
+        """Whether events may have been published at other hubs, which may be connected, unreachable or departed."""
+        return bool(self.others) or self.had_other_hubs
+
+    def has_room_for(self, node_id: str) -> bool:
+        """Return whether a hub is in the cluster already, or can be added."""
+        return node_id in self.others or len(self.others) < MAX_HUBS
 
     def add(self, address: Ticket) -> bool:
         """Record another hub's address, and return whether that changed anything."""
         if address.node_id == self.hub or self.others.get(address.node_id) == address:
             return False
-        if address.node_id not in self.others and len(self.others) >= MAX_HUBS:
-            log.error("hub %s is not added: the limit is %d other hubs in a cluster", address.node_id[:10], MAX_HUBS)
+        if not self.has_room_for(address.node_id):
+            log.error("hub %s is not added: %s", address.node_id[:10], CLUSTER_IS_FULL)
             return False
         self.others[address.node_id] = address
+        self.departed.pop(address.node_id, None)
         self._save()
         return True
+
+    def update_members(self, running: Iterable[Ticket], departed: Iterable[str]) -> bool:
+        """Remove departed hubs and record the addresses of running ones. Return whether that changed anything."""
+        gone = [node_id for node_id in departed if self.others.pop(node_id, None) is not None]
+        if gone:
+            self.had_other_hubs = True
+            self.departed = dict.fromkeys([*self.departed, *gone][-MAX_DEPARTED:])
+            self.names = {hub: name for hub, name in self.names.items() if hub in self.others}
+            self._save()
+        added = [one for one in running if self.has_room_for(one.node_id) and self.add(one)]
+        return bool(gone or added)
+
+    def set_admin(self, node_id: str, now: float) -> None:
+        """Record the NodeId of this hub's ``admin.key``. It replaces an earlier one throughout the cluster."""
+        known = self.admins.get(self.hub, HubAdmin(0, ""))
+        if known.node_id != node_id:
+            self.admins[self.hub] = HubAdmin(max(int(now), known.version + 1), node_id)
+
+    def _merge_admins(self, received: Mapping[str, HubAdmin]) -> None:
+        admins, own = dict(self.admins), self.admins.get(self.hub)
+        for hub, one in received.items():
+            admins[hub] = max(one, admins.get(hub, one))
+        if own is not None and admins[self.hub].node_id != own.node_id:  # a key that this hub had earlier
+            admins[self.hub] = HubAdmin(admins[self.hub].version + 1, own.node_id)
+        self.admins = dict(sorted(admins.items(), key=lambda row: (row[1], row[0]))[-MAX_ADMINS:])
 
     def set_name(self, node_id: str, name: str | None) -> None:
         """Record another hub's display name, so that it is known after a restart while that hub is away."""
@@ -129,35 +201,44 @@ class Cluster:
     def to_message(self, own: Ticket, *, secret: bool) -> dict[str, Any]:
         """Return the payload of the ``hub.realm`` message, which sends this cluster state to another hub.
 
-        It holds the hubs' addresses and the generations (counters from which gossip swarm ids derive). With ``secret``
-        it also holds the cluster's secret, for a joining hub.
+        It holds the hubs' addresses and administrators, and the generations (counters from which gossip swarm ids
+        derive). With ``secret`` it also holds the cluster's secret, for a joining hub.
         """
         hubs = [own.place(), *(one.place() for one in self.others.values())]
-        detail: dict[str, Any] = {"base": self._base, "kept": self._overrides, "hubs": hubs}
-        return {**detail, "secret": self._secret.hex()} if secret else detail
+        detail: dict[str, Any] = {"base": self._base, "kept": self._overrides, "hubs": hubs, "admins": self._admin_rows}
+        return {**detail, "secret": self.secret.hex()} if secret else detail
+
+    @property
+    def _admin_rows(self) -> dict[str, list[Any]]:
+        return {hub: list(one) for hub, one in self.admins.items()}
 
     def merge(self, detail: Mapping[str, Any], sender: str | None = None) -> bool:
         """Merge the cluster state of the hub ``sender``, and return whether anything changed. Raises ValueError if it
         is malformed.
 
         Only the sender's own addresses replace known ones. Those that it has for a third hub may be the older ones.
+        A hub that has departed is added again only if it is the sender.
         """
         base, overrides = _parse_generations(detail)
         hubs = [Ticket.at(address) for address in detail["hubs"]][:MAX_HUBS]
+        admins = _parse_admins(detail)
         topics = {
             topic: max(self.generation(topic), overrides.get(topic, base)) for topic in (*self._overrides, *overrides)
         }
         new_base = max(self._base, base)
-        before = (self._base, self._overrides, dict(self.others))
+        before = (self._base, self._overrides, dict(self.others), self.admins)
+        self._merge_admins(admins)
         self._base, self._overrides = (
             new_base,
             {topic: number for topic, number in topics.items() if number != new_base},
         )
         for one in hubs:
-            accepted = sender in (None, one.node_id) if one.node_id in self.others else len(self.others) < MAX_HUBS
+            is_known = one.node_id in self.others or one.node_id in self.departed
+            accepted = self.has_room_for(one.node_id) and (not is_known or sender in (None, one.node_id))
             if accepted and one.node_id != self.hub and can_be_dialled(one):
                 self.others[one.node_id] = one
-        changed = before != (self._base, self._overrides, self.others)
+                self.departed.pop(one.node_id, None)
+        changed = before != (self._base, self._overrides, self.others, self.admins)
         if changed:
             self._save()
         return changed
@@ -182,6 +263,11 @@ class Cluster:
         """
         self._old = max(self._old, generation)
 
+    def on_state_inherited(self) -> None:
+        """Record that earlier hubs may have told NodeIds that this hub does not know the current swarm ids."""
+        if self.had_other_hubs:
+            self._old = max(self._old, self._base)
+
     @property
     def restored(self) -> bool:
         """Whether the cluster state was loaded from an earlier run."""
@@ -192,7 +278,7 @@ class Cluster:
 
         ``generation`` is a counter that is raised to change the id after a ban.
         """
-        return ext.topic_id(self._secret, topic, generation)
+        return ext.topic_id(self.secret, topic, generation)
 
     def rekey(self, overrides: Mapping[str, int]) -> int:
         """Give all topics except those in ``overrides`` new gossip swarm ids, which a banned NodeId cannot compute.
@@ -209,7 +295,8 @@ class Cluster:
         if self._path is None:
             return
         hubs = [one.place() for one in self.others.values()]
-        content = orjson.dumps({"base": self._base, "kept": self._overrides, "hubs": hubs, "names": self.names})
+        state = {"base": self._base, "kept": self._overrides, "hubs": hubs, "names": self.names}
+        content = orjson.dumps({**state, "departed": list(self.departed), "admins": self._admin_rows})
         try:
             write_atomically(self._path, content + b"\n", mode=0o600)
         except OSError as error:
@@ -242,9 +329,16 @@ def _parse_generations(value: Mapping[str, Any]) -> tuple[int, dict[str, int]]:
     return base, overrides
 
 
-def _read(path: Path) -> tuple[int, dict[str, int], list[Ticket], dict[str, str]]:
-    """Read the cluster's state file: the default and per-topic generations (counters from which gossip swarm ids
-    derive), and the other hubs' addresses and names.
+def _parse_admins(value: Mapping[str, Any]) -> dict[str, HubAdmin]:
+    admins = {hub: HubAdmin(*row) for hub, row in dict(value.get("admins", {})).items()}
+    if not all(type(one.version) is int and 0 < one.version < MAX_VERSION for one in admins.values()):
+        raise ValueError(f"the versions of administrators must be integers from 1 to {MAX_VERSION - 1}")
+    check_node_ids(one.node_id for one in admins.values())
+    return admins
+
+
+def _read(path: Path) -> dict[str, Any]:
+    """Read the cluster's state file, and return its content as keyword arguments of `Cluster`.
 
     An unreadable file raises ConfigError. Treating it as empty would bring back swarm ids that banned NodeIds know.
     """
@@ -254,9 +348,12 @@ def _read(path: Path) -> tuple[int, dict[str, int], list[Ticket], dict[str, str]
         hubs = [Ticket.at(address) for address in value.get("hubs", [])]
         check_node_ids(one.node_id for one in hubs)
         names = {hub: name for hub, name in dict(value.get("names", {})).items() if isinstance(name, str)}
-        return base, overrides, hubs, names
+        departed = list(value.get("departed", []))
+        check_node_ids(departed)
+        state = {"base": base, "overrides": overrides, "others": hubs, "names": names}
+        return {**state, "departed": departed, "admins": _parse_admins(value)}
     except FileNotFoundError:
-        return 1, {}, [], {}
+        return {}
     except (OSError, ValueError, LookupError, TypeError, TicketError) as error:
         raise ConfigError(
             f"the cluster's state cannot be read ({error})\nrepair the file or restore it from a backup; without "

@@ -28,7 +28,9 @@ from broker.discovery.relays import read_authorities
 from broker.errors import BindError, ConfigError
 from broker.hub.access.vouching import hub_grounds, vouching
 from broker.hub.addresses import AdvertisedAddresses, watch_addresses
-from broker.hub.cluster.joining import FILE_POLL_INTERVAL, follow_join_file, join_cluster, read_join_ticket
+from broker.hub.cluster.joining import FILE_POLL_INTERVAL, follow_join_file, read_join_ticket
+from broker.hub.cluster.opening import load_or_join_cluster, redis_cluster
+from broker.hub.cluster.secret import ClusterSecret
 from broker.hub.cluster_state import Cluster
 from broker.hub.data_dir import (
     HubState,
@@ -344,10 +346,18 @@ class Hub:
         if config.data is not None:
             roster = self._stack.enter_context(contextlib.closing(RosterFile(config.data / ROSTER_FILE)))
         store = await self._stack.enter_async_context(open_store(config, self.node_id, SystemClock()))
-        shares_store = isinstance(store.engine, RedisStore)
+        redis_url = store.engine.url if isinstance(store.engine, RedisStore) else None
         has_groups = any(kind == GROUP_RECORDS and key for kind, key in store.state.records)
-        cluster = await self._load_or_join_cluster(endpoint, join, has_local_groups=has_groups and not shares_store)
-        cluster.shares_store = shares_store
+
+        def own_address() -> Ticket:
+            return Ticket(self.node_id, tuple(addrs()), config.relays, hosts=self._advertised.hosts)
+
+        cluster = await load_or_join_cluster(
+            config, endpoint, own_address(), join, redis_url=redis_url, has_groups=has_groups
+        )
+        cluster.shares_store, admins, shared = redis_url is not None, self._load_admins(cluster), None
+        if redis_url is not None:
+            shared = await self._stack.enter_async_context(redis_cluster(redis_url, cluster, own_address))
         router = self._router = HubRouter(
             config,
             CombinedTransport(endpoint, web.transport) if config.http else endpoint,
@@ -363,7 +373,7 @@ class Hub:
             saved_state=self._saved_state,
             book=book,
             roster=roster,
-            admins=self._load_admins(),
+            admins=admins,
             on_cluster_changed=self._update_ticket,
             not_ready=self._not_ready_reason,
         )
@@ -372,10 +382,13 @@ class Hub:
         self._report_unused_store()
         self._stack.callback(router.stop)
         self._stack.callback(self._save_watermark)
-        if isinstance(store.engine, RedisStore):
+        if shared is not None and isinstance(store.engine, RedisStore):
+            await self._stack.enter_async_context(shared.following(router.links, router.admission))
             await self._stack.enter_async_context(
                 replicating(store.engine, router.topics, router.swarms, router.coordinator, config.topics.max_topics)
             )
+            if config.cluster.secret is not None:  # only now is it certain that no other cluster runs on this database
+                await shared.check_secret(claim=True)
         self._stack.callback(attach(endpoint, router, router.swarms if config.gossip.enabled else None))
         self._stack.callback(web.transport.attach(router))
         self._stack.push_async_callback(self._send_final_watermark)
@@ -453,36 +466,6 @@ class Hub:
             for node_id, answer in voucher.take_refused() if voucher is not None else ():
                 self.router.gate.refusals.add_at_relay(node_id, answer)
 
-    async def _load_or_join_cluster(
-        self, endpoint: ext.Endpoint, ticket: Ticket | None, *, has_local_groups: bool
-    ) -> Cluster:
-        """Load the hub's cluster state, or join the cluster of ``ticket``, which waits for one of its hubs.
-
-        The join counts as done only if the saved state lists other hubs: an earlier run may have been killed while
-        joining, or may have run alone.
-        """
-        config = self.config
-        cluster = Cluster.load(config.data, self.node_id, SystemRandom())
-        if ticket is None or ticket.node_id in cluster.hubs:
-            return cluster
-        if cluster.has_other_hubs:
-            raise ConfigError(
-                f"{config.data} belongs to a different cluster than the hub {ticket.node_id[:10]} in the ticket: its "
-                f"hubs are {', '.join(one[:10] for one in cluster.others)}\n"
-                "join with an empty data directory, restore that hub's former data directory, or omit --join",
-                key="join",
-            )
-        if has_local_groups:
-            raise ConfigError(
-                "this hub has consumer groups, which in a cluster need a shared Redis store\n"
-                "give all hubs one Redis as their store.engine, or delete this hub's consumer groups",
-                key="join",
-            )
-        advertised = self._advertised
-        own = Ticket(self.node_id, tuple(advertised.addrs(endpoint)), config.relays, hosts=advertised.hosts)
-        detail = await join_cluster(endpoint, ticket, own)
-        return Cluster.from_message(config.data, self.node_id, detail)
-
     def _load_identity(self) -> bytes:
         """Return the hub's secret key. With a data directory, also claim that and read the previous run's state."""
         config = self.config
@@ -502,11 +485,16 @@ class Hub:
         self._saved_state = saved_state
         return secret
 
-    def _load_admins(self) -> list[str]:
-        """Return the NodeId of ``admin.key`` in the data directory, creating the key at the first start. Anyone who can
-        read that directory can therefore administer the hub."""
-        data = self.config.data
-        return [] if data is None else [ext.node_id(load_or_create(admin_key_path(data)))]
+    def _load_admins(self, cluster: Cluster) -> list[str]:
+        """Return the NodeIds of the key that derives from ``cluster.secret``, and of ``admin.key`` in the data
+        directory, which the first start creates. Anyone who can read that directory can administer the cluster."""
+        config, admins = self.config, []
+        if config.data is not None:
+            admins.append(ext.node_id(load_or_create(admin_key_path(config.data))))
+            cluster.set_admin(admins[0], SystemClock().time())
+        if config.cluster.secret is not None:
+            admins.append(ext.node_id(ClusterSecret(cluster.secret).admin_key()))
+        return admins
 
     def _bind(self, secret: bytes, advertise: list[str]) -> ext.Endpoint:
         """Create the hub's QUIC endpoint and bind its port. If the port saved by an earlier run is in use, explain that

@@ -62,7 +62,11 @@ class Router:
         self.gate.on_opened(conn, node_id, incoming, token)
 
     def frames(self, conn: int, frames: list[bytes]) -> None:
-        session = self.sessions.get(conn) or self.gate.redeem(conn, frames[0])
+        session = self.sessions.get(conn)
+        if session is None or not session.registered:
+            if self.gate.hold(conn, frames, self._resume):
+                return
+            session = session or self.gate.redeem(conn, frames[0])
         if session is None or session.closing:
             return
         if session.silent_since is not None:
@@ -83,6 +87,10 @@ class Router:
                 events.charge_rate_limit(session)
         except FrameError as error:
             self.sessions.close(conn, error.close_code, str(error))
+
+    def _resume(self, conn: int, frames: list[bytes]) -> None:
+        self.frames(conn, frames)
+        self.scheduler.flush()
 
     def closed(self, conn: int, code: int | None, reason: str, remote: bool) -> None:
         if (session := self.gate.on_closed(conn, code, reason)) is not None:

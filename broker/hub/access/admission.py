@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from random import Random
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
 import orjson
 
@@ -35,7 +35,7 @@ from broker.runtime.files import write_atomically
 from broker.runtime.identity import check_node_ids
 from broker.transport import Transport
 
-__all__ = ["Admission", "AdmissionState", "Invite", "Membership", "read_admissions"]
+__all__ = ["Admission", "AdmissionState", "Invite", "Membership", "SharedInvites", "read_admissions"]
 
 log = logging.getLogger("broker.hub")
 
@@ -47,6 +47,8 @@ MAX_TTL: Final = 31_536_000.0
 MAX_INVITES: Final = 1_000
 """Maximum number of unspent invites. The secret that a new peer presents is compared with each of them, which takes 0.2
 ms at this limit."""
+MAX_SHARED_INVITES: Final = 10 * MAX_INVITES
+"""Maximum number of unspent invites including those of other hubs, which each may have reached the limit alone."""
 MAX_ENDED_INVITES: Final = 1_000
 """Maximum number of spent and expired invites that are remembered, so that a refusal can say which it was."""
 MAX_SCOPES: Final = 64
@@ -103,6 +105,24 @@ class Membership(NamedTuple):
     invites: list[tuple[str, float | None]]
 
 
+class SharedInvites(Protocol):
+    """The store in which the hubs of a cluster agree on which NodeId has spent an invite."""
+
+    @property
+    def is_reachable(self) -> bool:
+        """Whether the last attempt to store the admissions, bans and invites succeeded."""
+
+    @property
+    def is_contested(self) -> bool:
+        """Whether another hub may be presented with the same invite."""
+
+    def claim(self, invite: Invite, node_id: str, on_result: Callable[[bool | None], None]) -> bool:
+        """Start to spend an invite for a NodeId, and return False if too many are waiting.
+
+        ``on_result`` is called later with True if the NodeId has it, False if another has, and None without an answer.
+        """
+
+
 class Admission(Component):
     """The hub's current access policy, and the invites and bans that change it.
 
@@ -138,6 +158,10 @@ class Admission(Component):
         self._state = state or (AdmissionState() if self._path is None else read_admissions(self._path))
         self._permissions: dict[tuple[str, ...], Permissions] = {}
         self._hubs: frozenset[str] = frozenset()
+        self._hub_admins: Mapping[str, str] = {}
+        self.shared_invites: SharedInvites | None = None
+        """Set for a hub on Redis, whose invites work at every hub of its cluster."""
+        self._open_claims = 0
         self._draining: list[str] | None = None
         self.on_membership_change: Callable[[], None] = lambda: None
         """Called after each change that may alter `membership`."""
@@ -148,7 +172,7 @@ class Admission(Component):
 
     @property
     def durable(self) -> bool:
-        return self._path is not None
+        return self._path is not None or (self.shared_invites is not None and self.shared_invites.is_reachable)
 
     @property
     def has_usable_invites(self) -> bool:
@@ -203,7 +227,8 @@ class Admission(Component):
     def log_warnings(self) -> None:
         """Log warnings about access rules of this hub that may surprise its operator."""
         state = self._state
-        if not (self.rules.open or self.policy.allow or self.rules.admins or self.has_usable_invites):
+        has_admin = self.rules.admins or (self._extra_admins and self._data is None)
+        if not (self.rules.open or self.policy.allow or has_admin or self.has_usable_invites):
             log.warning(
                 "this hub admits nobody%s: start it with --open, list NodeIds in admission.allow, or %s",
                 *(
@@ -226,24 +251,29 @@ class Admission(Component):
 
     # Synchronisation with the other hubs of the cluster.
 
-    def trust_hubs(self, hubs: Iterable[str]) -> None:
-        """Set the NodeIds of the cluster's other hubs, which are admitted with all permissions."""
-        if (trusted := frozenset(hubs)) != self._hubs:
-            self._hubs = trusted
+    def trust_hubs(self, hubs: Iterable[str], admins: Mapping[str, str]) -> None:
+        """Set the NodeIds of the cluster's other hubs, which are admitted with all permissions. ``admins`` has, by hub,
+        the NodeId of its ``admin.key``, which is an administrator here too unless that hub is denied."""
+        if (trusted := (frozenset(hubs), admins)) != (self._hubs, self._hub_admins):
+            self._hubs, self._hub_admins = trusted
             self._apply()
 
     def shared_state(self) -> dict[str, Any]:
-        """Return the admissions and bans in the form that is sent to the other hubs of the cluster."""
-        state = self._state
+        """Return the admissions and bans in the form that is sent to the other hubs of the cluster. Invites are
+        included only if Redis can decide who has spent one."""
+        state, is_shared = self._state, self.shared_invites is not None
+        invites = self._usable_invites() if is_shared else ()
         return {
             "admitted": {node_id: list(one.scopes) for node_id, one in state.admitted.items()},
             "admissions": _versions(state.admitted),
             "banned": sorted(bans.banned(state.bans)),
             "bans": dict(state.bans),
+            "invites": {one.hash: {"scopes": list(one.scopes), "expires": one.expires} for one in invites},
+            "spent": [key for key in state.ended if self.is_spent(key)] if is_shared else [],
         }
 
     def merge(self, detail: Mapping[str, Any]) -> bool:
-        """Merge the admissions and bans that another hub sent, and return whether anything changed.
+        """Merge the admissions, bans and invites that another hub sent, and return whether anything changed.
 
         A ban of one of the cluster's hubs is ignored. Raises ValueError if ``detail`` is malformed or exceeds the
         limits.
@@ -257,6 +287,8 @@ class Admission(Component):
         received = {_parse_node_id(one): number for one, number in received.items() if one not in self._hubs}
         merged = bans.merge(state.bans, received, MAX_ENTRIES)
         state = replace(state, admitted=admitted, bans=merged)
+        if self.shared_invites is not None:
+            state = self._with_invites(state, detail.get("invites", {}), frozenset(detail.get("spent", ())))
         if len(state.admitted) > MAX_ENTRIES:
             raise ValueError(f"more than {MAX_ENTRIES} NodeIds are admitted")
         if state == self._state:
@@ -267,6 +299,26 @@ class Admission(Component):
         except ExecutionFailed as error:
             log.error("admissions and bans from another hub are in effect, but could not be saved: %s", error)
         return True
+
+    def _with_invites(self, state: AdmissionState, rows: Mapping[str, Any], spent: frozenset[str]) -> AdmissionState:
+        """Return ``state`` with another hub's usable invites added, and without those that it knows to be spent."""
+        now, known = self._clock.time(), {one.hash for one in state.invites}.union(state.ended, spent)
+        received = (_parse_invite({**row, "hash": key}) for key, row in rows.items() if key not in known)
+        new = [one for one in received if one.expires > now]
+        ended = {one.hash: None for one in state.invites if one.hash in spent}
+        if not new and not ended:
+            return state
+        expired = {one.hash: one.expires for one in state.invites if one.expires <= now}
+        rest = [one for one in state.invites if one.hash not in ended and one.hash not in expired]
+        return replace(state, invites=(*rest, *new)[:MAX_SHARED_INVITES], ended=self._with_ended({**expired, **ended}))
+
+    def is_spent(self, invite_hash: str) -> bool:
+        """Return whether this hub remembers that the invite with this hash was spent."""
+        return self._state.ended.get(invite_hash, 0.0) is None
+
+    def _usable_invites(self) -> tuple[Invite, ...]:
+        now = self._clock.time()
+        return tuple(invite for invite in self._state.invites if invite.expires > now)
 
     # Changes.
 
@@ -290,8 +342,7 @@ class Admission(Component):
             self._check_scope(scope)
         if not 0 < ttl <= MAX_TTL:
             raise ValidationFailed(f"ttl must be more than 0 and at most {MAX_TTL:.0f} seconds, not {ttl:g}")
-        now = self._clock.time()
-        live = tuple(invite for invite in self._state.invites if invite.expires > now)
+        now, live = self._clock.time(), self._usable_invites()
         if len(live) >= MAX_INVITES:
             raise ExecutionFailed(
                 f"{MAX_INVITES} invites are unspent, which is the limit; wait until some are used or expire"
@@ -302,24 +353,56 @@ class Admission(Component):
         self._save_and_apply(replace(self._state, invites=(*live, made), ended=ended))
         return secret, made.expires
 
-    def redeem(self, node_id: str, secret: object) -> bool:
-        """Admit a NodeId if ``secret`` belongs to an unspent invite, and return whether it did. The invite is then
-        spent."""
+    def _find_invite(self, node_id: str, secret: object) -> Invite | None:
+        """Return the usable invite that has this secret, unless the NodeId is denied."""
         if not isinstance(secret, str) or len(secret) > 2 * SECRET_BYTES or node_id in self.policy.deny:
-            return False
+            return None
         wanted, now, found = invite_hash(secret), self._clock.time(), None
         for invite in self._state.invites:  # no early exit, so that timing reveals nothing
             if hmac.compare_digest(invite.hash, wanted) and invite.expires > now:
                 found = invite
-        if found is None:
+        return found
+
+    def needs_claim(self, node_id: str, secret: object) -> bool:
+        """Return whether ``secret`` belongs to a usable invite that another hub could also accept. Such an invite must
+        go to `claim` instead of `redeem`."""
+        shared = self.shared_invites
+        return shared is not None and shared.is_contested and self._find_invite(node_id, secret) is not None
+
+    def claim(self, node_id: str, secret: object, on_done: Callable[[bool], None] = lambda _decided: None) -> bool:
+        """Start to redeem an invite for which `needs_claim` is true, and return False if too many are waiting.
+
+        ``on_done`` is called later, with True if the invite is now spent, by this NodeId or by another.
+        """
+        if (invite := self._find_invite(node_id, secret)) is None or self.shared_invites is None:
             return False
+
+        def on_result(is_granted: bool | None) -> None:
+            try:
+                if is_granted is False:
+                    self._state = self._with_invites(self._state, {}, frozenset([invite.hash]))
+                on_done(self._spend(invite, node_id) if is_granted else is_granted is not None)
+            finally:
+                self._open_claims -= 1
+                self._on_change(self._update_transport())
+
+        is_started = self.shared_invites.claim(invite, node_id, on_result)
+        self._open_claims += is_started
+        return is_started
+
+    def redeem(self, node_id: str, secret: object) -> bool:
+        """Admit a NodeId if ``secret`` belongs to an unspent invite, and return whether it did. The invite is then
+        spent."""
+        return (found := self._find_invite(node_id, secret)) is not None and self._spend(found, node_id)
+
+    def _spend(self, found: Invite, node_id: str) -> bool:
         state = self._state
         if node_id not in state.admitted and len(self.policy.allow) >= MAX_ENTRIES:
             log.error("an invite cannot be used: %d NodeIds are admitted, which is the limit", MAX_ENTRIES)
             return False
         version, scopes = state.admitted.get(node_id, (0, ()))
         decided = InvitedNode(version + 1, found.scopes or scopes)
-        rest = tuple(invite for invite in state.invites if invite is not found)
+        rest = tuple(invite for invite in state.invites if invite.hash != found.hash)
         admitted, ended = {**state.admitted, node_id: decided}, self._with_ended({found.hash: None})
         try:
             self._save_and_apply(replace(state, admitted=admitted, invites=rest, ended=ended))
@@ -370,7 +453,7 @@ class Admission(Component):
             return
         self._schedule_expiry()  # only invites changed, so no permissions did; but guests may now be let in
         self.on_membership_change()
-        if self.has_usable_invites != had_invites:
+        if self.has_usable_invites != had_invites or self.shared_invites is not None:
             self._on_change(self._update_transport())
 
     def _apply_or_roll_back(self, state: AdmissionState) -> None:
@@ -399,11 +482,12 @@ class Admission(Component):
     def _build_policy(self, rules: Policy) -> Policy:
         state = self._state
         invited_admins = (node_id for node_id, one in state.admitted.items() if ADMIN in one.scopes)
+        hub_admins = (node_id for hub, node_id in self._hub_admins.items() if hub not in rules.deny)
         return replace(
             rules,
             allow=rules.allow.union(state.admitted, self._hubs),
             deny=rules.deny | bans.banned(state.bans),
-            admins=rules.admins.union(self._extra_admins, invited_admins),
+            admins=rules.admins.union(self._extra_admins, invited_admins, hub_admins),
             nodes=self._scopes_by_node(rules),
         )
 
@@ -421,9 +505,8 @@ class Admission(Component):
         policy, deny = self.policy, list(self.policy.deny)
         if self._draining is not None:
             return self._transport.admit(open=False, allow=self._draining, deny=deny, draining=True)
-        return self._transport.admit(
-            open=policy.open or self.has_usable_invites, allow=[*policy.allow, *policy.admins], deny=deny
-        )
+        is_open = policy.open or self.has_usable_invites or self._open_claims > 0  # a guest stays for its answer
+        return self._transport.admit(open=is_open, allow=[*policy.allow, *policy.admins], deny=deny)
 
     def _scopes_by_node(self, rules: Policy) -> dict[str, tuple[str, ...]]:
         """Return the names of the scopes (permission sets) of each NodeId: those from the config plus those from its
@@ -489,7 +572,7 @@ class Admission(Component):
         invites = {f"{one.expires:020.6f} {number:04}": one for number, one in enumerate(live)}
 
         def admitted_row(node_id: str) -> dict[str, Any]:
-            listed = (self.rules.allow, self.rules.admins, self._extra_admins)
+            listed = (self.rules.allow, self.rules.admins, self._extra_admins, self._hub_admins.values())
             by = "config" if any(node_id in one for one in listed) else "invite"
             return {"node_id": node_id, "scopes": list(self.policy.scopes_of(node_id)), "by": by}
 

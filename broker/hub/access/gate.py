@@ -4,12 +4,15 @@ While unspent invites exist, the transport accepts unknown NodeIds; such a conne
 message must be ``hub.register`` with the secret of an invite, and nothing that it sends is processed before that. Any
 other message, or none in time, closes the connection with NOT_ADMITTED. Anybody who can reach the hub can become a
 guest, so their number and their time are limited.
+
+In a cluster on Redis, a connection that presents an invite waits until Redis has decided who gets it.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from broker.errors import FrameError
@@ -35,7 +38,10 @@ of them hold 6 MiB."""
 GUEST_TIMEOUT: Final = 5.0
 """Seconds in which a peer that is not yet admitted must complete its first frame, which has to present an invite. The
 frame's header has already arrived when the transport reports the connection."""
+MAX_HELD_BYTES: Final = 16 * 1_048_576
+"""Maximum bytes of all frames that arrive after an invite, while Redis decides on it."""
 
+INVITE_UNDECIDED: Final = "busy: the invite cannot be checked now, because the cluster's Redis is needed; try again"
 NOT_ADMITTED: Final = "not admitted: this NodeId is not on the hub's allow list, and brings no unspent invite"
 
 
@@ -60,6 +66,9 @@ class Gate(Component):
         self.refusals = RefusalLog(clock)
         self.guests: dict[int, tuple[str, float]] = {}
         """The connections that have yet to present an invite, each with its NodeId and its deadline."""
+        self._held: dict[int, list[bytes]] = {}
+        """The frames of the connections whose invite waits for Redis."""
+        self._held_bytes = 0
 
     def on_opened(self, conn: int, node_id: str, incoming: bool, token: int) -> None:
         # The transport checked the same lists, but they may have changed since. An outgoing connection needs no
@@ -80,6 +89,52 @@ class Gate(Component):
             self.guests[conn] = node_id, self._clock.monotonic() + GUEST_TIMEOUT
             self._agenda.schedule_flush(self)
 
+    def hold(self, conn: int, frames: list[bytes], resume: Callable[[int, list[bytes]], None]) -> bool:
+        """Hold back the frames of an unregistered peer if Redis must first decide on its invite, and return whether
+        they are. They are passed to ``resume`` afterwards."""
+        if self._admission.shared_invites is None:
+            return False
+        if conn not in self._held:
+            session = self._sessions.get(conn)
+            node_id = self.guests.get(conn, ("",))[0] if session is None or session.closing else session.node_id
+            try:
+                invite = _invite_in(frames[0])
+            except FrameError:
+                return False
+            if not node_id or not self._admission.needs_claim(node_id, invite):
+                return False
+            if not self._admission.claim(node_id, invite, partial(self._on_claim_done, conn, resume)):
+                self._postpone(conn)
+                return True
+            self._held[conn] = []
+            if conn in self.guests:
+                self.guests[conn] = node_id, self._clock.monotonic() + GUEST_TIMEOUT
+        self._held[conn] += frames
+        self._held_bytes += sum(map(len, frames))
+        if self._held_bytes > MAX_HELD_BYTES:
+            self._postpone(conn)
+        return True
+
+    def _on_claim_done(self, conn: int, resume: Callable[[int, list[bytes]], None], is_decided: bool) -> None:
+        if conn in self._held and is_decided:
+            resume(conn, self._release(conn))
+        elif conn in self._held:
+            self._postpone(conn)
+
+    def _release(self, conn: int) -> list[bytes]:
+        frames = self._held.pop(conn, [])
+        self._held_bytes -= sum(map(len, frames))
+        return frames
+
+    def _postpone(self, conn: int) -> None:
+        """Close a connection whose invite cannot be checked now, with a code after which spokes try again."""
+        self._release(conn)
+        self.guests.pop(conn, None)
+        if (session := self._sessions.get(conn)) is not None:
+            session.closing = True
+        self._metrics.record_refusal("limit")
+        self._transport.close_connection(conn, CloseCode.LIMIT, INVITE_UNDECIDED)
+
     def redeem(self, conn: int, frame: bytes) -> Session | None:
         """Check the first frame of a peer that is not yet admitted for a valid invite, and return the peer's new
         session. Return None if the connection is refused or already closed."""
@@ -87,13 +142,12 @@ class Gate(Component):
             return None
         node_id, _ = self.guests.pop(conn)
         try:
-            type, detail, _meta = decode(frame)
+            invite = _invite_in(frame)
         except FrameError as error:
             self._metrics.record_refusal(error.close_code)
             self._transport.close_connection(conn, error.close_code, str(error))
             return None
-        invite = detail.get("invite") if type == "hub.register" and isinstance(detail, dict) else None
-        if self._admission.redeem(node_id, invite):
+        if self._admission.redeem(node_id, invite) or self._admission.policy.admitted(node_id):
             return self._admit(conn, node_id, True, 0)
         if invite is None:
             self._refuse(conn, node_id, NOT_ADMITTED)
@@ -105,6 +159,7 @@ class Gate(Component):
     def on_closed(self, conn: int, code: int | None, reason: str) -> Session | None:
         """Forget a closed connection, and return its session if it had one."""
         self.guests.pop(conn, None)
+        self._release(conn)
         if (session := self._sessions.remove(conn)) is not None:
             log.info("spoke %s disconnected: %s", session.label, reason or "no reason given")
             self._metrics.record_disconnect(code)
@@ -154,3 +209,9 @@ class Gate(Component):
         self.refusals.add(node_id, CloseCode.NOT_ADMITTED, logged)
         self._metrics.record_refusal(CloseCode.NOT_ADMITTED)
         self._transport.close_connection(conn, CloseCode.NOT_ADMITTED, reason)
+
+
+def _invite_in(frame: bytes) -> object:
+    """Return the invite that a frame presents, or None. Raises FrameError if the frame is malformed."""
+    type, detail, _meta = decode(frame)
+    return detail.get("invite") if type == "hub.register" and isinstance(detail, dict) else None

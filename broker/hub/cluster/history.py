@@ -72,6 +72,20 @@ class HistoryExchange:
         elif self._inherited.joining:  # an earlier release does not report which history it lacks
             self._inherit(hub, _HistoryMessage("told", UnknownHistory(all=True)))
 
+    def forget(self, node_id: str) -> None:
+        """Drop what is known of a hub that has left the cluster. If its events did not reach this hub, the history of
+        topics that are not stored stays unknown."""
+        self._losses.pop(node_id, None)
+        if self._topics.missing.discard_hub(node_id):
+            self._topics.watermarks.inherit(UnknownHistory(all=True))
+
+    def on_hubs_departed(self) -> None:
+        """Stop waiting for a report if every hub that could send one has left. The history of topics that are not
+        stored is then unknown."""
+        if self._inherited.joining and self._losses.keys() >= self._cluster.others.keys():
+            self._inherited.joining = False
+            self._topics.watermarks.inherit(UnknownHistory(all=True))
+
     def on_message(self, session: Session, detail: Any) -> None:
         if not session.is_hub:
             self._sessions.send_error(session.peer, "ACCESS_DENIED", f"only hubs may send {HISTORY}", None)

@@ -16,6 +16,7 @@ from broker.discovery.connector import Connector
 from broker.discovery.ticket_file import TicketFile, read_ticket
 from broker.errors import ConfigError, ConnectError, FrameError, Refused, TicketError, Unreachable
 from broker.hub.cluster.links import MAX_STATE_ENTRIES
+from broker.hub.cluster_state import CLUSTER_IS_FULL
 from broker.hub.groups.handler import NEEDS_SHARED_STORE
 from broker.protocol.chunks import ChunkAssembler
 from broker.protocol.codec import decode, encode
@@ -121,11 +122,10 @@ class _JoinHandler:
         if conn == self._conn:
             self._conn = None
             cause = "consumer groups in a cluster need a shared Redis store" if reason == NEEDS_SHARED_STORE else reason
-            advice = (
-                "give all hubs one Redis as their store.engine, or delete that hub's consumer groups"
-                if reason == NEEDS_SHARED_STORE
-                else "it needs an invite made with `broker invite TICKET --scopes realm` by an administrator"
-            )
+            advice = {
+                NEEDS_SHARED_STORE: "give all hubs one Redis as store.engine, or delete that hub's consumer groups",
+                CLUSTER_IS_FULL: "remove one of them first (docs/failover.md)",
+            }.get(reason, "it needs an invite made with `broker invite TICKET --scopes realm` by an administrator")
             message = f"the cluster's hub refused this one: {cause}"
             if "--scopes realm" not in cause:  # otherwise the other hub has given the advice already
                 message += f"\n{advice}"

@@ -11,7 +11,7 @@ Events travel by gossip: every hub is a member of every swarm. Calls cross these
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -22,7 +22,7 @@ from broker.errors import FrameError, TicketError
 from broker.hub.access.admission import Admission
 from broker.hub.cluster.history import HistoryExchange
 from broker.hub.cluster.peers import PeerStatus
-from broker.hub.cluster_state import MAX_HUBS, MAX_OVERRIDES, Cluster, can_be_dialled, parse_address
+from broker.hub.cluster_state import CLUSTER_IS_FULL, MAX_HUBS, MAX_OVERRIDES, Cluster, can_be_dialled, parse_address
 from broker.hub.component import Component
 from broker.hub.gossip.swarms import SwarmManager
 from broker.hub.session import Session
@@ -42,7 +42,7 @@ __all__ = ["MAX_STATE_ENTRIES", "ClusterLinks"]
 
 log = logging.getLogger("broker.hub")
 
-CHUNKED_FIELDS: Final = ("kept", "hubs", "admitted", "admissions", "banned", "bans")
+CHUNKED_FIELDS: Final = ("kept", "hubs", "admitted", "admissions", "banned", "bans", "admins", "invites", "spent")
 """The fields of the cluster state message ``hub.realm`` that may be split over several frames."""
 MAX_STATE_ENTRIES: Final = MAX_OVERRIDES + 6 * MAX_ENTRIES
 """The most list and dict items of another hub's cluster state message (``hub.realm``) that are buffered until its last
@@ -56,7 +56,7 @@ hub announces ``realm/1`` only if gossip is enabled."""
 class _ClusterStateMessage(Schema):
     """The ``hub.realm`` message, in which one hub sends another the cluster's state, after its chunks are assembled.
 
-    `Cluster.merge` and `Admission.merge` check the values. Earlier releases send no ``admissions`` or ``bans``.
+    `Cluster.merge` and `Admission.merge` check the values. Earlier releases omit the fields that have defaults.
     """
 
     TYPE = "hub.realm"
@@ -67,6 +67,9 @@ class _ClusterStateMessage(Schema):
     banned: list[Any]
     admissions: dict[str, Any] = field(default_factory=dict)
     bans: dict[str, Any] | None = None
+    admins: dict[str, Any] = field(default_factory=dict)
+    invites: dict[str, Any] = field(default_factory=dict)
+    spent: list[Any] = field(default_factory=list)
 
 
 class ClusterLinks(Component):
@@ -104,6 +107,8 @@ class ClusterLinks(Component):
         self._without_gossip: set[str] = set()
         self._without_calls: set[str] = set()
         """The hubs of an earlier release, which forward no calls."""
+        self.on_state_changed: Callable[[], None] = lambda: None
+        """Called when `shared_state` may have changed."""
         self.status = PeerStatus(cluster, sessions, clock, self._expected_hubs)
         self._history = HistoryExchange(sessions, swarms)
         self.controls = {"hub.realm": self._on_state, HISTORY: self._history.on_message}
@@ -111,10 +116,45 @@ class ClusterLinks(Component):
     def start(self, join: Ticket | None = None) -> None:
         """Trust and dial the hubs that were in the cluster when this hub last ran. ``join`` is the ticket in the config
         key of that name."""
-        self._admission.trust_hubs(self._cluster.others)
+        self._trust_hubs()
         for node_id in self._cluster.others:
             self.status.on_disconnected(node_id)
+        self._history.on_hubs_departed()
         self.use_join_ticket(join)
+
+    def update_members(self, running: Sequence[Ticket], ended: Iterable[str]) -> None:
+        """Add or move the ``running`` hubs, and forget those whose lease has ``ended``, unless they are connected."""
+        cluster, connected = self._cluster, {session.node_id for session in self._sessions.hubs()}
+        departed = {node_id for node_id in ended if node_id in cluster.others and node_id not in connected}
+        new = [one.node_id for one in running if one.node_id not in cluster.others]
+        if not cluster.update_members(running, departed):
+            return
+        for node_id in departed:
+            self._forget(node_id)
+        for session in [one for node_id in new for one in self._sessions.by_node.get(node_id, {}).values()]:
+            if session.registered and not session.is_hub:  # it connected before this hub knew it
+                self._sessions.close(session.peer, CloseCode.NORMAL, "connect again as a hub of this cluster")
+        if departed:
+            self._history.on_hubs_departed()
+        self._apply_change()
+        self._sessions.flush()
+
+    def _forget(self, node_id: str) -> None:
+        log.info("hub %s has left this cluster", node_id[:10])
+        self._dialled.pop(node_id, None)
+        self._from_others.pop(node_id, None)
+        self._without_gossip.discard(node_id)
+        self._without_calls.discard(node_id)
+        self._dialling.remove_target(node_id)
+        self._dialling.slow_down(node_id, False)
+        self.status.forget(node_id)
+        self._history.forget(node_id)
+        self._swarms.members.forget_hub(node_id)  # before it loses its admission, which would count as a ban
+
+    def _trust_hubs(self) -> None:
+        cluster = self._cluster
+        admins = {hub: one.node_id for hub, one in cluster.admins.items() if hub != cluster.hub}
+        self._admission.trust_hubs(cluster.others, admins)
 
     def use_join_ticket(self, ticket: Ticket | None) -> None:
         """Dial the cluster's hubs at the addresses in this ticket as well as at the known ones. It adds no hub."""
@@ -155,6 +195,8 @@ class ClusterLinks(Component):
                 self._sessions.close(session.peer, CloseCode.NORMAL, reason)  # add_hub has warned, once
                 return True
             return False  # a program that has the hub's key
+        if not self._cluster.has_room_for(session.node_id):
+            raise FrameError(CLUSTER_IS_FULL, close_code=CloseCode.NOT_ADMITTED)
         if session.node_id not in self._cluster.others and (reason := self._join_refusal()):
             raise FrameError(reason, close_code=CloseCode.NOT_ADMITTED)
         session.registration, session.registered, session.is_hub = registration, True, True
@@ -221,15 +263,19 @@ class ClusterLinks(Component):
 
     # Exchanging state.
 
+    def shared_state(self, *, secret: bool = False) -> dict[str, Any]:
+        """Return the state that the hubs share, as the payload of a ``hub.realm`` message."""
+        return {**self._cluster.to_message(self.own_ticket, secret=secret), **self._admission.shared_state()}
+
     def _send_state(self, session: Session, *, secret: bool = False) -> None:
-        detail = {**self._cluster.to_message(self.own_ticket, secret=secret), **self._admission.shared_state()}
+        detail = self.shared_state(secret=secret)
         max_bytes = self._sessions.max_frame_bytes
         for frame in split_message("hub.realm", detail, max_bytes, cut=CHUNKED_FIELDS, first=MORE):
             self._sessions.queue(session.peer, frame)
 
     def on_registered(self, session: Session) -> None:
         """Send a spoke the addresses of the cluster's other hubs, for failover."""
-        if self._cluster.others:
+        if self._cluster.has_other_hubs:
             hubs = [one.place() for one in self._cluster.others.values()]
             apart = not self._swarms.enabled or self._cluster.others.keys() & (
                 self._without_calls | self._without_gossip
@@ -247,6 +293,7 @@ class ClusterLinks(Component):
 
     def broadcast_state(self) -> None:
         """Send this hub's cluster state to all connected hubs."""
+        self.on_state_changed()
         for session in self._sessions.hubs():
             self._send_state(session)
 
@@ -263,19 +310,15 @@ class ClusterLinks(Component):
                 session.peer, "ACCESS_DENIED", "only hubs of this cluster may send hub.realm", None
             )
             return
-        cluster, admission = self._cluster, self._admission
-        cluster.adopting = True
+        cluster = self._cluster
         session.cluster_chunks = session.cluster_chunks or ChunkAssembler(MAX_STATE_ENTRIES)
         try:
             if (detail := session.cluster_chunks.add(detail)) is None:
                 return
             _ClusterStateMessage.read(detail)
-            changed = cluster.merge(detail, session.node_id)
-            changed = admission.merge(detail) or changed
+            changed = self._merge(detail, session.node_id)
         except (ValueError, LookupError, TypeError, AttributeError, TicketError) as error:
             raise FrameError(f"hub.realm: {error}", close_code=CloseCode.BAD_MESSAGE) from None
-        finally:
-            cluster.adopting = False
         self._from_others |= {
             one.node_id: one for one in map(Ticket.at, detail["hubs"][: MAX_HUBS + 1]) if one.node_id in cluster.others
         }
@@ -284,10 +327,24 @@ class ClusterLinks(Component):
         else:
             self._dial_others()
 
+    def merge_state(self, detail: Mapping[str, Any]) -> None:
+        """Merge the state that Redis has, in the form of `shared_state`. Raises ValueError if it exceeds a limit."""
+        if self._merge(detail, None):
+            self._apply_change()
+            self._sessions.flush()
+
+    def _merge(self, detail: Mapping[str, Any], sender: str | None) -> bool:
+        self._cluster.adopting = True
+        try:
+            changed = self._cluster.merge(detail, sender)
+            return self._admission.merge(detail) or changed
+        finally:
+            self._cluster.adopting = False
+
     def _apply_change(self) -> None:
         """Act on a change of the cluster's state: update trust, swarms and connections, and tell the other hubs and the
         spokes."""
-        self._admission.trust_hubs(self._cluster.others)
+        self._trust_hubs()
         self._swarms.members.adopt_generations(frozenset(self._admission.policy.deny))
         self._dial_others()
         self.broadcast_state()

@@ -53,6 +53,10 @@ class PeerStatus(Collector):
         if node_id not in self._connected():
             self._outages.setdefault(node_id, _Outage(self._clock.monotonic() + WARN_AFTER))
 
+    def forget(self, node_id: str) -> None:
+        """Drop what is known of a hub that has left the cluster."""
+        self._outages.pop(node_id, None)
+
     def on_dial_failed(self, node_id: str, reason: str) -> None:
         """Warn that another hub is unreachable, if it has been for some time."""
         if node_id in self._connected() or node_id not in self._expected():

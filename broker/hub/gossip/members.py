@@ -188,6 +188,11 @@ class SwarmMembers(Component):
             and admission.permissions_of(node_id).may("subscribe", swarm.topic)
         )
 
+    def forget_hub(self, node_id: str) -> None:
+        """Remove a hub that has left the cluster from the gossip peers."""
+        self.peers.forget_hub(node_id, self._clock.monotonic())
+        self._schedule_flush()
+
     def adopt_generations(self, banned: frozenset[str]) -> None:
         """Switch the gossip swarms to the new ids (generations) that another hub has announced. The ``banned`` NodeIds
         are not told the new ids, which shuts them out."""

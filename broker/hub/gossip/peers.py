@@ -72,6 +72,8 @@ class GossipPeers:
         self._removed: dict[str, None] = {}
         self._remote: dict[str, dict[str, None]] = {}
         """The gossip peers of the cluster's other hubs, by hub."""
+        self._departed: dict[str, float] = {}
+        """By hub that has left the cluster, the time at which its gossip peers are forgotten."""
         self._due: float | None = None
         self.set_hubs(hubs, 0.0)
         self._due = None
@@ -91,6 +93,7 @@ class GossipPeers:
         """Apply another hub's update of its gossip peers, which may gossip with this hub's too. Return how many were
         ignored because they exceed `MAX_REMOTE_PEERS`."""
         before = set(self.node_ids())
+        self._departed.pop(hub, None)
         known = self._remote.setdefault(hub, {})
         if full:
             known.clear()
@@ -115,6 +118,11 @@ class GossipPeers:
             self._endpoint.admit_peers(new)
         for hub in new:
             self._add(hub, now)
+
+    def forget_hub(self, hub: str, now: float) -> None:
+        """Remove a hub that has left the cluster. Its spokes have `DISCONNECT_GRACE` to connect to another one."""
+        self.remove([hub])
+        self._departed[hub] = now + DISCONNECT_GRACE
 
     def _add(self, node_id: str, now: float) -> None:
         self._removed.pop(node_id, None)
@@ -218,6 +226,9 @@ class GossipPeers:
     def tick(self, now: float) -> None:
         """Remove the gossip peers that have been disconnected for too long, unless they are now connected to another
         hub."""
+        for hub in [hub for hub, until in self._departed.items() if until <= now]:
+            self.on_remote_peers(hub, (), (), True, now)
+            del self._remote[hub]
         expired = [node_id for node_id, until in self._expires_at.items() if until <= now]
         elsewhere = set(self._remote_ids()) if expired else set()
         for node_id in elsewhere.intersection(expired):
@@ -226,7 +237,7 @@ class GossipPeers:
 
     def next_due(self) -> float | None:
         """Return the next time at which `flush` or `tick` has work to do, or None."""
-        dues = list(self._expires_at.values())
+        dues = [*self._expires_at.values(), *self._departed.values()]
         if self._due is not None:
             dues.append(self._due)
         return min(dues, default=None)

@@ -132,7 +132,8 @@ class _Coordination(StoreListener):
             await self.lease.wait_poll_interval()
         raise ConfigError(
             f"a hub of another cluster stores its topics in {self._server.name}\n"
-            "join that cluster with --join, or give this hub a database of its own (redis://HOST:PORT/1)",
+            "set cluster.secret to that cluster's secret (the file realm.key of its hubs), join it with --join, or "
+            "give this hub a database of its own (redis://HOST:PORT/1)",
             key="store.engine",
         )
 

@@ -130,7 +130,10 @@ class Registrations(Component):
         """Handle a peer's ``hub.register``. A later registration on the same connection replaces the earlier one."""
         if (secret := RegistrationCredentials.read_leniently(detail).invite) is not None:
             # A spent invite is not an error: reconnecting spokes send theirs again.
-            self._admission.redeem(session.node_id, secret)
+            if self._admission.needs_claim(session.node_id, secret):
+                self._admission.claim(session.node_id, secret)
+            else:
+                self._admission.redeem(session.node_id, secret)
         if self._accept_hub(session, detail):
             if session.is_hub:
                 name = session.registration.name

@@ -65,8 +65,11 @@ def _create_engine(config: HubConfig, node_id: str) -> StoreEngine | None:
         return None
     if engine == "sqlite":
         return None if config.data is None else _create_sqlite_engine(config.data)
-    if config.data is None and config.key is None:
-        raise ConfigError("a Redis store needs a persistent hub identity: pass --data or --key", key="store.engine")
+    if config.data is None and config.key is None and config.cluster.secret is None:
+        raise ConfigError(
+            "a Redis store needs a persistent hub identity: pass --data or --key, or set cluster.secret",
+            key="store.engine",
+        )
     commit_file = None if config.data is None else ConfirmedCommitFile(config.data)
     return RedisStore(engine, hub=node_id, unsafe=config.store.unsafe, commit_file=commit_file)
 

@@ -142,11 +142,10 @@ class MissingTopics:
             if patterns := [one for one in self._subscriptions.patterns(peer) if self._affects(reason, one)]:
                 self._notify(peer, patterns, reason)
 
-    def discard_hub(self, hub: str) -> None:
-        """Stop treating all topics of another hub as unreachable, because it has connected with gossip enabled. It will
-        report again which topics it cannot share."""
-        if self._hubs.get(hub) != "not_copied":
-            self._hubs.pop(hub, None)
+    def discard_hub(self, hub: str) -> bool:
+        """Stop treating all topics of another hub as unreachable, and return whether they were. The hub has left, or
+        has connected with gossip enabled and will report again which topics it cannot share."""
+        return self._hubs.get(hub) != "not_copied" and self._hubs.pop(hub, None) is not None
 
     def _affects(self, reason: Reason, pattern: str | None) -> bool:
         """Return whether being cut off from another hub, with the cause ``reason``, makes subscribers of a pattern miss

@@ -108,7 +108,7 @@ RULES: Final = (
             passes between them. If their addresses have changed, give each hub a name with `--advertise NAME:PORT`, or
             restart one with `--join` and the other's current ticket.
 
-            For a hub that was retired on purpose, the alert stays until you
+            Without Redis, the alert for a hub that was retired on purpose stays until you
             [remove it from the cluster](failover.md#remove-a-hub).
             """,
         console=Console("Events may not cross between the hubs. Check that the peer runs and that UDP reaches it."),

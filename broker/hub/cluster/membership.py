@@ -1,0 +1,178 @@
+"""Lets the hubs of a cluster find each other through their shared Redis, and forget those that have left.
+
+Each hub renews a lease on a signed entry with its addresses. A hub has departed when its lease has ended and it has no
+link to this hub. A hub that never had a lease is of an earlier release, and stays. While Redis is away, nobody departs.
+
+The keys, under ``broker:cluster:CLUSTER_ID:``:
+
+leases     a sorted set of NodeIds by the end of their lease, in Redis's milliseconds; it also lists departed hubs
+members    a hash with the signed entry of each hub whose lease has not ended
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import time
+from collections.abc import Callable
+from typing import Any, Final
+
+from broker.errors import ConfigError
+from broker.hub.cluster.links import ClusterLinks
+from broker.hub.cluster.secret import ClusterSecret
+from broker.hub.cluster_state import CLUSTER_IS_FULL, MAX_HUBS, Cluster
+from broker.protocol.ticket import Ticket
+from broker.redis.server import RedisFails, Server, script
+from broker.version import VERSION
+
+__all__ = ["Membership", "check_secret", "has_been_member"]
+
+log = logging.getLogger("broker.hub")
+
+LEASE_SECONDS: Final = 5.0
+RENEW_INTERVAL: Final = 0.5
+"""Seconds between renewals of a hub's lease. Each renewal also reads the other hubs' entries."""
+JOIN_POLL_INTERVAL: Final = 0.1
+INTRODUCTION_TIMEOUT: Final = 2.0
+"""Seconds for which a starting hub waits until the running hubs have read its entry. A killed one never does."""
+RELEASE_TIMEOUT: Final = 1.0
+MAX_LEASES: Final = 10_000
+"""Maximum number of hubs, running or departed, that Redis lists."""
+KEY_LIFETIME: Final = 30 * 86_400
+"""Seconds after the last renewal at which Redis deletes a cluster's list of hubs."""
+ID_KEY: Final = "broker:cluster:id"
+"""The Redis key with the id of the cluster that owns the database. Only hubs with ``cluster.secret`` write it."""
+
+# Takes the hub's NodeId, its entry, the lease in ms (0 releases it) and the NodeIds that the hub knows. Returns whether
+# the hub has the lease, the running hubs' entries, the known hubs whose lease has ended, and the number of all hubs.
+_RENEW: Final = f"""#!lua flags=allow-oom
+local time, leases, members, own = redis.call('TIME'), KEYS[1], KEYS[2], ARGV[1]
+local now = time[1] * 1000 + math.floor(time[2] / 1000)
+local function runs(hub) return tonumber(redis.call('ZSCORE', leases, hub) or 0) > now end
+local accepted = runs(own) or ARGV[3] == '0' or redis.call('ZCOUNT', leases, now + 1, '+inf') <= {MAX_HUBS}
+if accepted then
+  redis.call('ZADD', leases, now + ARGV[3], own)
+  if redis.call('HGET', members, own) ~= ARGV[2] then redis.call('HSET', members, own, ARGV[2]) end
+  redis.call('ZREMRANGEBYRANK', leases, 0, -{MAX_LEASES + 1})
+  for _, key in ipairs(KEYS) do redis.call('EXPIRE', key, {KEY_LIFETIME}) end
+end
+for _, hub in ipairs(redis.call('HKEYS', members)) do
+  if not runs(hub) then redis.call('HDEL', members, hub) end
+end
+local ended = {{}}
+for at = 4, #ARGV do
+  if redis.call('ZSCORE', leases, ARGV[at]) and not runs(ARGV[at]) then ended[#ended + 1] = ARGV[at] end
+end
+return {{accepted and 1 or 0, redis.call('HGETALL', members), ended, redis.call('ZCARD', leases)}}
+"""
+_CLAIM: Final = """#!lua flags=allow-oom
+redis.call('SET', KEYS[1], ARGV[1], 'NX')
+return redis.call('GET', KEYS[1])
+"""
+
+
+async def check_secret(server: Server, secret: ClusterSecret, *, claim: bool) -> None:
+    """Raise ConfigError if the Redis database belongs to hubs with another secret. With ``claim``, a database that has
+    no owner becomes this cluster's."""
+    owner = await server.execute(script(_CLAIM, [ID_KEY], secret.cluster_id) if claim else ("GET", ID_KEY))
+    if owner not in (None, secret.cluster_id.encode()):
+        raise ConfigError(
+            f"{server.name} belongs to a cluster with another secret\n"
+            "set cluster.secret as at its other hubs, or give this hub a database of its own (redis://HOST:PORT/1). "
+            f"To change the cluster's secret, stop all its hubs and delete the Redis key {ID_KEY}",
+            key="cluster.secret",
+        )
+
+
+async def has_been_member(server: Server, secret: ClusterSecret, node_id: str) -> bool:
+    """Return whether Redis lists a hub, running or departed, in the cluster of this secret."""
+    return await server.execute(("ZSCORE", secret.redis_key("leases"), node_id)) is not None
+
+
+class Membership:
+    """Holds this hub's lease in Redis, and follows those of the other hubs.
+
+    ``own_address`` returns this hub's NodeId and addresses.
+    """
+
+    def __init__(self, server: Server, cluster: Cluster, own_address: Callable[[], Ticket]) -> None:
+        self._server, self._cluster, self._own_address = server, cluster, own_address
+        self._secret = ClusterSecret(cluster.secret)
+        self._entries: dict[str, dict[str, Any]] = {}
+        """The entries of the other running hubs, as last read."""
+        self._leased: set[str] = set()
+        """The known hubs that have had a lease. Redis no longer lists them if it has lost its data."""
+        self._has_lease = False
+        self._expire_from = 0.0
+        """The monotonic time before which no hub departs, because an outage of Redis has ended every lease."""
+
+    async def join(self) -> None:
+        """Take a lease, and add the running hubs to the cluster's state. Wait until they know this hub, so that they
+        accept its connections and expect its events.
+
+        Raises:
+            ConfigError: The cluster is full.
+            RedisFails: Redis cannot be used.
+        """
+        started = time.monotonic()
+        while True:
+            self._cluster.update_members(*await self._renew())
+            waited = time.monotonic() - started
+            if self._has_lease:
+                is_known = all(self._cluster.hub in entry["knows"] for entry in self._entries.values())
+                if is_known or waited > INTRODUCTION_TIMEOUT:
+                    return
+            elif waited > LEASE_SECONDS + RENEW_INTERVAL:  # the lease of a hub that this one replaces has ended by now
+                raise ConfigError(f"{CLUSTER_IS_FULL}\nstop one of them before you start this hub", key="cluster")
+            await asyncio.sleep(JOIN_POLL_INTERVAL)
+
+    async def follow(self, links: ClusterLinks) -> None:
+        """Renew the lease and pass changes of the membership to ``links``, until cancelled."""
+        problem = ""
+        while True:
+            before, known = problem, set(self._cluster.others)
+            try:
+                links.update_members(*await self._renew())
+                problem = "" if self._has_lease else CLUSTER_IS_FULL
+            except RedisFails as error:
+                problem, self._expire_from = str(error), time.monotonic() + LEASE_SECONDS
+            if problem and not before:
+                log.warning("this hub cannot renew its membership, and keeps its list of hubs: %s", problem)
+            if self._cluster.others.keys() <= known:  # otherwise a starting hub waits to hear that it is known
+                await asyncio.sleep(RENEW_INTERVAL)
+
+    async def leave(self) -> None:
+        """End the lease, so that the other hubs forget this one immediately. If Redis is away, the lease expires."""
+        if self._has_lease:
+            with contextlib.suppress(RedisFails, TimeoutError):
+                async with asyncio.timeout(RELEASE_TIMEOUT):
+                    await self._run_script(0)
+
+    async def _renew(self) -> tuple[list[Ticket], set[str]]:
+        """Renew the lease. Return the addresses of new and moved hubs, and the hubs whose lease has ended."""
+        cluster, sent_at = self._cluster, time.monotonic()
+        accepted, fields, ended, count = await self._run_script(LEASE_SECONDS)
+        if (now := time.monotonic()) - sent_at > LEASE_SECONDS / 2:  # Redis stalled, for the other hubs too
+            self._expire_from = now + LEASE_SECONDS
+        self._has_lease = bool(accepted)
+        cluster.had_other_hubs |= count > 1
+        before, self._entries = self._entries, {}
+        for field, signed in zip(fields[::2], fields[1::2], strict=True):
+            hub = field.decode(errors="replace")
+            if hub != cluster.hub and (entry := self._secret.verify(f"member {hub}", signed)) is not None:
+                self._entries[hub] = entry
+        moved = [
+            Ticket.at(entry["address"])
+            for hub, entry in self._entries.items()
+            if hub not in cluster.others or entry["address"] != before.get(hub, {}).get("address")
+        ]
+        self._leased = (self._leased & cluster.others.keys()) | {hub.decode() for hub in ended} | self._entries.keys()
+        return moved, (self._leased - self._entries.keys() if now >= self._expire_from else set())
+
+    async def _run_script(self, seconds: float) -> Any:
+        hub, others = self._cluster.hub, list(self._cluster.others)
+        entry = {"address": self._own_address().place(), "knows": others, "version": VERSION}
+        keys = [self._secret.redis_key("leases"), self._secret.redis_key("members")]
+        signed = self._secret.sign(f"member {hub}", entry)
+        return await self._server.execute(script(_RENEW, keys, hub, signed, int(seconds * 1000), *others))

@@ -1,0 +1,111 @@
+"""Finds a starting hub's cluster, by its data directory, ``cluster.secret`` or ``--join``, and makes a hub on Redis a
+member for as long as it runs."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import aclosing, asynccontextmanager
+from random import SystemRandom
+
+from broker import _gossip_ext as ext
+from broker.config import HubConfig
+from broker.errors import ConfigError
+from broker.hub.access.admission import Admission
+from broker.hub.cluster.joining import join_cluster
+from broker.hub.cluster.links import ClusterLinks
+from broker.hub.cluster.membership import Membership, check_secret, has_been_member
+from broker.hub.cluster.secret import ClusterSecret
+from broker.hub.cluster.stored_access import StoredAccess
+from broker.hub.cluster_state import Cluster
+from broker.protocol.ticket import Ticket
+from broker.redis.server import Server
+
+__all__ = ["RedisCluster", "load_or_join_cluster", "redis_cluster"]
+
+
+async def load_or_join_cluster(
+    config: HubConfig,
+    endpoint: ext.Endpoint,
+    own: Ticket,
+    ticket: Ticket | None,
+    *,
+    redis_url: str | None,
+    has_groups: bool,
+) -> Cluster:
+    """Load the hub's cluster state, or join the cluster of ``ticket``, which waits for one of its hubs.
+
+    The join counts as done only if the saved state lists other hubs: an earlier run may have been killed while joining,
+    or may have run alone. A hub with ``cluster.secret`` needs no join.
+    """
+    if config.cluster.secret is not None:
+        return Cluster.with_secret(config.data, own.node_id, bytes.fromhex(config.cluster.secret))
+    cluster = Cluster.load(config.data, own.node_id, SystemRandom())
+    if ticket is None or ticket.node_id in (*cluster.hubs, *cluster.departed):
+        return cluster
+    if redis_url is not None:
+        async with aclosing(Server(redis_url)) as server:
+            if await has_been_member(server, ClusterSecret(cluster.secret), ticket.node_id):
+                return cluster
+    if cluster.others:
+        raise ConfigError(
+            f"{config.data} belongs to a different cluster than the hub {ticket.node_id[:10]} in the ticket: its "
+            f"hubs are {', '.join(one[:10] for one in cluster.others)}\n"
+            "join with an empty data directory, restore that hub's former data directory, or omit --join",
+            key="join",
+        )
+    if has_groups and redis_url is None:
+        raise ConfigError(
+            "this hub has consumer groups, which in a cluster need a shared Redis store\n"
+            "give all hubs one Redis as their store.engine, or delete this hub's consumer groups",
+            key="join",
+        )
+    return Cluster.from_message(config.data, own.node_id, await join_cluster(endpoint, ticket, own))
+
+
+class RedisCluster:
+    """A hub's part in a cluster on Redis: its lease, and the stored admissions, bans and invites."""
+
+    def __init__(self, server: Server, cluster: Cluster, own_address: Callable[[], Ticket]) -> None:
+        self._server, self._secret = server, ClusterSecret(cluster.secret)
+        self.membership, self.access = Membership(server, cluster, own_address), StoredAccess(server, cluster)
+
+    async def check_secret(self, *, claim: bool) -> None:
+        """Raise ConfigError if the database belongs to hubs with another secret. With ``claim``, reserve it."""
+        await check_secret(self._server, self._secret, claim=claim)
+
+    @asynccontextmanager
+    async def following(self, links: ClusterLinks, admission: Admission) -> AsyncIterator[None]:
+        """Apply what Redis has to the hub's components, and follow its changes for the duration of the block."""
+        self.access.attach(links, admission)
+        tasks = [
+            asyncio.create_task(self.membership.follow(links), name="broker-membership"),
+            asyncio.create_task(self.access.follow(), name="broker-stored-access"),
+        ]
+        try:
+            yield
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
+            await self.access.close()
+
+
+@asynccontextmanager
+async def redis_cluster(url: str, cluster: Cluster, own_address: Callable[[], Ticket]) -> AsyncIterator[RedisCluster]:
+    """Make the hub a member of its cluster in Redis for the duration of the block, which starts once ``cluster`` has
+    the running hubs and the stored swarm generations.
+
+    Raises:
+        ConfigError: The database belongs to hubs with another secret, or the cluster is full.
+        RedisFails: Redis cannot be used.
+    """
+    async with aclosing(Server(url)) as server:
+        shared = RedisCluster(server, cluster, own_address)
+        await shared.check_secret(claim=False)
+        try:
+            await shared.membership.join()
+            await shared.access.load()
+            yield shared
+        finally:
+            await shared.membership.leave()

@@ -1,0 +1,237 @@
+"""Stores a cluster's admissions, bans, invites, administrators and swarm generations in Redis, so that they outlast
+every hub, and decides which NodeId gets an invite that is presented at several hubs.
+
+Running hubs learn of changes over their links. Each hub also merges what Redis has, by the same rules, and then writes
+the entries that Redis lacks. So a running hub restores what Redis has lost.
+
+The keys, under ``broker:cluster:CLUSTER_ID:``:
+
+access     a hash of signed entries, with the fields "admitted NODEID", "ban NODEID", "admin HUB", "invite HASH" and
+           "generations"; the entry of a spent invite stays until the invite would have expired
+revision   a random value that every write to the hash replaces
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import secrets
+import time
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+from broker.errors import ConfigError
+from broker.hub.access.admission import Admission, Invite
+from broker.hub.cluster.links import ClusterLinks
+from broker.hub.cluster.secret import ClusterSecret
+from broker.hub.cluster_state import Cluster
+from broker.redis.server import RedisFails, Server, script
+
+__all__ = ["StoredAccess"]
+
+log = logging.getLogger("broker.hub")
+
+POLL_INTERVAL: Final = 1.0
+"""Seconds between checks for changes in Redis. This hub's own changes are written immediately."""
+CLAIM_TIMEOUT: Final = 3.0
+"""Seconds for which a peer that presents an invite waits for Redis."""
+MAX_CLAIMS: Final = 256
+"""Maximum number of presented invites that wait for Redis."""
+FINAL_WRITE_TIMEOUT: Final = 1.0
+EXPIRY_MARGIN: Final = 3_600.0
+"""Seconds for which Redis has an invite after its expiry, because the hubs' clocks may differ."""
+
+# Takes a new revision and (field, expected entry, new entry) triples, in which '' stands for no entry.
+_WRITE: Final = """#!lua flags=allow-oom
+for at = 2, #ARGV, 3 do
+  local field, expected, entry = ARGV[at], ARGV[at + 1], ARGV[at + 2]
+  if (redis.call('HGET', KEYS[1], field) or '') == expected then
+    if entry == '' then redis.call('HDEL', KEYS[1], field) else redis.call('HSET', KEYS[1], field, entry) end
+  end
+end
+redis.call('SET', KEYS[2], ARGV[1])
+"""
+# Takes a new revision, an invite's field, and its entry as spent. Returns the entry that the field has afterwards.
+_SPEND: Final = """#!lua flags=allow-oom
+local entry = redis.call('HGET', KEYS[1], ARGV[2])
+if entry and entry:find('"spent_by":', 1, true) then return entry end
+redis.call('HSET', KEYS[1], ARGV[2], ARGV[3])
+redis.call('SET', KEYS[2], ARGV[1])
+return ARGV[3]
+"""
+
+
+class StoredAccess:
+    """Keeps a hub's access state and the copy in Redis in step. It is the hub's `SharedInvites`."""
+
+    def __init__(self, server: Server, cluster: Cluster) -> None:
+        self._server, self._cluster, self._secret = server, cluster, ClusterSecret(cluster.secret)
+        self._keys = [self._secret.redis_key("access"), self._secret.redis_key("revision")]
+        self._revision: bytes | None = b""
+        self._signed: dict[str, bytes] = {}
+        """The entries in Redis as last read, by field."""
+        self._values: dict[str, Any] = {}
+        """The values of those entries whose signature is valid."""
+        self._changed = asyncio.Event()
+        self._claims: set[asyncio.Task[None]] = set()
+        self.is_reachable = True
+
+    async def load(self) -> None:
+        """Read what Redis has, and continue with its swarm generations. Call this before the hub opens any swarm."""
+        await self._read()
+        self._cluster.merge(_to_state(self._values))
+        self._cluster.on_state_inherited()
+
+    def attach(self, links: ClusterLinks, admission: Admission) -> None:
+        """Put what `load` has read into effect. Call this before the hub handles any connection."""
+        self._links, self._admission = links, admission
+        admission.shared_invites, links.on_state_changed = self, self._changed.set
+        self._changed.set()
+        try:
+            links.merge_state(_to_state(self._values))
+        except ValueError as error:
+            raise ConfigError(
+                f"the admissions and bans in {self._server.name} cannot be added to this hub's: {error}",
+                key="admission",
+            ) from None
+
+    async def follow(self) -> None:
+        """Merge the changes in Redis and write this hub's own, until cancelled."""
+        while True:
+            try:
+                await self._synchronise()
+                self.is_reachable = True
+            except (RedisFails, ValueError, ConfigError) as error:
+                if self.is_reachable:
+                    log.warning("admissions, bans and invites cannot be stored in Redis, retrying: %s", error)
+                self.is_reachable, self._revision = False, b""
+                await asyncio.sleep(POLL_INTERVAL)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(POLL_INTERVAL):
+                    await self._changed.wait()
+
+    async def close(self) -> None:
+        """Write the last changes, if Redis answers soon."""
+        for task in self._claims:
+            task.cancel()
+        await asyncio.gather(*self._claims, return_exceptions=True)
+        if self.is_reachable:
+            with contextlib.suppress(RedisFails, ValueError, ConfigError, TimeoutError):
+                async with asyncio.timeout(FINAL_WRITE_TIMEOUT):
+                    self._changed.set()
+                    await self._synchronise()
+
+    # Invites.
+
+    @property
+    def is_contested(self) -> bool:
+        return self._cluster.has_other_hubs
+
+    def claim(self, invite: Invite, node_id: str, on_result: Callable[[bool | None], None]) -> bool:
+        if len(self._claims) >= MAX_CLAIMS:
+            return False
+        task = asyncio.create_task(self._claim(invite, node_id, on_result), name="broker-invite")
+        self._claims.add(task)
+        task.add_done_callback(self._claims.discard)
+        return True
+
+    async def _claim(self, invite: Invite, node_id: str, on_result: Callable[[bool | None], None]) -> None:
+        field = f"invite {invite.hash}"
+        entry = self._secret.sign(field, {"expires": invite.expires, "spent_by": node_id})
+        try:
+            async with asyncio.timeout(CLAIM_TIMEOUT):
+                stored = await self._server.execute(script(_SPEND, self._keys, secrets.token_hex(8), field, entry))
+        except (RedisFails, TimeoutError):
+            on_result(None)
+        else:
+            on_result(stored == entry)
+
+    # Reading and writing.
+
+    async def _synchronise(self) -> None:
+        if has_news := await self._read():
+            self._links.merge_state(_to_state(self._values))
+        if not (has_news or self._changed.is_set()):
+            return
+        self._changed.clear()
+        arguments = [
+            part
+            for field, value in self._differences().items()
+            for part in (field, self._signed.get(field, b""), b"" if value is None else self._secret.sign(field, value))
+        ]
+        if arguments:  # an entry that another hub has changed meanwhile is written after the next read
+            await self._server.execute(script(_WRITE, self._keys, secrets.token_hex(8), *arguments))
+
+    async def _read(self) -> bool:
+        """Read the entries if they have changed, and return whether they have."""
+        if (revision := await self._server.execute(("GET", self._keys[1]))) == self._revision:
+            return False
+        fields = await self._server.execute(("HGETALL", self._keys[0]))
+        signed = {field.decode(errors="replace"): entry for field, entry in zip(fields[::2], fields[1::2], strict=True)}
+        values: dict[str, Any] = {}
+        for field, entry in signed.items():
+            is_known = self._signed.get(field) == entry
+            if (value := self._values.get(field) if is_known else self._secret.verify(field, entry)) is not None:
+                values[field] = value
+            elif not is_known:
+                log.warning("%s has an entry without a valid signature, which is ignored: %.80r", self._keys[0], field)
+        self._revision, self._signed, self._values = revision, signed, values
+        return True
+
+    def _differences(self) -> dict[str, Any]:
+        """Return the values to write by field, with None for an entry to delete. What Redis has is already merged."""
+        stored, state = self._values, self._links.shared_state()
+        own = _to_entries(state)
+        changes = {field: value for field, value in own.items() if _replaces(field, value, stored.get(field))}
+        for field, value in stored.items():
+            kind, _, key = field.partition(" ")
+            has_expired = kind == "invite" and value["expires"] + EXPIRY_MARGIN < time.time()
+            if has_expired or (kind == "admin" and field not in own):
+                changes[field] = None
+            elif kind == "invite" and "spent_by" not in value and self._admission.is_spent(key):
+                changes[field] = {"expires": value["expires"], "spent_by": None}
+        return changes
+
+
+def _replaces(field: str, own: Any, stored: Any) -> bool:
+    """Return whether this hub's value of an entry should be written over the stored one."""
+    kind = field.partition(" ")[0]
+    if stored is None or kind == "generations":
+        return bool(own != stored)
+    if kind == "admitted" and not own[0]:  # an admission without a version replaces no other
+        return False
+    return kind != "invite" and own > stored
+
+
+def _to_entries(state: Mapping[str, Any]) -> dict[str, Any]:
+    """Split the cluster's state, in the form of a ``hub.realm`` message, into the values of its entries."""
+    versions = state["admissions"]
+    entries: dict[str, Any] = {
+        **{f"admitted {node_id}": [versions.get(node_id, 0), scopes] for node_id, scopes in state["admitted"].items()},
+        **{f"ban {node_id}": version for node_id, version in state["bans"].items()},
+        **{f"admin {hub}": list(admin) for hub, admin in state["admins"].items()},
+        **{f"invite {key}": invite for key, invite in state["invites"].items()},
+    }
+    if state["base"] > 1:
+        entries["generations"] = {"base": state["base"], "kept": state["kept"]}
+    return entries
+
+
+def _to_state(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Assemble the values of entries into the form of a ``hub.realm`` message."""
+    kinds: dict[str, dict[str, Any]] = {"admitted": {}, "ban": {}, "admin": {}, "invite": {}}
+    for field, value in values.items():
+        kind, _, key = field.partition(" ")
+        kinds.setdefault(kind, {})[key] = value
+    return {
+        **values.get("generations", {"base": 1, "kept": {}}),
+        "hubs": [],
+        "admins": kinds["admin"],
+        "admitted": {node_id: scopes for node_id, (_, scopes) in kinds["admitted"].items()},
+        "admissions": {node_id: version for node_id, (version, _) in kinds["admitted"].items() if version},
+        "banned": [],
+        "bans": kinds["ban"],
+        "invites": {key: invite for key, invite in kinds["invite"].items() if "spent_by" not in invite},
+        "spent": [key for key, invite in kinds["invite"].items() if "spent_by" in invite],
+    }
