@@ -11,14 +11,15 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from broker.hub.access.limits import NodeLimits
-from broker.hub.component import Component, ControlHandler
+from broker.hub.calls.starting import StartingCalls
+from broker.hub.component import Component, ControlHandler, earliest
 from broker.hub.log_limit import LimitedLog
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
 from broker.protocol.calls.answering import CallRefused
 from broker.protocol.calls.table import HUB, MAX_QUOTED_LENGTH, CallEnded, CallTable, Effect, SendHubError, SendToPeer
-from broker.protocol.codec import decode, encode, encode_again
+from broker.protocol.codec import decode, encode, encode_again, request_id_of
 from broker.protocol.liveness import Liveness
 from broker.protocol.registration import Registration
 from broker.protocol.reports.message import RECEIPTS
@@ -54,6 +55,7 @@ class CallRouter(Component):
         self._on_local_call, self._on_forwarded = on_local_call, on_forwarded
         self._link_limits: dict[int, int] = {}
         """The frame limit of each link that carries calls to and from another hub, by connection id."""
+        self._starting = StartingCalls(table, clock.monotonic())
         self._not_offered = LimitedLog(
             "more than %d operations were called that no spoke offers; no more are logged for %d s", logging.INFO
         )
@@ -61,7 +63,7 @@ class CallRouter(Component):
             "call.requested": self._on_requested,
             "call.responded": self._handler_for(table.on_responded),
             "call.completed": self._handler_for(table.on_completed),
-            "call.aborted": self._handler_for(table.on_aborted),
+            "call.aborted": self._on_aborted,
             "call.error": self._handler_for(table.on_error),
             "call.credit": self._handler_for(table.on_credit),
         }
@@ -78,7 +80,17 @@ class CallRouter(Component):
     def _on_requested(self, session: Session, detail: Any) -> None:
         if session.peer in self._link_limits and type(detail) is dict and "to" in detail:
             self._on_forwarded(session, detail)
-            return
+        elif (now := self._clock.monotonic()) >= self._starting.ends_at or not self._starting.hold(
+            session, detail, now
+        ):
+            self._route(session, detail, now)
+
+    def _on_aborted(self, session: Session, detail: Any) -> None:
+        now = self._clock.monotonic()
+        if self._starting.take(session.peer, request_id_of(detail, "call.aborted"), now) is None:
+            self.perform(self.table.on_aborted(session.peer, detail, now))
+
+    def _route(self, session: Session, detail: Any, now: float) -> None:
         now_ms = self._clock.time() * 1e3
         grant, refused, denied_probe = session.permissions, self._limits.check_call(session), False
         if not grant.everything:
@@ -89,7 +101,8 @@ class CallRouter(Component):
                 # The library sends probes whatever the scopes are, so a denied one is no failure of the program's.
                 if not (denied_probe := PROBE_REQUEST.items() <= detail.items()):
                     self._sessions.record_denial(session, "call", operation)
-        now = self._clock.monotonic()
+        if refused is None and now < self._starting.ends_at:
+            refused = self._starting.refusal(detail)
         effects = self.table.on_requested(session.peer, session.identity, detail, now, now_ms, refused)
         self.perform([one for one in effects if type(one) is not CallEnded] if denied_probe else effects)
 
@@ -118,7 +131,13 @@ class CallRouter(Component):
         self.perform(self.table.tick(now))
 
     def flush(self, now: float) -> float | None:
-        return self.table.next_deadline()
+        if self._starting.next_deadline() is None:
+            return self.table.next_deadline()
+        for session, request_id in self._starting.due(now):
+            request = self._starting.take(session.peer, request_id, now)
+            if session.peer in self._sessions and not session.closing:
+                self._route(session, request, now)
+        return earliest(self.table.next_deadline(), self._starting.next_deadline())
 
     def on_liveness_changed(self, session: Session, before: Liveness) -> None:
         self.perform(self.table.on_liveness_changed(session.peer, session.liveness, self._clock.monotonic()))

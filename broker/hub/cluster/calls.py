@@ -141,6 +141,7 @@ class ClusterCalls(Component):
         for operation in offers.operations:
             self._metrics.expect_operation(operation)
         self._calls.perform(self._table.on_offers(session.peer, offers, self._clock.monotonic()))
+        self._scheduler.schedule_flush(self._calls)  # calls may wait for these providers
         self._on_providers_changed()
 
     def on_forwarded(self, session: Session, request: dict[str, Any]) -> None:

@@ -10,12 +10,12 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Annotated, Final
 
-from pydantic import Field
+from pydantic import Field, StrictInt
 
 from broker.protocol.calls.balancing import LoadBalancer
 from broker.protocol.calls.records import HUB, CallPeer, Peer
 from broker.protocol.liveness import Liveness
-from broker.protocol.messages import Flag, Number, Schema
+from broker.protocol.messages import Flag, Schema
 from broker.protocol.registration import MAX_NAME, MAX_NODE_ID, MAX_OPERATION_ID, MAX_OPERATIONS, Kind, Operation
 
 __all__ = ["CLUSTER_CALLS", "OffersMessage", "RemoteProviders"]
@@ -35,7 +35,7 @@ class OffersMessage(Schema):
     """
 
     TYPE = "hub.offers"
-    spoke: Number | None = None
+    spoke: Annotated[StrictInt, Field(ge=1)] | None = None  # not a `Number`: a WebSocket's id is above 2**53
     id: Annotated[str, Field(max_length=MAX_NODE_ID)] = ""
     name: Annotated[str, Field(max_length=MAX_NAME)] | None = None
     operations: Annotated[dict[_OperationId, Kind], Field(max_length=MAX_OPERATIONS)] = field(default_factory=dict)

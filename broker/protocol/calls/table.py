@@ -247,6 +247,10 @@ class CallTable:
             self._skip_in_roll_calls(lost, now, effects, abort=not offers.gone)
         return effects
 
+    def has_unreachable_hubs(self) -> bool:
+        """Return whether the cluster has a hub whose providers cannot be called."""
+        return bool(self._remote.unreachable_hubs())
+
     def can_deliver(self, request: dict[str, Any]) -> bool:
         """Return whether the spoke to which another hub has addressed a request still provides the operation, with the
         kind that the other hub assumed."""

@@ -9,10 +9,11 @@ from typing import Any
 
 import pytest
 
-from broker import Hub
+from broker import Hub, keys
 from broker.errors import AccessDenied, ExecutionFailed, OperationNotFound
 from broker.protocol.codec import encode
 from broker.protocol.ticket import Ticket
+from tests.faults.hub_process import hub_process
 from tests.hub.cluster.rig import invite_ticket
 from tests.rig import TIMEOUT, MetricValues, Peer, a_hub, a_peer, serving, spokes, until
 
@@ -38,6 +39,31 @@ def only(hub: Hub) -> str:
 async def knows(hub: Hub, operation: str, providers: int = 1) -> None:
     """Wait until a hub knows that many providers of an operation."""
     await until(lambda: hub.router.calls.count_providers(operation) == providers)
+
+
+@asynccontextmanager
+async def fake_hub(hub: Hub, capabilities=("realm/1", "cluster.calls/1"), **options: Any) -> AsyncIterator[Peer]:
+    """Connect a raw peer that registers as another hub of the cluster."""
+    async with a_peer(only(hub), hello=False, **options) as peer:
+        peer.send("hub.register", {"capabilities": capabilities, "invite": invite_ticket(hub, "realm").secret})
+        await peer.receive("hub.register")
+        yield peer
+
+
+def offer(link: Peer, operation: str) -> None:
+    """Announce one provider, as the complete list of a `fake_hub`."""
+    link.send("hub.offers", {"spoke": 7, "id": "far", "operations": {operation: "query"}})
+    link.send("hub.offers", {})
+
+
+async def sync(peer: Peer) -> None:
+    """Wait until the hub has handled all that the peer has sent, and the peer has the replies."""
+    peer.send("hub.ping", {})
+    await peer.receive("hub.pong")
+
+
+def count(peer: Peer, type: str) -> int:
+    return sum(message["type"] == type for message in peer.received)
 
 
 def request(peer: Peer, id: str, operation: str, **more: Any) -> None:
@@ -230,10 +256,9 @@ async def test_a_stopped_hub_fails_its_calls_and_is_missing_from_roll_calls(tmp_
         assert failed.value.retryable
         assert [one.name for one in (await asking).missing] == ["hub1", "far"]
         assert [(hub.node_id, hub.name) for hub in (await caller.roll_call("t.get")).missing] == [(two.node_id, "hub1")]
-        for operation, retryable in (("t.get", True), ("t.never", False)):
-            with pytest.raises(OperationNotFound) as missing:
-                await caller.call(operation)
-            assert missing.value.retryable is retryable
+        with pytest.raises(OperationNotFound) as missing:
+            await caller.call("t.get")
+        assert missing.value.retryable
 
 
 async def test_a_call_that_misses_a_draining_provider_goes_to_another(tmp_path):
@@ -261,7 +286,7 @@ async def test_a_call_that_misses_a_draining_provider_goes_to_another(tmp_path):
         await caller.receive("call.responded", requestId="late", output="near")
         leaving.send("call.responded", {"requestId": running["requestId"], "output": "done"})
         await caller.receive("call.responded", requestId="running", output="done")
-        assert not [message for message in leaving.received if message["type"] == "call.requested"]
+        assert not count(leaving, "call.requested")
 
 
 def conn_with(hub: Hub, peer: Peer) -> int:
@@ -282,3 +307,116 @@ async def test_a_shortcut_ends_when_another_hub_has_a_provider_too(tmp_path):
             for operation in ("t.echo", "t.far"):
                 caller.send("hub.shortcut", {"ref": "2", "operation": operation, "addrs": [], "relays": []})
                 assert "exactly one provider" in (await caller.receive("hub.shortcut", ref="2"))["refused"]
+
+
+@pytest.mark.parametrize(("caller_uses", "provider_uses"), [("url", "ticket"), ("ticket", "url")])
+async def test_websocket_spokes_call_and_serve_across_hubs(tmp_path, caller_uses, provider_uses):
+    async def numbers() -> AsyncIterator[int]:
+        for number in range(600):
+            yield number
+
+    web = {"http": "127.0.0.1:0"}
+    async with (
+        cluster(tmp_path, web, web) as (one, two),
+        serving(two.url if provider_uses == "url" else only(two), "s", t__echo=echo, t__numbers=numbers),
+        spokes(one.url if caller_uses == "url" else only(one), "caller") as (caller,),
+    ):
+        await knows(one, "t.numbers")
+        assert await caller.call("t.echo", {"text": "x"}) == "x"
+        assert await caller.call("t.numbers") == 0
+        assert [item async for item in caller.stream("t.numbers")] == list(range(600))
+        assert [item async for item in caller.stream("t.echo", {"text": "x"})] == ["x"]
+        assert [one.name for one in (await caller.roll_call("t.echo", {"text": "x"})).answers] == ["s"]
+
+
+async def test_a_starting_hub_holds_calls_until_it_knows_the_other_hubs_providers(tmp_path, monkeypatch):
+    monkeypatch.setattr("broker.hub.calls.starting.HOLD_SECONDS", 60)
+    monkeypatch.setattr("broker.hub.calls.starting.RECENT_SECONDS", 60)
+    async with cluster(tmp_path):
+        pass
+    async with a_hub(data=tmp_path / "hub0") as hub, a_peer(hub.ticket) as caller:
+        request(caller, "aborted", "t.get", input=1)
+        request(caller, "waits", "t.get", input=2, timeoutMs=600_000)
+        request(caller, "unknown", "t.never")
+        request(caller, "hurried", "t.get", timeoutMs=100)
+        caller.send("call.aborted", {"requestId": "aborted"})
+        await caller.receive("call.error", requestId="hurried", details={"retryable": True})
+        async with fake_hub(hub, secret=keys.load(tmp_path / "hub1" / "hub.key")) as link:
+            offer(link, "t.get")
+            asked = await answer(link, "far")
+            assert (asked["input"], asked["to"]) == (2, 7)
+            assert asked["timeoutMs"] < 600_000
+            await caller.receive("call.responded", requestId="waits", output="far")
+            assert "details" not in await caller.receive("call.error", requestId="unknown", code="OPERATION_NOT_FOUND")
+
+
+async def test_a_full_link_refuses_calls_and_stays_open():
+    limits = {"calls_queue_bytes": 65_536, "queued_bytes_per_node": 65_536 * 64}
+    async with a_hub(limits=limits) as hub, fake_hub(hub, inbox_bytes=65_536) as link, a_peer(hub.ticket) as caller:
+        offer(link, "t.get")
+        await knows(hub, "t.get")
+        link.stop_reading()
+        sent = 0
+        while not count(caller, "call.error"):
+            request(caller, str(sent := sent + 1), "t.get", input="x" * 1_000_000, timeoutMs=600_000)
+            await sync(caller)
+        refusal = await caller.receive("call.error", details={"retryable": True})
+        assert "full queue" in refusal["message"]
+        async with a_peer(hub.ticket, operations=("t.late",)):
+            link.resume()
+            await link.receive("hub.offers", operations={"t.late": "query"})
+        assert count(link, "call.requested") == sent - 1 > 16
+
+
+async def test_an_older_hub_gets_no_offers_and_spokes_are_not_told_that_calls_cross():
+    async def capabilities() -> list[str]:
+        async with a_peer(hub.ticket, hello=False) as spoke:
+            spoke.send("hub.register", {"operations": [{"id": "t.get", "kind": "query"}]})
+            return (await spoke.receive("hub.register"))["capabilities"]
+
+    async with a_hub() as hub:
+        assert "cluster.calls/1" in await capabilities()
+        async with fake_hub(hub, ["realm/1"]) as old:
+            assert "cluster.calls/1" not in await capabilities()
+            await sync(old)
+            assert not count(old, "hub.offers")
+
+
+@pytest.mark.parametrize(
+    ("type", "detail"),
+    [
+        ("hub.offers", {"spoke": 1, "operations": {"t.get": "other"}}),
+        ("hub.offers", []),
+        ("call.requested", {"requestId": "1", "operationId": "t.get", "to": 1}),
+        ("call.returned", {}),
+    ],
+)
+async def test_a_malformed_message_closes_the_link(type, detail):
+    async with a_hub() as hub, fake_hub(hub) as link:
+        link.send(type, detail)
+        assert (await link.wait_closed())[0] == 24
+
+
+async def test_a_forwarded_call_reaches_neither_the_hub_itself_nor_a_third_hub():
+    async with a_hub() as hub, fake_hub(hub) as link, fake_hub(hub) as third:
+        offer(third, "t.get")
+        await knows(hub, "t.get")
+        for operation, to in (("hub.spokes", 0), ("t.get", conn_with(hub, third)), ("t.get", 7), ("t.get", [])):
+            request(link, "1", operation, to=to, identity={"id": "x"})
+            await link.receive("call.returned", operationId=operation)
+
+
+async def test_a_killed_hub_fails_its_calls_after_the_idle_timeout(tmp_path):
+    async with (
+        a_hub(limits={"idle_timeout": 4}) as hub,
+        hub_process(tmp_path, join=invite_ticket(hub, "realm").encode()) as (process, ready),
+        a_peer(ready["ticket"], operations=("t.get",)) as provider,
+        a_peer(hub.ticket) as caller,
+    ):
+        await knows(hub, "t.get")
+        request(caller, "1", "t.get", timeoutMs=600_000)
+        await provider.receive("call.requested")
+        process.kill()
+        await caller.receive("call.error", code="EXECUTION_ERROR", details={"retryable": True})
+        request(caller, "2", "t.get")
+        await caller.receive("call.error", code="OPERATION_NOT_FOUND", details={"retryable": True})
