@@ -449,8 +449,7 @@ class Link:
         self._use(conn, node_id)
 
     def _use(self, conn: int, node_id: str) -> None:
-        assert self.transport is not None
-        self._conn, self.hub_node_id, self.sender = conn, node_id, HubSender(self.transport, conn)
+        self._conn, self.hub_node_id, self.sender = conn, node_id, HubSender(self.peer_connections, conn)
 
     def _adopt(self, conn: int, node_id: str) -> None:
         """Make ``conn`` the hub connection, and send this spoke's ``hub.register`` on it."""

@@ -7,7 +7,7 @@ from collections import deque
 from typing import Final
 
 from broker.protocol.wire import CloseCode
-from broker.transport import CALLS, Transport
+from broker.spoke.link.connections import PeerConnections
 
 __all__ = ["MAX_BACKLOG_BYTES", "HubSender"]
 
@@ -21,8 +21,8 @@ assumes that the hub is not reading, and reconnects."""
 class HubSender:
     """The priority lane of one connection to a hub, with the control messages that wait for capacity in it."""
 
-    def __init__(self, transport: Transport, conn: int) -> None:
-        self._transport, self.conn = transport, conn
+    def __init__(self, connections: PeerConnections, conn: int) -> None:
+        self._connections, self.conn = connections, conn
         self._backlog: deque[bytes] = deque()
         self._backlog_bytes = 0
 
@@ -32,7 +32,7 @@ class HubSender:
 
     def try_send(self, frame: bytes) -> bool:
         """Send a frame, or return False if the send queue is full or the connection is gone."""
-        return self._transport.send(self.conn, [frame], CALLS)
+        return self._connections.send(self.conn, [frame])
 
     def send_or_queue(self, frame: bytes) -> None:
         """Send a frame, or queue it in order until the send queue has capacity."""
@@ -42,7 +42,7 @@ class HubSender:
         self._backlog_bytes += len(frame)
         if self._backlog_bytes > MAX_BACKLOG_BYTES:
             log.warning("the hub does not read what this spoke sends; connecting again")
-            self._transport.close_connection(self.conn, CloseCode.SLOW_CONSUMER, "the hub does not read")
+            self._connections.close(self.conn, CloseCode.SLOW_CONSUMER, "the hub does not read")
 
     def send_backlog(self) -> None:
         """Send the queued frames, as far as the send queue has capacity."""
