@@ -46,6 +46,7 @@ from broker.hub.reports.reports import ReportHandler
 from broker.hub.reports.roster import RosterFile
 from broker.hub.reports.savings import GossipSavings
 from broker.hub.router import Router
+from broker.hub.session import Session
 from broker.hub.sessions import Sessions
 from broker.hub.spokes.dialling import Dialler
 from broker.hub.spokes.introductions import Introductions
@@ -226,17 +227,25 @@ class HubRouter(Router):
         self.coordinator = CoordinatorProxy(groups, sessions, scheduler)
         if not cluster.shares_store:  # with a shared store, a lease selects the group coordinator
             self.coordinator.begin_term()
+        presence = PresenceTracker(
+            topics, publisher, transport, sessions, admission, cluster, scheduler, clock,
+            absent_after=config.limits.idle_timeout,
+        )  # fmt: skip
         metrics.registry.register(GroupMetrics(groups.rows))
         metrics.registry.register(GroupWorkMetrics(self.coordinator.work_counts))
 
         # Spokes and other hubs.
+        def on_hub_registered(session: Session, name: str | None) -> None:
+            cluster_calls.on_hub_registered(session, name)
+            presence.on_hub_registered(session)
+
         book = AddressBook(None) if book is None else book
         dialling = self.dialling = Dialler(config, transport, endpoint, sessions, admission, book, clock, rng)
         self.registrations = Registrations(
             config, transport, endpoint, sessions, calls, admission, limits, dialling, swarms, clock,
             addrs=addrs, accept_hub=lambda session, detail: self.links.on_register(session, detail),
             on_registered=partial(self.notify, Component.on_registered),
-            on_hub_registered=cluster_calls.on_hub_registered,
+            on_hub_registered=on_hub_registered,
         )  # fmt: skip
         hosts = tuple(dict.fromkeys(filter(is_host, config.advertise)))
         self.links: ClusterLinks = ClusterLinks(
@@ -294,7 +303,7 @@ class HubRouter(Router):
             groups,
             self.coordinator,
             group_messages,
-            PresenceTracker(topics, publisher, transport, sessions, admission, scheduler, clock),
+            presence,
             self.datagrams,
             ReportHandler(transport, sessions, topics, receipts, metrics, clock),
             savings,

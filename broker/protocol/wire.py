@@ -46,6 +46,8 @@ BEGIN: Final = "topic.begin"
 and of a spoke that wants those reports."""
 GROUPS_CAPABILITY: Final = "lasting/1"
 """The capability of a hub that supports consumer groups, presence, ``ttl`` and ``since="last"``."""
+SHARED_PRESENCE: Final = "presence/1"
+"""The capability of a hub that exchanges presence records with the other hubs of its cluster."""
 GROUP_POLICY: Final = "group.policy/1"
 """The capability of a hub that stores a retry policy with each consumer group, and lets members reject and postpone
 events."""

@@ -1,7 +1,7 @@
 """Presence and wills."""
 
 import json
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 
 import pytest
 
@@ -113,8 +113,9 @@ async def test_a_spoke_that_moved_to_another_hub_leaves_no_will(tmp_path):
         async with crashing_peer(two, detail="at two", secret=secret):
             async with crashing_peer(one, detail="at one", secret=secret):
                 pass
-            assert await all_of(events, 2) == [True, False]
-        assert details(await take(events, 1)) == ["at two"]
+            await until(lambda: not one.router.topics.store.records("presence"))
+            assert await all_of(events, 1) == [True]
+        assert "at two" in details(await take(events, 2))
 
 
 @pytest.mark.parametrize("has_moved", [True, False])
@@ -123,16 +124,18 @@ async def test_a_hub_that_was_cut_off_asks_the_others_before_it_publishes_a_will
     async with (
         two_hubs(tmp_path) as (one, two),
         watching(one) as events,
-        crashing_peer(two, after=600, secret=secret if has_moved else ext.generate_secret()),
+        crashing_peer(two, after=600, secret=secret) if has_moved else nullcontext(),
         crashing_peer(one, secret=secret),
     ):
         router = one.router
-        for conn in [router.sessions.hubs()[0].peer, *router.sessions.by_node[ext.node_id(secret)]]:
+        for conn in [*(hub.peer for hub in router.sessions.hubs()), *router.sessions.by_node[ext.node_id(secret)]]:
             router.closed(conn, None, "idle timeout", False)
             router.endpoint.close_connection(conn, 0, "")
-        expected = [True, False] if has_moved else [True, "gone", False]
+        await until(lambda: not router.topics.store.records("presence"))
+        expected = [True] if has_moved else [True, "gone", False]
         taken = details(await take(events, len(expected)))
         assert [one["online"] if isinstance(one, dict) else one for one in taken] == expected
+        assert not events.queued
 
 
 async def test_presence_is_bounded_and_evicts_no_user_topic(monkeypatch):

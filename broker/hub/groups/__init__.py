@@ -6,6 +6,7 @@ manager             connects all groups to their members and to the store
 index               finds the consumer groups of a topic
 administration      an operator's changes to consumer groups
 presence            tracks which spokes are online, and publishes wills
+presence_store      stores the presence records
 restarts            tells a restarted program from another device
 publisher           publishes the hub's own events
 """

@@ -5,26 +5,27 @@ goodbye, or has been closed for the grace period that the spoke chose (``after``
 published. An absent spoke counts as disconnected, and as connected again when it is heard. After its own start or
 pause, the hub waits at least until every live spoke has had time to reconnect.
 
-No will is published for a spoke that has moved to another hub of the cluster, so those hubs are asked first. Nor is one
-published for a program that was restarted under a new NodeId (restarts.py). ``since="last"`` leaves out the presence of
-such a program's past runs.
+The hubs of a cluster exchange their records, and each publishes the presence events of all spokes to its own
+subscribers. protocol/presence/table.py decides when a spoke is offline, and which hub publishes its will. This module
+feeds it with connections, messages and time, and carries out its changes.
 
-A hub that loses a spoke and all other hubs at the same time may itself be cut off, while the spoke has moved. It holds
-the will until it can ask.
+No will is published for a program that was restarted under a new NodeId (restarts.py), at any hub. ``since="last"``
+leaves out the presence of such a program's past runs.
 """
 
 from __future__ import annotations
 
 import logging
-import math
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from typing import Annotated, Any, Final
 
 from broker.errors import TopicError
 from broker.hub.access.admission import Admission
+from broker.hub.cluster_state import MAX_HUBS, Cluster
 from broker.hub.component import Component, Scheduler, earliest
+from broker.hub.groups.presence_store import load_records, store_change
 from broker.hub.groups.publisher import HubPublisher
 from broker.hub.groups.restarts import RestartDetector, identity_of
 from broker.hub.session import Session
@@ -35,10 +36,12 @@ from broker.protocol.groups.messages import MAX_WILL_BYTES, Presence
 from broker.protocol.liveness import Liveness
 from broker.protocol.messages import LENIENT, Schema
 from broker.protocol.pauses import PauseDetector
+from broker.protocol.presence.records import PresenceRecord, PresenceSync, Status
+from broker.protocol.presence.table import Change, Now, PresenceLimits, PresenceTable, Surroundings
 from broker.protocol.reconnect import RECONNECT_TIME
 from broker.protocol.topics.patterns import check_topic
 from broker.protocol.topics.retention import RetentionPolicy
-from broker.protocol.wire import PRESENCE_PREFIX
+from broker.protocol.wire import PRESENCE_PREFIX, SHARED_PRESENCE, CloseCode
 from broker.runtime.clock import Clock
 from broker.transport import Transport
 
@@ -46,26 +49,24 @@ __all__ = ["PresenceTracker"]
 
 log = logging.getLogger("broker.hub")
 
-KIND: Final = "presence"
 LAST_RUN: Final = "last_run"
 """The kind of the stored records that hold the last NodeId of each offline program, so that its restart under a new
 NodeId is recognised."""
 MAX_PRESENT: Final = 20_000
-"""The most NodeIds whose presence the hub tracks, online or expected to reconnect: as many as there can be
+"""The most NodeIds whose presence the hub tracks as its own, online or expected to reconnect: as many as there can be
 connections."""
 OFFLINE_AGE: Final = RetentionPolicy().age
 """Seconds for which the hub retains the event which says that a spoke is offline."""
-CLUSTER_QUERY_TIMEOUT: Final = 1.0
-"""Seconds for other hubs to answer that a missing spoke is connected to them."""
-QUERIES_AFTER_OUTAGE: Final = 5
-"""How often other hubs are asked about a spoke whose will was held, since their links take a moment to settle."""
-SAME_OUTAGE: Final = 10.0
-"""Seconds within which the timeouts of a spoke and of another hub count as one outage."""
-MAX_WILL_HOLD: Final = 120.0
-"""Seconds for which a hub that is cut off from the other hubs holds a will, if it still hears any spoke."""
+FAILOVER_TIME: Final = 10.0
+"""Seconds that spokes get to reach another hub, after the other hubs have noticed that theirs is unreachable. The
+spokes notice at about the same time, and a dial to a further dead hub costs them 3 s."""
+SILENCE_MARGIN: Final = 2.0
+"""Seconds by which the hub may be late in noticing that a connection is absent."""
 CHECK_INTERVAL: Final = 0.1
 """Seconds between checks for traffic from a spoke that may be dead, because the same program has connected under a new
 NodeId."""
+MIN_FRAME_LIMIT: Final = 4_096
+"""The lowest ``limits.max_frame_bytes`` that another hub can have."""
 NO_CAPACITY: Final = "presence and will are refused: the hub tracks too many spokes, or its store is full"
 TIMED_OUT: Final = "idle timeout"
 """The start of the close reason that all transports give for a connection that timed out."""
@@ -73,7 +74,7 @@ TIMED_OUT: Final = "idle timeout"
 
 @dataclass(frozen=True)
 class _HubPresenceMessage(Schema):
-    """The message with which hubs find out whether a disconnected spoke has moved to another hub of the cluster.
+    """The message with which a hub asks whether a spoke has moved to another, if either does not share presence.
 
     The question has the spoke's NodeId in ``missed``. A hub to which it is connected answers with the NodeId in
     ``here``.
@@ -84,23 +85,11 @@ class _HubPresenceMessage(Schema):
     here: Annotated[str | None, LENIENT] = None
 
 
-@dataclass(slots=True)
-class _PresenceState:
-    """The presence record of a spoke that is online or expected to reconnect: its name, last-will event and
-    connections."""
-
-    name: str
-    after: float
-    will: str | None
-    identity: str | None
-    connections: set[int] = field(default_factory=set)
-    timed_out_at: float | None = None
-    queries_left: int = 1
-    """How many more times the other hubs are asked whether the spoke has moved."""
-
-
 class PresenceTracker(Component):
-    """The hub component that publishes ``hub.presence.NODEID`` events, and the wills of spokes that disappear."""
+    """The hub component that publishes ``hub.presence.NODEID`` events, and the wills of spokes that disappear.
+
+    ``absent_after`` is the seconds of silence after which a spoke is absent.
+    """
 
     def __init__(
         self,
@@ -109,104 +98,76 @@ class PresenceTracker(Component):
         transport: Transport,
         sessions: Sessions,
         admission: Admission,
+        cluster: Cluster,
         scheduler: Scheduler,
         clock: Clock,
+        *,
+        absent_after: float,
     ) -> None:
         self._store, self._publisher, self._sessions, self._admission = topics.store, publisher, sessions, admission
-        self._topics, self._transport, self._clock = topics, transport, clock
-        self._present: dict[str, _PresenceState] = {}
+        self._topics, self._transport, self._cluster, self._clock = topics, transport, cluster, clock
+        self._scheduler = scheduler
+        self._connections: dict[str, set[int]] = {}
+        """The connections that count towards the presence of each spoke at this hub."""
         self._announced: dict[int, Presence] = {}
         """The ``hub.presence`` message of each connection, to apply again when an absent spoke is heard, or when it
         gains the permission for its will."""
-        self._disconnected: dict[str, float] = {}
-        """The time at which each disconnected spoke will be declared offline."""
-        self._pauses, self._no_expiry_until = PauseDetector(), -math.inf
-        self._hub_timed_out_at = -math.inf
-        self._restarts = RestartDetector()
-        self._watched: dict[str, list[tuple[int, float]]] = {}
-        """The connected spokes that may be dead, because the same program has connected again under a new NodeId.
+        self._pauses, self._restarts = PauseDetector(), RestartDetector()
+        self._identities: dict[str, str] = {}
+        """The digest by which the program of each online spoke is recognised after a restart, if it has one."""
+        self._succeeded: dict[str, list[tuple[int, float]]] = {}
+        """The online spokes that may be dead, because the same program has connected again under a new NodeId.
 
-        Each maps to its connection statistics at that moment. A change in those shows that the spoke is alive.
+        Each maps to the statistics of its connections to this hub at that moment. A change shows that it is alive.
         """
         self._last_runs: dict[str, str] = self._store.records(LAST_RUN)
-        for node_id, (name, after, will) in self._store.records(KIND).items():
-            identity = _identity(node_id, name, will)
-            self._present[node_id] = _PresenceState(name, after, will, identity)
-            self._disconnected[node_id] = clock.monotonic() + max(after, RECONNECT_TIME)
-            if identity is not None:
-                self._restarts.add(identity, node_id, first_seen=False)
+        limits = PresenceLimits(
+            max_online=MAX_PRESENT * (MAX_HUBS + 1), max_offline=MAX_PRESENT, offline_age=OFFLINE_AGE,
+            failover=FAILOVER_TIME, reconnect=RECONNECT_TIME, stale_connection=absent_after + SILENCE_MARGIN,
+        )  # fmt: skip
+        records = load_records(self._store, cluster.hub, clock.time())
+        is_shared = cluster.has_other_hubs or any(one.version for one in records)
+        self._table = PresenceTable(cluster.hub, limits, is_shared=is_shared)
+        self._table.restore(records, self._now())
+        for record in self._table.online.values():
+            self._track_program(record, first_seen=False)
         for state in topics.matching([f"{PRESENCE_PREFIX}*"]):
             self._update_expiry(state.topic)
-        self.controls = {"hub.presence": self._on_presence}
-        if self._disconnected:
+        self.controls = {"hub.presence": self._on_presence, PresenceSync.TYPE: self._on_sync}
+        if self._table.pending:
             scheduler.schedule_flush(self)
+
+    def _now(self) -> Now:
+        return Now(self._clock.monotonic(), self._clock.time())
+
+    # This hub's spokes.
 
     def _on_presence(self, session: Session, detail: Any) -> None:
         if session.is_hub:
-            self._on_hub_message(session, detail)
+            self._on_question_or_answer(session, detail)
         elif (presence := Presence.read(detail)).online:
             self._set_online(session, presence)
         else:
             self._announced.pop(session.peer, None)
             if self._remove_connection(session):
                 self._on_alive(session.node_id)
-                self._set_offline(session.node_id, will=False)
+                self._table.on_goodbye(session.node_id, self._now())
+                self._apply_changes()
 
     def _set_online(self, session: Session, presence: Presence) -> None:
-        node_id, before = session.node_id, self._present.get(session.node_id)
-        if before is None and (len(self._present) >= MAX_PRESENT or self._store.full):
-            self._sessions.send_error(session.peer, "LIMIT", NO_CAPACITY, None)
-            return
-        will = presence.will if presence.will is not None and self._check_will(session, presence.will) else None
-        self._announced[session.peer] = presence
-        connections = {session.peer, *(before.connections if before else ())}
-        identity = _identity(node_id, session.name, will)
-        if before is not None:
-            self._on_alive(node_id)
-            if before.identity not in (None, identity):
-                self._restarts.remove(before.identity, node_id, disconnected=self._disconnected)
-        self._present[node_id] = _PresenceState(session.name, presence.after, will, identity, connections)
-        self._disconnected.pop(node_id, None)
-        self._store.put(KIND, node_id, [session.name, presence.after, will])
-        if identity is not None:
-            first_seen = before is None and PRESENCE_PREFIX + node_id not in self._topics.by_name
-            self._replace_past_run(identity, node_id, first_seen=first_seen)
-        if before is None:
+        node_id, table = session.node_id, self._table
+        if node_id not in table.online:
+            if len(table.claimed) >= MAX_PRESENT or self._store.full:
+                self._sessions.send_error(session.peer, "LIMIT", NO_CAPACITY, None)
+                return
             session.batch_events += 1  # the presence event counts against the spoke's publish rate
-            self._publish_presence(node_id, session.name, online=True)
-
-    def _replace_past_run(self, identity: str, node_id: str, *, first_seen: bool) -> None:
-        """Retire the previous NodeId of a program that may have restarted as ``node_id``.
-
-        The previous NodeId is declared offline, and its last will is not published. If it is still connected, it
-        must become absent first.
-        """
-        if (offline := self._last_runs.pop(identity, None)) is not None:
-            self._store.put(LAST_RUN, identity, None)
-            if first_seen:
-                self._hide(offline)
-        previous = self._restarts.add(identity, node_id, first_seen=first_seen)
-        if previous in self._disconnected:
-            self._set_offline(previous, will=False)
-        elif previous is not None:
-            self._watched[previous] = self._readings(previous)
-            for peer in self._present[previous].connections:
-                self._sessions.send(peer, "hub.pong", {"n": None})  # spokes ignore it, and QUIC acknowledges it
-
-    def _readings(self, node_id: str) -> list[tuple[int, float]]:
-        """Return connection statistics that change whenever a spoke sends anything. A WebSocket pong changes only the
-        round-trip time."""
-        stats = map(self._transport.stats, sorted(self._present[node_id].connections))
-        return [(one.bytes_received, one.rtt) for one in stats if one is not None]
-
-    def _on_alive(self, node_id: str) -> None:
-        self._watched.pop(node_id, None)
-        if (identity := self._present[node_id].identity) is not None:
-            self._restarts.on_alive(identity, node_id)
-
-    def _has_successor(self, node_id: str) -> bool:
-        identity = self._present[node_id].identity
-        return identity is not None and self._restarts.has_successor(identity, node_id)
+        will = None
+        if presence.will is not None and self._check_will(session, presence.will):
+            will = encode(*decode(presence.will.encode())[:2]).decode()  # only the part whose size was checked
+        self._announced[session.peer] = presence
+        self._connections.setdefault(node_id, set()).add(session.peer)
+        table.on_connected(node_id, session.name, presence.after, will, self._now())
+        self._apply_changes()
 
     def _check_will(self, session: Session, will: str) -> bool:
         topic, detail, _ = decode(will.encode())
@@ -222,13 +183,6 @@ class PresenceTracker(Component):
             return False
         return True
 
-    def _on_hub_message(self, session: Session, detail: Any) -> None:
-        message = _HubPresenceMessage.read_leniently(detail)
-        if message.missed in self._present and message.missed not in self._disconnected:
-            self._sessions.send(session.peer, "hub.presence", {"here": message.missed})
-        elif message.here is not None and message.here in self._disconnected:
-            self._set_offline(message.here, will=False)
-
     def on_liveness_changed(self, session: Session, before: Liveness) -> None:
         if session.liveness is Liveness.ABSENT:
             self._on_lost(session, timed_out=True)
@@ -238,100 +192,219 @@ class PresenceTracker(Component):
     def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
         self._announced.pop(session.peer, None)
         timed_out = code is None and reason.startswith(TIMED_OUT)
-        if timed_out and session.is_hub:
-            self._hub_timed_out_at = self._clock.monotonic()
         self._on_lost(session, timed_out=timed_out)
-        if session.incoming and session.node_id in self._disconnected and not self._admission.admits(session.node_id):
-            self._present[session.node_id].will = None  # a NodeId that is no longer admitted publishes nothing
+        if session.is_hub:
+            stopped = code == CloseCode.GOING_AWAY
+            self._table.on_link_closed(session.peer, session.node_id, self._now(), timed_out=timed_out, stopped=stopped)
+        elif session.incoming and not self._admission.admits(session.node_id):
+            self._table.drop_will(session.node_id, self._now())  # a NodeId that is no longer admitted publishes nothing
+        self._apply_changes()
 
     def on_access_changed(self, sessions: Sequence[Session]) -> None:
         """Check again the wills that were refused."""
         for session in sessions:
-            presence, state = self._announced.get(session.peer), self._present.get(session.node_id)
-            if presence and state and session.peer in state.connections and presence.will and state.will is None:
+            presence, record = self._announced.get(session.peer), self._table.online.get(session.node_id)
+            counts = session.peer in self._connections.get(session.node_id, ())
+            if presence and record and counts and presence.will and record.will is None:
                 self._set_online(session, presence)
 
     def _on_lost(self, session: Session, *, timed_out: bool) -> None:
         """Start the grace period of a spoke whose last connection has ended or become absent."""
         if not self._remove_connection(session):
             return
-        node_id = session.node_id
-        self._watched.pop(node_id, None)
-        if timed_out:
-            self._present[node_id].timed_out_at = self._clock.monotonic()
-        else:
-            self._on_alive(node_id)  # a connection that did not time out was alive at its end
-        if self._has_successor(node_id):
-            self._set_offline(node_id, will=False)
-        else:
-            self._disconnected[node_id] = self._clock.monotonic() + self._present[node_id].after
+        if not timed_out:
+            self._on_alive(session.node_id)  # a connection that did not time out was alive at its end
+        self._table.on_disconnected(session.node_id, self._now(), timed_out=timed_out)
+        self._apply_changes()
 
     def _remove_connection(self, session: Session) -> bool:
         """Stop counting a connection towards its spoke's presence, and return whether it was the last one."""
-        state = self._present.get(session.node_id)
-        if state is None or session.peer not in state.connections:
+        connections = self._connections.get(session.node_id, set())
+        if session.peer not in connections:
             return False
-        state.connections.remove(session.peer)
-        return not state.connections
+        connections.remove(session.peer)
+        if not connections:
+            del self._connections[session.node_id]
+        return not connections
+
+    # Other hubs.
+
+    def on_hub_registered(self, session: Session) -> None:
+        """Start to share presence over a connection to another hub, if that hub supports it."""
+        if not session.closing and SHARED_PRESENCE in session.registration.capabilities:
+            self._table.on_link_opened(session.peer, session.node_id)
+            self._scheduler.schedule_flush(self)
+
+    def _on_sync(self, session: Session, detail: Any) -> None:
+        if not session.is_hub:
+            problem = f"only hubs of this cluster may send {PresenceSync.TYPE}"
+            self._sessions.send_error(session.peer, "ACCESS_DENIED", problem, None)
+            return
+        message = PresenceSync.read(detail)
+        self._table.on_link_opened(session.peer, session.node_id)
+        catching_up = not self._table.peers.is_synced(session.peer)
+        if dropped := self._table.on_sync(session.peer, message, self._now()):
+            problem = f"the presence of {dropped} spokes is not tracked: the cluster has too many"
+            self._sessions.send_error(session.peer, "LIMIT", problem, None)
+        self._apply_changes(catching_up=catching_up)
+
+    def _on_question_or_answer(self, session: Session, detail: Any) -> None:
+        message = _HubPresenceMessage.read_leniently(detail)
+        if message.missed in self._connections:
+            self._sessions.send(session.peer, "hub.presence", {"here": message.missed})
+        elif message.here is not None and message.here in self._table.pending:
+            self._table.end(message.here, Status.OFFLINE, self._now())
+            self._apply_changes()
+
+    def on_drained(self, conn: int) -> None:
+        """Cause a flush, which sends the records that waited for a congested link."""
+
+    def _send_records(self) -> None:
+        sessions = self._sessions
+        for link in self._table.peers.links():
+            if link in sessions.backlog or link not in sessions:
+                continue
+            max_bytes = min(sessions.max_frame_bytes, sessions[link].registration.max_frame_bytes or MIN_FRAME_LIMIT)
+            for frames in self._table.frames(link, max_bytes):
+                for frame in frames:
+                    sessions.queue(link, frame)
+                if link in sessions.backlog:
+                    break
+
+    # Time.
 
     def tick(self, now: float) -> None:
-        for node_id, before in list(self._watched.items()):
+        for node_id, before in list(self._succeeded.items()):
             if self._readings(node_id) not in (before, []):  # empty: the disconnect is about to be reported
                 self._on_alive(node_id)
         self._check_pause(now)
-        overdue = [node_id for node_id, due in self._disconnected.items() if max(due, self._no_expiry_until) <= now]
-        if not overdue:
-            return
-        hubs = self._sessions.hubs()
-        may_be_cut_off = not hubs and (now < self._hub_timed_out_at + MAX_WILL_HOLD or not self._hears_anyone())
-        for node_id in overdue:
-            state = self._present[node_id]
-            if may_be_cut_off and self._was_lost_with_hubs(state):
-                state.queries_left = QUERIES_AFTER_OUTAGE
-            elif hubs and state.queries_left:
-                state.queries_left -= 1
-                for hub in hubs:
+        if (due := self._table.next_deadline()) is not None and due <= now:
+            older = [one for one in self._sessions.hubs() if one.peer not in self._table.peers]
+            size = 1 + sum(one not in self._admission.policy.deny for one in self._cluster.others)
+            surroundings = Surroundings(size, len({one.node_id for one in older}), self._hears_anyone())
+            for node_id in self._table.tick(Now(now, self._clock.time()), surroundings):
+                for hub in older:
                     self._sessions.send(hub.peer, "hub.presence", {"missed": node_id})
-            else:
-                self._set_offline(node_id, will=True)
-                continue
-            self._disconnected[node_id] = now + CLUSTER_QUERY_TIMEOUT
+        self._apply_changes()
 
     def _hears_anyone(self) -> bool:
         return any(one.registered and one.liveness is Liveness.RESPONSIVE for one in self._sessions.values())
 
-    def _was_lost_with_hubs(self, state: _PresenceState) -> bool:
-        return state.timed_out_at is not None and abs(state.timed_out_at - self._hub_timed_out_at) <= SAME_OUTAGE
-
     def flush(self, now: float) -> float | None:
         self._check_pause(now)
+        self._send_records()
         return earliest(
-            max(min(self._disconnected.values()), self._no_expiry_until) if self._disconnected else None,
-            now + CHECK_INTERVAL if self._watched else None,
-            self._pauses.next_check(needed=bool(self._present)),
+            self._table.next_deadline(),
+            now + CHECK_INTERVAL if any(one in self._connections for one in self._succeeded) else None,
+            self._pauses.next_check(needed=bool(self._table.online)),
         )
 
     def _check_pause(self, now: float) -> None:
         if pause := self._pauses.check(now, self._clock.time()):
             log.warning("the hub was paused for %.0f s: it publishes no will for %.0f s", pause, RECONNECT_TIME)
-            self._no_expiry_until = now + RECONNECT_TIME
+            self._table.hold_wills(now + RECONNECT_TIME)
 
-    def _set_offline(self, node_id: str, *, will: bool) -> None:
-        state = self._present.pop(node_id)
-        self._disconnected.pop(node_id, None)
-        self._store.put(KIND, node_id, None)
-        if will and state.will is not None and node_id not in self._admission.policy.deny:
-            topic, detail, _ = decode(state.will.encode())
-            if self._admission.permissions_of(node_id).may("publish", topic):
-                self._publish(topic, detail, will=node_id)
-        self._publish_presence(node_id, state.name, online=False)
-        if state.identity is None:
+    # Changes of the table.
+
+    def _apply_changes(self, *, catching_up: bool = False) -> None:
+        """Store and publish the table's changes. ``catching_up`` means that they come from a hub that has just
+        connected, and may be old."""
+        table = self._table
+        while True:
+            while table.changes:
+                self._apply(table.changes.popleft(), catching_up=catching_up)
+            for node_id in [one for one in self._succeeded if table.is_abandoned(one) and self._has_successor(one)]:
+                table.end(node_id, Status.REPLACED, self._now())
+            if not table.changes:
+                return
+
+    def _apply(self, change: Change, *, catching_up: bool) -> None:
+        store_change(self._store, self._cluster.hub, change, is_shared=self._table.is_shared)
+        node_id, before, record = change.node_id, change.before, change.after
+        if record is None:
             return
-        if self._restarts.has_successor(state.identity, node_id):
+        is_new = before is None and PRESENCE_PREFIX + node_id not in self._topics.by_name
+        was_online = before is not None and before.is_online
+        if before is not None and before.version != record.version:
+            self._mark_alive(node_id)
+        if record.is_online:
+            self._track_program(record, first_seen=is_new, catching_up=catching_up)
+            if not was_online:
+                self._publish_presence(node_id, record.name, online=True)
+            return
+        if change.publishes_will and before is not None and before.will is not None:
+            self._publish_will(node_id, before.will)
+        if was_online or (is_new and record.status is Status.OFFLINE):
+            self._publish_presence(node_id, record.name, online=False)
+        if record.status is Status.REPLACED:
             self._hide(node_id)
-        elif not self._restarts.is_fleet(state.identity):
-            self._remember_last_run(state.identity, node_id)
-        self._restarts.remove(state.identity, node_id, disconnected=self._disconnected)
+        self._untrack_program(record)
+
+    def _publish_will(self, node_id: str, will: str) -> None:
+        topic, detail, _ = decode(will.encode())
+        if node_id not in self._admission.policy.deny and self._admission.permissions_of(node_id).may("publish", topic):
+            self._publish(topic, detail, will=node_id)
+
+    # Programs that restart under a new NodeId.
+
+    def _track_program(self, record: PresenceRecord, *, first_seen: bool, catching_up: bool = False) -> None:
+        """Note to which program an online spoke belongs, and suspect its previous NodeId of being dead.
+
+        That NodeId is declared offline, without a will, as soon as it is disconnected or absent.
+        """
+        node_id, identity = record.node_id, _identity(record)
+        if (known := self._identities.get(node_id)) is not None:
+            if known == identity:
+                return
+            self._restarts.remove(self._identities.pop(node_id), node_id, disconnected=self._table.pending)
+        if identity is None:
+            return
+        self._identities[node_id] = identity
+        if (offline := self._last_runs.pop(identity, None)) is not None:
+            self._store.put(LAST_RUN, identity, None)
+            if first_seen and offline not in self._table.online:
+                self._hide(offline)
+                self._table.end(offline, Status.REPLACED, self._now())
+        if catching_up and self._restarts.newest(identity) not in self._table.claimed:
+            first_seen = False  # the two may have been alive together for long, which only their own hubs have seen
+        if (previous := self._restarts.add(identity, node_id, first_seen=first_seen)) is not None:
+            self._succeeded[previous] = self._readings(previous)
+            for peer in self._connections.get(previous, ()):
+                self._sessions.send(peer, "hub.pong", {"n": None})  # spokes ignore it, and QUIC acknowledges it
+
+    def _untrack_program(self, record: PresenceRecord) -> None:
+        """Remember a spoke that has gone offline as the last run of its program, unless another has replaced it."""
+        node_id = record.node_id
+        self._succeeded.pop(node_id, None)
+        if (identity := self._identities.pop(node_id, None)) is None:
+            return
+        if self._restarts.has_successor(identity, node_id):
+            self._hide(node_id)
+        elif record.status is Status.OFFLINE and not self._restarts.is_fleet(identity):
+            self._remember_last_run(identity, node_id)
+        self._restarts.remove(identity, node_id, disconnected=self._table.pending)
+
+    def _readings(self, node_id: str) -> list[tuple[int, float]]:
+        """Return connection statistics that change whenever a spoke sends anything. A WebSocket pong changes only the
+        round-trip time."""
+        stats = map(self._transport.stats, sorted(self._connections.get(node_id, ())))
+        return [(one.bytes_received, one.rtt) for one in stats if one is not None]
+
+    def _on_alive(self, node_id: str) -> None:
+        """Handle a sign of life from a spoke at this hub. If it seemed to be replaced, the other hubs must hear that it
+        is not."""
+        if self._has_successor(node_id) and node_id in self._table.claimed:
+            self._table.claim_again(node_id, self._now())
+        self._mark_alive(node_id)
+
+    def _mark_alive(self, node_id: str) -> None:
+        self._succeeded.pop(node_id, None)
+        if (identity := self._identities.get(node_id)) is not None:
+            self._restarts.on_alive(identity, node_id)
+
+    def _has_successor(self, node_id: str) -> bool:
+        identity = self._identities.get(node_id)
+        return identity is not None and self._restarts.has_successor(identity, node_id)
 
     def _remember_last_run(self, identity: str, node_id: str) -> None:
         if len(self._last_runs) >= MAX_PRESENT:  # the oldest stays visible until its retention policy removes it
@@ -354,6 +427,8 @@ class PresenceTracker(Component):
             stored.expires = self._store.now()
             self._store.mark_changed(stored)
 
+    # Presence topics.
+
     def _publish_presence(self, node_id: str, name: str, *, online: bool) -> None:
         """Publish an event which says that a spoke is online or offline.
 
@@ -372,16 +447,16 @@ class PresenceTracker(Component):
             retention.review(stored)
 
     def _is_offline(self, topic: str) -> bool:
-        return topic.startswith(PRESENCE_PREFIX) and topic.removeprefix(PRESENCE_PREFIX) not in self._present
+        return topic.startswith(PRESENCE_PREFIX) and topic.removeprefix(PRESENCE_PREFIX) not in self._table.online
 
     def _publish(self, topic: str, detail: Any, **meta: Any) -> None:
         at = round(self._clock.time() * 1000)
         self._publisher.publish(topic, lambda own: encode(topic, detail, {**own, "ts": at, **meta}))
 
 
-def _identity(node_id: str, name: str, will: str | None) -> str | None:
+def _identity(record: PresenceRecord) -> str | None:
     """Return a digest of a spoke's name and last will, by which its program is recognised after a restart.
 
-    A ``name`` that is just the start of the NodeId is the placeholder for an unnamed spoke, and is ignored.
+    A name that is just the start of the NodeId is the placeholder for an unnamed spoke, and is ignored.
     """
-    return identity_of(None if name == node_id[:10] else name, will)
+    return identity_of(None if record.name == record.node_id[:10] else record.name, record.will)

@@ -66,6 +66,11 @@ class RestartDetector:
         runs.succeeded.add(previous)
         return previous
 
+    def newest(self, identity: str) -> str | None:
+        """Return the online NodeId that was the last to arrive with an ``identity`` (name and last will), if any."""
+        runs = self._runs.get(identity)
+        return None if runs is None else next(reversed(runs.node_ids))
+
     def on_alive(self, identity: str, node_id: str) -> None:
         """Record that a spoke is still alive, and so has not been restarted.
 
