@@ -86,8 +86,8 @@ async def is_admitted(hub, secret=None, invite=None):
 
 
 async def test_hubs_that_start_together_form_a_cluster_and_forget_one_that_stops(hubs):
-    a, b, c = await hubs.cluster(3)
-    async with at(a) as publisher, at(b) as reader, reader.subscribe("t") as events:
+    a, b, c = await hubs.cluster(3, open=False)
+    async with at(a, ADMIN) as publisher, at(b, ADMIN) as reader, reader.subscribe("t") as events:
         await publisher.publish("t", 1)
         assert details(await take(events, 1)) == [1]
         await hubs.stop(c)
@@ -96,10 +96,11 @@ async def test_hubs_that_start_together_form_a_cluster_and_forget_one_that_stops
         assert c.node_id not in str(await ask(a, "hub.dials")) + str(await ask(a, "hub.admissions"))
         await publisher.publish("t", 2)
         assert details(await take(events, 1)) == [2]
+        assert a.router.cluster.generation("t") == b.router.cluster.generation("t") == 1  # nobody was banned
 
 
 async def test_a_killed_hub_expires(hubs, start, server):
-    survivor = await hubs.start()
+    survivor = await hubs.start(limits={"idle_timeout": 3})
     env = {"BROKER_STORE_ENGINE": server.url, "BROKER_CLUSTER_SECRET": SECRET}
     process = start("hub", "--open", "--http", "off", "--json", "--log-level", "debug", **env)
     ready = await asyncio.to_thread(process.row)
@@ -201,6 +202,15 @@ async def test_an_invite_works_once_at_any_hub(hubs):
         admitted = await asyncio.gather(*(is_admitted(hub, invite=invite) for hub in cluster))
         assert sum(admitted) == 1
         await until(lambda: not any(hub.router.admission.has_usable_invites for hub in cluster))
+
+
+async def test_an_invite_ticket_works_after_its_hub_has_left(hubs):
+    a, b = await hubs.cluster(2, open=False)
+    ticket = (await ask(a, "hub.invite"))["ticket"]
+    await hubs.stop(a)
+    await until(lambda: b.router.admission.has_usable_invites)
+    async with connect(ticket, options=FAST, timeout=2 * TIMEOUT) as spoke:
+        assert spoke.hub_node_id == b.node_id
 
 
 async def test_the_scopes_of_an_invite_apply_to_the_first_call_at_another_open_hub(hubs):

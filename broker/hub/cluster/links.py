@@ -116,7 +116,7 @@ class ClusterLinks(Component):
     def start(self, join: Ticket | None = None) -> None:
         """Trust and dial the hubs that were in the cluster when this hub last ran. ``join`` is the ticket in the config
         key of that name."""
-        self._trust_hubs()
+        self.trust_hubs()
         for node_id in self._cluster.others:
             self.status.on_disconnected(node_id)
         self._history.on_hubs_departed()
@@ -151,7 +151,8 @@ class ClusterLinks(Component):
         self._history.forget(node_id)
         self._swarms.members.forget_hub(node_id)  # before it loses its admission, which would count as a ban
 
-    def _trust_hubs(self) -> None:
+    def trust_hubs(self) -> None:
+        """Admit the cluster's other hubs and their administrators."""
         cluster = self._cluster
         admins = {hub: one.node_id for hub, one in cluster.admins.items() if hub != cluster.hub}
         self._admission.trust_hubs(cluster.others, admins)
@@ -344,7 +345,7 @@ class ClusterLinks(Component):
     def _apply_change(self) -> None:
         """Act on a change of the cluster's state: update trust, swarms and connections, and tell the other hubs and the
         spokes."""
-        self._trust_hubs()
+        self.trust_hubs()
         self._swarms.members.adopt_generations(frozenset(self._admission.policy.deny))
         self._dial_others()
         self.broadcast_state()

@@ -88,6 +88,7 @@ class StoredAccess:
         self._links, self._admission = links, admission
         admission.shared_invites, links.on_state_changed = self, self._changed.set
         self._changed.set()
+        links.trust_hubs()  # they are dialling this hub already
         try:
             links.merge_state(_to_state(self._values))
         except ValueError as error:

@@ -159,6 +159,7 @@ class SwarmMembers(Component):
         now, admission = self._clock.monotonic(), self._admission
         policy = admission.policy
         banned = {node_id for node_id in self.peers.node_ids() if not admission.admits(node_id)}
+        banned.discard(self._cluster.hub)  # the other hubs list it as their peer, and it is not on its own allow list
         banned |= policy.deny - self._denied  # a former peer may know a swarm's id too
         is_reload = admission.rules is not self._rules
         self._denied, self._rules = policy.deny, admission.rules

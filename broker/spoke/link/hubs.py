@@ -93,9 +93,9 @@ class KnownHubs:
         return ticket
 
     def invite_for(self, node_id: str) -> str | None:
-        """Return the ticket's invite secret if ``node_id`` is the hub that the ticket names, and otherwise None."""
+        """Return the ticket's invite secret if ``node_id`` is a hub of the ticket's cluster, and otherwise None."""
         own = self.primary
-        return self._hubs[own].secret if own is not None and own in (node_id, ANYBODY) else None
+        return self._hubs[own].secret if own is not None and (own == ANYBODY or node_id in self._hubs) else None
 
     def nth(self, turn: int) -> Ticket:
         """Return the ticket of hub number ``turn``, cycling through the hubs, with all known addresses, relays and host
