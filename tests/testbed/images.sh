@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Builds replacements for public images on machines that cannot pull them: a Debian base, and on it Debian's
-# Prometheus and Redis.
+# Prometheus, Redis and nginx.
 #
 # usage: images.sh          builds missing images and prints the variables for docker-compose.yml, one NAME=VALUE a line
 #
@@ -8,7 +8,7 @@
 # never to be pushed. A second run takes seconds: the file systems are cached outside the checkout.
 set -euo pipefail
 
-readonly BASE=local/debian:bookworm-slim PROMETHEUS=local/prometheus:debian REDIS=local/redis:debian
+readonly BASE=local/debian:bookworm-slim PROMETHEUS=local/prometheus:debian REDIS=local/redis:debian NGINX=local/nginx:debian
 readonly CACHE=${XDG_CACHE_HOME:-$HOME/.cache}/iroh-broker/images
 readonly CERTIFICATES=/etc/ssl/certs/ca-certificates.crt
 
@@ -88,11 +88,22 @@ CMD ["redis-server", "--protected-mode", "no"]
 DOCKERFILE
 }
 
+make_nginx() {
+    docker image inspect "$NGINX" >/dev/null 2>&1 && return
+    say "building $NGINX"
+    docker build --quiet --tag "$NGINX" - >/dev/null <<DOCKERFILE
+FROM $BASE
+RUN apt-get update -qq && apt-get install -y -qq --no-install-recommends nginx && rm -rf /var/lib/apt/lists/*
+DOCKERFILE
+}
+
 docker info >/dev/null 2>&1 || { say "\`docker info\` failed: no Docker engine is running, or this user may not use it"; exit 3; }
 make_base
 make_prometheus
 make_redis
+make_nginx
 echo "BASE_IMAGE=$BASE"
 echo "BUILD_IMAGE=$BASE"
 echo "PROMETHEUS_IMAGE=$PROMETHEUS"
 echo "REDIS_IMAGE=$REDIS"
+echo "NGINX_IMAGE=$NGINX"

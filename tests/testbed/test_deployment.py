@@ -1,0 +1,102 @@
+"""The production Compose file and the systemd unit of docs/deployment.md."""
+
+from __future__ import annotations
+
+import configparser
+import os
+import shlex
+import shutil
+import subprocess
+import sys
+import urllib.request
+from pathlib import Path
+
+import pytest
+
+from tests.testbed.testbed import BUILD_TIMEOUT, ROOT, built_images, free_port, run, until
+
+pytestmark = [pytest.mark.system, pytest.mark.timeout(BUILD_TIMEOUT)]
+
+DEPLOY = ROOT / "examples/deploy"
+BROKER = str(Path(sys.executable).with_name("broker"))
+
+
+def client(*arguments):
+    return subprocess.run([BROKER, *map(str, arguments)], capture_output=True, text=True, timeout=120, check=False)
+
+
+def test_the_compose_file_runs_a_closed_hub_that_keeps_its_clients_and_events(tmp_path):
+    folder = shutil.copytree(DEPLOY, tmp_path / "deploy")
+    for path in (folder / "config", folder / "config/hub.toml"):
+        path.chmod(0o755)  # whatever the checkout's umask
+    metrics_port = free_port()
+    env = {name: value for name, value in os.environ.items() if not name.startswith("COMPOSE_")} | {
+        "COMPOSE_PROJECT_NAME": f"brokerdeploy{os.getpid()}",
+        "COMPOSE_FILE": str(folder / "docker-compose.yml"),
+        "BROKER_IMAGE": built_images()["BROKER_IMAGE"],
+        "HUB_HOST": "127.0.0.1",
+        "HUB_BIND": "127.0.0.1",
+        "HUB_PORT": str(free_port()),
+        "METRICS_PORT": str(metrics_port),
+    }
+
+    def compose(*arguments):
+        return run("docker-compose", *arguments, env=env)
+
+    def up(*flags):
+        compose("up", "-d", *flags)
+        container = compose("ps", "-q").strip()
+        until(lambda: run("docker", "inspect", "-f", "{{.State.Health.Status}}", container) == "healthy\n", "healthy")
+        return container
+
+    try:
+        container = up()
+        ticket = compose("exec", "-T", "hub", "cat", "/data/hub.ticket").strip()
+        invite = compose("exec", "-T", "hub", "broker", "invite", "@/data/hub.ticket", "--key", "/data/admin.key")
+        stranger = client("pub", ticket, "greetings", '"stranger"')
+        assert stranger.returncode != 0
+        assert "admit" in stranger.stderr
+        client("key", "new", key := tmp_path / "client.key")
+        assert client("pub", invite.strip(), "greetings", '"hello"', "--key", key).returncode == 0
+
+        assert run("docker", "port", container, "9464").split() == [f"127.0.0.1:{metrics_port}"]
+        with urllib.request.urlopen(f"http://127.0.0.1:{metrics_port}/metrics", timeout=30) as page:
+            assert b'topic="greetings"' in page.read()
+
+        compose("stop")
+        assert run("docker", "inspect", "-f", "{{.State.ExitCode}}", container) == "0\n"
+        up("--force-recreate")
+        assert "hello" in client("sub", ticket, "greetings", "--since", "start", "--count", 1, "--key", key).stdout
+    finally:
+        compose("down", "--volumes", "--timeout", "1")
+
+
+def test_systemd_accepts_the_unit_and_rates_it_as_confined(tmp_path):
+    unit = tmp_path / "broker-hub.service"
+    unit.write_text((DEPLOY / unit.name).read_text().replace("/opt/broker/bin/broker", BROKER))
+    verified = subprocess.run(["systemd-analyze", "verify", unit], capture_output=True, text=True, check=False)
+    assert (verified.returncode, [line for line in verified.stderr.splitlines() if unit.name in line]) == (0, [])
+    run("systemd-analyze", "security", "--offline=true", "--threshold=25", str(unit))
+
+
+def test_the_command_of_the_unit_runs_a_closed_hub_and_stops_cleanly(tmp_path):
+    unit = configparser.ConfigParser(strict=False, interpolation=None)
+    unit.read(DEPLOY / "broker-hub.service")
+    command = unit["Service"]["ExecStart"].replace("\\\n", " ")
+    for there, here in {
+        "/opt/broker/bin/broker": BROKER,
+        "/etc/broker": DEPLOY / "config",
+        "/var/lib/broker": tmp_path,
+        "0.0.0.0:4433": "127.0.0.1:0",
+        "127.0.0.1:9464": "127.0.0.1:0",
+    }.items():
+        assert there in command
+        command = command.replace(there, shlex.quote(str(here)))
+    with subprocess.Popen(shlex.split(command), stdout=subprocess.DEVNULL) as hub:
+        try:
+            until((ticket := tmp_path / "hub.ticket").exists, "the ticket file")
+            assert "admit" in client("ls", f"@{ticket}").stderr
+            assert client("invite", f"@{ticket}", "--key", tmp_path / "admin.key").returncode == 0
+        finally:
+            hub.terminate()
+    assert hub.returncode == 0
