@@ -177,15 +177,6 @@ class Registrations(Component):
             if session.registered and not session.is_hub:
                 self._send_registration(session, None)
 
-    def _capabilities_for(self, session: Session) -> tuple[str, ...]:
-        """Return the capabilities to announce. A spoke is not told that calls cross hubs while an older hub is
-        connected, because it then takes all hubs for equal."""
-        capabilities = (*CAPABILITIES, *GOSSIP_CAPABILITIES) if self._swarms.enabled else CAPABILITIES
-        is_spoke = session.registered and not session.is_hub
-        if is_spoke and any(CLUSTER_CALLS not in hub.registration.capabilities for hub in self._sessions.hubs()):
-            return tuple(one for one in capabilities if one != CLUSTER_CALLS)
-        return capabilities
-
     def _send_registration(self, session: Session, invite: str | None) -> None:
         # The home relay comes first. The others are where the hub goes if that fails, and a ticket may lack them.
         home = self._endpoint.relay_urls()
@@ -194,7 +185,7 @@ class Registrations(Component):
             operations=self._calls.operations_of(HUB),
             name=self._name,
             protocol=PROTOCOL_VERSION,
-            capabilities=self._capabilities_for(session),
+            capabilities=(*CAPABILITIES, *GOSSIP_CAPABILITIES) if self._swarms.enabled else CAPABILITIES,
             max_frame_bytes=self._sessions.max_frame_bytes,
             max_block=self._max_block,
             addrs=tuple(self._addrs())[:MAX_ADDRS],
