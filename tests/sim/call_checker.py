@@ -43,7 +43,7 @@ class CallChecker:
         self.world = world
         self.all: dict[str, CallRecord] = {}
         self.counts: dict[str, int] = {}
-        self.hub_ended_calls = self.hub_started_calls = 0
+        self.hub_ended_calls = self.hub_started_calls = self.hub_forwarded_calls = 0
         self.may_be_late = False
         """Whether calls may miss their deadline, because the run has freezes, partitions or heavy loss."""
 
@@ -101,5 +101,5 @@ class CallChecker:
                 raise Failure(f"call {call.id} of {call.caller} ({call.kind} {call.operation}) never ended")
         if self.hub_started_calls != self.hub_ended_calls:
             raise Failure(f"the hubs started {self.hub_started_calls} calls and ended {self.hub_ended_calls}")
-        if undisturbed and self.hub_ended_calls != len(self.all):
-            raise Failure(f"the hubs count {self.hub_ended_calls} calls, {len(self.all)} were made")
+        if undisturbed and (counted := self.hub_ended_calls - self.hub_forwarded_calls) != len(self.all):
+            raise Failure(f"the hubs count {counted} calls, {len(self.all)} were made")

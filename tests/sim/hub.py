@@ -357,6 +357,7 @@ class RecordedCalls(CallTable):
 
     def on_requested(self, *args: Any, **more: Any) -> list[Effect]:
         self._call_checker.hub_started_calls += 1
+        self._call_checker.hub_forwarded_calls += "to" in args[2]  # the caller's hub has counted it too
         return self._counted(super().on_requested(*args, **more))
 
     def on_responded(self, *args: Any) -> list[Effect]:
