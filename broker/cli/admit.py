@@ -18,7 +18,7 @@ from broker.cli.options import (
     TicketArgument,
     client_command,
 )
-from broker.cli.output import LineWriter, print_stderr
+from broker.cli.output import LineWriter, print_stderr, warn_unanswered
 from broker.cli.running import run
 from broker.errors import UsageError
 from broker.protocol.ticket import Ticket
@@ -134,6 +134,8 @@ async def _change(common: ClientOptions, ticket: str, verb: str, node_id: str) -
     writer = LineWriter()
     async with common.connect(ticket, f"broker {verb}") as spoke:
         answer = await spoke.call(f"hub.{verb}", {"node_id": node_id})
+    until = " until it learns of the ban" if verb == "ban" else ""
+    warn_unanswered(answer.get("unanswered", ()), f"connections to it may stay open{until}")
     if common.plain(writer):
         await writer.json({"event": verb, **answer})
     else:

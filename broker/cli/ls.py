@@ -1,4 +1,4 @@
-"""``broker ls``: lists a hub's spokes, operations, topics or consumer groups, by calling the hub's own operations."""
+"""``broker ls``: lists the spokes, operations, topics or consumer groups of a hub or its cluster."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from broker.cli.options import (
     TicketArgument,
     client_command,
 )
-from broker.cli.output import LineWriter, table
+from broker.cli.output import LineWriter, table, warn_unanswered
 from broker.cli.running import run
 from broker.errors import ExecutionFailed
 from broker.protocol.groups.policy import GroupPolicy
@@ -76,6 +76,9 @@ COLUMNS: dict[Kind, Columns] = {
 FULL_NODE_ID: Columns = {"NodeId": lambda row: row["node_id"]}
 """The column of a ``broker ls`` table that has the unabbreviated NodeId, used when the output is not a terminal."""
 
+HUB_NAME: Columns = {"hub": lambda row: row.get("hub_name")}
+"""The column that names each spoke's hub in a cluster."""
+
 
 @client_command
 def ls(
@@ -92,7 +95,7 @@ def ls(
     *,
     common: ClientOptions,
 ) -> int:
-    """List the spokes, operations, topics or consumer groups of a hub."""
+    """List the spokes, operations, topics or consumer groups of a hub and its cluster."""
     kind = "groups" if kind == "names" else kind
     return run(_list(common, ticket, KINDS if kind is None else (kind,)))
 
@@ -100,31 +103,35 @@ def ls(
 async def _list(common: ClientOptions, ticket: str, kinds: tuple[Kind, ...]) -> int:
     writer = LineWriter()
     columns = COLUMNS if writer.terminal else {**COLUMNS, "spokes": COLUMNS["spokes"] | FULL_NODE_ID}
+    unanswered: dict[str, dict[str, Any]] = {}
     async with common.connect(ticket, "broker ls") as spoke:
         for kind in kinds:
             listed: list[Any] = []
             async for page in _pages(spoke, "hub.names" if kind == "groups" else f"hub.{kind}"):
+                unanswered |= {hub["node_id"]: hub for hub in page.get("unanswered", ())}
                 # Leave out this command's own connection.
-                rows = [row for row in page if kind != "spokes" or row["node_id"] != spoke.node_id]
+                rows = [row for row in page["rows"] if kind != "spokes" or row["node_id"] != spoke.node_id]
                 if common.json:
                     await writer.lines(rows)
                 else:
                     listed += rows
             if not common.json:
-                await writer.text(table(kind.capitalize(), columns[kind], listed))
+                hub = HUB_NAME if any("hub_name" in row for row in listed) else {}
+                await writer.text(table(kind.capitalize(), columns[kind] | hub, listed))
+    warn_unanswered(unanswered.values(), "its spokes are missing from the output")
     return 0
 
 
-async def _pages(spoke: Spoke, operation: str) -> AsyncIterator[list[Any]]:
-    """Yield page by page the rows of one of the hub's listing operations, such as its list of topics. An older hub
+async def _pages(spoke: Spoke, operation: str) -> AsyncIterator[dict[str, Any]]:
+    """Yield the pages of one of the hub's listing operations, such as its list of topics. An older hub
     without paging returns all rows at once."""
     after = ""
     while True:
-        page = await spoke.call(operation, {"after": after, "limit": PAGE_ROWS})
+        page = await spoke.call(operation, {"after": after, "limit": PAGE_ROWS, "cluster": True})
         if isinstance(page, list):
-            yield page
+            yield {"rows": page}
             return
-        yield page["rows"]
+        yield page
         before, after = after, page["next"]
         if after is None:
             return

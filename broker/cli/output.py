@@ -37,6 +37,7 @@ __all__ = [
     "print_stderr",
     "read_chunks",
     "table",
+    "warn_unanswered",
 ]
 
 MAX_ERROR_LINES: Final = 3
@@ -166,6 +167,19 @@ class Sanitized:
 def note(message: str) -> None:
     """Print an informational message for the user on stderr."""
     print_stderr(logging.INFO, message.splitlines())
+
+
+def warn_unanswered(hubs: Iterable[dict[str, Any]], consequence: str) -> None:
+    """Warn of each hub in the ``unanswered`` field of a hub operation's output."""
+    reasons = {
+        "unreachable": "is unreachable",
+        "timeout": "did not answer in time",
+        "unsupported": "is too old to answer",
+        "busy": "is too busy to answer",
+    }
+    for hub in hubs:
+        reason = reasons.get(hub["reason"], "failed to answer")
+        print_stderr(logging.WARNING, [f"warning: hub {hub['name']} {reason}, so {consequence}"])
 
 
 def print_stderr(level: int, lines: list[str]) -> None:

@@ -50,11 +50,14 @@ async def print_receipts(writer: LineWriter, receipts: Receipts, *, plain: bool)
     if plain:
         counts = Counter(one.status for one in receipts.subscribers)
         summary = {"complete": receipts.complete, "partial": receipts.partial, "counts": counts, "missing": missing}
-        await writer.json({"event": "receipts", **summary})
+        unanswered = {"unanswered": receipts.unanswered} if receipts.unanswered else {}
+        await writer.json({"event": "receipts", **summary, **unanswered})
         return
     expected = len(receipts.received) + len(missing)
     line = f"received by {len(receipts.received):,} of {expected:,} subscribers" if expected else "no subscribers"
-    if receipts.partial is not None:
+    if receipts.unanswered:
+        line += f"; the list may be incomplete: these hubs did not answer: {', '.join(receipts.unanswered)}"
+    elif receipts.partial is not None:
         line += f"; the list may be incomplete: {PARTIAL.get(receipts.partial, receipts.partial)}"
     await writer.text(line)
     if missing:

@@ -10,6 +10,7 @@ import contextlib
 import logging
 import re
 from collections.abc import Callable
+from concurrent.futures import Future
 from typing import Any, Final
 
 import orjson
@@ -19,6 +20,7 @@ from broker.errors import AccessDenied, TicketError, Unreachable, ValidationFail
 from broker.hub.access.admission import DEFAULT_TTL, MAX_SCOPES, Admission
 from broker.hub.calls.listings import Listings, concatenate_rows, rows_from_dict
 from broker.hub.calls.operations import HubOperations
+from broker.hub.cluster.queries import Answers, ClusterQueries, KeyedRows, Row
 from broker.hub.cluster_state import Cluster
 from broker.hub.sessions import Sessions
 from broker.hub.spokes.dialling import Dialler
@@ -35,6 +37,8 @@ ADMINS_ONLY: Final = (
     "only administrators may {action} ({id}): pass --key DATA/admin.key, where DATA is the hub's data directory. "
     "The NodeIds in admission.admins and those invited with --scopes admin are administrators too"
 )
+
+KICKED: Final = "kicked by an administrator"
 
 _NODE_ID: Final = re.compile(r"[0-9a-f]{64}")
 _NODE_INPUT: Final = {
@@ -67,6 +71,7 @@ def add_admin_operations(
     admission: Admission,
     dialling: Dialler,
     cluster: Cluster,
+    queries: ClusterQueries,
     topics: Topics,
     *,
     disconnect: Callable[[str, str], int],
@@ -87,7 +92,31 @@ def add_admin_operations(
             answer["warning"] = warning
         return {**answer, "secret": secret, "durable": admission.durable}
 
-    def ban(node_id: str, caller: str) -> dict[str, Any]:
+    def ask_others(kind: str, node_id: str) -> Future[Row] | None:
+        """Ask the other hubs to count or close a NodeId's connections. Return None if there are no others, or if the
+        NodeId is a hub's: kicking a hub closes only this hub's link to it."""
+        if not queries.other_hubs() or node_id in cluster.hubs:
+            return None
+        own = len(sessions.by_node.get(node_id, ()))
+
+        def combine(answers: Answers) -> Row:
+            total = own + sum(one.info["connections"] for one in answers.by_hub.values())
+            return {"connections": total, "unanswered": answers.unanswered}
+
+        return queries.ask(kind, {"node_id": node_id}, combine, always=True)
+
+    def count_for_hub(input: Any, _: str) -> tuple[Row, KeyedRows]:
+        return {"connections": len(sessions.by_node.get(_parse_node_id(input), ()))}, ()
+
+    def kick_for_hub(input: Any, _: str) -> tuple[Row, KeyedRows]:
+        node_id = _parse_node_id(input)
+        log.info("an administrator at another hub kicked %s", node_id[:10])
+        return {"connections": disconnect(node_id, KICKED)}, ()
+
+    queries.serve("connections", count_for_hub)
+    queries.serve("kick", kick_for_hub)
+
+    def ban(node_id: str, caller: str) -> Row | Future[Row]:
         if node_id in (caller, cluster.hub):
             raise ValidationFailed("you cannot ban yourself or the hub: nobody might be left to lift the ban")
         if node_id in cluster.others:
@@ -96,16 +125,20 @@ def add_admin_operations(
                 "form a new cluster from the others (docs/failover.md)"
             )
         ended = len(sessions.by_node.get(node_id, ()))
+        # The query precedes the ban on each link, so it counts the connections that the ban is about to close.
+        everywhere = ask_others("connections", node_id)
         changed = admission.ban(node_id)
-        return {"node_id": node_id, "changed": changed, "connections": ended, "durable": admission.durable}
+        output = {"node_id": node_id, "changed": changed, "connections": ended, "durable": admission.durable}
+        return _updated(output, everywhere)
 
     def unban(node_id: str, _: str) -> dict[str, Any]:
         changed = admission.unban(node_id)
         admitted = bool(admission.policy.admitted(node_id))
         return {"node_id": node_id, "changed": changed, "admitted": admitted, "durable": admission.durable}
 
-    def kick(node_id: str, _: str) -> dict[str, Any]:
-        return {"node_id": node_id, "connections": disconnect(node_id, "kicked by an administrator")}
+    def kick(node_id: str, _: str) -> Row | Future[Row]:
+        everywhere = ask_others("kick", node_id)
+        return _updated({"node_id": node_id, "connections": disconnect(node_id, KICKED)}, everywhere)
 
     def resolve_target(input: Any) -> Ticket:
         try:
@@ -179,6 +212,19 @@ def add_admin_operations(
     add("hub.purge", "Delete the stored events of a topic or pattern", purge, PURGE_INPUT, PurgeRequest.read)
     add("hub.dials", "List the spokes that this hub dials", dials)
     add("hub.admissions", "List admitted NodeIds, banned NodeIds and unspent invites", admissions)
+
+
+def _updated(output: Row, fields: Future[Row] | None) -> Row | Future[Row]:
+    """Return ``output`` with the fields that the other hubs' answers add or replace, if they were asked."""
+    if fields is None:
+        return output
+    result: Future[Row] = Future()
+    fields.add_done_callback(
+        lambda done: (
+            result.set_exception(done.exception()) if done.exception() else result.set_result(output | done.result())
+        )
+    )
+    return result
 
 
 def _parse_node_id(input: Any) -> str:

@@ -25,6 +25,7 @@ from broker.hub.calls.operations import HubOperations
 from broker.hub.cluster.calls import ClusterCalls
 from broker.hub.cluster.leaving import LeavingNotice
 from broker.hub.cluster.links import ClusterLinks
+from broker.hub.cluster.queries import ClusterQueries
 from broker.hub.cluster_state import Cluster
 from broker.hub.component import Component, Scheduler
 from broker.hub.console.health import Health
@@ -264,10 +265,14 @@ class HubRouter(Router):
         metrics.registry.register(silence)
 
         # The hub's own operations.
-        listings = self.listings = Listings(transport, sessions, calls, topics, operations, clock, log.count_waiting)
-        add_admin_operations(
-            operations, listings, sessions, admission, dialling, cluster, topics, disconnect=self.kick, ticket=ticket
+        queries = ClusterQueries(config.name, cluster, sessions, admission, metrics, scheduler, clock)
+        listings = self.listings = Listings(
+            transport, sessions, calls, topics, operations, queries, clock, log.count_waiting
         )
+        add_admin_operations(
+            operations, listings, sessions, admission, dialling, cluster, queries, topics,
+            disconnect=self.kick, ticket=ticket,
+        )  # fmt: skip
         self.introductions = Introductions(
             transport, sessions, calls, admission, operations, metrics, scheduler, clock, rng, sign
         )
@@ -277,14 +282,14 @@ class HubRouter(Router):
         )  # fmt: skip
         self.shortcuts: ShortcutGrants = ShortcutGrants(config, sessions, calls, self.introductions, metrics, scheduler)
         receipts: ReceiptService = ReceiptService(
-            sessions, subscriptions, admission, cluster, operations, listings, metrics, scheduler, clock,
+            sessions, subscriptions, admission, queries, operations, listings, metrics, scheduler, clock,
             restarted=saved_state.port is not None, file=roster,
         )  # fmt: skip
         savings = GossipSavings(sessions, topics, swarms, cluster, metrics, clock)
         metrics.registry.register(savings)
         health = Health(metrics.registry.collect, not_ready)
         self.watch = ConsoleWatch(
-            config.name or "hub", sessions, topics, listings, operations, health, scheduler, clock
+            config.name or "hub", sessions, topics, listings, operations, queries, health, scheduler, clock
         )
 
         components = (
@@ -318,6 +323,7 @@ class HubRouter(Router):
             call_messages,
             self.shortcuts,
             dialling,
+            queries,
             self.watch,
         )
         super().__init__(components, topic_messages, gate, silence, sessions, scheduler, metrics)

@@ -41,6 +41,8 @@ STARTS: Final = "topic.starts"
 """A message type and the capability of a subscriber that need not be told of departed publishers until they matter."""
 CLUSTER_CAPABILITY: Final = "realm/1"
 """The capability by which a peer identifies itself as another hub of the same cluster."""
+QUERIES: Final = "hub.query"
+"""A message type and the capability of a hub that answers the other hubs' queries, as for listings and receipts."""
 BEGIN: Final = "topic.begin"
 """The capability of a hub that tells a subscription its first sequence number from each publisher (``topic.begin``),
 and of a spoke that wants those reports."""

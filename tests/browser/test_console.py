@@ -15,6 +15,7 @@ from playwright.async_api import expect
 from benchmarks.console import CROWDED, crowd
 from tests.browser.pages import IN_A_BROWSER, run
 from tests.cli.processes import COMMAND, environment
+from tests.hub.cluster.rig import invite_ticket
 from tests.rig import MetricValues, a_hub, a_peer, serving, spokes, until
 
 pytestmark = IN_A_BROWSER
@@ -264,3 +265,12 @@ async def test_changing_the_page_while_the_hub_is_unreachable_logs_no_error(page
     await go(page, "spokes")
     assert await run(page, "const image = new Image(); image.src = 'icon.svg'; await image.decode(); return true;")
     await shows(page, "The data shown is out of date")
+
+
+async def test_a_cluster_shows_the_spokes_of_other_hubs_and_names_a_hub_that_is_down(page, tmp_path):
+    async with console(page, data=tmp_path / "east", name="east") as east:
+        invite = invite_ticket(east, "realm").encode()
+        async with a_hub(data=tmp_path / "west", name="west", join=invite) as west, a_peer(west.ticket):
+            await go(page, "spokes")
+            await shows(page, "raw at west")
+        await shows(page, "This list lacks the hubs that did not answer: west (unreachable).")

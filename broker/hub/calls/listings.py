@@ -3,6 +3,9 @@
 A request ``{"after"?, "limit"?}`` returns one page ``{"rows", "next"}``. ``next`` is the ``after`` of the following
 request, and null on the last page. Rows are sorted by key, so a row that exists throughout the pagination is listed
 exactly once, whatever else is added or removed meanwhile.
+
+In a cluster, ``cluster`` in the request chooses between the rows of all hubs and those of this hub. A page of all hubs'
+rows also has ``unanswered``, the hubs whose rows it lacks.
 """
 
 from __future__ import annotations
@@ -10,6 +13,8 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
 from itertools import chain, islice
 from typing import Any, Final
 
@@ -17,6 +22,9 @@ import orjson
 
 from broker.errors import ValidationFailed
 from broker.hub.calls.operations import HubOperations
+from broker.hub.cluster.lists import ClusterList, Merged
+from broker.hub.cluster.queries import ClusterQueries, KeyedRows, Row
+from broker.hub.log_limit import LimitedLog
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
 from broker.hub.topics.topics import Topics
@@ -35,6 +43,8 @@ MAX_PAGE_BYTES: Final = 262_144
 from waiting behind a megabyte."""
 ENVELOPE_BYTES: Final = 512
 """Bytes of a reply frame that are reserved for everything except the operation's output."""
+UNANSWERED_BYTES: Final = 1_024
+"""Bytes of a reply frame that are reserved for each hub that the reply may have to name as unanswered."""
 MAX_SPOKES_PER_ROW: Final = 1_000
 """Maximum number of spokes that one row of the ``hub.operations`` listing names as providers of an operation. An
 operation with more is split into several rows."""
@@ -42,7 +52,6 @@ MAX_SPOKE_BYTES: Final = 1_024
 """Upper bound of the JSON size of one spoke (a NodeId and a name of 128 characters) in the
 ``hub.operations`` listing."""
 
-Row = dict[str, Any]
 Rows = Callable[[str], Iterator[tuple[str, Row]]]
 """The source of a listing's rows: a function that yields, in key order, the ``(key, row)`` pairs whose key sorts after
 its argument."""
@@ -78,49 +87,96 @@ class Listings:
         calls: CallTable,
         topics: Topics,
         operations: HubOperations,
+        queries: ClusterQueries,
         clock: Clock,
         log_lag_of: Callable[[int], int],
     ) -> None:
-        self._clock, self._log_lag_of = clock, log_lag_of
+        self._queries, self._clock, self._log_lag_of = queries, clock, log_lag_of
+        self._too_large = LimitedLog("more than %d lists exceeded the frame limit; no more are logged for %d s")
         self._transport, self._sessions, self._calls, self._topics = transport, sessions, calls, topics
         self._topic_names = SortedNames()
         self._max_bytes = sessions.max_frame_bytes - ENVELOPE_BYTES
         self._max_spokes = min(MAX_SPOKES_PER_ROW, max(1, sessions.max_frame_bytes // MAX_SPOKE_BYTES))
         self._add_operation = operations.add
         self.lists: dict[str, Rows] = {}
-        self.add(
+        self._add_for_cluster(
             "operations",
             "List the operations that can be called, and the spokes that provide them",
             self._operation_rows,
         )
-        self.add("spokes", "List the connected spokes, with their transport and backlog", self._spoke_rows)
-        self.add("topics", "List the topics that have events or subscribers", self._topic_rows)
+        self._add_for_cluster("spokes", "List the connected spokes, with their transport and backlog", self._spoke_rows)
+        # Clients call hub.topics to check their connection, so by default it must not wait for another hub.
+        self._add_for_cluster(
+            "topics", "List the topics that have events or subscribers", self._topic_rows, by_default=False
+        )
 
     def add(self, name: str, description: str, rows: Rows) -> None:
         """Register a listing, which becomes the operation ``hub.<name>`` and can be followed with ``hub.watch``."""
         self.lists[name] = rows
         self._add_operation(f"hub.{name}", description, lambda input, _caller: self.answer(rows, input))
 
+    def _add_for_cluster(self, name: str, description: str, rows: Rows, *, by_default: bool = True) -> None:
+        """Register a listing of which every hub has a part. ``by_default`` is whether it covers all hubs if the request
+        does not choose."""
+        merged = ClusterList(self._queries, name, name, rows)
+
+        def answer(input: Any, _caller: str) -> Any:
+            chosen = input.get("cluster") if isinstance(input, dict) else None
+            if not self._queries.other_hubs():
+                return self.answer(rows, input)
+            if not isinstance(chosen, bool | None):
+                raise ValidationFailed("cluster must be true (all hubs) or false (only this hub)")
+            if not (by_default if chosen is None else chosen):
+                return self.answer(rows, input)
+            if input is None:
+                return merged.fetch("", self._max_bytes, self._max_bytes, partial(self._all_merged_rows, name))
+            after, limit = _parse_page_request(input)
+            return merged.fetch(after, limit, 0, partial(self._merged_page, after, limit))
+
+        self.lists[name] = rows
+        self._add_operation(f"hub.{name}", description, answer)
+
+    def _merged_page(self, after: str, limit: int, merged: Merged) -> Row:
+        return self._page(merged.rows, after, limit, more_follow=merged.more) | {"unanswered": merged.unanswered}
+
+    def _all_merged_rows(self, name: str, merged: Merged) -> list[Row]:
+        """Return the whole list of the cluster, or only this hub's part if the whole does not fit into a frame."""
+        with suppress(ValidationFailed):
+            if not merged.more:
+                return self._all_rows(merged.rows)
+        own = self._all_rows(self.lists[name](""))
+        self._too_large.warn(
+            self._clock.monotonic(),
+            name,
+            "hub.%s returned only this hub's rows, because the cluster's exceed the frame limit: ask for pages",
+            name,
+        )
+        return own
+
     # Pagination.
 
     def answer(self, rows: Rows, input: Any) -> Any:
         """Return all rows of a listing if ``input`` is None, and otherwise the page that ``input`` requests."""
         if input is None:
-            return self._all_rows(rows)
+            return self._all_rows(rows(""))
         after, limit = _parse_page_request(input)
+        return self._page(rows(after), after, limit)
+
+    def _page(self, rows: KeyedRows, after: str, limit: int, *, more_follow: bool = False) -> Row:
         page, last, size, more = list[Row](), after, 0, False
-        for key, row in islice(rows(after), limit + 1):
+        max_bytes = min(MAX_PAGE_BYTES, self._max_bytes - UNANSWERED_BYTES * len(self._queries.other_hubs()))
+        for key, row in islice(rows, limit + 1):
             row, length = self.fit_row(row)
-            more = len(page) == limit or (bool(page) and size + length > min(MAX_PAGE_BYTES, self._max_bytes))
+            more = len(page) == limit or (bool(page) and size + length > max_bytes)
             if more:
                 break
             page.append(row)
             last, size = key, size + length
-        return {"rows": page, "next": last if more else None}
+        return {"rows": page, "next": last if more or more_follow else None}
 
-    def _all_rows(self, rows: Rows) -> list[Row]:
+    def _all_rows(self, rows: KeyedRows) -> list[Row]:
         listed, size = list[Row](), 0
-        for _, row in rows(""):
+        for _, row in rows:
             size += _size(row)
             self.check_size(size)
             listed.append(row)
@@ -149,7 +205,7 @@ class Listings:
     # Rows.
 
     def _operation_rows(self, after: str) -> Iterator[tuple[str, Row]]:
-        per_row = self._max_spokes
+        per_row = max(1, self._max_spokes // (1 + len(self._queries.other_hubs())))  # the hubs' rows are joined
         for operation, spokes in self._calls.operations_from(after.partition(" ")[0]):
             providers = [
                 {"node_id": id, "name": name, **({} if liveness is Liveness.RESPONSIVE else {"silent": True})}
@@ -172,7 +228,8 @@ class Listings:
                 )
 
     def _spoke_rows(self, after: str) -> Iterator[tuple[str, Row]]:
-        keys = {f"{session.node_id} {session.peer:020}": session for session in self._sessions.values()}
+        hub = self._queries.own_id[:10]
+        keys = {f"{session.node_id} {session.peer:020} {hub}": session for session in self._sessions.values()}
         by_gossip = Counter(
             chain.from_iterable(channel.gossip_subscribers for channel in self._topics.by_name.values())
         )

@@ -3,13 +3,17 @@
 Each list is built once a second and shared by its watchers, and is not built while it has none. Nothing is queued for
 a watcher that has no stream credit. When it gets credit again, it receives the difference between its last snapshot
 and the current one. The rows come from hub/calls/listings.py, and the alerts from health.py.
+
+In a cluster, a list that every hub has a part of is fetched from all of them, and replaced when they have answered.
 """
 
 from __future__ import annotations
 
+import logging
 import math
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import count, islice
@@ -18,8 +22,10 @@ from typing import Any, Final, NamedTuple
 import orjson
 
 from broker.errors import ExecutionFailed, ValidationFailed
-from broker.hub.calls.listings import Listings, Row
+from broker.hub.calls.listings import Listings
 from broker.hub.calls.operations import HubOperations, HubStream
+from broker.hub.cluster.lists import ClusterList, Merged
+from broker.hub.cluster.queries import ClusterQueries, KeyedRows, Row
 from broker.hub.component import Component, Scheduler
 from broker.hub.console.health import READING_INTERVAL, Health
 from broker.hub.metrics.metrics import close_label
@@ -30,6 +36,8 @@ from broker.runtime.clock import Clock
 from broker.version import VERSION
 
 __all__ = ["ConsoleWatch"]
+
+log = logging.getLogger("broker.hub")
 
 REFRESH_INTERVAL: Final = 1.0
 IDLE_FACTOR: Final = 20
@@ -45,16 +53,17 @@ MAX_LIST_BYTES: Final = 4 * 1024 * 1024
 MAX_WATCHERS, MAX_WATCHERS_PER_NODE = 256, 32
 """The maximum number of ``hub.watch`` streams per hub and per NodeId. A console tab uses up to three."""
 MAX_DEPARTURES: Final = 100
-
-KeyedRows = Iterable[tuple[str, Row]]
+CLUSTER_LISTS: Final = ("spokes", "operations", "topics", "departures")
+"""The lists of which each hub of a cluster has a part."""
 
 
 class Snapshot(NamedTuple):
     """The rows of one of the web console's lists at one moment, as JSON by row key. ``truncated`` is true if a limit
-    excluded further rows."""
+    excluded further rows. ``unanswered`` are the hubs whose rows are missing."""
 
     rows: dict[str, bytes]
     truncated: bool
+    unanswered: tuple[Row, ...] = ()
 
 
 @dataclass(slots=True)
@@ -83,6 +92,7 @@ class ConsoleWatch(Component):
         topics: Topics,
         listings: Listings,
         operations: HubOperations,
+        queries: ClusterQueries,
         health: Health,
         scheduler: Scheduler,
         clock: Clock,
@@ -95,12 +105,21 @@ class ConsoleWatch(Component):
         self._lists: dict[str, Callable[[], KeyedRows]] = {
             **{name: partial(rows, "") for name, rows in listings.lists.items()},
             "hub": lambda: [("hub", self._hub)],
-            "departures": lambda: self._departures,
+            "departures": lambda: sorted(self._departures),
             "operations": self._operation_rows,
             "topics": self._topic_rows,
         }
         self._watchers: list[Watcher] = []
+        self._queries = queries
+        self._cluster_lists = {
+            name: ClusterList(queries, f"watch.{name}", name, partial(self._own_rows_after, name))
+            for name in CLUSTER_LISTS
+        }
+        self._own_rows: dict[str, list[tuple[str, Row]]] = {}
+        """This hub's part of each list that has been needed since the last refresh, with one row beyond the limit."""
         self._snapshots: dict[str, Snapshot] = {}
+        self._fetching: set[str] = set()
+        """The lists whose next snapshot waits for other hubs."""
         self._previous_event_counts: tuple[float, dict[str, int]] = (-math.inf, {})
         """The time at which topics were last listed, and each topic's event count then, for computing rates."""
         self._refreshed_at, self._refresh_cost, self._idle_interval = -math.inf, 0.0, math.inf
@@ -142,7 +161,9 @@ class ConsoleWatch(Component):
             "how": close_label(code),
             "reason": reason[:MAX_ERROR_CHARS],
         }
-        self._departures.append((str(next(self._departure_ids)), {**row, "at": self._clock.time()}))
+        at = self._clock.time()
+        key = f"{at:020.6f} {next(self._departure_ids):012} {self._queries.own_id[:10]}"
+        self._departures.append((key, {**row, "at": at}))
 
     def flush(self, now: float) -> float | None:
         self._watchers = [one for one in self._watchers if one.stream.is_open]
@@ -153,9 +174,8 @@ class ConsoleWatch(Component):
         if now >= self._next_refresh(interval):
             self._refresh(now)
         for one in ready:
-            if not one.items and (snapshot := self._snapshot(one.list)) is not one.sent:
-                one.items += _diff_items(one.sent, snapshot, min(MAX_ITEM_BYTES, self._sessions.max_frame_bytes // 2))
-                one.sent = snapshot
+            if not one.items:
+                self._queue_changes(one, self._snapshot(one.list))
             if one.items:
                 one.stream.send(one.items.popleft())
         return now + ITEM_INTERVAL if any(one.items for one in ready) else self._next_refresh(interval)
@@ -165,20 +185,56 @@ class ConsoleWatch(Component):
 
     def _refresh(self, now: float) -> None:
         self._hub |= self._health.evaluate(now, self._clock.time())
+        self._own_rows.clear()
         self._snapshots.clear()
         self._refreshed_at, self._refresh_cost = now, self._clock.monotonic() - now
 
-    def _snapshot(self, name: str) -> Snapshot:
-        if name not in self._snapshots:
-            began, source = self._clock.monotonic(), iter(self._lists[name]())
-            rows, size = dict[str, bytes](), 0
-            for key, row in islice(source, MAX_ROWS):
-                rows[key] = orjson.dumps(row)
-                if (size := size + len(rows[key])) > MAX_LIST_BYTES:
-                    break
-            self._snapshots[name] = Snapshot(rows, next(source, None) is not None)
-            self._refresh_cost += self._clock.monotonic() - began
-        return self._snapshots[name]
+    def _snapshot(self, name: str) -> Snapshot | None:
+        """Return the current snapshot of a list, or None while it waits for other hubs."""
+        if name not in self._snapshots and name not in self._fetching:
+            if name in self._cluster_lists and self._queries.other_hubs():
+                self._fetching.add(name)
+                fetched = self._cluster_lists[name].fetch("", MAX_ROWS, MAX_LIST_BYTES, partial(self._encode, name))
+                fetched.add_done_callback(partial(self._on_fetched, name))
+            else:
+                self._snapshots[name] = self._encode(name, Merged(self._own_rows_after(name, ""), False, []))
+        return self._snapshots.get(name)
+
+    def _on_fetched(self, name: str, fetched: Future[Snapshot]) -> None:
+        self._fetching.remove(name)
+        if (error := fetched.exception()) is not None:
+            log.error("the console's list of %s cannot be built", name, exc_info=error)
+        snapshot = self._snapshots[name] = Snapshot({}, True) if error else fetched.result()
+        # Queue it now, because the next flush may begin with a refresh that discards it.
+        for one in self._watchers:
+            if one.list == name and one.stream.credit:
+                self._queue_changes(one, snapshot)
+        self._schedule_flush()
+
+    def _queue_changes(self, watcher: Watcher, snapshot: Snapshot | None) -> None:
+        if not watcher.items and snapshot is not None and snapshot is not watcher.sent:
+            max_bytes = min(MAX_ITEM_BYTES, self._sessions.max_frame_bytes // 2)
+            watcher.items += _diff_items(watcher.sent, snapshot, max_bytes)
+            watcher.sent = snapshot
+
+    def _encode(self, name: str, merged: Merged) -> Snapshot:
+        began, rows, size = self._clock.monotonic(), dict[str, bytes](), 0
+        for key, row in islice(merged.rows, MAX_ROWS):
+            rows[key] = orjson.dumps(self._listings.fit_row(row)[0] if name == "operations" else row)
+            if (size := size + len(rows[key])) > MAX_LIST_BYTES:
+                break
+        self._refresh_cost += self._clock.monotonic() - began
+        return Snapshot(rows, merged.more or next(merged.rows, None) is not None, tuple(merged.unanswered))
+
+    def _own_rows_after(self, name: str, after: str) -> Iterator[tuple[str, Row]]:
+        """Yield this hub's part of a list, which is built at most once for each refresh."""
+        now = self._clock.monotonic()
+        if name in self._own_rows and not after and now >= self._next_refresh(REFRESH_INTERVAL):
+            self._refresh(now)  # the list's watchers may all be at other hubs
+        if name not in self._own_rows:
+            self._own_rows[name] = list(islice(self._lists[name](), MAX_ROWS + 1))
+            self._refresh_cost += self._clock.monotonic() - now
+        return (one for one in self._own_rows[name] if one[0] > after or not after)
 
     # These methods add metrics to the listings' rows. A count is null if the row's name is beyond the label limit.
 
@@ -186,7 +242,7 @@ class ConsoleWatch(Component):
         calls, failed = self._health.sum_by("operation", "broker_calls"), self._health.failures()
         for key, row in self._listings.lists["operations"](""):
             row |= {"calls": calls.get(row["operation"]), "failed": failed.get(row["operation"])}
-            yield key, self._listings.fit_row(row)[0]
+            yield key, row
 
     def _topic_rows(self) -> KeyedRows:
         now, lost, (then, before) = (
@@ -225,4 +281,5 @@ def _diff_items(before: Snapshot | None, after: Snapshot, max_bytes: int) -> Ite
             rows[key] = orjson.Fragment(row)
         else:
             gone.append(key)
-    yield {"rows": rows, "gone": gone, "cut": after.truncated}
+    unanswered = {"unanswered": after.unanswered} if after.unanswered else {}
+    yield {"rows": rows, "gone": gone, "cut": after.truncated, **unanswered}

@@ -52,7 +52,8 @@ GRANT_REFUSAL_LABELS: Final = (
 )
 """Prometheus label values for the reasons why the hub refuses a direct connection between two spokes."""
 Limit = Literal[
-    "authors", "calls_in_flight", "connections", "frame_bytes", "guests", "hub_connections", "line", "log_bytes",
+    "authors", "calls_in_flight", "cluster_queries", "connections", "frame_bytes", "guests", "hub_connections", "line",
+    "log_bytes",
     "offline_subscribers", "operations", "places", "publish_rate", "queued_bytes", "receipt_positions", "remote_peers",
     "repairs", "report_backlog", "reports", "subscriptions", "swarm_authors", "swarms", "topics",
 ]  # fmt: skip

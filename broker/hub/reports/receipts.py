@@ -1,14 +1,17 @@
 """The operation ``hub.receipts``, which lists for a published event which subscribers have it and which do not.
 
 The subscribers' reported positions are kept in memory only. The list of who subscribes to what survives a restart
-(roster.py).
+(roster.py). In a cluster, the hub that is asked merges the lists of all hubs.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterable
-from dataclasses import dataclass
+from concurrent.futures import Future
+from dataclasses import dataclass, replace
+from functools import partial
 from itertools import islice
 from sys import intern
 from typing import Annotated, Any, Final
@@ -17,9 +20,9 @@ from pydantic import Field, ValidationError
 
 from broker.errors import AccessDenied, TopicError, ValidationFailed
 from broker.hub.access.admission import Admission
-from broker.hub.calls.listings import Listings, Row, rows_from_dict
+from broker.hub.calls.listings import Listings, rows_from_dict
 from broker.hub.calls.operations import HubOperations
-from broker.hub.cluster_state import Cluster
+from broker.hub.cluster.queries import UNLIMITED, Answers, ClusterQueries, KeyedRows, Row
 from broker.hub.component import Component, Scheduler
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.reports.roster import Roster, RosterFile, Subscriber
@@ -30,6 +33,7 @@ from broker.protocol.messages import Name, Seq
 from broker.protocol.reports.departures import MAX_DEPARTURES, MAX_PATTERNS, Departures
 from broker.protocol.reports.message import RECEIPTS, REPORTS, SequenceReport
 from broker.protocol.reports.positions import PositionTable
+from broker.protocol.reports.receipts import merge_receipts
 from broker.protocol.topics.patterns import SubscriptionTable, check_topic
 from broker.protocol.values import describe_validation_error, type_adapter
 from broker.runtime.clock import Clock
@@ -72,7 +76,7 @@ class ReceiptService(Component):
         sessions: Sessions,
         subscriptions: SubscriptionTable,
         admission: Admission,
-        cluster: Cluster,
+        queries: ClusterQueries,
         operations: HubOperations,
         listings: Listings,
         metrics: HubMetrics,
@@ -82,12 +86,10 @@ class ReceiptService(Component):
         restarted: bool,
         file: RosterFile | None,
     ) -> None:
-        self._sessions, self._subscriptions, self._admission, self._cluster = (
-            sessions,
-            subscriptions,
-            admission,
-            cluster,
-        )
+        self._sessions, self._subscriptions, self._admission = sessions, subscriptions, admission
+        self._queries = queries
+        self._served: tuple[_Query, list[tuple[str, Row]]] | None = None
+        """The rows that another hub fetched last, so that a long list is not built again for each of its pages."""
         self._listings, self._metrics, self._scheduler, self._clock = listings, metrics, scheduler, clock
         self._positions, self._departures = PositionTable(), Departures()
         self._expire_at = clock.monotonic() + EXPIRY_INTERVAL
@@ -103,6 +105,7 @@ class ReceiptService(Component):
                 )
             )
         operations.add(RECEIPTS, "Report which subscribers have received an event", self._answer)
+        queries.serve("receipts", self._answer_hub)
 
     def record(self, session: Session, row: SequenceReport, now: float) -> None:
         """Record, for delivery receipts, how far a subscriber reports having received one publisher's events on
@@ -157,6 +160,7 @@ class ReceiptService(Component):
     def tick(self, now: float) -> None:
         if now >= self._expire_at:
             self._expire_at = now + EXPIRY_INTERVAL
+            self._served = None
             self._positions.expire(now)
             self._departures.expire(now)
             self._changed |= self._file is not None and self._file.failing
@@ -188,16 +192,49 @@ class ReceiptService(Component):
                 subscribers.append(Subscriber(session.node_id, session.name, saved, None))
         return Roster(tuple(subscribers), final)
 
-    def _answer(self, input: Any, caller: str) -> dict[str, Any]:
+    def _answer(self, input: Any, caller: str) -> Row | Future[Row]:
         query, now = _parse(input), self._clock.monotonic()
         if not self._admission.permissions_of(caller).may("publish", query.topic):
             raise AccessDenied(
                 f"receipts of {query.topic!r} are only for administrators and NodeIds that may publish to that topic"
             )
-        rows = self._rows(query, query.author or caller, now)
-        partial = "cluster" if self._cluster.has_other_hubs else "restarted" if now < self._reconnecting_until else None
+        author = query.author or caller
+        if not self._queries.other_hubs():
+            reason = "restarted" if now < self._reconnecting_until else None
+            return self._output(query, input, self._rows(query, author, now), reason)
+        request = {"topic": query.topic, "epoch": query.epoch, "seq": query.seq, "last": query.last, "author": author}
+        merge = partial(self._merge, query, input, author)
+        return self._queries.ask("receipts", request, merge, max_rows=UNLIMITED, max_bytes=UNLIMITED)
+
+    def _output(self, query: _Query, input: Any, rows: dict[str, Row], reason: str | None) -> Row:
         page = {} if query.summary else self._listings.answer(rows_from_dict(rows), input)
-        return {"counts": Counter(row["status"] for row in rows.values()), "partial": partial, **page}
+        return {"counts": Counter(row["status"] for row in rows.values()), "partial": reason, **page}
+
+    def _merge(self, query: _Query, input: Any, author: str, answers: Answers) -> Row:
+        """Return the output of ``hub.receipts`` for the whole cluster."""
+        now, by_node = self._clock.monotonic(), dict[str, list[Row]]()
+        # max_offline applies after the merge: however long ago a subscriber left one hub, it is not late at the next.
+        own = self._rows(replace(query, max_offline=None), author, now).items()
+        for hub, listed in [(self._queries.own_id, own), *((hub, one.rows) for hub, one in answers.by_hub.items())]:
+            for node_id, row in listed:
+                by_node.setdefault(node_id, []).append({**row, "hub": hub})
+        rows = {
+            row["node_id"]: row
+            for row in map(merge_receipts, by_node.values())
+            if query.max_offline is None or row["offline_for"] is None or row["offline_for"] < query.max_offline
+        }
+        restarted = now < self._reconnecting_until or any(one.info["restarted"] for one in answers.by_hub.values())
+        reason = "cluster" if answers.unanswered else "restarted" if restarted else None
+        return self._output(query, input, rows, reason) | {"unanswered": answers.unanswered}
+
+    def _answer_hub(self, input: Any, after: str) -> tuple[Row, KeyedRows]:
+        """Answer another hub's query with the receipts of this hub's subscribers."""
+        query, now = _parse(input), self._clock.monotonic()
+        if not after or self._served is None or self._served[0] != query:
+            self._served = query, sorted(self._rows(query, input["author"], now).items())
+        rows = self._served[1]
+        start = bisect_right(rows, after, key=lambda one: one[0])
+        return {"restarted": now < self._reconnecting_until}, islice(rows, start, None)
 
     def _rows(self, query: _Query, publisher: str, now: float) -> dict[str, Row]:
         """Return the delivery receipt of the queried event for each NodeId that subscribes to its topic or is

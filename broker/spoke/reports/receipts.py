@@ -47,8 +47,10 @@ class Receipts:
 
     subscribers: tuple[Receipt, ...]
     partial: str | None = None
-    """The reason why the list of receipts may lack subscribers: ``cluster`` (other hubs exist) or ``restarted`` (the
-    hub crashed recently). None if the list is whole."""
+    """The reason why the list of receipts may lack subscribers: ``cluster`` (it lacks those of another hub) or
+    ``restarted`` (a hub crashed recently). None if the list is whole."""
+    unanswered: tuple[str, ...] = ()
+    """The names of the cluster's hubs that did not answer, and whose subscribers the list therefore lacks."""
 
     @property
     def received(self) -> list[Receipt]:
@@ -97,8 +99,9 @@ async def fetch_receipts(
         expired = now() >= deadline
         try:
             if expired or _is_final(await _query_hub(calls, {**query, "summary": True})):
-                receipts = await _all_pages(calls, query)
-                if expired or not any(receipt.status in ("behind", "offline") for receipt in receipts.subscribers):
+                receipts, may_answer = await _all_pages(calls, query)
+                waits = may_answer or any(receipt.status in ("behind", "offline") for receipt in receipts.subscribers)
+                if expired or not waits:
                     return receipts
         except HubAway as error:
             if expired or not error.retryable:
@@ -109,18 +112,26 @@ async def fetch_receipts(
 
 def _is_final(summary: Mapping[str, Any]) -> bool:
     statuses = summary["counts"].keys() - {"late"}
-    return bool(statuses) and statuses.isdisjoint(("behind", "offline")) and summary["partial"] != "restarted"
+    waits = summary["partial"] == "restarted" or _hub_may_answer_later(summary)
+    return bool(statuses) and statuses.isdisjoint(("behind", "offline")) and not waits
 
 
-async def _all_pages(calls: CallClient, query: dict[str, Any]) -> Receipts:
+def _hub_may_answer_later(output: Mapping[str, Any]) -> bool:
+    return any(hub["reason"] != "unsupported" for hub in output.get("unanswered", ()))
+
+
+async def _all_pages(calls: CallClient, query: dict[str, Any]) -> tuple[Receipts, bool]:
+    """Return the receipts, and whether they lack a hub that may answer a later query."""
     subscribers: list[Receipt] = []
-    after, partial = "", None
+    after, partial, unanswered, may_answer = "", None, set[str](), False
     while True:
         page = await _query_hub(calls, {**query, "after": after})
         subscribers += (Receipt(row["node_id"], row["name"], row["status"], row["offline_for"]) for row in page["rows"])
         partial = partial or page["partial"]
+        unanswered.update(hub["name"] for hub in page.get("unanswered", ()))
+        may_answer |= _hub_may_answer_later(page)
         if page["next"] is None:
-            return Receipts(tuple(subscribers), partial)
+            return Receipts(tuple(subscribers), partial, tuple(sorted(unanswered))), may_answer
         if page["next"] <= after:
             raise ExecutionFailed(f"{RECEIPTS} returned the page after {after!r} twice; this is a fault of the hub")
         after = page["next"]

@@ -96,7 +96,7 @@ async def test_topics_beyond_the_label_limit_share_a_label():
     assert numbers("topic_subscribers", topic="other") == 1
 
 
-async def test_a_cluster_counts_each_event_once_and_its_receipts_are_partial(tmp_path):
+async def test_a_cluster_counts_each_event_once(tmp_path):
     async with two_hubs(tmp_path) as hubs, connect(hubs[0].ticket) as pub, connect(hubs[1].ticket) as sub:
         async with AsyncExitStack() as stack:
             events = await subscribed(stack, sub)
@@ -108,7 +108,7 @@ async def test_a_cluster_counts_each_event_once_and_its_receipts_are_partial(tmp
             assert [MetricValues(hub)("topic_subscribers") for hub in hubs] == [0, 1]
         assert [MetricValues(hub)("events_originated_total") for hub in hubs] == [100, 0]
         assert sum(MetricValues(hub)("events_delivered_total") for hub in hubs) >= 100
-        assert (await pub.receipts(TOPIC, event)).partial == "cluster"
+        assert await pub.receipts(TOPIC, event, timeout=TIMEOUT)
 
 
 async def test_gossip_that_serves_nobody_is_shown_and_logged_once(monkeypatch, caplog):

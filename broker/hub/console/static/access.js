@@ -3,9 +3,11 @@ import { explain, form, h, heading, labelled, moment, nodeIds, searchField, set,
 
 const LIFETIMES = [["an hour", 3600], ["a day", 86400], ["a week", 604800]];
 const STATES = { admitted: "admitted", banned: "banned", invites: "invited" };
+const closed = ({ connections, unanswered = [] }) =>
+  `Connections closed: ${connections}.${unanswered.map(({ name, reason }) => ` Hub ${name} did not answer (${reason}).`).join("")}`;
 const DONE = {
-  Kick: ({ connections }) => `Kicked. Connections closed: ${connections}.`,
-  Ban: ({ connections }) => `Banned. Connections closed: ${connections}.`,
+  Kick: output => `Kicked. ${closed(output)}`,
+  Ban: output => `Banned. ${closed(output)}`,
   Unban: ({ changed }) => (changed ? "The ban is lifted." : "This NodeId was not banned."),
 };
 

@@ -27,10 +27,10 @@ function watch(signal, list, view) {
   whileOpen(signal, async function follow() {
     const all = new Map();
     try {
-      for await (const { rows, gone, more, cut } of hub.stream("hub.watch", { list }, { signal, credit: 2 })) {
+      for await (const { rows, gone, more, cut, unanswered } of hub.stream("hub.watch", { list }, { signal, credit: 2 })) {
         for (const key of gone) all.delete(key);
         for (const [key, row] of Object.entries(rows)) all.set(key, row);
-        if (!more) view.show(Object.assign(all, { cut }));
+        if (!more) view.show(Object.assign(all, { cut, unanswered }));
       }
     } catch (error) {
       if (signal?.aborted || hub.state !== "open") return;

@@ -87,7 +87,8 @@ export function table(ariaLabel, columns, { search, empty, rank = () => 0 }) {
     draw();
   }
   const more = h("button.more", { hidden: true, onclick: showMore });
-  const element = h(".table", h("", { role: "table", ariaLabel }, h(".row.head", { role: "row" }, heads), body), more, note);
+  const missing = h("p.warn", { hidden: true, role: "status" });
+  const element = h(".table", missing, h("", { role: "table", ariaLabel }, h(".row.head", { role: "row" }, heads), body), more, note);
   element.style.setProperty("--columns", columns.map(({ width = 1 }) => `${width}fr`).join(" "));
   function draw() {
     if (!entries) return;
@@ -96,6 +97,8 @@ export function table(ariaLabel, columns, { search, empty, rank = () => 0 }) {
     const found = [...entries].filter(([, row]) => !wanted || has(row));
     fill(found.sort((a, b) => order(a[1], b[1])).slice(0, limit));
     set(Object.assign(more, { hidden: found.length <= limit }), `${count(limit)} of ${count(found.length)}. Show more`);
+    const hubs = entries.unanswered?.map(({ name, reason }) => `${name} (${reason})`).join(", ");
+    set(Object.assign(missing, { hidden: !hubs }), hubs ? `This list lacks the hubs that did not answer: ${hubs}.` : "");
     const cut = entries.cut ? `Only the first ${count(entries.size)} rows are shown; “broker ls” lists all.` : "";
     set(note, cut || (found.length ? "" : wanted ? "Nothing matches." : empty));
   }

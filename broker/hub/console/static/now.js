@@ -23,7 +23,7 @@ export function now({ watch }) {
       set(banner, explain(error), "card alert bad");
     },
   });
-  watch("departures", { show: all => left.show([...all].slice(-5)), fail: left.fail });
+  watch("departures", { show: all => left.show([...all].sort(([, a], [, b]) => a.at - b.at).slice(-5)), fail: left.fail });
   return [heading("Now"), banner, list, h("h2", "The last ten minutes"), h(".figures", figures), h("h2", "Recent disconnects"), left];
 }
 

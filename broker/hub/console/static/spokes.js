@@ -5,7 +5,7 @@ const TONES = { direct: "good", relay: "other", websocket: "accent", behind: "ba
 const MAX_LABELLED_SPOKES = 16; // with more spokes than this, the map omits lines and names
 const GOLDEN_ANGLE = 2.39996;
 const path = row => (row.transport === "iroh" ? row.path : row.transport);
-const names = { title: "Name", value: row => row.name, width: 2 };
+const names = { title: "Name", value: row => (row.hub_name ? `${row.name} at ${row.hub_name}` : row.name), width: 2 };
 
 export function spokes({ watch, about }) {
   const search = searchField("Search spokes", about), picture = map(search), left = departures(search);

@@ -1,0 +1,32 @@
+"""A released hub cannot answer queries, so listings, kicks and receipts name it."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from tests import releases
+from tests.compatibility.test_headers import first_row
+from tests.faults.gossip_rig import START_TIMEOUT, ProcessLauncher
+from tests.hub.cluster.rig import invite_ticket
+from tests.hub.cluster.test_administration import admin_of, reasons
+from tests.rig import MetricValues, a_hub, until
+
+pytestmark = [pytest.mark.system, pytest.mark.timeout(1200)]  # the first run on a machine builds the release
+
+
+async def test_a_released_hub_is_named_as_unanswered(tmp_path):
+    old = await asyncio.to_thread(releases.environment, "b985b8f")
+    async with a_hub(data=tmp_path / "new", name="new") as hub, admin_of(hub, tmp_path) as admin:
+        with ProcessLauncher(tmp_path) as processes:
+            joining = "--data", str(tmp_path / "old"), "--join", invite_ticket(hub, "realm").encode()
+            await first_row(processes.start("old", "hub", "--open", "--json", "--http", "off", *joining, **old))
+            await until(lambda: MetricValues(hub)("cluster_peer_up"), START_TIMEOUT)
+            event = await admin.publish("news", 1)
+            for operation, input in [
+                ("hub.spokes", {}),
+                ("hub.kick", {"node_id": "0" * 64}),
+                ("hub.receipts", {"topic": "news", "epoch": event.epoch, "seq": event.seq}),
+            ]:
+                assert list(reasons(await admin.call(operation, input)).values()) == ["unsupported"]
