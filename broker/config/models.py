@@ -150,6 +150,9 @@ class StoreConfig(Table):
     up to a quarter as much again for them. The default is lower under a cgroup memory limit."""
     unsafe: bool = False
     """Accept a Redis server that confirms writes before they are on disk. Acknowledged events can then be lost."""
+    replicas: Annotated[int | None, Field(ge=0, le=100)] = None
+    """Number of Redis replicas that must have an event before it is acknowledged. If unset, it is 1 while Redis has
+    replicas, and 0 with ``unsafe`` or once Redis has been without any for 10 s."""
 
 
 class ClusterConfig(Table):

@@ -8,11 +8,13 @@ import pytest
 from broker.hub.store import StoreError, StoreLost, StoreState, TopicRow, WriteBatch
 from broker.hub.store.blocks import frames_in_order
 from broker.hub.store.redis import COORDINATOR_KEY, LEASE_KEY, TERM_RECORD, RedisStore
-from tests.cli.processes import eventually
 from tests.hub.store.contract import ALL, RUNS, Contract, batch_of, interleaved, run
-from tests.redis.servers import DURABLE, PASSWORD, RedisServer
+from tests.redis.servers import PASSWORD, RedisServer
 
 pytestmark = pytest.mark.system
+
+ACL = "~broker:* +@all -@dangerous +info"
+"""The rules that docs/redis.md gives for a hub's user."""
 
 
 @pytest.fixture
@@ -35,10 +37,21 @@ class TestRedis(Contract):
         unsafe.write(batch_of(*RUNS))
         assert unsafe.read("t", 0, ALL) == RUNS
 
-    def test_a_server_that_hides_its_settings_is_refused(self, opened, server):
-        server.client.execute_command("ACL", "SETUSER", "default", "-config")
-        with pytest.raises(StoreError, match=r"store\.unsafe"):
+    def test_a_server_that_hides_its_settings_is_accepted_with_a_warning_unless_it_evicts(self, opened, server, caplog):
+        server.client.execute_command("ACL", "SETUSER", "hub", "on", ">pw", *ACL.split())
+        (store := opened(f"redis://hub:pw@127.0.0.1:{server.port}")).load()
+        server.client.config_set("maxmemory-policy", "volatile-lru")
+        store.write(batch_of(*RUNS))
+        assert (store.read("t", 0, ALL), caplog.text.count("CONFIG GET")) == (RUNS, 1)
+        server.client.config_set("maxmemory-policy", "allkeys-lru")
+        with pytest.raises(StoreError, match="noeviction"):
+            store.write(WriteBatch())
+
+    def test_a_server_that_hides_its_replicas_is_refused(self, opened, server):
+        server.client.execute_command("ACL", "SETUSER", "default", "-info")
+        with pytest.raises(StoreError, match=r"\+info.*\n.*store\.unsafe"):
             opened().load()
+        opened(unsafe=True).load()
 
     def test_a_newer_format_is_refused_and_left_alone(self, opened, server):
         server.client.hset("broker:hub:h:head", "format", 3)
@@ -95,13 +108,6 @@ class TestRedis(Contract):
         store.write(batch_of(*RUNS, run(0, 1, 1, topic="u")))
         store.write(WriteBatch(deleted={"u"}, cuts={"t": 6}, topics={"t": TopicRow(6, 10)}))
         assert server.client.zrange("broker:hub:h:log", 0, -1) == [b"10 t"]
-
-    def test_nothing_is_confirmed_that_a_replica_lacks(self, store, server, tmp_path, monkeypatch):
-        with RedisServer(tmp_path / "replica", *DURABLE, f"replicaof 127.0.0.1 {server.port}") as replica:
-            eventually(lambda: server.client.info().get("slave0", {}).get("state") == "online")
-            monkeypatch.setattr("broker.hub.store.redis.REPLICATION_TIMEOUT", 0.1)
-            with replica.frozen(), pytest.raises(StoreError, match="1 replicas"):
-                store.write(batch_of(*RUNS))
 
     def test_groups_are_written_only_under_their_lease(self, store, server):
         server.client.set(LEASE_KEY, "h 1")

@@ -53,7 +53,9 @@ async def replicating(
     compete to coordinate the consumer groups. The block starts once the hub has caught up."""
     async with aclosing(Server(store.url)) as server:
         hub, uncopied = swarms.cluster.hub, UncopiedTopics(topics.store, proxy.on_events_missed)
-        replicator = Replicator(server, hub, topics, swarms, max_topics, uncopied, proxy.on_loss_accepted)
+        replicator = Replicator(
+            server, hub, topics, swarms, max_topics, uncopied, proxy.on_loss_accepted, store.has_seen_replicas
+        )
         coordination = _Coordination(server, store, swarms.cluster, topics.store, proxy, replicator, uncopied)
         await coordination.check_cluster()
         await coordination.catch_up()
@@ -186,6 +188,7 @@ class _Coordination(StoreListener):
         return bool(coordinator)
 
     async def _begin(self) -> None:
+        await self._replicator.wait_until_restored()
         await self._read_coordinator()
         checked = await self._read_checked()  # first, so that it claims no more than the records that are read next
         own = records = self._topic_store.records(GROUP_RECORDS)

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -37,6 +38,10 @@ CHECKED: Final = "checked"
 """The kind of the stored records that hold `Replicator.checked`."""
 MAX_BATCH_BYTES: Final = 1_048_576
 """The most bytes that are copied from another hub before waiting for this hub's store to commit them."""
+RESTORE_TIMEOUT: Final = 15.0
+"""Seconds that the hubs get to write their commits again after a Redis failover, before those count as lost. A new
+primary may refuse writes until it has a replica."""
+RESTORE_POLL_INTERVAL: Final = 0.1
 
 
 class Replicator(StoreListener):
@@ -52,7 +57,9 @@ class Replicator(StoreListener):
         max_topics: int,
         uncopied: UncopiedTopics,
         on_loss_accepted: Callable[[float], None],
+        may_fail_over: Callable[[], bool],
     ) -> None:
+        self._may_fail_over = may_fail_over
         self._uncopied, self._on_loss_accepted = uncopied, on_loss_accepted
         self._server, self._own = server, History(server, node_id)
         self._topics, self._store, self._swarms, self._max_topics = topics, topics.store, swarms, max_topics
@@ -67,9 +74,9 @@ class Replicator(StoreListener):
         Each value is the id of the process that writes the log, and the number of the last commit that was checked.
         """
         self._busy = asyncio.Lock()
-        self._seen: dict[str, int] = {}
-        """The number of the newest commit that each hub, including this one, was last seen to have in Redis. A decrease
-        shows that Redis has lost data."""
+        self._seen: dict[str, tuple[bytes, int]] = {}
+        """The incarnation id and the newest commit number that each hub, including this one, was last seen to have in
+        Redis. A decrease of the number shows that Redis has lost data."""
         self._store.add_listener(self)
 
     def on_rollback(self) -> None:
@@ -88,20 +95,43 @@ class Replicator(StoreListener):
     async def catch_up(self) -> None:
         """Copy all events that the other hubs had stored when this was called. Raises RedisFails."""
         async with self._busy:
-            hubs = {hub.decode() for hub in await self._server.execute(("SMEMBERS", HUBS_KEY))}
-            asked = [("HMGET", History(self._server, hub).key("head"), "life", "commit") for hub in hubs]
-            heads = dict(zip(hubs, await self._server.execute_all(asked), strict=True)) if hubs else {}
-            before, self._seen = self._seen, {hub: int(commit) for hub, (_, commit) in heads.items() if commit}
-            # A hub that is listed but has no head key was deleted by hand.
-            if any(hub not in hubs or self._seen.get(hub, commit) < commit for hub, commit in before.items()):
-                self._commits.clear()
-                self._store.schedule_commit()  # the commit detects whether this hub must rewrite its history
-                self.on_rollback()
+            heads = await self._check_heads()
             for hub in sorted(self._seen.keys() - {self._own.hub}):
                 await self._copy_hub(History(self._server, hub), *heads[hub])
             for key in [key for key in self._last if key.split()[1] not in self._store.topics]:
                 del self._last[key]
                 self._store.put(KIND, key, None)
+
+    async def wait_until_restored(self) -> None:
+        """Return once the commits that a Redis failover has undone are written again, or count as lost."""
+        async with self._busy:
+            await self._check_heads()
+
+    async def _check_heads(self) -> dict[str, list[Any]]:
+        """Return each hub's incarnation id and commit number, and record a loss if a number has gone back for good."""
+        heads = await self._read_heads()
+        if behind := self._behind(heads):
+            self._commits.clear()
+            self._store.schedule_commit()  # the commit detects whether this hub must rewrite its history
+            deadline = time.monotonic() + (RESTORE_TIMEOUT if self._may_fail_over() else 0)
+            while (still := self._behind(heads)) and time.monotonic() < deadline:
+                await asyncio.sleep(RESTORE_POLL_INTERVAL)
+                heads = await self._read_heads()
+            # A hub that has restarted meanwhile reuses the numbers for other commits.
+            if still or any(heads[hub][0] != self._seen[hub][0] for hub in behind):
+                self.on_rollback()
+        self._seen = {hub: (life, int(commit)) for hub, (life, commit) in heads.items() if commit}
+        return heads
+
+    async def _read_heads(self) -> dict[str, list[Any]]:
+        hubs = {hub.decode() for hub in await self._server.execute(("SMEMBERS", HUBS_KEY))}
+        asked = [("HMGET", History(self._server, hub).key("head"), "life", "commit") for hub in hubs]
+        return dict(zip(hubs, await self._server.execute_all(asked), strict=True)) if hubs else {}
+
+    def _behind(self, heads: dict[str, list[Any]]) -> list[str]:
+        """Return the hubs that lack commits seen before. One that is listed without a head key was deleted by hand."""
+        seen = self._seen.items()
+        return [hub for hub, (_, commit) in seen if hub not in heads or int(heads[hub][1] or commit) < commit]
 
     async def _copy_hub(self, other: History, incarnation: bytes, commit: bytes) -> None:
         before = self._commits.get(other.hub, (b"", b""))

@@ -2,6 +2,8 @@
 
 memory, sqlite, redis   the engines, which block, make no decisions, and are used by one thread at a time
 redis_history           reads a hub's keys in Redis
+redis_commits           confirms commits to Redis, and writes them again after a failover
+redis_replicas          decides how many replicas to wait for, and which commits to keep for a failover
 redis_migration         upgrades those keys from format 1
 blocks                  gives events their offsets, and restores their order after a read
 by_time                 finds the offset at which a time was reached

@@ -14,6 +14,7 @@ from broker.hub.store import StoreEngine, StoreError, StoreState
 from broker.hub.store.confirmed_commit import ConfirmedCommitFile
 from broker.hub.store.memory import MemoryStore
 from broker.hub.store.redis import RedisStore
+from broker.hub.store.redis_commits import STOP_TIMEOUT
 from broker.hub.store.topic_store import OpenedStore, TopicStore
 from broker.hub.store.worker import LoopWorker, ThreadWorker
 from broker.redis.server import RedisFails
@@ -53,8 +54,11 @@ async def open_store(config: HubConfig, node_id: str, clock: Clock) -> AsyncIter
             raise StoreError(f"the store cannot be opened: {error}") from None
         yield OpenedStore(store, worker, state)
     finally:
+        may_fail_over = isinstance(store, RedisStore) and store.has_seen_replicas()
         with contextlib.suppress(TimeoutError, StoreError):
-            await asyncio.wait_for(worker.run(store.close), FINAL_COMMIT_TIMEOUT)
+            await asyncio.wait_for(
+                worker.run(store.close), FINAL_COMMIT_TIMEOUT + (STOP_TIMEOUT if may_fail_over else 0)
+            )
         worker.stop()
 
 
@@ -71,7 +75,14 @@ def _create_engine(config: HubConfig, node_id: str) -> StoreEngine | None:
             key="store.engine",
         )
     commit_file = None if config.data is None else ConfirmedCommitFile(config.data)
-    return RedisStore(engine, hub=node_id, unsafe=config.store.unsafe, commit_file=commit_file)
+    return RedisStore(
+        engine,
+        hub=node_id,
+        unsafe=config.store.unsafe,
+        replicas=config.store.replicas,
+        max_tail_bytes=config.store.waiting_bytes // 4,
+        commit_file=commit_file,
+    )
 
 
 def _create_sqlite_engine(directory: Path) -> StoreEngine:

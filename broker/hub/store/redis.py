@@ -1,7 +1,7 @@
 """The storage engine on Redis Streams. redis_history.py describes the keys and reads them; this module writes them.
 
-A batch is one Lua script. It is confirmed once the same connection has shown that Redis syncs before it answers, and
-the replicas have the batch. hub/replication/ copies events between the hubs' histories.
+A batch is one Lua script with a commit number. redis_commits.py confirms it, and repeats it after a failover.
+hub/replication/ copies events between the hubs' histories.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import asyncio
 import logging
 import threading
 from collections import deque
-from collections.abc import Coroutine, Iterator, Mapping, Set
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Set
 from typing import Any, Final, TypeVar
 
 import orjson
@@ -28,8 +28,10 @@ from broker.hub.store import (
     pack,
 )
 from broker.hub.store.confirmed_commit import ConfirmedCommitFile
-from broker.hub.store.redis_history import History, encode_slots, log_member, pairs
+from broker.hub.store.redis_commits import Committer
+from broker.hub.store.redis_history import History, encode_slots, log_member
 from broker.hub.store.redis_migration import add_offsets
+from broker.hub.store.redis_replicas import Commit
 from broker.hub.store.topic_store import LOSS_RECORD
 from broker.redis.server import Command, RedisFails, Server, script
 
@@ -56,8 +58,8 @@ the cluster's consumer groups.
 
 A transaction with a new token contains all consumer group records.
 """
-REPLICATION_TIMEOUT: Final = 5.0
-"""Seconds that a commit waits for the Redis replicas to confirm it."""
+MAX_TAIL_BYTES: Final = 64 << 20
+"""Default size limit of the commits that are kept until every Redis replica has them."""
 MAX_DELETED_TOPICS: Final = 10_000
 """Maximum number of deleted topics that are remembered, to delete them again if Redis rolls back to when
 they existed."""
@@ -100,6 +102,9 @@ function own.unlist(index, topic)
     redis.call('ZREM', KEYS[3], member:match('%d*$') .. ' ' .. topic)
   end
 end
+function own.claim(coordinator, hub, token)
+  if redis.call('GET', KEYS[2]) == token then redis.call('SET', coordinator, hub) end
+end
 if tonumber(ARGV[5]) > tonumber(offset or 0) then offset = ARGV[5] end
 local at = 6
 while at <= #ARGV do
@@ -110,28 +115,34 @@ end
 redis.call('HSET', KEYS[1], 'format', {FORMAT}, 'life', ARGV[1], 'commit', ARGV[3], 'offset', offset or 0)
 return {{'done', commit}}
 """
-_UNSAFE_HINT: Final = "`store.unsafe = true` accepts that acknowledged events may be lost"
-_SAFE_SETTINGS: Final = {
-    "appendonly": "yes",
-    "appendfsync": "always",
-    "no-appendfsync-on-rewrite": "no",
-    "maxmemory-policy": "noeviction",
-}
+_REWRITE: Final = f"#!lua flags=allow-oom{_WRITE}"
 
 
 class RedisStore:
     """A `broker.hub.store.StoreEngine` on Redis.
 
-    It refuses a server whose settings could lose confirmed writes, unless ``unsafe`` is true.
+    It refuses a server whose settings could lose confirmed writes, unless ``unsafe`` is true. `Committer`
+    describes that argument, ``replicas`` and ``max_tail_bytes``.
     """
 
     persistent = True
 
     def __init__(
-        self, url: str, *, hub: str, unsafe: bool = False, commit_file: ConfirmedCommitFile | None = None
+        self,
+        url: str,
+        *,
+        hub: str,
+        unsafe: bool = False,
+        replicas: int | None = None,
+        max_tail_bytes: int = MAX_TAIL_BYTES,
+        commit_file: ConfirmedCommitFile | None = None,
     ) -> None:
-        self.url, self._server, self._unsafe = url, Server(url), unsafe
+        self.url, self._server = url, Server(url)
         self._history, self._commit_file = History(self._server, hub, needs_offsets=True), commit_file
+        get_number = "HGET", self._history.key("head"), "commit"
+        self._committer = Committer(
+            self._server, get_number, unsafe=unsafe, replicas=replicas, max_tail_bytes=max_tail_bytes
+        )
         self._loop = asyncio.SelectorEventLoop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="broker-redis", daemon=True)
         """The thread that runs the Redis client's private event loop, because a storage engine's methods block and that
@@ -147,6 +158,10 @@ class RedisStore:
         """The token of the Redis lease that makes this hub the consumer group coordinator; empty if it is not. It is
         set from the hub's event loop. Group records made under any other token are not written."""
 
+    def has_seen_replicas(self) -> bool:
+        """Return whether Redis has had a replica since the hub started, so that it may fail over."""
+        return self._committer.replicas.ever_seen
+
     def load(self) -> StoreState:
         try:
             return self._run(self._load())
@@ -160,28 +175,28 @@ class RedisStore:
         self._run(self._write(batch))
 
     def read(self, topic: str, index: int, max_bytes: int) -> list[StoredRun]:
-        return self._run(self._history.read(topic, index, max_bytes))
+        return self._read(lambda: self._history.read(topic, index, max_bytes))
 
     def find(self, topic: str, publisher: str, epoch: str, first: int, max_bytes: int) -> list[StoredRun]:
-        return self._run(self._history.find(topic, publisher, epoch, first, max_bytes))
+        return self._read(lambda: self._history.find(topic, publisher, epoch, first, max_bytes))
 
     def oldest(self, topic: str, index: int, count: int) -> list[StoredRun]:
-        return self._run(self._history.read(topic, index, None, count))
+        return self._read(lambda: self._history.read(topic, index, None, count))
 
     def read_log(self, topics: Set[str], start: int, end: int, max_bytes: int) -> LogPage:
-        return self._run(self._history.read_log(topics, start, end, max_bytes))
+        return self._read(lambda: self._history.read_log(topics, start, end, max_bytes))
 
     def read_plain(self, topics: Set[str], start: int, end: int, max_bytes: int) -> PlainPage | None:
         return None
 
     def rows_at(self, indexes: Mapping[str, int], max_bytes: int | None) -> dict[str, StoredRun | None]:
-        return self._run(self._history.rows_at(indexes, max_bytes))
+        return self._read(lambda: self._history.rows_at(indexes, max_bytes))
 
     def rows_from(self, topics: Set[str], offset: int) -> dict[str, StoredRun]:
-        return self._run(self._history.rows_from(topics, offset))
+        return self._read(lambda: self._history.rows_from(topics, offset))
 
     def next_row(self, offset: int) -> StoredRun | None:
-        return self._run(self._history.next_row(offset))
+        return self._read(lambda: self._history.next_row(offset))
 
     def compact(self) -> bool:
         return False
@@ -192,10 +207,14 @@ class RedisStore:
 
     def close(self) -> None:
         if not self._loop.is_closed():
+            self._run(self._committer.aclose())
             self._run(self._server.aclose())
             self._loop.call_soon_threadsafe(self._loop.stop)
             self._thread.join()
             self._loop.close()
+
+    def _read(self, read: Callable[[], Awaitable[T]]) -> T:
+        return self._run(self._committer.read(read))
 
     def _run(self, work: Coroutine[Any, Any, T]) -> T:
         try:
@@ -206,18 +225,18 @@ class RedisStore:
     async def _load(self) -> StoreState:
         history = self._history
         await self._server.execute(("PING",))
-        try:
-            await self._commit(("PING",))
-        except RedisFails as error:
-            raise StoreError(f"{error}\nthe hub cannot check that Redis syncs to disk; {_UNSAFE_HINT}") from None
-        if (opened := await self._commit(script(_OPEN, [history.key("head")]))) is None:
+        await self._committer.check_server()
+        if (opened := await self._committer.execute(script(_OPEN, [history.key("head")]))) is None:
             raise StoreError(
                 f"{self._server.name} has this hub's topics in a newer format: run the version that wrote it"
             )
         self._incarnation, self._confirmed, found_format = opened
         if found_format < FORMAT:
             head = await add_offsets(self._server, History(self._server, history.hub))
-            if await self._commit(script(_FINISH_UPGRADE, [history.key("head")], self._incarnation, head)) is None:
+            if (
+                await self._committer.execute(script(_FINISH_UPGRADE, [history.key("head")], self._incarnation, head))
+                is None
+            ):
                 raise self._overtaken()
         recorded = self._commit_file.read() if self._commit_file else 0
         self._attempted = max(self._confirmed, recorded or 0)
@@ -240,7 +259,7 @@ class RedisStore:
         )
         seconds, micro = map(int, await self._server.execute(("TIME",)))
         loss = max(seconds + micro / 1e6, await self._history.last_loss() + 0.001)
-        await self._commit(_put(self._history.key("names"), (GROUP_RECORDS, ""), None))
+        await self._committer.execute(_put(self._history.key("names"), (GROUP_RECORDS, ""), None))
         batch = WriteBatch(records={LOSS_RECORD: orjson.dumps(loss), INCARNATION_RECORD: None})
         if incarnation := await self._history.record(INCARNATION_RECORD):
             batch.records[FORMER_INCARNATION_RECORD] = incarnation
@@ -256,16 +275,19 @@ class RedisStore:
         writes_groups = term == self.token and any(
             key[0] == GROUP_RECORDS or key == TERM_RECORD for key in batch.records
         )
-        steps = [*self._steps(batch, deleted), *(self._group_steps(batch) if writes_groups else ())]
+        steps = [*self._steps(batch, deleted), *(self._group_steps(batch, term) if writes_groups else ())]
 
         # A full Redis must still accept a batch that adds no bytes, or nothing could ever be deleted.
         before = sum(self._sizes.get(name, 0) for name in {*deleted, *batch.topics})
         flags = "" if sum(topic.size for topic in batch.topics.values()) > before else " flags=allow-oom"
-        head = self._incarnation, self._confirmed, self._attempted, term if writes_groups else "", batch.head
-        words = (word for step in steps for word in (len(step), *step))
+        numbers = self._incarnation, self._confirmed, self._attempted
+        words = [word for step in steps for word in (len(step), *step)]
         keys = [self._history.key("head"), LEASE_KEY, self._history.key("log")]
-        command = script(f"#!lua{flags}{_WRITE}", keys, *head, *words)
-        match await self._commit(command):
+        command = script(f"#!lua{flags}{_WRITE}", keys, *numbers, term if writes_groups else "", batch.head, *words)
+        # A repetition is not fenced, because the lease may expire during a failover. Its group records were confirmed
+        # under the lease and lie in this hub's own keys; only the step "claim" affects other hubs, and checks itself.
+        repetition = script(_REWRITE, keys, *numbers, "", batch.head, *words)
+        match await self._committer.commit(command, Commit(self._attempted, self._confirmed, repetition)):
             case [b"overtaken", _]:
                 raise self._overtaken()
             case [b"fenced", _]:
@@ -316,37 +338,11 @@ class RedisStore:
             if pair[0] != GROUP_RECORDS and pair != TERM_RECORD:
                 yield _put(key("records"), pair, value)
 
-    def _group_steps(self, batch: WriteBatch) -> Iterator[Command]:
+    def _group_steps(self, batch: WriteBatch, term: str) -> Iterator[Command]:
         names = self._history.key("names")
         if TERM_RECORD in batch.records:
-            yield from (("DEL", names), ("SET", COORDINATOR_KEY, self._history.hub))
+            yield from (("DEL", names), ("claim", COORDINATOR_KEY, self._history.hub, term))
         yield from (_put(names, pair, value) for pair, value in batch.records.items() if pair[0] == GROUP_RECORDS)
-
-    async def _commit(self, command: Command) -> Any:
-        """Run a Redis command, and return its result once neither a power cut nor a failover would undo it.
-
-        The durability settings are checked every time, because the connection may now lead to a different server.
-        """
-        if self._unsafe:
-            return await self._server.execute(command)
-        async with self._server.connection() as connection:
-            commands = [command, ("INFO", "replication"), ("CONFIG", "GET", *_SAFE_SETTINGS)]
-            answer, replication, settings = await self._server.exchange(connection, commands)
-            actual = {key.decode(): value.decode() for key, value in pairs(settings)}
-            if wrong := [f"`{key} {value}`" for key, value in _SAFE_SETTINGS.items() if actual.get(key) != value]:
-                raise StoreError(
-                    f"{self._server.name} may lose confirmed writes: set {', '.join(wrong)}\n{_UNSAFE_HINT}"
-                )
-            if replicas := replication.count(b"state=online"):
-                [confirmed] = await self._server.exchange(
-                    connection, [("WAIT", replicas, int(REPLICATION_TIMEOUT * 1000))]
-                )
-                if confirmed < replicas:
-                    raise StoreError(
-                        f"{replicas - confirmed} replicas of {self._server.name} did not confirm a write within "
-                        f"{REPLICATION_TIMEOUT:g} s"
-                    )
-        return answer
 
 
 def _put(key: str, pair: tuple[str, str], value: bytes | None) -> Command:

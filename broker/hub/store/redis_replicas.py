@@ -1,0 +1,187 @@
+"""Decides how many Redis replicas a commit waits for, and which commits the hub keeps for a failover. It does no I/O.
+
+A failover can promote a replica that lacks confirmed commits: in a planned one, the old primary goes on confirming
+writes through its other replicas. So the hub keeps a *tail* of the commits that are not on every replica yet, and
+redis_commits.py writes them again. A replica that has just disconnected still counts, because that is all that the old
+primary sees of a promotion.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import re
+from collections import deque
+from typing import Final, NamedTuple
+
+from broker.redis.server import Command
+
+__all__ = ["Commit", "Replicas", "ReplicationStatus", "Tail"]
+
+log = logging.getLogger("broker.hub")
+
+FAILOVER_TIME: Final = 10.0
+"""Seconds for which a missing replica is taken as the sign of a failover in progress, which may delay commits."""
+FORGET_TIME: Final = 60.0
+"""Seconds after which a disconnected replica no longer counts, so that the tail is not kept for it."""
+WORD_OVERHEAD: Final = 48
+"""Approximate bytes of memory that each word of a kept command takes beyond its content."""
+
+_FIELDS: Final = re.compile(rb"^(master_replid2?|master_repl_offset):(\w+)", re.MULTILINE)
+_ONLINE: Final = re.compile(rb"state=online,offset=(\d+)")
+
+
+class ReplicationStatus(NamedTuple):
+    """What a Redis primary reports in ``INFO replication``.
+
+    Attributes:
+        id: The id of its replication stream, to which the offsets refer.
+        former_id: The id of the stream that it followed before it was promoted.
+        offset: The end of its stream.
+        replicas: The offset that each online replica has confirmed.
+    """
+
+    id: bytes
+    former_id: bytes
+    offset: int
+    replicas: list[int]
+
+    @classmethod
+    def parse(cls, info: bytes) -> ReplicationStatus:
+        fields = dict(_FIELDS.findall(info))
+        return cls(
+            fields.get(b"master_replid", b""),
+            fields.get(b"master_replid2", b""),
+            int(fields.get(b"master_repl_offset", 0)),
+            [int(offset) for offset in _ONLINE.findall(info)],
+        )
+
+
+class Replicas:
+    """Tracks how many replicas a Redis primary should have. ``configured`` is ``store.replicas``."""
+
+    def __init__(self, configured: int | None) -> None:
+        self._configured = configured
+        self._primary: bytes | None = None
+        self._online = 0
+        self.expected = 0
+        """The number of replicas that a failover may choose from, including recently disconnected ones."""
+        self.ever_seen = False
+        self._fewer_since = self._unconfirmed_since = math.inf
+
+    def observe(self, status: ReplicationStatus, now: float) -> None:
+        """Update the counts from the primary's status."""
+        if status.id != self._primary and status.former_id == self._primary:  # a replica has become the primary
+            self.expected, self._fewer_since = max(0, self.expected - 1), math.inf
+        self._primary, self._online = status.id, len(status.replicas)
+        self.ever_seen |= self._online > 0
+        if self._online >= self.expected or now - self._fewer_since >= FORGET_TIME:
+            self.expected, self._fewer_since = self._online, math.inf
+        else:
+            self._fewer_since = min(self._fewer_since, now)
+
+    def on_waited(self, confirmed: int, now: float) -> None:
+        """Record how many replicas had confirmed a commit when a wait for them ended."""
+        self._unconfirmed_since = math.inf if confirmed else min(self._unconfirmed_since, now)
+
+    def required(self, now: float) -> int:
+        """Return the number of replicas that must confirm a commit.
+
+        By default it is 1, unless the primary has no replica and none is expected, or none has confirmed anything for
+        `FAILOVER_TIME`. So removing the last replica does not stop the hub for good.
+        """
+        if self._configured is not None:
+            return self._configured
+        return int(self._online > 0 or (self.expected > 0 and now - self._unconfirmed_since < FAILOVER_TIME))
+
+    def may_be_failing_over(self, now: float) -> bool:
+        """Return whether a replica has disconnected so recently that it may be the next primary."""
+        return 0 <= now - self._fewer_since < FAILOVER_TIME
+
+
+class Commit(NamedTuple):
+    """One numbered transaction of a single writer.
+
+    Attributes:
+        number: Its number, which Redis stores with it.
+        base: The number of the confirmed commit before it. Those in between failed, and this one includes them.
+        command: The command that writes it again.
+    """
+
+    number: int
+    base: int
+    command: Command
+
+
+class _Entry(NamedTuple):
+    commit: Commit
+    size: int
+    offset: int
+
+
+class Tail:
+    """The newest confirmed commits, from the first that some replica may lack."""
+
+    def __init__(self, max_bytes: int) -> None:
+        self._max_bytes = max_bytes
+        self._entries: deque[_Entry] = deque()
+        self._stream: bytes | None = None
+        """The id of the replication stream to which the entries' offsets refer."""
+        self._size = 0
+        self.dropped = 0
+        """Number of commits that were dropped for lack of space since all replicas last kept up."""
+
+    def __len__(self) -> int:
+        return len(self._entries)
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the tail exceeds its size limit."""
+        return self._size > self._max_bytes
+
+    def add(self, commit: Commit, status: ReplicationStatus) -> None:
+        """Keep a commit, given the primary's status just after it."""
+        size = sum(WORD_OVERHEAD + (len(word) if isinstance(word, bytes | str) else 0) for word in commit.command)
+        self._entries.append(_Entry(commit, size, status.offset))
+        self._size += size
+
+    def release(self, status: ReplicationStatus, expected: int) -> None:
+        """Forget the commits that are on all ``expected`` replicas. The primary of ``status`` must have them all."""
+        if status.id != self._stream:
+            self._stream = status.id
+            self._entries = deque(entry._replace(offset=status.offset) for entry in self._entries)
+        if len(status.replicas) < expected:
+            return
+        everywhere = min(status.replicas, default=math.inf)
+        while self._entries and self._entries[0].offset <= everywhere:
+            self._size -= self._entries.popleft().size
+            if self.dropped:
+                log.info("all Redis replicas have the %d commit(s) that the hub could not keep", self.dropped)
+                self.dropped = 0
+
+    def trim(self) -> None:
+        """Drop the oldest commits that exceed the size limit. The newest is always kept."""
+        while self.is_full and len(self._entries) > 1:
+            if not self.dropped:
+                log.warning(
+                    "a Redis replica is more than %d bytes behind: a failover to it would lose acknowledged events",
+                    self._max_bytes,
+                )
+            self._size -= self._entries.popleft().size
+            self.dropped += 1
+
+    def take_missing(self, stored: int) -> list[Commit]:
+        """Return the commits to write again on a primary whose last commit has the number ``stored``.
+
+        They stay in the tail. If the primary lacks earlier ones too, the tail is useless and is emptied.
+        """
+        if not self._entries or stored >= self._entries[-1].commit.number:
+            return []
+        if stored < self._entries[0].commit.base:
+            self.clear()
+        self._stream = None  # they get new offsets
+        return [entry.commit for entry in self._entries if entry.commit.number > stored]
+
+    def clear(self) -> None:
+        self._entries.clear()
+        self._size = 0

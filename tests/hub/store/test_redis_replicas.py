@@ -1,0 +1,61 @@
+"""How many Redis replicas a commit waits for, and how long the hub keeps it for a failover."""
+
+from broker.hub.store.redis_replicas import FAILOVER_TIME, FORGET_TIME, Commit, Replicas, ReplicationStatus, Tail
+
+
+def status(*replicas, offset=100, id=b"first", former=b"0"):
+    return ReplicationStatus(id, former, offset, list(replicas))
+
+
+def tail_of(*numbers):
+    """Return a tail whose commits each end at ten times their number in the replication stream."""
+    tail = Tail(10_000)
+    for base, number in zip((0, *numbers), numbers, strict=False):
+        tail.add(Commit(number, base, ("PING",)), after := status(0, 0, offset=10 * number))
+        tail.release(after, 2)
+    return tail
+
+
+def missing(tail, stored):
+    return [commit.number for commit in tail.take_missing(stored)]
+
+
+def test_a_commit_is_kept_until_every_expected_replica_has_it():
+    tail = tail_of(1, 2, 4)
+    tail.release(status(40), 2)
+    assert len(tail) == 3
+    tail.release(status(40, 10), 2)
+    assert (missing(tail, 4), missing(tail, 3), missing(tail, 1), missing(tail, 0), len(tail)) == (
+        [],
+        [4],
+        [2, 4],
+        [],
+        0,
+    )
+
+
+def test_offsets_of_a_former_primary_release_nothing():
+    tail = tail_of(1, 2)
+    tail.release(status(90, id=b"second"), 1)
+    assert len(tail) == 2
+    tail.release(status(100, id=b"second"), 1)
+    assert len(tail) == 0
+
+
+def test_a_disconnected_replica_counts_for_a_while():
+    replicas = Replicas(None)
+    replicas.observe(status(1, 1), 0)
+    replicas.observe(status(1), 1)
+    assert (replicas.expected, replicas.may_be_failing_over(1)) == (2, True)
+    replicas.observe(status(1), later := 1 + FAILOVER_TIME)
+    assert (replicas.expected, replicas.may_be_failing_over(later)) == (2, False)
+    replicas.observe(status(1), 1 + FORGET_TIME)
+    assert replicas.expected == 1
+
+
+def test_a_promoted_replica_is_not_waited_for():
+    for before, required in ((1,), 0), ((1, 1), 1):
+        replicas = Replicas(None)
+        replicas.observe(status(*before), 0)
+        replicas.observe(status(id=b"second", former=b"first"), 1)
+        assert replicas.required(1) == required
