@@ -35,7 +35,7 @@ YIELD_EVERY: Final = 64
 def check_channel_prefix(server: Server, prefix: str, *, uses_pubsub: bool) -> None:
     """Raise ValueError for a channel prefix that cannot be used. Warn if there is none and the URL names a database,
     because Pub/Sub ignores that."""
-    if not isinstance(prefix, str) or not re.fullmatch(r"[\w.:/-]*", prefix):
+    if not re.fullmatch(r"[\w.:/-]*", prefix):
         raise ValueError(f"a channel prefix must consist of letters, digits and . : / _ -; got {prefix!r}")
     if prefix and not uses_pubsub:
         raise ValueError("a channel prefix applies only to Pub/Sub; with a history, choose the stream's key instead")

@@ -129,9 +129,9 @@ class ClusterCalls(Component):
     # Messages from other hubs.
 
     def _on_offers(self, session: Session, detail: Any) -> None:
+        OffersMessage.read(detail)
         if (link := self._link_of(session, OffersMessage.TYPE)) is None:
             return
-        OffersMessage.read(detail)
         try:
             if (whole := link.chunks.add(detail)) is None:
                 return

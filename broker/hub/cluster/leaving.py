@@ -11,6 +11,7 @@ from broker.hub.component import Component, Scheduler
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
 from broker.protocol.liveness import Liveness
+from broker.protocol.messages import LeavingMessage
 from broker.protocol.wire import LEAVING
 
 __all__ = ["LeavingNotice"]
@@ -56,6 +57,7 @@ class LeavingNotice(Component):
         self._unavailable.discard(session.peer)
 
     def _on_message(self, session: Session, detail: Any) -> None:
+        LeavingMessage.read(detail)
         self._unavailable.add(session.peer)
 
     def _destinations(self) -> list[str]:
