@@ -10,7 +10,6 @@ from typing import Any, Final, Protocol
 
 from broker.errors import FrameError
 from broker.protocol.codec import decode, encode, request_id_of
-from broker.protocol.groups.messages import Presence
 from broker.protocol.wire import CloseCode
 from broker.spoke.calls.client import CallClient
 from broker.spoke.calls.server import CallServer
@@ -62,11 +61,13 @@ class FormerHub:
         self._task = asyncio.create_task(self._finish(), name="broker-former-hub")
 
     async def confirm(self) -> None:
-        """Withdraw the spoke's operations and presence, and wait until the hub has handled all that was sent to it."""
+        """Withdraw the spoke's operations, and wait until the hub has handled all that was sent to it.
+
+        The spoke says no goodbye here, which would take it offline and cancel its will in the whole cluster.
+        """
         if not self._is_withdrawn:
             self._is_withdrawn = True
             self._sender.send_or_queue(self._withdrawal)
-            self._sender.send_or_queue(encode("hub.presence", Presence(online=False)))  # cancels the will at this hub
         self._pongs.append(pong := asyncio.Event())
         self._sender.send_or_queue(encode("hub.ping", {"n": -len(self._pongs)}))  # other pings have no negative number
         await pong.wait()

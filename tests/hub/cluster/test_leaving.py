@@ -209,6 +209,19 @@ async def test_the_old_hub_publishes_no_will_for_a_spoke_that_moved_and_then_clo
             assert "wills" not in [message["type"] for message in watcher.received]
 
 
+async def test_a_spoke_that_moves_stays_online_and_keeps_its_will(tmp_path: Path) -> None:
+    async with a_cluster(tmp_path, 2) as cluster:
+        old, new = cluster.hubs
+        async with connect(new.ticket) as watcher, watcher.subscribe("wills", "hub.presence.*") as events:
+            with suppress(ZeroDivisionError):  # a block that ends with an error says no goodbye
+                async with connect(old.ticket, will=Will("wills", "gone", after=0)) as spoke:
+                    assert (await take(events, 1))[0].detail["online"]
+                    await cluster.stop(old)
+                    assert spoke.hub_node_id == new.node_id
+                    raise ZeroDivisionError
+            assert (await take(events, 1))[0].topic == "wills"
+
+
 @asynccontextmanager
 async def a_load_balancer(port: int, hubs: Iterator[Hub]) -> AsyncIterator[None]:
     """Pass each TCP connection to the HTTP port of the next of ``hubs``."""
