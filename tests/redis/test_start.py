@@ -38,6 +38,13 @@ async def test_a_redis_that_stays_down_or_refuses_the_login_is_named(tmp_path, s
         await a_hub(data=tmp_path / "hub", store={"engine": server.url}).__aenter__()
 
 
+async def test_a_hub_runs_on_a_url_that_asks_for_resp3(tmp_path, server):
+    config = {"data": tmp_path / "hub", "store": {"engine": f"{server.url}?protocol=3"}}
+    for number in range(2):
+        async with a_hub(**config) as hub, spokes(hub.ticket, "s") as [spoke]:
+            await spoke.publish("t", number, confirm=True)
+
+
 async def test_a_restart_does_not_ask_redis_once_for_each_topic(tmp_path, server):
     config, topics = {"data": tmp_path / "hub", "store": {"engine": server.url}}, 1000
     async with a_hub(**config) as hub, spokes(hub.ticket, "s") as [spoke]:

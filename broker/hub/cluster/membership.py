@@ -22,6 +22,7 @@ from broker.errors import ConfigError
 from broker.hub.cluster.links import ClusterLinks
 from broker.hub.cluster.secret import ClusterSecret
 from broker.hub.cluster_state import CLUSTER_IS_FULL, MAX_HUBS, Cluster
+from broker.hub.store.redis_history import pairs
 from broker.protocol.ticket import Ticket
 from broker.redis.server import RedisFails, Server, script
 from broker.version import VERSION
@@ -158,7 +159,7 @@ class Membership:
         self._has_lease = bool(accepted)
         cluster.had_other_hubs |= count > 1
         before, self._entries = self._entries, {}
-        for field, signed in zip(fields[::2], fields[1::2], strict=True):
+        for field, signed in pairs(fields):
             hub = field.decode(errors="replace")
             if hub != cluster.hub and (entry := self._secret.verify(f"member {hub}", signed)) is not None:
                 self._entries[hub] = entry

@@ -26,6 +26,7 @@ from broker.hub.access.admission import Admission, Invite
 from broker.hub.cluster.links import ClusterLinks
 from broker.hub.cluster.secret import ClusterSecret
 from broker.hub.cluster_state import Cluster
+from broker.hub.store.redis_history import pairs
 from broker.redis.server import RedisFails, Server, script
 
 __all__ = ["StoredAccess"]
@@ -169,7 +170,7 @@ class StoredAccess:
         if (revision := await self._server.execute(("GET", self._keys[1]))) == self._revision:
             return False
         fields = await self._server.execute(("HGETALL", self._keys[0]))
-        signed = {field.decode(errors="replace"): entry for field, entry in zip(fields[::2], fields[1::2], strict=True)}
+        signed = {field.decode(errors="replace"): entry for field, entry in pairs(fields)}
         values: dict[str, Any] = {}
         for field, entry in signed.items():
             is_known = self._signed.get(field) == entry
