@@ -106,6 +106,10 @@ class Sessions(dict[int, Session]):
         """Return whether a connection is that of another hub of the cluster."""
         return (session := self.get(peer)) is not None and session.is_hub
 
+    def link_frame_limit(self, link: Session) -> int:
+        """Return the size in bytes of the largest frame that both this hub and another accept."""
+        return min(self.max_frame_bytes, link.registration.max_frame_bytes or self.max_frame_bytes)
+
     def close(self, peer: int, code: int, reason: str) -> None:
         """Close a connection. Its session stays in the table until the transport reports it as closed."""
         session = self.get(peer)
@@ -200,6 +204,10 @@ class Sessions(dict[int, Session]):
         about = None if about is None else about[:MAX_ABOUT_CHARS]
         detail = {"code": code, "message": message[:MAX_ERROR_CHARS], "about": about}
         self.send(peer, "hub.error", detail if action is None else {**detail, "action": action})
+
+    def deny_hub_message(self, session: Session, type: str) -> None:
+        """Send an ``ACCESS_DENIED`` error for a message that only the cluster's hubs may send."""
+        self.send_error(session.peer, "ACCESS_DENIED", f"only hubs of this cluster may send {type}", None)
 
     def deny(self, session: Session, action: Action, name: str) -> None:
         """Send an ``ACCESS_DENIED`` error for an action on a topic, pattern or operation."""

@@ -70,8 +70,7 @@ class CallRouter(Component):
 
     def add_link(self, session: Session) -> None:
         """Accept forwarded calls on a connection to another hub, and respect that hub's frame limit."""
-        own = self._sessions.max_frame_bytes
-        self._link_limits[session.peer] = min(own, session.registration.max_frame_bytes or own)
+        self._link_limits[session.peer] = self._sessions.link_frame_limit(session)
 
     def frame_limit(self, peer: int) -> int:
         """Return the size in bytes of the largest frame that may be sent to a peer."""

@@ -168,5 +168,5 @@ class ClusterCalls(Component):
     def _link_of(self, session: Session, type: str) -> _Link | None:
         """Return the state of a link to another hub, or send an error if the connection is not one."""
         if (link := self._links.get(session.peer)) is None:
-            self._sessions.send_error(session.peer, "ACCESS_DENIED", f"only hubs of this cluster may send {type}", None)
+            self._sessions.deny_hub_message(session, type)
         return link

@@ -288,9 +288,12 @@ class ClusterLinks(Component):
         providers must fail over to the same hub."""
         if (CLUSTER_CALLS in hub.registration.capabilities) == (hub.node_id in self._without_calls):
             self._without_calls ^= {hub.node_id}
-            for session in self._sessions.values():
-                if session.registered and not session.is_hub:
-                    self.on_registered(session)
+            self._send_hubs_to_spokes()
+
+    def _send_hubs_to_spokes(self) -> None:
+        for session in self._sessions.values():
+            if session.registered and not session.is_hub:
+                self.on_registered(session)
 
     def broadcast_state(self) -> None:
         """Send this hub's cluster state to all connected hubs."""
@@ -307,9 +310,7 @@ class ClusterLinks(Component):
 
     def _on_state(self, session: Session, detail: Any) -> None:
         if not session.is_hub or not isinstance(detail, dict):
-            self._sessions.send_error(
-                session.peer, "ACCESS_DENIED", "only hubs of this cluster may send hub.realm", None
-            )
+            self._sessions.deny_hub_message(session, "hub.realm")
             return
         cluster = self._cluster
         session.cluster_chunks = session.cluster_chunks or ChunkAssembler(MAX_STATE_ENTRIES)
@@ -353,6 +354,4 @@ class ClusterLinks(Component):
             self._on_change()
         except OSError as error:
             log.error("cannot write the cluster's hubs to the ticket file: %s", error.strerror)
-        for session in self._sessions.values():
-            if session.registered and not session.is_hub:
-                self.on_registered(session)
+        self._send_hubs_to_spokes()

@@ -192,7 +192,7 @@ class ClusterQueries(Component):
     def _request(self, query: _Query, link: Session, after: str, limit: int) -> None:
         detail = {"id": query.id, "kind": query.kind, "input": query.input, "after": after, "limit": limit}
         frame = encode(_QueryMessage.TYPE, detail)
-        if len(frame) > self._frame_limit(link):
+        if len(frame) > self._sessions.link_frame_limit(link):
             self._give_up(query, link.node_id, "failed")
         elif self._sessions.is_congested(link.peer, len(frame)):
             self._give_up(query, link.node_id, "busy")
@@ -261,7 +261,7 @@ class ClusterQueries(Component):
     def _on_query(self, session: Session, detail: Any) -> None:
         if not self._check_sender(session, _QueryMessage.TYPE):
             return
-        query, max_bytes = _QueryMessage.read(detail), self._frame_limit(session)
+        query, max_bytes = _QueryMessage.read(detail), self._sessions.link_frame_limit(session)
         try:
             answer = self._answer(query, min(MAX_ANSWER_BYTES, max_bytes - ENVELOPE_BYTES))
         except Exception:
@@ -290,9 +290,5 @@ class ClusterQueries(Component):
 
     def _check_sender(self, session: Session, type: str) -> bool:
         if not session.is_hub:
-            self._sessions.send_error(session.peer, "ACCESS_DENIED", f"only hubs of this cluster may send {type}", None)
+            self._sessions.deny_hub_message(session, type)
         return session.is_hub
-
-    def _frame_limit(self, link: Session) -> int:
-        own = self._sessions.max_frame_bytes
-        return min(own, link.registration.max_frame_bytes or own)

@@ -314,7 +314,7 @@ class CoordinatorProxy(Component):
 
     def _on_message(self, session: Session, detail: Any) -> None:
         if not session.is_hub:
-            self._sessions.send_error(session.peer, "ACCESS_DENIED", f"only hubs of this cluster may send {TYPE}", None)
+            self._sessions.deny_hub_message(session, TYPE)
             return
         link = self._link(session)
         message = _ProxyMessage.read(detail)

@@ -237,8 +237,7 @@ class PresenceTracker(Component):
 
     def _on_sync(self, session: Session, detail: Any) -> None:
         if not session.is_hub:
-            problem = f"only hubs of this cluster may send {PresenceSync.TYPE}"
-            self._sessions.send_error(session.peer, "ACCESS_DENIED", problem, None)
+            self._sessions.deny_hub_message(session, PresenceSync.TYPE)
             return
         message = PresenceSync.read(detail)
         self._table.on_link_opened(session.peer, session.node_id)
