@@ -32,7 +32,7 @@ __all__ = ["ClusterCalls"]
 
 @dataclass(slots=True)
 class _Link:
-    """What another hub knows of this hub's providers, which are identified by their connection ids."""
+    """The providers that this hub has announced over one link to another hub, by connection id."""
 
     changed: dict[int, None]
     """The providers whose current state has yet to be announced. Changes are merged here while the link is full."""

@@ -1,4 +1,4 @@
-"""What derives from a cluster's secret: the administrator's key, the names of its Redis keys, and signatures.
+"""Derives the administrator's key, the names of Redis keys, and signatures from a cluster's secret.
 
 Every entry that hubs store in Redis about their cluster has an HMAC, so that access to Redis alone does not let anybody
 add a hub, an administrator or an invite.

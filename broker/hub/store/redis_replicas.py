@@ -32,7 +32,7 @@ _ONLINE: Final = re.compile(rb"state=online,offset=(\d+)")
 
 
 class ReplicationStatus(NamedTuple):
-    """What a Redis primary reports in ``INFO replication``.
+    """The replication status of a Redis primary, from ``INFO replication``.
 
     Attributes:
         id: The id of its replication stream, to which the offsets refer.

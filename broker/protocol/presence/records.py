@@ -42,7 +42,7 @@ class Status(IntEnum):
 
 
 class PresenceRecord(NamedTuple):
-    """What a hub knows about one spoke. ``hub`` made the claim, and ``changed`` is the wall clock time of the last
+    """The presence record of one spoke. ``hub`` made the claim, and ``changed`` is the wall clock time of the last
     change, in seconds."""
 
     node_id: Id

@@ -61,7 +61,7 @@ class PresenceLimits(NamedTuple):
 
 
 class Surroundings(NamedTuple):
-    """What the hub knows about its own connectivity when wills are due."""
+    """The hub's own connectivity at the time when wills are due."""
 
     cluster_size: int
     """The number of hubs that should be running, including this one."""
