@@ -20,7 +20,7 @@ from broker.errors import AccessDenied, TicketError, Unreachable, ValidationFail
 from broker.hub.access.admission import DEFAULT_TTL, MAX_SCOPES, Admission
 from broker.hub.calls.listings import Listings, concatenate_rows, rows_from_dict
 from broker.hub.calls.operations import HubOperations
-from broker.hub.cluster.queries import Answers, ClusterQueries, KeyedRows, Row
+from broker.hub.cluster_queries import Answers, ClusterQueries, KeyedRows, Row
 from broker.hub.cluster_state import Cluster
 from broker.hub.sessions import Sessions
 from broker.hub.spokes.dialling import Dialler

@@ -25,7 +25,7 @@ from broker.hub.calls.operations import HubOperations
 from broker.hub.cluster.calls import ClusterCalls
 from broker.hub.cluster.leaving import LeavingNotice
 from broker.hub.cluster.links import ClusterLinks
-from broker.hub.cluster.queries import ClusterQueries
+from broker.hub.cluster_queries import ClusterQueries
 from broker.hub.cluster_state import Cluster
 from broker.hub.component import Component, Scheduler
 from broker.hub.console.health import Health

@@ -22,8 +22,8 @@ import orjson
 
 from broker.errors import ValidationFailed
 from broker.hub.calls.operations import HubOperations
-from broker.hub.cluster.lists import ClusterList, Merged
-from broker.hub.cluster.queries import ClusterQueries, KeyedRows, Row
+from broker.hub.cluster_lists import ClusterList, Merged
+from broker.hub.cluster_queries import ClusterQueries, KeyedRows, Row
 from broker.hub.log_limit import LimitedLog
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions

@@ -24,8 +24,8 @@ import orjson
 from broker.errors import ExecutionFailed, ValidationFailed
 from broker.hub.calls.listings import Listings
 from broker.hub.calls.operations import HubOperations, HubStream
-from broker.hub.cluster.lists import ClusterList, Merged
-from broker.hub.cluster.queries import ClusterQueries, KeyedRows, Row
+from broker.hub.cluster_lists import ClusterList, Merged
+from broker.hub.cluster_queries import ClusterQueries, KeyedRows, Row
 from broker.hub.component import Component, Scheduler
 from broker.hub.console.health import READING_INTERVAL, Health
 from broker.hub.metrics.metrics import close_label

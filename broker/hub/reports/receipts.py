@@ -22,7 +22,7 @@ from broker.errors import AccessDenied, TopicError, ValidationFailed
 from broker.hub.access.admission import Admission
 from broker.hub.calls.listings import Listings, rows_from_dict
 from broker.hub.calls.operations import HubOperations
-from broker.hub.cluster.queries import UNLIMITED, Answers, ClusterQueries, KeyedRows, Row
+from broker.hub.cluster_queries import UNLIMITED, Answers, ClusterQueries, KeyedRows, Row
 from broker.hub.component import Component, Scheduler
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.reports.roster import Roster, RosterFile, Subscriber

@@ -11,7 +11,7 @@ import pytest
 from broker import _gossip_ext as ext
 from broker import connect, keys
 from broker.errors import AccessDenied, ValidationFailed
-from broker.hub.cluster import queries
+from broker.hub import cluster_queries
 from broker.hub.console import watch
 from broker.hub.spokes import registrations
 from broker.protocol.ticket import Ticket
@@ -24,7 +24,7 @@ from tests.rig import TIMEOUT, MetricValues, a_hub, a_peer, until
 
 @pytest.fixture(autouse=True)
 def _patient(monkeypatch):
-    monkeypatch.setattr(queries, "QUERY_TIMEOUT", TIMEOUT)
+    monkeypatch.setattr(cluster_queries, "QUERY_TIMEOUT", TIMEOUT)
 
 
 def only(hub):
@@ -173,7 +173,7 @@ async def test_a_subscriber_that_was_offline_is_not_late_at_its_next_hub(tmp_pat
 
 
 async def test_receipts_fetch_all_pages_of_another_hub_up_to_a_bound(tmp_path, monkeypatch):
-    monkeypatch.setattr(queries, "MAX_ANSWER_BYTES", 1)
+    monkeypatch.setattr(cluster_queries, "MAX_ANSWER_BYTES", 1)
     async with east_and_west(tmp_path) as (east, west), connect(only(east)) as publisher, AsyncExitStack() as stack:
         for _ in range(3):
             spoke = await stack.enter_async_context(connect(only(west)))
@@ -182,7 +182,7 @@ async def test_receipts_fetch_all_pages_of_another_hub_up_to_a_bound(tmp_path, m
         assert len((await publisher.receipts("news", event, timeout=TIMEOUT)).received) == 3
         for bound, value in (("MAX_HELD_BYTES", 400), ("MAX_QUERIES", 0)):
             with monkeypatch.context() as patch:
-                patch.setattr(queries, bound, value)
+                patch.setattr(cluster_queries, bound, value)
                 output = await publisher.call("hub.receipts", {"topic": "news", "epoch": event.epoch, "seq": 1})
             assert (reasons(output), output["partial"], output["rows"]) == ({"west": "busy"}, "cluster", [])
         assert MetricValues(east)("limited_total", limit="cluster_queries") == 2
@@ -197,7 +197,7 @@ async def test_a_hub_that_hangs_or_disconnects_is_named(tmp_path, monkeypatch):
         })  # fmt: skip
         await until(lambda: MetricValues(hub)("cluster_peer_up"))
         with monkeypatch.context() as patch:
-            patch.setattr(queries, "QUERY_TIMEOUT", 0.05)
+            patch.setattr(cluster_queries, "QUERY_TIMEOUT", 0.05)
             page = await spoke.call("hub.spokes", {})
         assert reasons(page) == {"hung": "timeout"}
         assert spoke.node_id in [row["node_id"] for row in page["rows"]]

@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 import orjson
 
-from broker.hub.cluster.queries import Answers, ClusterQueries, KeyedRows, Row
+from broker.hub.cluster_queries import Answers, ClusterQueries, KeyedRows, Row
 
 __all__ = ["ClusterList", "Merged"]
 
