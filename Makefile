@@ -40,7 +40,7 @@ CARGO = MAKEFLAGS= PYO3_BUILD_EXTENSION_MODULE=1 \
 CARGO_FLAGS := --locked --release --manifest-path $(CRATE)
 
 # Debian packages that the tests marked `system` and the benchmarks start or call.
-SYSTEM_PACKAGES := chromium faketime iproute2 nats-server nftables openssl prometheus redis-server systemd valgrind
+SYSTEM_PACKAGES := chromium faketime iproute2 nats-server nftables nginx openssl prometheus redis-sentinel redis-server systemd valgrind
 
 # --- Set-up: three stamps, each rebuilt only when what it depends on has changed -----------------------------------
 
@@ -121,12 +121,17 @@ test-system: setup system-packages $(DOCS_STAMP) $(WHEELS_STAMP)  ## Run the tes
 soak: setup  ## Check that the hub's memory stays flat under load while one of 100 subscribers does not read (8 min)
 	.venv/bin/python -m pytest -m soak -s $(ARGS)
 
+# Tests start their own servers. policy-rc.d, if the machine has none, keeps the packages from starting theirs.
 .PHONY: system-packages
 system-packages:
 	@missing=$$(for name in $(SYSTEM_PACKAGES); do \
 		dpkg-query -W -f '$${Status}' $$name 2>/dev/null | grep -q 'ok installed' || echo -n " $$name"; done); \
 	if [ -z "$$missing" ]; then exit 0; fi; \
 	if [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null; then \
+		policy=/usr/sbin/policy-rc.d; \
+		if [ ! -e $$policy ]; then \
+			trap 'rm -f $$policy' EXIT; printf '#!/bin/sh\nexit 101\n' >$$policy; chmod 755 $$policy; \
+		fi; \
 		export DEBIAN_FRONTEND=noninteractive; apt-get update -qq; apt-get install -y -qq --no-install-recommends $$missing; \
 	else \
 		echo "These tests need Debian packages that are not installed. As root, type:" >&2; \
