@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import faulthandler
 import signal
 import socket
 from collections.abc import Awaitable, Callable
@@ -32,6 +33,8 @@ if TYPE_CHECKING:
     from broker import Spoke
 
 __all__ = ["node", "observer"]
+
+STDERR = 2
 
 Http = Annotated[
     str | None,
@@ -120,7 +123,8 @@ def observer(
 
 @dataclass(frozen=True, slots=True)
 class _LabSpoke:
-    """Runs a testbed node or observer, with its optional HTTP port, until a signal stops it."""
+    """Runs a testbed node or observer, with its optional HTTP port, until a signal stops it. SIGUSR1 prints the stack
+    of each thread."""
 
     spoke: Spoke
     ticket: str
@@ -134,6 +138,8 @@ class _LabSpoke:
         waiting: list[str] = []
         async with AsyncExitStack() as stack:
             stop = stack.enter_context(stop_signal())
+            faulthandler.register(signal.SIGUSR1, file=STDERR)  # it works even while the event loop is blocked
+            stack.callback(faulthandler.unregister, signal.SIGUSR1)
             address = None
             if self.http:
                 server = spoke_http(

@@ -40,9 +40,14 @@ def testbed() -> Iterator[Testbed]:
         bed.down()
 
 
-def _targets_up(bed: Testbed, spokes: int) -> bool:
-    up = Counter(labels["node"] for labels, _ in bed.query('up{node!=""} == 1'))
-    return up == {"hub1": 1, "hub2": 1, "spoke": spokes, "publisher": 1, "worker": 2, "observer": 1}
+def _wait_for_targets(bed: Testbed, spokes: int) -> None:
+    """Wait until Prometheus scrapes every hub and node."""
+
+    def up() -> Counter[str]:
+        return Counter(labels["node"] for labels, _ in bed.query('up{node!=""} == 1'))
+
+    wanted = {"hub1": 1, "hub2": 1, "spoke": spokes, "publisher": 1, "worker": 2, "observer": 1}
+    until(lambda: up() == wanted, lambda: f"{bed.diagnose()}\nup in Prometheus: {dict(up())}, and not {wanted}")
 
 
 def _wait_for_traffic(bed: Testbed) -> None:
@@ -77,15 +82,24 @@ def _wait_until_complete(bed: Testbed, sequences: int) -> None:
 
 
 def test_the_testbed_comes_up_and_traffic_flows(testbed: Testbed) -> None:
-    until(lambda: _targets_up(testbed, 3), "all targets are up in Prometheus")
-    _wait_for_traffic(testbed)
-    _wait_until_complete(testbed, 3)
+    try:
+        _wait_for_targets(testbed, 3)
+        _wait_for_traffic(testbed)
+        _wait_until_complete(testbed, 3)
+    except AssertionError:  # start afresh, or the following tests would report the same fault again
+        testbed.compose("down", "--volumes", "--timeout", "1")
+        testbed.up(spokes=3)
+        raise
 
 
 def test_every_node_at_both_hubs_reads_the_broadcast_by_gossip(testbed: Testbed) -> None:
     readers = 'broker_topic_subscribers{topic="lab.broadcast", carrier="gossip"}'
     wanted = {"hub1": 4, "hub2": 2}  # three nodes and the observer; two workers
-    until(lambda: {labels["node"]: count for labels, count in testbed.query(readers)} == wanted, wanted)
+
+    def found() -> dict[str, float]:
+        return {labels["node"]: count for labels, count in testbed.query(readers)}
+
+    until(lambda: found() == wanted, lambda: f"{found()} is not {wanted}; {testbed.diagnose()}")
     rows = testbed.compose("exec", "-T", "hub1", "broker", "ls", "@/tickets/hub1", "topics", "--json").splitlines()
     (row,) = [row for row in map(json.loads, rows) if row["topic"] == "lab.broadcast"]
     assert row["by_gossip"] <= row["subscribers"]  # the other hub is in the swarm, but is no subscriber
@@ -180,7 +194,8 @@ def test_the_healthy_testbed_fires_no_alert(testbed: Testbed) -> None:
     """Leaves out the alerts about speed, which depend on how busy this machine is."""
     until(lambda: testbed.value('count_over_time(up{node="hub2"}[1h])') >= 20, "40 s of metrics")
     fired = 'max_over_time(ALERTS{alertstate="firing", alertname!~"LoopLag|StoreSlow|CallsSlow"}[1h])'
-    assert testbed.query(fired) == []
+    alerts = [f"{labels['alertname']} at {labels.get('instance')}" for labels, _ in testbed.query(fired)]
+    assert not alerts, f"{alerts}; {testbed.diagnose()}"
 
 
 def test_a_killed_node_raises_an_alert(testbed: Testbed) -> None:
@@ -199,7 +214,7 @@ def test_scaled_nodes_appear_by_themselves(testbed: Testbed) -> None:
     invite = run("docker", "exec", hub, "cat", "/invites/hub2")
     testbed.up(spokes=10)
     assert run("docker", "exec", hub, "cat", "/invites/hub2") == invite, "another invite for the same first hub"
-    until(lambda: _targets_up(testbed, 10), "ten nodes are up in Prometheus")
+    _wait_for_targets(testbed, 10)
     until(lambda: testbed.value("sum(broker_spokes_connected)") >= 11, "all have a hub")
     _wait_until_complete(testbed, 10)
 
@@ -230,7 +245,7 @@ def test_after_down_and_up_with_other_addresses_events_cross_and_the_group_conti
         assert testbed.crosses("after.up")
         assert _group(testbed)["waiting"] >= 1
         testbed.up(spokes=4)
-    until(lambda: _targets_up(testbed, 4), "all targets are up in Prometheus")
+    _wait_for_targets(testbed, 4)
     until(lambda: testbed.value("sum(broker_cluster_peer_up)") == 2, "each hub reaches the other")
     _wait_for_jobs(testbed)
     oldest = "min(timestamp(broker_name_oldest_seconds) - broker_name_oldest_seconds)"

@@ -12,6 +12,7 @@ import json
 import math
 import os
 import platform
+import re
 import shutil
 import socket
 import subprocess
@@ -34,6 +35,8 @@ BEHIND_NAT: Final = ("relay", "home-router", "away-router", "home-hub", "away-sp
 BUILD_TIMEOUT: Final = 900.0
 TIMEOUT: Final = 120.0
 """Seconds for a condition of the whole testbed to come true."""
+FRAMEWORK_FRAME: Final = r'File "\S*/(typer/|threading|asyncio/(base_events|runners))|<frozen runpy>'
+"""Matches the stack frames that say nothing about a fault."""
 
 
 def free_port() -> int:
@@ -50,12 +53,27 @@ def run(*command: str, env: Mapping[str, str] | None = None, timeout: float = BU
 
 
 def until(condition: Callable[[], Any], what: object, timeout: float = TIMEOUT) -> Any:
-    """Wait until ``condition`` returns a true value, and return that. On timeout, the error shows ``what``."""
+    """Wait until ``condition`` returns a true value, and return that. On timeout, the error shows ``what``, or its
+    result if it is a function."""
     deadline = time.monotonic() + timeout
     while not (found := condition()):
-        assert time.monotonic() < deadline, f"not within {timeout} s: {what}"
+        assert time.monotonic() < deadline, f"not within {timeout} s: {what() if callable(what) else what}"
         time.sleep(0.25)
     return found
+
+
+def _describe_processes(container: Mapping[str, Any]) -> str:
+    """Return the threads and the end of the log of a container, given its ``docker inspect``."""
+
+    def docker(command: str, *options: str, after: tuple[str, ...] = ()) -> str:
+        line = ["docker", command, *options, container["Id"], *after]
+        return subprocess.run(line, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=60).stdout
+
+    if container["Config"]["Cmd"][:2] in (["lab", "node"], ["lab", "observer"]):
+        docker("kill", "--signal", "USR1")  # they then log their stacks
+    threads = docker("top", after=("-Lo", "pid,stat,time,wchan:24,comm"))
+    log = [line for line in docker("logs", "--tail", "200").splitlines() if not re.search(FRAMEWORK_FRAME, line)]
+    return re.sub(" {2,}", " ", threads) + "\n".join(log[-30:])
 
 
 def volumes() -> set[str]:
@@ -237,6 +255,22 @@ class Testbed:
         """Wait until a query has exactly one series, and return its value."""
         until(lambda: not math.isnan(self.value(expression)), f"a value of {expression}")
         return self.value(expression)
+
+    def diagnose(self) -> str:
+        """Describe what is wrong: in one line the targets that are down and the containers that are not well, and then
+        the threads, the Python stacks and the log of each such container."""
+        targets = (self.api("targets") or {}).get("activeTargets", ())
+        down = {one["labels"]["instance"]: one["lastError"] for one in targets if one["health"] != "up"}
+        summary, details = [], []
+        for container in json.loads(run("docker", "inspect", *self.compose("ps", "-q").split())):
+            name, state = container["Name"].removeprefix(f"/{self.project}_"), container["State"]
+            health, restarts = state.get("Health", {}).get("Status", "healthy"), container["RestartCount"]
+            networks = container["NetworkSettings"]["Networks"].values()
+            scraped = not any(f"{one['IPAddress']}:9464" in down for one in networks)
+            if restarts or state["ExitCode"] or (state["Running"] and not (scraped and health == "healthy")):
+                summary.append(f"{name} is {state['Status']} and {health}, with {restarts} restarts")
+                details.append(f"--- {name}\n{_describe_processes(container)}")
+        return "\n".join([f"{'; '.join(summary) or 'all containers are well'}; targets down: {down}", *details])
 
     def leftovers(self) -> list[str]:
         """Return this project's remaining containers, volumes and networks, plus any new anonymous volumes."""
