@@ -20,9 +20,10 @@ async def test_a_released_hub_is_named_as_unanswered(tmp_path):
     old = await asyncio.to_thread(releases.environment, "b985b8f")
     async with a_hub(data=tmp_path / "new", name="new") as hub, admin_of(hub, tmp_path) as admin:
         with ProcessLauncher(tmp_path) as processes:
-            joining = "--data", str(tmp_path / "old"), "--join", invite_ticket(hub, "realm").encode()
+            joining = "--name", "old", "--data", str(tmp_path / "old"), "--join", invite_ticket(hub, "realm").encode()
             await first_row(processes.start("old", "hub", "--open", "--json", "--http", "off", *joining, **old))
-            await until(lambda: MetricValues(hub)("cluster_peer_up"), START_TIMEOUT)
+            # The connection that only asks to join counts as up too, and then ends. The name comes with the next one.
+            await until(lambda: MetricValues(hub)("cluster_peer_up", peer="old"), START_TIMEOUT)
             event = await admin.publish("news", 1)
             for operation, input in [
                 ("hub.spokes", {}),

@@ -21,7 +21,7 @@ from typing import Any, Self
 from broker.lab.network import Network, check_privileges
 from tests.cli.processes import COMMAND, environment
 
-__all__ = ["TOPIC", "ProcessLauncher", "Program", "Subscriber", "a_network", "metric", "published", "until"]
+__all__ = ["TOPIC", "ProcessLauncher", "Program", "Subscriber", "a_network", "metric", "numbers", "published", "until"]
 
 TOPIC = "flood.one"
 START_TIMEOUT = 60.0
@@ -51,12 +51,16 @@ def a_network(letter: str, *hosts: str) -> Iterator[Network]:
 
 
 class Program:
-    """A running ``broker`` command. Its output goes to files, so that it never blocks on a pipe."""
+    """A running ``broker`` command. Its output goes to files, so that it never blocks on a pipe.
 
-    def __init__(self, command: list[str], folder: Path, name: str, input: str, env: Mapping[str, str]) -> None:
+    If ``input`` is None, standard input is the pipe ``process.stdin``.
+    """
+
+    def __init__(self, command: list[str], folder: Path, name: str, input: str | None, env: Mapping[str, str]) -> None:
         self.out, self._err, stdin_file = folder / f"{name}.out", folder / f"{name}.err", folder / f"{name}.in"
-        stdin_file.write_text(input)
-        with stdin_file.open("rb") as stdin, self.out.open("wb") as stdout, self._err.open("wb") as stderr:
+        stdin_file.write_text(input or "")
+        with stdin_file.open("rb") as file, self.out.open("wb") as stdout, self._err.open("wb") as stderr:
+            stdin = subprocess.PIPE if input is None else file
             self.process = subprocess.Popen(
                 command, stdin=stdin, stdout=stdout, stderr=stderr, env=environment(**env), start_new_session=True
             )
@@ -148,7 +152,7 @@ class ProcessLauncher:
                 program.kill()
 
     def start(
-        self, host: str, *args: object, input: str = "", script: Iterable[str] | None = None, **env: str
+        self, host: str, *args: object, input: str | None = "", script: Iterable[str] | None = None, **env: str
     ) -> Program:
         """Start a ``broker`` command on a host, which on loopback is only a label.
 
@@ -188,13 +192,20 @@ class ProcessLauncher:
         program.wait_for_log("subscribed to")
         return Subscriber(program, count)
 
-    def pub(self, host: str, ticket: str, count: int, *options: object, topic: str = TOPIC, **env: str) -> Program:
-        """Start a publisher of the numbers 1 to ``count``."""
-        lines = "".join(f"{number}\n" for number in range(1, count + 1))
+    def pub(
+        self, host: str, ticket: str, count: int | None, *options: object, topic: str = TOPIC, **env: str
+    ) -> Program:
+        """Start a publisher of the numbers 1 to ``count``. With None, it publishes what is written to its stdin."""
+        lines = None if count is None else numbers(1, count)
         return self.start(
             host, "pub", ticket, topic, "--file", "-", "--carrier", "gossip", "--json", "--timeout", 150,
             "--log-level", "info", *options, input=lines, **env,
         )  # fmt: skip
+
+
+def numbers(first: int, last: int) -> str:
+    """Return the input of a publisher: the numbers from ``first`` to ``last``, one on each line."""
+    return "".join(f"{number}\n" for number in range(first, last + 1))
 
 
 def published(publisher: Program, count: int, within: float) -> tuple[tuple[str, str], int]:

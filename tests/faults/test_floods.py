@@ -97,9 +97,11 @@ async def test_the_ring_of_a_topic_and_the_publishers_that_wait_for_it() -> None
     ):
         await stuck_subscriber(hub, stuck, "a", policy="block", patience=60)
         published, full = 0, None
-        while full is None:
-            full = await refusal(publishers[0].publish("a", "x" * 500, timeout=0.2))
-            published += full is None
+        # On a busy machine a publish also times out while the hub merely lags, before its ring is full.
+        async with asyncio.timeout(2 * TIMEOUT):
+            while full is None or MetricValues(hub)("ring_events") <= capacity:
+                full = await refusal(publishers[0].publish("a", "x" * 500, timeout=0.2))
+                published += full is None
         assert (
             f"the send buffer has no capacity for another event on a within 0.2 s: {MAX_UNACKED_EVENTS} events wait"
             in full

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import subprocess
 import time
@@ -11,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.cli.processes import COMMAND, environment
-from tests.faults.gossip_rig import ProcessLauncher, metric, published, until
+from tests.faults.gossip_rig import ProcessLauncher, metric, numbers, published, until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(240)]
 
@@ -127,12 +128,16 @@ def test_a_joiner_in_mid_flood_whose_bootstrap_peers_are_gone(place: ProcessLaun
     hub, ready = place.hub("hub")
     first, second = (place.sub(f"s{n}", ready["ticket"], count) for n in range(2))
     wait_for_members(ready, 2)
-    publisher = place.pub("author", ready["ticket"], count, "--rate", 500)
-    until(lambda: second.program.lines() > 200, TIMEOUT)
-    first.program.kill()
-    joiner = place.sub("joiner", ready["ticket"], count, "--since", "start")
-    assert publisher.running, "in mid-flood"
-    hub.kill()
+    publisher = place.pub("author", ready["ticket"], None, "--rate", 500)
+    with publisher.process.stdin as flood:  # the test supplies it, so it cannot end while a process is slow to start
+        os.write(flood.fileno(), numbers(1, 2_000).encode())
+        until(lambda: second.program.lines() > 200, TIMEOUT)
+        first.program.kill()
+        joiner = place.sub("joiner", ready["ticket"], count, "--since", "start")
+        os.write(flood.fileno(), numbers(2_001, 3_000).encode())
+        assert publisher.running, "in mid-flood"
+        hub.kill()
+        os.write(flood.fileno(), numbers(3_001, count).encode())
     place.hub("hub")
     last = place.sub("last", ready["ticket"], count, "--since", "start")
     publishers = dict([published(publisher, count, TIMEOUT)])

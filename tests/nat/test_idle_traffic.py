@@ -10,10 +10,10 @@ import pytest
 from benchmarks.idle import ROWS, idle_lab
 from tests.faults.gossip_rig import until
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.system, pytest.mark.timeout(400)]
 
 SETTLED = 12.0
-"""Seconds after which a new connection has its direct path, and the network reports are paused."""
+"""Seconds after which the network reports of a connection that has become direct are paused."""
 MEASURED_UNTIL = 36.0
 """Seconds after which the measurement ends. By then a metered spoke has usually abandoned its standby relay path."""
 WINDOW = 12.0
@@ -25,6 +25,13 @@ def test_idle_nodes_stay_within_their_traffic_budgets_and_recover_from_faults(tm
     """One network serves all checks, because each needs the same long wait."""
     rows = {name: ROWS[name] for name in ("hub", "subscriber", "subscriber-metered", "spoke-metered")}
     with idle_lab(tmp_path, rows) as lab:
+        spokes = [name for name in rows if name != "hub"]
+
+        def logs():
+            return {name: lab.log(name) for name in spokes}
+
+        # If the first attempt at hole punching fails, iroh makes the next one up to a minute later.
+        until(lambda: all(lab.state(name)[0] == "direct" for name in spokes), RECOVERY_TIMEOUT, logs)
         began = time.monotonic()
         time.sleep(MEASURED_UNTIL)  # the traffic during this time is the subject
         hub = lab.lines["hub"].rates(began + SETTLED, time.monotonic())
@@ -32,7 +39,7 @@ def test_idle_nodes_stay_within_their_traffic_budgets_and_recover_from_faults(tm
         assert sum(hub.values()) < 926, hub
         assert spoke["discovery"] < 100, "iroh's report of every 20 to 26 s is paused"
         assert sum(spoke.values()) < 600, spoke
-        assert {lab.state(name) for name in rows if name != "hub"} == {("direct", 1)}
+        assert {lab.state(name) for name in spokes} == {("direct", 1)}, logs()
 
         lab.lans["spoke-metered"].block_udp(lab.internet.address("nat-home"))
         lab.lines["hub"].down = True
