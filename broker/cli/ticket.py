@@ -37,6 +37,8 @@ def show(
         "gossip_message_bytes": parsed.message_bytes,
         "has_secret": parsed.secret is not None,
     }
+    if parsed.cluster is not None:
+        content["cluster"] = {"key": parsed.cluster.key, "urls": parsed.cluster.urls}
     if secret:
         content["secret"] = parsed.secret
     table = "".join(f"{label:<16}{escape_unprintable(value)}\n" for label, value in _rows(content))
@@ -80,6 +82,9 @@ def _rows(content: dict[str, Any]) -> Iterator[tuple[str, str]]:
     for other in content["others"]:
         yield "other hub", other["node_id"]
         yield from _address_rows(other, "  ")
+    if cluster := content.get("cluster"):
+        yield "cluster key", cluster["key"]
+        yield from (("  member list", url) for url in cluster["urls"])
     if size := content["gossip_message_bytes"]:
         yield "gossip message", f"{size} bytes at most"
     yield "secret", content.get("secret") or ("hidden; --secret shows it" if content["has_secret"] else "none")

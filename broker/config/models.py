@@ -20,6 +20,7 @@ from broker.config.values import (
     BindAddresses,
     CarrierChoice,
     ClusterSecretText,
+    ClusterUrl,
     Count,
     HttpAddress,
     LogFormat,
@@ -39,7 +40,7 @@ from broker.config.values import (
 )
 from broker.protocol.access.policy import MAX_ENTRIES
 from broker.protocol.registration import MAX_OPERATIONS
-from broker.protocol.ticket import MAX_RELAYS, REALM_BYTES
+from broker.protocol.ticket import MAX_RELAYS, MAX_URLS, REALM_BYTES
 from broker.protocol.timeouts import OUTAGE_TIMEOUT
 from broker.protocol.topics.retention import RetentionPolicy
 
@@ -161,6 +162,10 @@ class ClusterConfig(Table):
     secret: Annotated[ClusterSecretText | None, Field(repr=False)] = None
     """64 hex digits. Hubs with the same secret and the same Redis as ``store.engine`` form a cluster, and need neither
     ``data`` nor ``join``. Whoever knows the secret can administer the cluster."""
+    urls: Annotated[tuple[ClusterUrl, ...], Field(max_length=MAX_URLS)] = ()
+    """URLs that lead spokes to the HTTP port of any hub, such as a load balancer's. Tickets include them, and so
+    outlast their hubs. By default they are the first of ``web.origins`` if ``web.cert`` or ``web.proxies`` is set, and
+    otherwise the ``http`` port at the hubs' addresses."""
 
 
 class TopicsConfig(Table):
@@ -453,6 +458,8 @@ class HubConfig(Table):
     @classmethod
     def _check_cluster_has_redis(cls, value: ClusterConfig, info: ValidationInfo) -> ClusterConfig:
         store = info.data.get("store")
+        if value.urls and value.secret is None:
+            raise ValueError("cluster.urls needs cluster.secret, with which the hubs sign their member list")
         if value.secret is not None and store is not None and store.engine in (None, "sqlite", "memory"):
             raise ValueError(
                 "cluster.secret needs a Redis URL as store.engine; without Redis, form a cluster with join"

@@ -18,6 +18,7 @@ from broker.errors import TopicError, UsageError
 from broker.protocol.access.policy import ADMIN, MAX_ENTRIES, check_operation_pattern
 from broker.protocol.address import bind_addresses, dial_address, join_address, split_address, udp_address
 from broker.protocol.relay_ticket import UrlWithSecret, decode_relay_ticket, is_relay_ticket
+from broker.protocol.ticket import MAX_TEXT
 from broker.protocol.topics.patterns import check_pattern
 from broker.protocol.url import HubUrl
 from broker.protocol.wire import CLUSTER_SCOPE
@@ -29,6 +30,7 @@ __all__ = [
     "Amount",
     "BindAddresses",
     "CarrierChoice",
+    "ClusterUrl",
     "Count",
     "HttpAddress",
     "LogFormat",
@@ -223,6 +225,17 @@ def _origin(text: str) -> str:
     return url.origin
 
 
+def _cluster_url(text: str) -> str:
+    try:
+        url = HubUrl.parse(text)
+        if url.invite or len(url.http_url) > MAX_TEXT:
+            raise ValueError(f"it must have no invite, and at most {MAX_TEXT} characters")
+    except ValueError as error:
+        raise ValueError(f"not the URL of a hub's HTTP port, such as https://hubs.example.org: {error}") from None
+    return url.http_url
+
+
+ClusterUrl = Annotated[str, AfterValidator(_cluster_url)]
 Origin = Annotated[str, AfterValidator(_origin)]
 Network = Annotated[str, AfterValidator(lambda text: str(ipaddress.ip_network(text)))]
 

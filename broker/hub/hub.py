@@ -29,6 +29,7 @@ from broker.errors import BindError, ConfigError
 from broker.hub.access.vouching import hub_grounds, vouching
 from broker.hub.addresses import AdvertisedAddresses, watch_addresses
 from broker.hub.cluster.joining import FILE_POLL_INTERVAL, follow_join_file, read_join_ticket
+from broker.hub.cluster.member_list import MemberList
 from broker.hub.cluster.opening import load_or_join_cluster, redis_cluster
 from broker.hub.cluster.secret import ClusterSecret
 from broker.hub.cluster_state import Cluster
@@ -148,6 +149,7 @@ class Hub:
         """
         self._advertised: AdvertisedAddresses
         self._relay_watch: RelayWatch | None = None
+        self._member_list: MemberList | None = None
         self._done = asyncio.Event()
 
     async def __aenter__(self) -> Self:
@@ -411,8 +413,15 @@ class Hub:
         ):
             self._stack.push_async_callback(_cancel_and_wait, asyncio.create_task(watcher, name="broker-addresses"))
         ready_details = self._relay_watch.readiness_details if self._relay_watch is not None else dict
+        if config.cluster.secret is not None:
+            self._member_list = MemberList(config, ClusterSecret(cluster.secret), self._available_hubs)
         await self._stack.enter_async_context(
-            web.serve(not_ready=self._not_ready_reason, status=self._status_text, ready_details=ready_details)
+            web.serve(
+                not_ready=self._not_ready_reason,
+                status=self._status_text,
+                ready_details=ready_details,
+                routes=[] if self._member_list is None else [self._member_list.route()],
+            )
         )
         self.http_address, self.metrics_url = web.address, web.metrics_url
         self.url = None if web.address is None else web.url(web.address)
@@ -614,13 +623,20 @@ class Hub:
 
     def _make_ticket(self, secret: str | None) -> Ticket:
         """Return a ticket with the addresses of this hub and of the cluster's other hubs, and optionally an invite's
-        secret."""
-        return replace(
-            self.router.links.own_ticket,
-            secret=secret,
-            others=tuple(self.router.cluster.others.values()),
-            message_bytes=None if (size := self.config.gossip.message_bytes) == MESSAGE_BYTES else size,
-        )
+        secret. With ``cluster.secret`` it is a cluster ticket, unless callers and providers must share a hub."""
+        links, cluster = self.router.links, None
+        own, others = links.own_ticket, tuple(self.router.cluster.others.values())
+        if self._member_list is not None and links.do_all_forward_calls:
+            cluster = self._member_list.address(self.web.address, (own, *others))
+        size = None if self.config.gossip.message_bytes == MESSAGE_BYTES else self.config.gossip.message_bytes
+        return replace(own, secret=secret, others=others, message_bytes=size, cluster=cluster)
+
+    def _available_hubs(self) -> list[Ticket]:
+        """Return the addresses of the cluster's hubs, including this one, that are not known to be stopping."""
+        router = self.router
+        stopping = router.leaving.stopping_hubs()
+        others = [one for one in router.cluster.others.values() if one.node_id not in stopping]
+        return [router.links.own_ticket, *others] if self.ready else others
 
     # Status and metrics.
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import ipaddress
 import logging
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from typing import Any, Final
@@ -70,6 +70,7 @@ class Web(Collector):
         not_ready: Callable[[], str | None],
         status: Callable[[], str],
         ready_details: Callable[[], Mapping[str, Any]],
+        routes: Sequence[web.RouteDef] = (),
     ) -> AsyncIterator[None]:
         """Serve the ports ``http`` and ``metrics.http``, as far as they are on. The arguments are as for `serve_http`.
 
@@ -80,7 +81,8 @@ class Web(Collector):
         registry, shared = self._metrics.registry, self._metrics_http is None
         async with AsyncExitStack() as stack:
             if self._http:
-                main = port(self._http, registry=registry if shared else None, routes=self.routes(status), tls=self.tls)
+                routes = [*self.routes(status), *routes]
+                main = port(self._http, registry=registry if shared else None, routes=routes, tls=self.tls)
                 self.address = await stack.enter_async_context(main)
                 if shared:
                     self.metrics_url = f"{'http' if self.tls is None else 'https'}://{self.address}/metrics"

@@ -148,6 +148,8 @@ class Observations:
     network: NetworkTest | None
     relays: tuple[RelayTest, ...]
     hubs: tuple[HubTest, ...]
+    member_lists: dict[str, int | str] = field(default_factory=dict)
+    """For each URL of a cluster ticket, the number of hubs in its member list, or why it has given none."""
 
 
 def diagnose(seen: Observations) -> list[Finding]:
@@ -157,6 +159,7 @@ def diagnose(seen: Observations) -> list[Finding]:
         findings += [_udp(seen, network), *_public_addresses(seen, network), _nat(network), *_proxy(seen), _clock(seen)]
         for relay in seen.relays:
             findings += _relay(seen, network, relay)
+    findings += [_member_list(url, result) for url, result in seen.member_lists.items()]
     for hub in seen.hubs:
         findings += [_address(hub, address, result) for address, result in hub.addresses.items()]
         findings.append(_admission(seen, hub))
@@ -170,6 +173,13 @@ def exit_status(findings: list[Finding]) -> int:
     if not any(one.check == "hub" and one.status == "ok" for one in findings):
         return 3
     return 1 if any(one.status == "failed" for one in findings) else 0
+
+
+def _member_list(url: str, result: int | str) -> Finding:
+    if isinstance(result, int):
+        return Finding("cluster", "ok", f"its signed member list names {result} hub(s)", subject=url)
+    advice = "make this URL lead to the hubs' HTTP port, or correct cluster.urls and hand out a new ticket"
+    return Finding("cluster", "failed", f"no member list: {result}", advice, url)
 
 
 # This machine.

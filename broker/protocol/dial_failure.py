@@ -14,6 +14,7 @@ __all__ = ["address_results", "is_turned_away", "may_pass", "names_a_cause", "un
 
 _ADDRESS: Final = re.compile(r"(\S+:\d+) \((no reply|port closed|rejected by a firewall|no route|no local socket)\)")
 _FAILED_RELAY: Final = re.compile(r"the relay \S+ (?:cannot be used|refuses this NodeId): ")
+_FAILED_LIST: Final = re.compile(r"member list at \S+ cannot be used: (?!no answer yet)")
 _SLOW_RELAY: Final = re.compile(r"the relay \S+ (?:has not answered|has not finished|took \d+ s)")
 _WORKING_RELAY: Final = re.compile(r"the relay \S+ works")
 _PASSING_REFUSAL: Final = re.compile(r"refuses this NodeId: (?:key in use|hub not connected|hub not admitted|busy):")
@@ -41,8 +42,13 @@ def is_turned_away(message: str) -> bool:
 
 
 def names_a_cause(message: str) -> bool:
-    """Return whether a message names a fault on this side of the peer: of a relay, a host name or the network."""
-    return bool(_FAILED_RELAY.search(message)) or "cannot be resolved" in message or _has_no_route(message)
+    """Return whether a message names a fault on this side of the peer: of a relay, a host name, a member list or
+    the network."""
+    return (
+        bool(_FAILED_RELAY.search(message) or _FAILED_LIST.search(message))
+        or "cannot be resolved" in message
+        or _has_no_route(message)
+    )
 
 
 def may_pass(message: str) -> bool:

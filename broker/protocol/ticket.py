@@ -9,6 +9,8 @@ BLAKE2b checksum of both. Decoding ignores case and whitespace, and names any ot
 3. A ticket that contains a secret must itself be kept secret. ``repr`` omits the secret.
 4. ``addrs`` holds only IP addresses, because earlier releases dial nothing else. They ignore ``hosts``.
 5. ``NODE_ID@HOST:PORT`` is read as a ticket with that one address. It is never written.
+6. A *cluster ticket* also has the cluster's public key and the URLs of its list of hubs (member_list.py). Earlier
+releases ignore both, and dial the hubs that the ticket names.
 
 Ticket files (``@FILE``) are read in broker/discovery/ticket_file.py.
 """
@@ -30,7 +32,16 @@ from broker.protocol.address import dial_address
 from broker.protocol.relay_ticket import is_relay_ticket
 from broker.protocol.url import HubUrl, is_url
 
-__all__ = ["ANYBODY", "MAX_ADDRS", "MAX_RELAYS", "MAX_TICKET", "MESSAGE_BYTES", "REALM_BYTES", "Ticket"]
+__all__ = [
+    "ANYBODY",
+    "MAX_ADDRS",
+    "MAX_RELAYS",
+    "MAX_TICKET",
+    "MESSAGE_BYTES",
+    "REALM_BYTES",
+    "ClusterAddress",
+    "Ticket",
+]
 
 PREFIX: Final = "hub1"
 VERSION: Final = 1
@@ -46,6 +57,8 @@ MAX_HOSTS: Final = 8
 """Maximum number of host names that a ticket has for one hub."""
 MAX_OTHERS: Final = 8
 """Maximum number of other hubs of the cluster that a ticket lists."""
+MAX_URLS: Final = 8
+"""Maximum number of URLs that a cluster ticket has for the list of hubs."""
 MAX_TEXT: Final = 256
 """Maximum number of characters in one address, relay URL or invite secret of a ticket."""
 MESSAGE_BYTES: Final = 4_096
@@ -69,6 +82,30 @@ _ADVICE: Final = "Copy the whole ticket again from where the hub printed it, or 
 
 
 @dataclass(frozen=True, slots=True)
+class ClusterAddress:
+    """The part of a cluster ticket that outlasts the cluster's hubs.
+
+    Attributes:
+        key: The public key with which the cluster signs its list of hubs, as 64 lower-case hex digits.
+        urls: The HTTP or HTTPS URLs at which any hub serves that list, without a final slash.
+
+    Raises:
+        TicketError: A field is invalid or exceeds its limit.
+    """
+
+    key: str
+    urls: tuple[str, ...] = ()
+
+    def __post_init__(self) -> None:
+        if not isinstance(self.key, str) or not _NODE_ID.fullmatch(self.key):
+            raise TicketError("not a ticket: its cluster's key must be 64 lower-case hex digits")
+        if len(self.urls) > MAX_URLS or not all(map(_is_http_url, self.urls)):
+            raise TicketError(
+                f"not a ticket: its cluster must have at most {MAX_URLS} URLs such as https://hubs.example.org"
+            )
+
+
+@dataclass(frozen=True, slots=True)
 class Ticket:
     """The information that a spoke needs to connect to a hub.
 
@@ -82,6 +119,8 @@ class Ticket:
             programs assume that do not know this field.
         hosts: The hub's host names, as ``name:port``. Each dial resolves them, and tries the result as well as
             ``addrs``.
+        cluster: The cluster's key and URLs if this is a cluster ticket, with which a spoke connects to any of the
+            cluster's present hubs. Otherwise None.
 
     Raises:
         TicketError: A field is invalid or exceeds its limit.
@@ -94,6 +133,7 @@ class Ticket:
     others: tuple[Ticket, ...] = ()
     message_bytes: int | None = None
     hosts: tuple[str, ...] = ()
+    cluster: ClusterAddress | None = None
 
     def __post_init__(self) -> None:
         if problem := _find_problem(self.node_id, self.addrs, self.relays, self.secret, self.hosts):
@@ -182,6 +222,8 @@ class Ticket:
             body["others"] = [one.place() for one in self.others]
         if self.message_bytes is not None:
             body["max"] = self.message_bytes
+        if self.cluster is not None:
+            body["cluster"] = {"key": self.cluster.key, "urls": self.cluster.urls}
         payload = bytes([VERSION]) + orjson.dumps(body)
         text = PREFIX + b32encode(payload + _checksum(payload)).decode().rstrip("=").lower()
         if len(text) > MAX_TICKET:
@@ -223,8 +265,28 @@ class Ticket:
             raise TicketError(
                 "the ticket's checksum is right, but `others` must be a list. The hub that made it is at fault."
             )
-        known = tuple(map(Ticket.at, others))
-        return Ticket(body["id"], tuple(addrs), tuple(relays), body.get("secret"), known, body.get("max"), tuple(hosts))
+        known, cluster = tuple(map(Ticket.at, others)), _read_cluster(body.get("cluster"))
+        return Ticket(
+            body["id"], tuple(addrs), tuple(relays), body.get("secret"), known, body.get("max"), tuple(hosts), cluster
+        )
+
+
+def _read_cluster(value: Any) -> ClusterAddress | None:
+    if value is None:
+        return None
+    if not isinstance(value, dict) or not isinstance(urls := value.get("urls", []), list):
+        raise TicketError(
+            "the ticket's checksum is right, but `cluster` must be an object with a key and a list of URLs. The hub "
+            "that made it is at fault."
+        )
+    return ClusterAddress(value.get("key", ""), tuple(urls))
+
+
+def _is_http_url(value: Any) -> bool:
+    try:
+        return _is_text(value) and value.startswith(("http://", "https://")) and not HubUrl.parse(value).invite
+    except ValueError:
+        return False
 
 
 def make_ticket(node_id: str, addresses: Iterable[str] = (), relays: Iterable[str] = ()) -> Ticket:

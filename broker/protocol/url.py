@@ -55,6 +55,11 @@ class HubUrl(NamedTuple):
         return self.path.rstrip("/").removesuffix("/ws")
 
     @property
+    def http_url(self) -> str:
+        """The URL under which the hub's HTTP routes are served, without a final slash."""
+        return f"{self.origin}{self._base_path}"
+
+    @property
     def websocket_url(self) -> str:
         """The URL of the hub's WebSocket endpoint, which clients connect to."""
         return f"{'wss' if self.secure else 'ws'}://{self.host}{self._base_path}/ws"

@@ -83,8 +83,8 @@ class SpokeOptions:
         relays: The URLs of further relays through which the spoke is reachable. The ticket's relays are used
             automatically.
         relay_ca: A PEM file of the certificate authorities to trust for relays. None trusts those that browsers do.
-        hub_ca: A PEM file of the certificate authorities to trust for a ``wss://`` hub. None uses the system's, or
-            ``SSL_CERT_FILE``.
+        hub_ca: A PEM file of the certificate authorities to trust for a ``wss://`` hub, and for the ``https://``
+            URLs in a cluster ticket. None uses the system's, or ``SSL_CERT_FILE``.
         subscription_events: The number of unread events at which a subscription's queue is full, and its policy (block,
             drop_oldest or disconnect) applies.
         subscription_bytes: The size in bytes of unread events, as JSON, at which a subscription's queue is full and its

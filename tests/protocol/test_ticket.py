@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from broker.errors import TicketError
-from broker.protocol.ticket import MAX_ADDRS, MAX_RELAYS, Ticket
+from broker.protocol.ticket import MAX_ADDRS, MAX_RELAYS, ClusterAddress, Ticket
 
 ID = "0123456789abcdef" * 4
 PLAIN = Ticket(ID, ("127.0.0.1:4433", "[::1]:4433"), ("https://relay.example/",), "s3cret").encode()
@@ -27,6 +27,7 @@ tickets = st.builds(
     st.none() | text,
     message_bytes=st.none() | st.integers(512, 65_536),
     hosts=st.lists(st.sampled_from(["hub:1", "my_hub-1.example.org.:65535"]), max_size=8).map(tuple),
+    cluster=st.sampled_from([None, ClusterAddress(ID), ClusterAddress(ID, ("https://a.example/b", "http://[::1]:9"))]),
 )
 
 
@@ -116,6 +117,10 @@ def encode_payload(payload: bytes) -> str:
         (b"\x01" + orjson.dumps({"id": ID, "addrs": [1]}), "addrs"),
         (b"\x01" + orjson.dumps({"id": ID, "relays": ["x"] * 99}), "relays"),
         (b"\x01" + orjson.dumps({"id": ID, "secret": ""}), "secret"),
+        (b"\x01" + orjson.dumps({"id": ID, "cluster": ID}), "`cluster` must be an object"),
+        (b"\x01" + orjson.dumps({"id": ID, "cluster": {"key": ID[1:]}}), "cluster's key"),
+        (b"\x01" + orjson.dumps({"id": ID, "cluster": {"key": ID, "urls": ["ftp://a.example"]}}), "URLs such as"),
+        (b"\x01" + orjson.dumps({"id": ID, "cluster": {"key": ID, "urls": [7]}}), "URLs such as"),
     ],
 )
 def test_invalid_content_with_a_valid_checksum_is_rejected(payload: bytes, expected: str) -> None:

@@ -43,6 +43,10 @@ class LeavingNotice(Component):
         sessions = map(self._sessions.get, self._notified - self._unavailable)
         return any(one and not one.is_hub and one.liveness is Liveness.RESPONSIVE for one in sessions)
 
+    def stopping_hubs(self) -> set[str]:
+        """Return the NodeIds of the other hubs that have announced their stop."""
+        return {one.node_id for one in map(self._sessions.get, self._unavailable) if one and one.is_hub}
+
     def on_registered(self, session: Session) -> None:
         if self._is_leaving and session.peer not in self._notified:
             self._notify(session, self._destinations())

@@ -278,10 +278,13 @@ class ClusterLinks(Component):
         """Send a spoke the addresses of the cluster's other hubs, for failover."""
         if self._cluster.has_other_hubs:
             hubs = [one.place() for one in self._cluster.others.values()]
-            apart = not self._swarms.enabled or self._cluster.others.keys() & (
-                self._without_calls | self._without_gossip
-            )
-            self._sessions.send(session.peer, "hub.realm", {"hubs": hubs, "shuffle": not apart})
+            self._sessions.send(session.peer, "hub.realm", {"hubs": hubs, "shuffle": self.do_all_forward_calls})
+
+    @property
+    def do_all_forward_calls(self) -> bool:
+        """Whether a call reaches its provider at any hub, as far as this hub knows."""
+        apart = self._without_calls | self._without_gossip
+        return self._swarms.enabled and apart.isdisjoint(self._cluster.others)
 
     def _note_call_forwarding(self, hub: Session) -> None:
         """Record whether a hub forwards calls, and tell the spokes if that is news. Unless all hubs do, callers and

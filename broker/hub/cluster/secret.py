@@ -1,4 +1,4 @@
-"""Derives the administrator's key, the names of Redis keys, and signatures from a cluster's secret.
+"""Derives keys, the names of Redis keys, and signatures from a cluster's secret.
 
 Every entry that hubs store in Redis about their cluster has an HMAC, so that access to Redis alone does not let anybody
 add a hub, an administrator or an invite.
@@ -28,6 +28,10 @@ class ClusterSecret:
     def admin_key(self) -> bytes:
         """Return the private key of the administrator of all hubs that have this secret as ``cluster.secret``."""
         return self._derive(b"admin")
+
+    def list_key(self) -> bytes:
+        """Return the private key that signs the list of hubs. Cluster tickets have its public key."""
+        return self._derive(b"member list")
 
     def redis_key(self, name: str) -> str:
         return f"broker:cluster:{self.cluster_id}:{name}"

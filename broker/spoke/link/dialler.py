@@ -2,6 +2,8 @@
 
 Dials overlap. The loop moves on from a hub that does not answer soon, but that dial goes on, so a slow link delays no
 failover and a quick failover cuts off no slow handshake. The first connection that opens ends all other dials.
+
+With a cluster ticket, a `MemberSearch` runs beside the loop, and replaces the hubs that it dials.
 """
 
 from __future__ import annotations
@@ -26,6 +28,7 @@ from broker.runtime.ffi import explain, is_wrong_node
 from broker.spoke.link.connections import HANDSHAKE_LINGER
 from broker.spoke.link.failures import FailureLog, dial_error
 from broker.spoke.link.hubs import KnownHubs
+from broker.spoke.link.members import MemberSearch
 from broker.spoke.link.upkeep import EndpointUpkeep
 from broker.spoke.options import SpokeOptions
 
@@ -51,6 +54,8 @@ MAX_SWARM_BACKOFF: Final = 3.0
 do so within 10 s after a partition, and a dial that is in progress can take that long to fail."""
 HURRIED_BACKOFF: Final = 1.0
 """Maximum reconnect backoff, in seconds, while the program waits for the hub (`HubDialler.hurry`)."""
+MEMBER_LIST_WAIT: Final = 1.0
+"""Seconds that a starting spoke waits for its cluster's member list, before it dials the hubs that its ticket names."""
 NETWORK_JITTER: Final = 0.25
 """The longest random wait, in seconds, between a change of the network and the dial, since a whole site shares it."""
 
@@ -104,6 +109,9 @@ class HubDialler:
         self._restart_delay: float | None = None
         """Set when the loop is to start afresh: the seconds to wait before that."""
         self._watch: NetworkWatch | None = None
+        self._search: MemberSearch | None = None
+        self._listed: set[str] = set()
+        """The hubs that member lists have named in this outage."""
         self._changed = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
@@ -115,6 +123,7 @@ class HubDialler:
             self._task.cancel()
             with contextlib.suppress(asyncio.CancelledError):
                 await self._task
+        self._stop_search()
         self._stop_dialling()
 
     def is_dialling(self, token: int) -> bool:
@@ -126,8 +135,10 @@ class HubDialler:
         return self._link.clock.monotonic() < self._abandoned_at + HANDSHAKE_LINGER
 
     def lookup_problems(self) -> list[str]:
-        """Describe the host names that the dials in progress have not resolved."""
-        return list(dict.fromkeys(one for token in self._dials for one in self._link.connector.lookup_problems(token)))
+        """Describe the URLs that have given no member list, and the host names that the dials in progress have not
+        resolved."""
+        hosts = (one for token in self._dials for one in self._link.connector.lookup_problems(token))
+        return [*(self._search.problems(pending=True) if self._search else ()), *dict.fromkeys(hosts)]
 
     # Events.
 
@@ -135,6 +146,8 @@ class HubDialler:
         """Handle a hub connection that has opened, been registered or ended."""
         if self._link.conn is not None:
             self._stop_dialling()
+        if self._link.up:
+            self._stop_search()
         self._changed.set()
 
     def on_dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
@@ -142,9 +155,24 @@ class HubDialler:
         failure = dial_error(kind, code, message, self._link.node_id)
         if isinstance(failure, Refused) and is_wrong_node(message):
             self._replaced.add(node_id)
-            if not self._replaced.issuperset(hubs.dial_order()):  # a refusal would end the program's wait
+            # A refusal would end the program's wait.
+            if self._search is not None or not self._replaced.issuperset(hubs.dial_order()):
                 failure = Unreachable(f"hub {node_id[:10]} is skipped: {explain(message)}")
+        if isinstance(failure, Unreachable) and self._search and (problems := self._search.problems(pending=False)):
+            failure = Unreachable("; ".join([*problems, str(failure)]))
         self._fail(failure)
+
+    def _on_member_list(self, hubs: list[Ticket]) -> None:
+        """Use the result of a request for the member list, and dial immediately if it names a new hub."""
+        known = self._link.hubs
+        if hubs and self._link.conn is None:
+            if any(one.node_id not in known and one.node_id not in self._listed for one in hubs):
+                self._restart()
+            self._listed.update(one.node_id for one in hubs)
+            known.on_member_list(hubs)
+            for token in [token for token, dial in self._dials.items() if dial.node_id not in known]:
+                self._cancel_dial(token)
+        self._changed.set()
 
     def on_network_change(self, presumed_dead: bool) -> None:
         """Dial soon, without backoff. ``presumed_dead`` says that the relay connection must be renewed as well."""
@@ -171,6 +199,8 @@ class HubDialler:
         attempt = 0
         tried: set[str] = set()
         lost: str | None = None
+        if (search := self._search_members()) is not None:
+            await self._wait(MEMBER_LIST_WAIT, lambda: search.has_answer)
         while True:
             if link.conn is None and self._restart_delay is not None:
                 await asyncio.sleep(self._restart_delay)
@@ -179,6 +209,7 @@ class HubDialler:
                 self._restart_delay, attempt, tried, lost = None, 0, set(), None
             if link.conn is None:
                 await self._prepare()
+                self._search_members()
             if link.conn is None:
                 order = link.hubs.dial_order(lost, link.rng)
                 node_id = next((one for one in order if one not in tried), order[0])
@@ -201,6 +232,23 @@ class HubDialler:
             if delay > HURRIED_BACKOFF:
                 await self._wait(delay - HURRIED_BACKOFF, self._is_hurried)
             attempt += 1
+
+    def _search_members(self) -> MemberSearch | None:
+        """Start asking for the member list if the ticket has URLs for it, and return the search that is running."""
+        link, cluster = self._link, self._link.hubs.cluster
+        if self._search is not None and self._search.cluster != cluster:  # the ticket file has been rewritten
+            self._stop_search()
+        if self._search is None and cluster is not None and cluster.urls and link.conn is None:
+            self._search = MemberSearch(
+                cluster, link.options, link.rng, self._on_member_list, is_reconnect=link.connects > 0
+            )
+        return self._search
+
+    def _stop_search(self) -> None:
+        if self._search is not None:
+            self._search.stop()
+            self._search = None
+            self._listed.clear()
 
     async def _prepare(self) -> None:
         """Watch the network, and bring the endpoint up to date with what is known of the hubs."""
@@ -245,7 +293,7 @@ class HubDialler:
         else:  # an ordinary dial reports its own timeout
             seconds = timeout if self._dials[token].is_long else timeout + REPORT_TIMEOUT
             await self._wait_for_dial(token, seconds)
-        if link.conn is None and token not in self._dials:
+        if link.conn is None and token not in self._dials and ticket.node_id in link.hubs:
             self._log_failure()  # the connection has opened and closed within one batch
 
     async def _wait_for_dial(self, token: int, seconds: float) -> None:

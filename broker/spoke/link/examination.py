@@ -1,7 +1,7 @@
 """Tests every way to a ticket's hubs, for ``broker doctor``. `broker.protocol.diagnosis` interprets the results.
 
-It contacts only the ticket's addresses and relays, the relays of the options, and their proxy. It never presents an
-invite to a hub, and it offers and subscribes to nothing.
+It contacts only the ticket's addresses, relays and URLs, the hubs that those list, the relays of the options, and their
+proxy. It never presents an invite to a hub, and it offers and subscribes to nothing.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from typing import Any, Final, cast
 
 from broker import _gossip_ext as ext
 from broker.discovery.connector import Connector
+from broker.discovery.member_list import MemberListError, fetch_members
 from broker.discovery.relays import plan_endpoint
 from broker.discovery.resolver import ResolveError, resolve
 from broker.errors import FrameError
@@ -57,6 +58,7 @@ async def examine(ticket: Ticket, secret: bytes | None, options: SpokeOptions) -
         ConfigError: The file of certificate authorities cannot be used.
     """
     key, options = secret or ext.generate_secret(), replace(options, gossip=False, direct=False)
+    ticket, member_lists = await _with_present_hubs(ticket, options)
     hubs = (ticket, *ticket.others)
     urls = [] if ticket.url else plan_endpoint(ticket, options.relays)[1]
     with _open(key, options, ticket) as visitor:
@@ -73,7 +75,29 @@ async def examine(ticket: Ticket, secret: bytes | None, options: SpokeOptions) -
             network=network,
             relays=tuple(one.result() for one in relays),
             hubs=tuple(one.result() for one in tests),
+            member_lists=member_lists,
         )
+
+
+async def _with_present_hubs(ticket: Ticket, options: SpokeOptions) -> tuple[Ticket, dict[str, int | str]]:
+    """Ask each URL of a cluster ticket for the member list. Return the ticket with the hubs of a valid list in place of
+    its own, and each URL's number of hubs or the reason why it has given none."""
+    if (cluster := ticket.cluster) is None:
+        return ticket, {}
+
+    async def fetch(url: str) -> list[Ticket] | str:
+        try:
+            async with asyncio.timeout(options.dial_timeout):
+                return await fetch_members(url, cluster.key, options.hub_ca)
+        except MemberListError as error:
+            return error.reason
+        except TimeoutError:
+            return f"no answer within {options.dial_timeout:g} s"
+
+    results = dict(zip(cluster.urls, await asyncio.gather(*map(fetch, cluster.urls)), strict=True))
+    if hubs := next((one for one in results.values() if isinstance(one, list)), None):
+        ticket = replace(hubs[0], secret=ticket.secret, others=tuple(hubs[1:]), message_bytes=ticket.message_bytes)
+    return ticket, {url: one if isinstance(one, str) else len(one) for url, one in results.items()}
 
 
 async def _until(condition: Callable[[], object], timeout: float) -> None:

@@ -15,7 +15,7 @@ from broker.discovery.address_book import AddressBook, combine
 from broker.discovery.ticket_file import TicketFile
 from broker.errors import TicketError
 from broker.protocol.registration import Registration
-from broker.protocol.ticket import ANYBODY, MAX_OTHERS, Ticket
+from broker.protocol.ticket import ANYBODY, MAX_OTHERS, ClusterAddress, Ticket
 
 __all__ = ["KnownHubs"]
 
@@ -34,12 +34,13 @@ class KnownHubs:
     def __init__(self, book: Path | None) -> None:
         self._book = AddressBook(None if book is None else Path(book))
         self._hubs: dict[str, Ticket] = {}
-        """The ticket of each known hub by NodeId, starting with the primary hub."""
+        """The ticket of each known hub by NodeId. The primary hub is the first, until a member list replaces them."""
         self._is_primary_listed = True
         """Whether the cluster still lists the primary hub. If not, it is kept as a last resort."""
         self._may_shuffle = False
         self._file: TicketFile | None = None
         self._ticket: Ticket | None = None
+        self._invite: str | None = None
 
     def __len__(self) -> int:
         return len(self._hubs)
@@ -50,7 +51,17 @@ class KnownHubs:
     @property
     def primary(self) -> str | None:
         """The NodeId of the hub that the spoke's ticket names, or None before a ticket is set."""
-        return next(iter(self._hubs), None)
+        return None if self._ticket is None else self._ticket.node_id
+
+    @property
+    def cluster(self) -> ClusterAddress | None:
+        """The cluster's key and URLs if the spoke has a cluster ticket, and otherwise None."""
+        return None if self._ticket is None else self._ticket.cluster
+
+    @property
+    def may_have_other_hubs(self) -> bool:
+        """Whether the spoke knows several hubs, or can ask for the cluster's present ones."""
+        return len(self._hubs) > 1 or bool(self.cluster and self.cluster.urls)
 
     @property
     def ticket(self) -> Ticket | None:
@@ -67,6 +78,8 @@ class KnownHubs:
         that it was read from, if any."""
         self._hubs = {one.node_id: one for one in (ticket, *ticket.others)}
         self._ticket, self._file, self._is_primary_listed = ticket, file, True
+        self._invite = ticket.secret
+        self._may_shuffle |= ticket.cluster is not None
 
     def reload_ticket_file(self) -> Ticket | None:
         """Read the ticket file again. If it has been rewritten, switch to its ticket and return that."""
@@ -78,13 +91,14 @@ class KnownHubs:
             return None
         if ticket == self._ticket:
             return None
-        if ticket.node_id != self.primary:
+        is_same_cluster = ticket.cluster and self.cluster and ticket.cluster.key == self.cluster.key
+        if ticket.node_id != self.primary and not is_same_cluster:
             log.warning("%s has the ticket of another hub now: %s", self._file.argument[1:], ticket.node_id[:10])
             self.set_ticket(ticket, self._file)
             return ticket
-        # The same hub has moved. Its ticket may list fewer hubs than the cluster has announced.
+        # The same hub or cluster has moved. Its ticket may list fewer hubs than the cluster has announced.
         announced = self._hubs
-        self.set_ticket(replace(ticket, secret=ticket.secret or self.invite_for(ticket.node_id)), self._file)
+        self.set_ticket(replace(ticket, secret=ticket.secret or self._invite), self._file)
         self._ticket = ticket
         for one in (ticket, *ticket.others) if not ticket.url else ():
             self._book.record(Ticket.at(one.place()))
@@ -94,8 +108,7 @@ class KnownHubs:
 
     def invite_for(self, node_id: str) -> str | None:
         """Return the ticket's invite secret if ``node_id`` is a hub of the ticket's cluster, and otherwise None."""
-        own = self.primary
-        return self._hubs[own].secret if own is not None and (own == ANYBODY or node_id in self._hubs) else None
+        return self._invite if self.primary == ANYBODY or node_id in self._hubs else None
 
     def nth(self, turn: int) -> Ticket:
         """Return the ticket of hub number ``turn``, cycling through the hubs, with all known addresses, relays and host
@@ -110,10 +123,11 @@ class KnownHubs:
         """Return the NodeIds of all hubs in the order in which to dial them.
 
         The primary hub comes first, unless it has left the cluster. After the connection to the hub ``lost`` has ended,
-        the order starts behind that hub instead, or is drawn from ``rng`` if the cluster allows that.
+        the order starts behind that hub instead, or is drawn from ``rng`` if the cluster allows that. With a
+        cluster ticket, the order of the first connection is drawn too.
         """
         order = list(self._hubs)
-        if lost is not None and rng is not None and self._may_shuffle:
+        if (lost is not None or self.cluster is not None) and rng is not None and self._may_shuffle:
             rng.shuffle(order)
         if lost in order:
             after = order.index(lost) + 1
@@ -124,7 +138,9 @@ class KnownHubs:
         """Return the spoke's ticket with all that is known of its hubs, or None before a ticket is set."""
         if self._ticket is None or self._ticket.url:
             return self._ticket
-        return self.with_known_addresses(replace(self._ticket, others=tuple(self._hubs.values())[1 : MAX_OTHERS + 1]))
+        first, *others = self._hubs.values()
+        ticket = replace(first, others=tuple(others[:MAX_OTHERS]), message_bytes=self._ticket.message_bytes)
+        return self.with_known_addresses(ticket)
 
     def with_known_addresses(self, ticket: Ticket) -> Ticket:
         """Return ``ticket`` with the addresses, relays and host names that the address book has for its hubs."""
@@ -156,13 +172,17 @@ class KnownHubs:
         self._is_primary_listed, self._may_shuffle = self.primary in listed, shuffle
         self._hubs = {id: one for id, one in self._hubs.items() if id in listed or id == self.primary}
         for one in announced.values():
-            if one.node_id == self.primary:
+            if one.node_id == self.primary and one.node_id in self._hubs:
                 self._book.record(one)  # the spoke has failed over, and its first hub may have moved
             elif (known := self._hubs.get(one.node_id)) is not None:
                 # A hub of an earlier release passes on no host names.
                 self._hubs[one.node_id] = replace(one, hosts=one.hosts or known.hosts)
             elif len(self._hubs) < MAX_HUBS:
                 self._hubs[one.node_id] = one
+
+    def on_member_list(self, hubs: Sequence[Ticket]) -> None:
+        """Replace the known hubs, including the primary one, with those of a list that the cluster has signed."""
+        self._hubs, self._is_primary_listed = {one.node_id: one for one in hubs}, True
 
     def on_registered(self, node_id: str, registration: Registration, seen: str | None) -> None:
         """Save a known hub's announced addresses in the address book, preceded by ``seen``, the address at which it

@@ -86,7 +86,8 @@ class SilenceWatch(Component):
 
     def _read(self) -> Reading:
         link, stall = self._link, self._stall
-        reading = Reading(unheard=stall.unheard, unacknowledged=stall.unacknowledged, has_other_hubs=len(link.hubs) > 1)
+        has_others = link.hubs.may_have_other_hubs
+        reading = Reading(unheard=stall.unheard, unacknowledged=stall.unacknowledged, has_other_hubs=has_others)
         if link.endpoint is None or not (silence := hub_silence(link)):
             return reading
         direct_bytes = link.endpoint.counters()["direct_bytes_in"]
