@@ -150,6 +150,7 @@ class Hub:
         self._advertised: AdvertisedAddresses
         self._relay_watch: RelayWatch | None = None
         self._member_list: MemberList | None = None
+        self._redis_store: RedisStore | None = None
         self._done = asyncio.Event()
 
     async def __aenter__(self) -> Self:
@@ -348,6 +349,7 @@ class Hub:
         if config.data is not None:
             roster = self._stack.enter_context(contextlib.closing(RosterFile(config.data / ROSTER_FILE)))
         store = await self._stack.enter_async_context(open_store(config, self.node_id, SystemClock()))
+        self._redis_store = store.engine if isinstance(store.engine, RedisStore) else None
         redis_url = store.engine.url if isinstance(store.engine, RedisStore) else None
         has_groups = any(kind == GROUP_RECORDS and key for kind, key in store.state.records)
 
@@ -379,6 +381,8 @@ class Hub:
             on_cluster_changed=self._update_ticket,
             not_ready=self._not_ready_reason,
         )
+        if config.cluster.secret is not None:
+            router.links.status.joined_at = SystemClock().time()
         if self._saved_state.port is not None:
             router.topics.reservations.expect_reconnects(RECONNECT_WINDOW)
         self._report_unused_store()
@@ -412,14 +416,13 @@ class Hub:
             follow_join_file(config.join, router.links.use_join_ticket),
         ):
             self._stack.push_async_callback(_cancel_and_wait, asyncio.create_task(watcher, name="broker-addresses"))
-        ready_details = self._relay_watch.readiness_details if self._relay_watch is not None else dict
         if config.cluster.secret is not None:
             self._member_list = MemberList(config, ClusterSecret(cluster.secret), self._available_hubs)
         await self._stack.enter_async_context(
             web.serve(
                 not_ready=self._not_ready_reason,
                 status=self._status_text,
-                ready_details=ready_details,
+                ready_details=self._readiness_details,
                 routes=[] if self._member_list is None else [self._member_list.route()],
             )
         )
@@ -647,6 +650,10 @@ class Hub:
             return "starting or stopping"
         return self._relay_watch.not_ready_reason() if self._relay_watch is not None else None
 
+    def _readiness_details(self) -> dict[str, Any]:
+        relays = self._relay_watch.readiness_details() if self._relay_watch is not None else {}
+        return relays | self.router.links.status.readiness_details()
+
     def _status_text(self) -> str:
         name = f"name {self.config.name}\n" if self.config.name is not None else ""
         return f"broker {VERSION}\n{name}hub {self.node_id}\nspokes {len(self.router.sessions)}\n"
@@ -672,6 +679,7 @@ class Hub:
             ring_events=sum(len(state.ring) for state in topics.by_name.values()),
             ring_bytes=topics.ring_bytes,
             stray_answers=router.calls.stray,
+            dropped_commits=0 if self._redis_store is None else self._redis_store.dropped_commits,
             endpoint=counters,
             websocket=self.web.transport.traffic(),
             overview=overview,

@@ -229,7 +229,7 @@ class HubRouter(Router):
         if not cluster.shares_store:  # with a shared store, a lease selects the group coordinator
             self.coordinator.begin_term()
         presence = PresenceTracker(
-            topics, publisher, transport, sessions, admission, cluster, scheduler, clock,
+            topics, publisher, transport, sessions, admission, cluster, metrics, scheduler, clock,
             absent_after=config.limits.idle_timeout,
         )  # fmt: skip
         metrics.registry.register(GroupMetrics(groups.rows))

@@ -9,6 +9,7 @@ groups:
             unless max_over_time(count_over_time(broker_connects_total[1m])[3m:10s]) > 7
             unless (avg_over_time(up[5m]) < 0.5 and up offset 5m)
           )
+          unless broker:target:stopped_seconds < 30
         for: 10s
         labels: {severity: page, product: broker}
         annotations:
@@ -39,6 +40,21 @@ groups:
         annotations:
           summary: "hub {{ $labels.instance }} cannot reach its peer {{ $labels.peer }}"
           runbook: docs/runbook.md#peerhubunreachable
+      - alert: PeerHubLost
+        expr: |-
+          sum without (reason) (increase(broker_cluster_departures_total{reason="lost"}[3m])) > 0
+        labels: {severity: warn, product: broker}
+        annotations:
+          summary: "hub {{ $labels.instance }} lost {{ printf \"%.0f\" $value }} peer hub{{ if ne (printf \"%.0f\" $value) \"1\" }}s{{ end }} in the last 3 minutes"
+          runbook: docs/runbook.md#peerhublost
+      - alert: HubWithoutLease
+        expr: |-
+          broker_cluster_lease_held < 1
+        for: 30s
+        labels: {severity: warn, product: broker}
+        annotations:
+          summary: "hub {{ $labels.instance }} cannot renew its membership in Redis"
+          runbook: docs/runbook.md#hubwithoutlease
       - alert: SpokeDown
         expr: |-
           (broker:target:down{broker_role="spoke"} == 1) unless ignoring (broker_role) (
@@ -456,6 +472,13 @@ groups:
         annotations:
           summary: "hub {{ $labels.instance }} evicted {{ printf \"%.0f\" $value }} stored event{{ if ne (printf \"%.0f\" $value) \"1\" }}s{{ end }} early in the last 3 minutes"
           runbook: docs/runbook.md#storefull
+      - alert: RedisReplicaBehind
+        expr: |-
+          increase(broker_store_tail_dropped_total[3m]) > 0
+        labels: {severity: warn, product: broker}
+        annotations:
+          summary: "hub {{ $labels.instance }} dropped {{ printf \"%.0f\" $value }} commit{{ if ne (printf \"%.0f\" $value) \"1\" }}s{{ end }} that a Redis replica may lack in the last 3 minutes"
+          runbook: docs/runbook.md#redisreplicabehind
       - alert: PublishersBlocked
         expr: |-
           broker_store_blocked_publishers > 0

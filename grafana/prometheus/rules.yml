@@ -65,6 +65,14 @@ groups:
             or up{job=~"relay"} and on (job, cluster, namespace, environment, env, service, app) job:broker_targets_up:sum{broker_role="relay",broker_selector=""}
           )
         labels: {broker_role: relay}
+      # The time since the last hub at a target stopped in order, according to its peers.
+      - record: broker:target:stopped_seconds
+        expr: |-
+          max without (member) (
+            0 * topk without (member) (1, last_over_time(broker_cluster_joined_timestamp_seconds[1h]))
+            + on (member) group_left () max by (member) (broker_cluster_peer_stopped_seconds)
+          )
+        labels: {broker_role: hub}
       # The usual size of each target's group. A vanished target stays until the group has that size again.
       - record: broker:target:expected
         expr: |-
@@ -77,6 +85,7 @@ groups:
             or last_over_time(broker:target:up{broker_role="spoke"}[10m])
             or last_over_time(broker:target:up{broker_role="relay"}[1h])
           )
+          unless (broker:target:stopped_seconds unless broker:target:up)
       # 1 for a target that fails its scrapes or has vanished without a replacement, otherwise 0.
       - record: broker:target:down
         expr: |-

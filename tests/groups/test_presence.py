@@ -149,3 +149,4 @@ async def test_presence_is_bounded_and_evicts_no_user_topic(monkeypatch):
                     await second.receive("hub.error", code="LIMIT")
                 assert set(hub.router.topics.by_name) == {"users", f"hub.presence.{spoke.node_id}"}
         assert hub.router.topics.by_name["users"].published == 3
+        assert hub.router.metrics.registry.get_sample_value("broker_limited_total", {"limit": "presence"}) == 3

@@ -58,7 +58,8 @@ def others(hub):
 
 
 def peer_series(hub):
-    return [sample.value for family in hub.router.links.status.collect() for sample in family.samples]
+    samples = (sample for family in hub.router.links.status.collect() for sample in family.samples)
+    return [sample.value for sample in samples if sample.name == "broker_cluster_peer_up"]
 
 
 async def linked(*hubs):
@@ -107,7 +108,7 @@ async def test_a_killed_hub_expires(hubs, start, server):
     await until(lambda: peer_series(survivor) == [1])
     process.process.kill()
     await until(lambda: not others(survivor), 4 * TIMEOUT)
-    assert peer_series(survivor) == []
+    assert peer_series(survivor) == [0]
     assert SECRET not in process.errors + str(ready)
 
 

@@ -226,7 +226,7 @@ class ClusterLinks(Component):
 
     def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
         if session.is_hub and session.node_id in self._cluster.others:
-            self.status.on_disconnected(session.node_id)
+            self.status.on_disconnected(session.node_id, stopped=code == CloseCode.GOING_AWAY)
 
     def _close_duplicate(self, session: Session) -> bool:
         """Close one connection if two hubs have dialled each other, and return whether it was ``session``. The hub with

@@ -5,7 +5,8 @@ link to this hub. A hub that never had a lease is of an earlier release, and sta
 
 The keys, under ``broker:cluster:CLUSTER_ID:``:
 
-leases     a sorted set of NodeIds by the end of their lease, in Redis's milliseconds; it also lists departed hubs
+leases     a sorted set of NodeIds by the end of their lease, in Redis's milliseconds; it also lists departed hubs,
+           with the score 0 if they stopped in order
 members    a hash with the signed entry of each hub whose lease has not ended
 """
 
@@ -46,14 +47,15 @@ ID_KEY: Final = "broker:cluster:id"
 """The Redis key with the id of the cluster that owns the database. Only hubs with ``cluster.secret`` write it."""
 
 # Takes the hub's NodeId, its entry, the lease in ms (0 releases it) and the NodeIds that the hub knows. Returns whether
-# the hub has the lease, the running hubs' entries, the known hubs whose lease has ended, and the number of all hubs.
+# the hub has the lease, the running hubs' entries, the known hubs whose lease has ended, the number of all hubs, and
+# the known hubs that have released their lease.
 _RENEW: Final = f"""#!lua flags=allow-oom
 local time, leases, members, own = redis.call('TIME'), KEYS[1], KEYS[2], ARGV[1]
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
 local function runs(hub) return tonumber(redis.call('ZSCORE', leases, hub) or 0) > now end
 local accepted = runs(own) or ARGV[3] == '0' or redis.call('ZCOUNT', leases, now + 1, '+inf') <= {MAX_HUBS}
 if accepted then
-  redis.call('ZADD', leases, now + ARGV[3], own)
+  redis.call('ZADD', leases, ARGV[3] == '0' and 0 or now + ARGV[3], own)
   if redis.call('HGET', members, own) ~= ARGV[2] then redis.call('HSET', members, own, ARGV[2]) end
   redis.call('ZREMRANGEBYRANK', leases, 0, -{MAX_LEASES + 1})
   for _, key in ipairs(KEYS) do redis.call('EXPIRE', key, {KEY_LIFETIME}) end
@@ -61,11 +63,12 @@ end
 for _, hub in ipairs(redis.call('HKEYS', members)) do
   if not runs(hub) then redis.call('HDEL', members, hub) end
 end
-local ended = {{}}
+local ended, released = {{}}, {{}}
 for at = 4, #ARGV do
   if redis.call('ZSCORE', leases, ARGV[at]) and not runs(ARGV[at]) then ended[#ended + 1] = ARGV[at] end
+  if redis.call('ZSCORE', leases, ARGV[at]) == '0' then released[#released + 1] = ARGV[at] end
 end
-return {{accepted and 1 or 0, redis.call('HGETALL', members), ended, redis.call('ZCARD', leases)}}
+return {{accepted and 1 or 0, redis.call('HGETALL', members), ended, redis.call('ZCARD', leases), released}}
 """
 _CLAIM: Final = """#!lua flags=allow-oom
 redis.call('SET', KEYS[1], ARGV[1], 'NX')
@@ -104,6 +107,8 @@ class Membership:
         """The entries of the other running hubs, as last read."""
         self._leased: set[str] = set()
         """The known hubs that have had a lease. Redis no longer lists them if it has lost its data."""
+        self._released: list[str] = []
+        """The known hubs that have ended their own lease, as last read."""
         self._has_lease = False
         self._expire_from = 0.0
         """The monotonic time before which no hub departs, because an outage of Redis has ended every lease."""
@@ -134,10 +139,13 @@ class Membership:
         while True:
             before, known = problem, set(self._cluster.others)
             try:
-                links.update_members(*await self._renew())
+                changes = await self._renew()
+                links.status.on_leases(self._entries.keys(), self._released, LEASE_SECONDS)
+                links.update_members(*changes)
                 problem = "" if self._has_lease else CLUSTER_IS_FULL
             except RedisFails as error:
                 problem, self._expire_from = str(error), time.monotonic() + LEASE_SECONDS
+            links.status.has_lease = not problem
             if problem and not before:
                 log.warning("this hub cannot renew its membership, and keeps its list of hubs: %s", problem)
             if self._cluster.others.keys() <= known:  # otherwise a starting hub waits to hear that it is known
@@ -153,10 +161,10 @@ class Membership:
     async def _renew(self) -> tuple[list[Ticket], set[str]]:
         """Renew the lease. Return the addresses of new and moved hubs, and the hubs whose lease has ended."""
         cluster, sent_at = self._cluster, time.monotonic()
-        accepted, fields, ended, count = await self._run_script(LEASE_SECONDS)
+        accepted, fields, ended, count, released = await self._run_script(LEASE_SECONDS)
         if (now := time.monotonic()) - sent_at > LEASE_SECONDS / 2:  # Redis stalled, for the other hubs too
             self._expire_from = now + LEASE_SECONDS
-        self._has_lease = bool(accepted)
+        self._has_lease, self._released = bool(accepted), [hub.decode() for hub in released]
         cluster.had_other_hubs |= count > 1
         before, self._entries = self._entries, {}
         for field, signed in pairs(fields):

@@ -28,6 +28,7 @@ from broker.hub.component import Component, Scheduler, earliest
 from broker.hub.groups.presence_store import load_records, store_change
 from broker.hub.groups.publisher import HubPublisher
 from broker.hub.groups.restarts import RestartDetector, identity_of
+from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
 from broker.hub.topics.topics import Topics
@@ -99,6 +100,7 @@ class PresenceTracker(Component):
         sessions: Sessions,
         admission: Admission,
         cluster: Cluster,
+        metrics: HubMetrics,
         scheduler: Scheduler,
         clock: Clock,
         *,
@@ -106,7 +108,7 @@ class PresenceTracker(Component):
     ) -> None:
         self._store, self._publisher, self._sessions, self._admission = topics.store, publisher, sessions, admission
         self._topics, self._transport, self._cluster, self._clock = topics, transport, cluster, clock
-        self._scheduler = scheduler
+        self._metrics, self._scheduler = metrics, scheduler
         self._connections: dict[str, set[int]] = {}
         """The connections that count towards the presence of each spoke at this hub."""
         self._announced: dict[int, Presence] = {}
@@ -158,6 +160,7 @@ class PresenceTracker(Component):
         node_id, table = session.node_id, self._table
         if node_id not in table.online:
             if len(table.claimed) >= MAX_PRESENT or self._store.full:
+                self._metrics.record_limit("presence")
                 self._sessions.send_error(session.peer, "LIMIT", NO_CAPACITY, None)
                 return
             session.batch_events += 1  # the presence event counts against the spoke's publish rate
@@ -243,6 +246,7 @@ class PresenceTracker(Component):
         self._table.on_link_opened(session.peer, session.node_id)
         catching_up = not self._table.peers.is_synced(session.peer)
         if dropped := self._table.on_sync(session.peer, message, self._now()):
+            self._metrics.record_limit("presence", dropped)
             problem = f"the presence of {dropped} spokes is not tracked: the cluster has too many"
             self._sessions.send_error(session.peer, "LIMIT", problem, None)
         self._apply_changes(catching_up=catching_up)

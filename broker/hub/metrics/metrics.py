@@ -53,9 +53,9 @@ GRANT_REFUSAL_LABELS: Final = (
 """Prometheus label values for the reasons why the hub refuses a direct connection between two spokes."""
 Limit = Literal[
     "authors", "calls_in_flight", "cluster_queries", "connections", "frame_bytes", "guests", "hub_connections", "line",
-    "log_bytes",
-    "offline_subscribers", "operations", "places", "publish_rate", "queued_bytes", "receipt_positions", "remote_peers",
-    "repairs", "report_backlog", "reports", "subscriptions", "swarm_authors", "swarms", "topics",
+    "log_bytes", "offline_subscribers", "operations", "places", "presence", "publish_rate", "queued_bytes",
+    "receipt_positions", "remote_peers", "repairs", "report_backlog", "reports", "subscriptions", "swarm_authors",
+    "swarms", "topics",
 ]  # fmt: skip
 """The names of the limits that ``broker_limited_total`` counts."""
 
@@ -80,11 +80,11 @@ class _ReasonCounter:
     def __init__(self, *known: str) -> None:
         self.counts = dict.fromkeys(known, 0)
 
-    def add(self, reason: str | int | None) -> None:
+    def add(self, reason: str | int | None, count: int = 1) -> None:
         label_value = reason if isinstance(reason, str) else close_label(reason)
         if label_value not in self.counts and len(self.counts) >= MAX_REASONS:
             label_value = OTHER
-        self.counts[label_value] = self.counts.get(label_value, 0) + 1
+        self.counts[label_value] = self.counts.get(label_value, 0) + count
 
     def family(self, name: str, text: str, label: str = "reason", extra: Mapping[str, int] | None = None) -> Metric:
         family = CounterMetricFamily(name, text, labels=(label,))
@@ -112,6 +112,8 @@ class HubGauges:
     ring_bytes: int = 0
     stray_answers: int = 0
     """The total number of responses to calls that had ended, were unknown, or were assigned to another spoke."""
+    dropped_commits: int = 0
+    """The total number of commits that the hub could not keep until every Redis replica had them."""
     endpoint: Mapping[str, int] = field(default_factory=dict)
     """The extension's network counters, from ``Endpoint.counters()``."""
     websocket: Traffic = field(default_factory=Traffic)
@@ -245,9 +247,9 @@ class HubMetrics(Collector):
         """Count a request that the hub refused because the peer lacks the permission."""
         self._denied.add(action)
 
-    def record_limit(self, limit: Limit) -> None:
+    def record_limit(self, limit: Limit, count: int = 1) -> None:
         """Count that a NodeId, a connection or the hub reached the named limit."""
-        self._limited.add(limit)
+        self._limited.add(limit, count)
 
     def record_grant_refusal(self, reason: str) -> None:
         """Count a refused request for a direct connection between two spokes."""
@@ -301,6 +303,12 @@ class HubMetrics(Collector):
             "broker_limited",
             "Times that a limit was reached, by the name of the limit, such as connections or publish_rate.",
             label="limit",
+        )
+        yield CounterMetricFamily(
+            "broker_store_tail_dropped",
+            "Commits that the hub could not keep in memory until every Redis replica had them. A failover to a replica "
+            "that lacks them loses acknowledged events.",
+            value=gauges.dropped_commits,
         )
         yield from _transport_families(gauges)
         yield from extension_families(gauges.endpoint, gauges.overview, gauges.datagrams_refused)

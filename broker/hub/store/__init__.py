@@ -4,6 +4,7 @@ memory, sqlite, redis   the engines, which block, make no decisions, and are use
 redis_history           reads a hub's keys in Redis
 redis_commits           confirms commits to Redis, and writes them again after a failover
 redis_replicas          decides how many replicas to wait for, and which commits to keep for a failover
+redis_memory            works out how many events fit into its maxmemory
 redis_migration         upgrades those keys from format 1
 blocks                  gives events their offsets, and restores their order after a read
 by_time                 finds the offset at which a time was reached
@@ -41,6 +42,7 @@ from itertools import accumulate, pairwise
 from typing import Final, NamedTuple, Protocol
 
 from broker.errors import StoreError
+from broker.hub.store.redis_memory import RedisMemory
 
 __all__ = [
     "BLOCK_BYTES",
@@ -311,9 +313,9 @@ class StoreReader(Protocol):
     def next_row(self, offset: int) -> StoredRun | None:
         """Return the header of the row, of any topic, with the lowest last offset that is at least ``offset``."""
 
-    def free_space(self, reserve: int) -> int | None:
-        """Return the free bytes on the store's disk beyond ``reserve``, negative if there are fewer. None if the engine
-        cannot tell, or if deleting events would free nothing for now."""
+    def free_space(self, reserve: int) -> int | RedisMemory | None:
+        """Return the free bytes on the store's disk beyond ``reserve``, negative if there are fewer, or Redis's use of
+        its memory limit. None if the engine cannot tell, or if deleting events would free nothing for now."""
 
 
 class StoreEngine(StoreReader, Protocol):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Final
@@ -22,6 +23,8 @@ from broker.redis.waiting import wait_for_redis
 from broker.runtime.clock import Clock
 
 __all__ = ["open_memory_store", "open_store", "wait_until_stored"]
+
+log = logging.getLogger("broker.hub")
 
 FINAL_COMMIT_TIMEOUT: Final = 3.0
 """Seconds that a stopping hub waits for its store. Events that are not stored by then have not been acknowledged."""
@@ -52,6 +55,12 @@ async def open_store(config: HubConfig, node_id: str, clock: Clock) -> AsyncIter
             state = await worker.run(store.load)
         except (StoreError, RedisFails) as error:
             raise StoreError(f"the store cannot be opened: {error}") from None
+        memory = await worker.run(lambda: store.free_space(0)) if isinstance(store, RedisStore) else None
+        if memory is not None and memory.limit < config.store.bytes:
+            log.warning(
+                "store.bytes (%d) exceeds Redis's maxmemory (%d), so events are deleted when Redis is nearly full",
+                *(config.store.bytes, memory.limit),
+            )
         yield OpenedStore(store, worker, state)
     finally:
         may_fail_over = isinstance(store, RedisStore) and store.has_seen_replicas()

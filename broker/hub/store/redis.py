@@ -30,6 +30,7 @@ from broker.hub.store import (
 from broker.hub.store.confirmed_commit import ConfirmedCommitFile
 from broker.hub.store.redis_commits import Committer
 from broker.hub.store.redis_history import History, encode_slots, log_member
+from broker.hub.store.redis_memory import RedisMemory
 from broker.hub.store.redis_migration import add_offsets
 from broker.hub.store.redis_replicas import Commit
 from broker.hub.store.topic_store import LOSS_RECORD
@@ -162,6 +163,11 @@ class RedisStore:
         """Return whether Redis has had a replica since the hub started, so that it may fail over."""
         return self._committer.replicas.ever_seen
 
+    @property
+    def dropped_commits(self) -> int:
+        """The number of commits that the hub could not keep until every replica had them."""
+        return self._committer.dropped_commits
+
     def load(self) -> StoreState:
         try:
             return self._run(self._load())
@@ -201,9 +207,11 @@ class RedisStore:
     def compact(self) -> bool:
         return False
 
-    def free_space(self, reserve: int) -> None:
-        """Return None, for unknown free space: Redis's memory is shared with other clients, so no events are deleted
-        early to free it."""
+    def free_space(self, reserve: int) -> RedisMemory | None:
+        try:
+            return RedisMemory.parse(self._run(self._server.execute(("INFO", "memory"))))
+        except StoreError:  # INFO may be denied; other commands report an outage
+            return None
 
     def close(self) -> None:
         if not self._loop.is_closed():

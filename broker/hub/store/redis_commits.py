@@ -130,6 +130,11 @@ class Committer:
 
     # The tail.
 
+    @property
+    def dropped_commits(self) -> int:
+        """The number of commits that the full tail has dropped."""
+        return self._tail.total_dropped
+
     def _must_keep_all(self) -> bool:
         """Return whether a full tail must delay commits instead of dropping its oldest."""
         return not self._tail.dropped and self.replicas.may_be_failing_over(time.monotonic())

@@ -130,6 +130,7 @@ class Tail:
         self._size = 0
         self.dropped = 0
         """Number of commits that were dropped for lack of space since all replicas last kept up."""
+        self.total_dropped = 0
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -169,6 +170,7 @@ class Tail:
                 )
             self._size -= self._entries.popleft().size
             self.dropped += 1
+            self.total_dropped += 1
 
     def take_missing(self, stored: int) -> list[Commit]:
         """Return the commits to write again on a primary whose last commit has the number ``stored``.

@@ -19,6 +19,7 @@ from typing import Final, Protocol, TypeVar
 from broker.hub.store import StoredRun, StoreReader, TopicRow
 from broker.hub.store.consumers import Consumption, FirstUnfinished
 from broker.hub.store.policies import Policies
+from broker.hub.store.redis_memory import RedisMemory
 from broker.hub.store.stored_topic import StoredTopic
 from broker.hub.store.timeline import Timeline
 from broker.protocol.wire import DEAD_LETTER_PREFIX
@@ -29,6 +30,7 @@ __all__ = ["Retention"]
 log = logging.getLogger("broker.hub")
 
 T = TypeVar("T")
+_Space = int | RedisMemory | None
 
 CHECK_INTERVAL: Final = 1.0
 """Seconds between retention checks, and so the time for which a topic may exceed its limits."""
@@ -64,6 +66,7 @@ class _Store(Protocol):
     topics: dict[str, StoredTopic]
     now: Timeline
     size: int
+    waiting_bytes: int
 
     @property
     def freeing_bytes(self) -> int: ...
@@ -101,6 +104,8 @@ class Retention:
         self.consumption = Consumption(store.topics)
         self._capacity = max_bytes
         """The most bytes that the store may hold, given the free disk space at the last check."""
+        self.space_limit = "the disk (store.free_bytes)"
+        """What limits the store while `is_disk_short`."""
         self._shortened = set(policies.shortened)
         """The topics whose retention policy may have become stricter at this start, until each has been trimmed to it.
         Their deletions are logged."""
@@ -143,7 +148,7 @@ class Retention:
             else:
                 self._unread[topic.name] = None
         self._check_size(topic)
-        self.wake()
+        self.wake(URGENT_INTERVAL if self.is_disk_short and self._store.size > self._capacity else None)
 
     def _check_size(self, topic: StoredTopic) -> None:
         policy = topic.policy
@@ -220,7 +225,7 @@ class Retention:
 
     @property
     def is_disk_short(self) -> bool:
-        """Whether the store's capacity is set by the free disk space rather than by ``store.bytes``."""
+        """Whether the store's capacity is set by the engine's free space rather than by ``store.bytes``."""
         return self._capacity < self._max_bytes
 
     def _protected_excess(self) -> int:
@@ -246,11 +251,11 @@ class Retention:
         for name in unread:
             del self._unread[name]
 
-        def read(store: StoreReader) -> tuple[list[list[StoredRun]], dict[str, StoredRun | None], int | None]:
+        def read(store: StoreReader) -> tuple[list[list[StoredRun]], dict[str, StoredRun | None], _Space]:
             oldest = [store.oldest(topic.name, first, MAX_RUNS_PER_STEP) for topic, first, _ in selected]
             return oldest, store.rows_at(firsts, None) if firsts else {}, store.free_space(self.limits.free_bytes)
 
-        def on_read(found: tuple[list[list[StoredRun]], dict[str, StoredRun | None], int | None]) -> None:
+        def on_read(found: tuple[list[list[StoredRun]], dict[str, StoredRun | None], _Space]) -> None:
             oldest, first_rows, free = found
             self._reading, size_on_disk = False, self._store.size + self._store.freeing_bytes
             for name, run in first_rows.items():
@@ -296,14 +301,17 @@ class Retention:
             self._shortened.discard(name)
             self._unchecked.discard(name)
 
-    def _finish_step(self, free: int | None, size_on_disk: int) -> None:
+    def _finish_step(self, free: _Space, size_on_disk: int) -> None:
         store = self._store
         if self._unchecked and self._unchecked.isdisjoint(self._soon) and self._unchecked.isdisjoint(self._unread):
             self._unchecked.clear()
         if not self._unchecked:
             self._report_overdue()
         self._capacity = self._max_bytes
-        if free is not None:
+        if isinstance(free, RedisMemory):
+            self._capacity = free.capacity(stored=size_on_disk, waiting=store.waiting_bytes, max_bytes=self._max_bytes)
+            self.space_limit = "Redis's memory (maxmemory)"
+        elif free is not None:
             self._capacity = min(self._max_bytes, max(MIN_RETAINED_BYTES, size_on_disk + free))
         is_short = self._find_shortage() is not None
         if self._soon or self._unread or is_short or self._step_again:

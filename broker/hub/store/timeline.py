@@ -16,6 +16,7 @@ from typing import Any, Final
 import orjson
 
 from broker.hub.store import LogPage, PlainPage, StoredRun, StoreEngine, StoreState
+from broker.hub.store.redis_memory import RedisMemory
 from broker.runtime.clock import Clock
 
 __all__ = ["JUMPS_RECORD", "CorrectedReader", "Corrections", "Timeline"]
@@ -198,5 +199,5 @@ class CorrectedReader:
         run = self._store.next_row(offset)
         return run and self._correct(run)
 
-    def free_space(self, reserve: int) -> int | None:
+    def free_space(self, reserve: int) -> int | RedisMemory | None:
         return self._store.free_space(reserve)

@@ -165,7 +165,7 @@ class Holding(Component, Collector):
         """Describe the limit that a protected topic has reached, or return an empty string."""
         retention, consumption = self._retention, self._retention.consumption
         if consumption.protected_bytes >= retention.protected_limit:
-            setting = "the disk (store.free_bytes)" if retention.is_disk_short else "store.bytes"
+            setting = retention.space_limit if retention.is_disk_short else "store.bytes"
             return f"such topics fill their share of {setting}, {retention.protected_limit} bytes"
         if topic not in consumption.protected:
             max_topics = self._store.limits.most_topics

@@ -50,7 +50,7 @@ RULES: Final = (
     Rule(
         name="HubDown",
         severity="page",
-        condition=partial(targets.down, role="hub"),
+        condition=targets.hubs_down,
         wait=10,
         summary="{hub} cannot be scraped",
         runbook=f"""
@@ -64,7 +64,8 @@ RULES: Final = (
             rules [presume](alerts.md#targets-that-have-never-answered) from its job that it is a hub.
 
             For a hub that has left service discovery, the alert ends after {in_words(targets.VANISHED_FOR["hub"])}.
-            Silence it for that long when you remove a hub on purpose, or rename its job.
+            Silence it for that long when you remove a hub on purpose, or rename its job. A hub with `cluster.secret`
+            that stops in order needs no silence, as long as one of its peers is scraped.
             """,
     ),
     Rule(
@@ -109,9 +110,41 @@ RULES: Final = (
             restart one with `--join` and the other's current ticket.
 
             Without Redis, the alert for a hub that was retired on purpose stays until you
-            [remove it from the cluster](failover.md#remove-a-hub).
+            [remove it from the cluster](failover.md#remove-a-hub). With Redis, a hub that stops in order raises no
+            alert. The alert for one that died ends when it returns, when a new hub starts, or after an hour.
             """,
         console=Console("Events may not cross between the hubs. Check that the peer runs and that UDP reaches it."),
+    ),
+    Rule(
+        name="PeerHubLost",
+        severity="warn",
+        condition=Increase(Metric("broker_cluster_departures_total", ("reason",), only={"reason": "lost"})) > 0,
+        summary=f"{{hub}} lost {{value:peer hub}} {RECENTLY}",
+        runbook="""
+            A hub has left a [cluster on Redis](failover.md#a-cluster-on-redis) without an orderly stop. It crashed, was
+            killed, or reaches neither Redis nor its peers. Its spokes had to reconnect, and their calls in flight
+            failed. The alert also fires if a new hub has already replaced it.
+
+            The log of the reporting hub has the lost hub's NodeId. Read the end of that hub's log, and see HubMemory.
+            If this happens during deployments, allow more time between SIGTERM and SIGKILL than `drain_timeout`.
+            """,
+        console=Console("It crashed, was killed or is cut off. Check that another hub has taken its place."),
+    ),
+    Rule(
+        name="HubWithoutLease",
+        severity="warn",
+        condition=Metric("broker_cluster_lease_held") < 1,
+        wait=30,
+        summary="{hub} cannot renew its membership in Redis",
+        runbook="""
+            A hub cannot reach Redis, or its cluster is full. Its log says which. It stays ready, and still routes calls
+            and live events. Without Redis, acknowledgements, consumer groups and invites wait, and the hub learns of no
+            new or departed hub.
+
+            If all hubs report this, check Redis. Otherwise check the network between this hub and Redis. The hub
+            recovers by itself.
+            """,
+        console=Console("Redis is unreachable, or the cluster is full. Calls and live events continue."),
     ),
     Rule(
         name="SpokeDown",

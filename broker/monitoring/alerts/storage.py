@@ -65,11 +65,27 @@ RULES: Final = (
         summary=f"{{hub}} evicted {{value:stored event}} early {RECENTLY}",
         runbook="""
             The hub is evicting events before their retention policy requires it, because it has reached `store.bytes`,
-            `store.free_bytes` or `topics.max_topics`.
+            `store.free_bytes`, `topics.max_topics` or 80% of Redis's `maxmemory`.
 
             `broker store DIR` lists the space that each topic uses.
             """,
-        console=Console("The hub has reached store.bytes, store.free_bytes or topics.max_topics.", "topics"),
+        console=Console(
+            "The hub has reached store.bytes, store.free_bytes, topics.max_topics or Redis's maxmemory.", "topics"
+        ),
+    ),
+    Rule(
+        name="RedisReplicaBehind",
+        severity="warn",
+        condition=Increase(Metric("broker_store_tail_dropped_total")) > 0,
+        summary=f"{{hub}} dropped {{value:commit}} that a Redis replica may lack {RECENTLY}",
+        runbook="""
+            A Redis replica is further behind than the [tail](redis.md#replicas-and-failover) of commits that the hub
+            keeps in memory. Nothing is lost yet, but a failover to that replica would lose acknowledged events.
+
+            `INFO replication` at the primary shows the replica. Repair or remove it, and postpone planned failovers
+            until it has caught up.
+            """,
+        console=Console("A failover to that replica would lose acknowledged events. Repair or remove it."),
     ),
     Rule(
         name="PublishersBlocked",

@@ -2,7 +2,8 @@
 
 A process that is down exports nothing, so the rules remember what each target was. They also tell a loss from a
 deployment by counting: a target that leaves service discovery was replaced if its group still has its usual size.
-A target that has never answered is presumed to be what the rest of its group is.
+A target that has never answered is presumed to be what the rest of its group is. An interchangeable hub that vanishes
+is no loss if its peers report that it stopped in order.
 docs/decisions/0020-one-table-of-alerts.md gives the reasons.
 """
 
@@ -33,6 +34,7 @@ __all__ = [
     "VANISHED_FOR",
     "Record",
     "down",
+    "hubs_down",
     "no_hub",
     "records",
     "restarts",
@@ -53,6 +55,8 @@ USUAL_SIZE_WINDOW: Final = 1_800
 SILENCE: Final = 150
 """Seconds without a successful scrape after which a target is down at any scrape interval. At one scrape a minute, a
 quick restart at a new address can hide a process for two minutes."""
+DELISTING_TIME: Final = 30
+"""Seconds that service discovery gets to drop an interchangeable hub that has stopped in order."""
 MAX_RESTARTS, RESTART_WINDOW = 2, 900
 """More restarts than this within this many seconds are a crash loop."""
 TESTBED_JOBS: Final[dict[Role, str]] = {"hub": "hub", "spoke": "spoke|observer", "relay": "relay"}
@@ -62,6 +66,7 @@ _GROUP_SIZE: Final = "job:broker_targets_up:sum"
 _EXPECTED: Final = "broker:target:expected"
 _SHARED: Final = "job:broker_other_exporters:group"
 _PRESUMED: Final = "broker:target:presumed"
+_STOPPED: Final = "broker:target:stopped_seconds"
 _GROUP: Final = ", ".join(GROUP_LABELS)
 
 
@@ -86,6 +91,12 @@ def records(selector: str) -> list[Record]:
             _SHARED, _shared(selector), copy, "The groups in which another exporter answers, or did until it failed."
         ),
         *(_presumed(selector, role) for role in MARKERS),
+        Record(
+            _STOPPED,
+            _stopped(selector),
+            {ROLE_LABEL: "hub"},
+            "The time since the last hub at a target stopped in order, according to its peers.",
+        ),
         Record(
             _EXPECTED,
             _expected(selector),
@@ -162,6 +173,18 @@ def _presumed(selector: str, role: Role) -> Record:
     return Record(_PRESUMED, query, {ROLE_LABEL: role}, comment)
 
 
+def _stopped(selector: str) -> str:
+    joined = select("broker_cluster_joined_timestamp_seconds", selector)
+    stopped = select("broker_cluster_peer_stopped_seconds", selector)
+    # Docker gives a new container the address of a former one, so only a target's newest hub counts.
+    return (
+        "max without (member) (\n"
+        f"  0 * topk without (member) (1, last_over_time({joined}[{duration(VANISHED_FOR['hub'])}]))\n"
+        f"  + on (member) group_left () max by (member) ({stopped})\n"
+        ")"
+    )
+
+
 def _expected(selector: str) -> str:
     size = _of_copy(_GROUP_SIZE, selector)
     history, expected = f"{size}[{duration(USUAL_SIZE_WINDOW)}]", select(_EXPECTED, selector)
@@ -175,7 +198,8 @@ def _expected(selector: str) -> str:
         f"  quantile_over_time(0.25, {history}) and {size} offset 5m\n"
         f"  or quantile_over_time(0.75, {history})\n"
         "), 1)\n"
-        f"or ({expected} unless {expected} <= {same_group} {size}) and (\n  {recent}\n)"
+        f"or ({expected} unless {expected} <= {same_group} {size}) and (\n  {recent}\n)\n"
+        f"unless ({select(_STOPPED, selector)} unless {targets(selector)})"
     )
 
 
@@ -193,6 +217,11 @@ def down(selector: str, role: Role) -> str:
         f"  unless (avg_over_time({up}[{window}]) < 0.5 and {up} offset {window})\n"
         ")"
     )
+
+
+def hubs_down(selector: str) -> str:
+    """Return PromQL for the hubs that are down, except those that service discovery may be about to drop."""
+    return f"{down(selector, 'hub')}\nunless {select(_STOPPED, selector)} < {DELISTING_TIME}"
 
 
 def spokes_down(selector: str) -> str:

@@ -154,8 +154,10 @@ GROUPS: Final = Board(
                 queries={
                     "{{instance}} failed": rate("broker_store_errors_total"),
                     "{{instance}} damaged": rate("broker_store_damaged_total"),
+                    "{{instance}} tail dropped": rate("broker_store_tail_dropped_total"),
                 },
-                text="Commits and reads that failed, and reads that found damaged or missing events.",
+                text="Commits and reads that failed, reads that found damaged or missing events, and commits that the"
+                " hub could not keep for a lagging Redis replica.",
             ),
         ],
     },

@@ -40,12 +40,41 @@ NODES: Final = Board(
                 },
             ),
             Panel(
+                title="Cluster members",
+                width=12,
+                unit="none",
+                queries={
+                    "{{instance}} connected": 'broker_cluster_members{state="connected"}',
+                    "{{instance}} missing": 'sum by (instance) (broker_cluster_members{state!="connected"})',
+                },
+                text="The hubs that each hub is connected to, including itself, and those that are unreachable or lost."
+                " In a whole cluster, all hubs agree and none is missing.",
+            ),
+            Panel(
+                title="Departed hubs",
+                width=6,
+                unit="none",
+                queries={"{{reason}}": "max by (reason) (round(increase(broker_cluster_departures_total[5m])))"},
+                text="Hubs that left a cluster on Redis in the last 5 minutes, in order (stopped) or not (lost).",
+            ),
+            Panel(
+                title="Lease in Redis",
+                width=6,
+                unit="none",
+                minimum=1,
+                queries={"{{instance}}": "broker_cluster_lease_held"},
+                text="1 while the hub renews its membership, and 0 while it cannot reach Redis or the cluster is full.",
+                empty="no hub uses Redis",
+                profile="cluster",
+            ),
+            Panel(
                 title="Peer hubs",
                 width=12,
                 unit="none",
                 queries={"{{instance}} to {{peer}}": "broker_cluster_peer_up"},
                 text="1 if the hub is connected to this other hub of its cluster, otherwise 0.",
                 empty="no hub is part of a cluster",
+                profile="cluster",
             ),
             Panel(
                 title="Topics missing from other hubs",

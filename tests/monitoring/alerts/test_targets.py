@@ -111,6 +111,26 @@ def test_a_loss_after_a_deployment_names_only_the_lost_hub(healthy):
     assert subjects(fired([*others, lost])) == [("HubDown", "hub-new-2")]
 
 
+@COPIES
+def test_an_interchangeable_hub_that_stops_in_order_is_down_only_while_it_stays_listed(healthy, sites):
+    def hub(member, joined=1):
+        return [healthy["hub"] | {("broker_cluster_joined_timestamp_seconds", (("member", member),)): joined}]
+
+    def reports(age):
+        stopped = (("broker_cluster_peer_stopped_seconds", (("member", one),)) for one in ("a", "b", "c", "joined"))
+        return hub("peer")[0] | dict.fromkeys(stopped, age)
+
+    targets = [
+        pod("peer", hub("peer") * 31 + [reports(2 * n) for n in range(29)]),
+        pod("scaled-down", hub("a") * 30 + [FAILED] * 10 + [None] * 20),
+        pod("still-listed", hub("b") * 30 + [FAILED] * 30),
+        pod("killed-at-a-former-address", hub("c") * 10 + hub("d", joined=2) * 20 + [None] * 30),
+        pod("joined-by-invite", [healthy["hub"]] * 30 + [None] * 30),
+    ]
+    down = [instance for _, instance in subjects(fired(targets, sites=sites, interval=2, evaluation=2)) if instance]
+    assert down == ["joined-by-invite", "killed-at-a-former-address", "still-listed"]
+
+
 def test_frequent_scrapes_alert_within_half_a_minute_of_a_loss(healthy):
     """As in the testbed: the spokes start one after another, and the loss comes a minute later."""
     hub, spoke = healthy["hub"], healthy["spoke"]

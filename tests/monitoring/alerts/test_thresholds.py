@@ -44,6 +44,7 @@ COMMITS, QUICK_COMMITS = "store_commit_seconds_count", "store_commit_seconds_buc
 OK, TIMED_OUT = "calls_total code=OK", "calls_total code=TIMEOUT"
 BROKEN, SPOKES = "disconnects_total reason=path_lost", "spokes_connected path=direct"
 MEMORY = "process_resident_memory_bytes"
+DEPARTURES = "cluster_departures_total reason="
 BACKLOG = {"name_oldest_seconds": 301, "name_members": 1, "name_waiting": 9, "name_out": 1}
 
 # Each row has an alert and the series of one target: a constant, or a value for each minute. Names lack `broker_`.
@@ -54,6 +55,8 @@ ROWS = [
     ("HubAbsent", {"connects_total": Either(0, None)}),
     ("HubRestarts", HUB | RESTARTS),
     ("PeerHubUnreachable", {"cluster_peer_up": Either(lasts(2, 0, 1), lasts(3, 0, 1))}),
+    ("PeerHubLost", {f"{DEPARTURES}lost": ONE_MORE, f"{DEPARTURES}stopped": grows(9)}),
+    ("HubWithoutLease", {"cluster_lease_held": Either(lasts(1, 0, 1), lasts(2, 0, 1))}),
     ("SpokeDown", SPOKE | {"up": FAILS}),
     ("SpokesGone", SPOKE | {"up": VANISHES}),
     ("SpokeWithoutHub", {"spoke_connected": Either(lasts(2, 0, 1), lasts(3, 0, 1))}),
@@ -101,6 +104,7 @@ ROWS = [
     ("StoreSlow", {"store_commit_age_seconds": Either(1, 1.1)}),
     ("StoreSlow", {COMMITS: grows(1_000), QUICK_COMMITS: rate(991, 989)}),
     ("StoreFull", {"store_removed_total why=room": ONE_MORE, "store_removed_total why=age": grows(9)}),
+    ("RedisReplicaBehind", {"store_tail_dropped_total": ONE_MORE}),
     ("PublishersBlocked", {"store_blocked_publishers": ONE}),
     ("ClockJumped", {"store_clock_jumped": ONE}),
     ("NameLoses", {"name_lost_total": ONE_MORE}),

@@ -1,0 +1,51 @@
+"""Works out how many bytes of events fit into a Redis that has a ``maxmemory``. It does no I/O.
+
+Redis needs several bytes for each byte of small events, so ``store.bytes`` alone does not keep it from filling up. A
+full Redis refuses commits, and nothing would ever be deleted.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final, NamedTuple
+
+__all__ = ["RedisMemory"]
+
+USABLE_SHARE: Final = 0.8
+"""The share of ``maxmemory`` from which events are deleted. The rest takes the events that arrive between checks."""
+RETAINED_SHARE: Final = 0.1
+"""The share of ``maxmemory``, or of a smaller ``store.bytes``, that the hub keeps however full Redis is. If so little
+fills Redis, other clients use its memory."""
+MIN_PLAUSIBLE_LIMIT: Final = 16 << 20
+"""A lower ``maxmemory`` counts as this much for `RETAINED_SHARE`, so that a mistyped one does not empty the store."""
+
+_FIELDS: Final = re.compile(rb"^(maxmemory|used_memory|mem_not_counted_for_evict):(\d+)", re.MULTILINE)
+
+
+class RedisMemory(NamedTuple):
+    """Redis's ``maxmemory``, and the bytes that count towards it."""
+
+    limit: int
+    used: int
+
+    @classmethod
+    def parse(cls, info: bytes) -> RedisMemory | None:
+        """Read the reply to ``INFO memory``. Return None if Redis has no limit."""
+        fields = {name: int(value) for name, value in _FIELDS.findall(info)}
+        used = fields.get(b"used_memory", 0) - fields.get(b"mem_not_counted_for_evict", 0)
+        return cls(limit, used) if (limit := fields.get(b"maxmemory")) else None
+
+    def capacity(self, *, stored: int, waiting: int, max_bytes: int) -> int:
+        """Return the most bytes of events that the store may hold.
+
+        Args:
+            stored: The bytes of the events that are in Redis.
+            waiting: The bytes of uncommitted events. A full Redis takes only a commit that deletes as much as it adds.
+            max_bytes: The setting ``store.bytes``.
+        """
+        usable = int(self.limit * USABLE_SHARE)
+        fitting = stored + usable - self.used if self.used <= usable else stored * usable // self.used
+        if self.used >= self.limit:
+            fitting = min(fitting, stored - waiting)
+        retained = int(min(max_bytes, max(self.limit, MIN_PLAUSIBLE_LIMIT)) * RETAINED_SHARE)
+        return min(max_bytes, max(retained, fitting))
