@@ -59,6 +59,7 @@ from broker.monitoring.process import watch_loop_lag
 from broker.monitoring.reloads import Reloader
 from broker.protocol.access.policy import ADMIN
 from broker.protocol.address import bind_addresses, split_address
+from broker.protocol.dial_failure import is_turned_away
 from broker.protocol.ticket import MESSAGE_BYTES, Ticket
 from broker.protocol.url import HubUrl
 from broker.runtime.binding import bind_exactly, port_to_remember
@@ -92,6 +93,8 @@ they are empty."""
 HISTORY_TIMEOUT = 10.0
 """Seconds for which a hub that has just joined a cluster delays its startup, to learn which past events the other hubs
 have."""
+LINK_TIMEOUT = 3.0
+"""Seconds for which a starting hub delays its readiness, to connect to the other hubs of its cluster."""
 STORE_FILES = ("topics.db", CONFIRMED_COMMIT_FILE)
 """Files whose presence in the data directory shows that the hub has run with a persistent store."""
 REFUSAL_POLL_INTERVAL = 1.0
@@ -292,9 +295,11 @@ class Hub:
         router.leaving.begin()
         try:
             async with asyncio.timeout(self.config.drain_timeout if timeout is None else timeout):
-                # DRAIN_POLL_INTERVAL explains the polling.
-                while router.leaving.has_moving_spokes or any(self._outstanding_work().values()):  # noqa: ASYNC110
-                    await asyncio.sleep(DRAIN_POLL_INTERVAL)
+                await self._wait_until_idle()
+                # After one round trip the other hubs send no more calls, and after two they have all answers.
+                for _ in range(2):
+                    router.leaving.ping_hubs()
+                    await self._wait_until_idle()
         except TimeoutError:
             if router.leaving.has_moving_spokes:
                 log.warning("the drain timed out before all spokes had left for other hubs")
@@ -304,6 +309,12 @@ class Hub:
         if store.failure and store.waiting_bytes:
             outstanding["unstored_bytes"] = store.waiting_bytes
         return outstanding
+
+    async def _wait_until_idle(self) -> None:
+        leaving = self.router.leaving
+        # DRAIN_POLL_INTERVAL explains the polling.
+        while leaving.has_moving_spokes or leaving.awaits_hubs or any(self._outstanding_work().values()):  # noqa: ASYNC110
+            await asyncio.sleep(DRAIN_POLL_INTERVAL)
 
     def _outstanding_work(self) -> dict[str, int]:
         """Return the number of calls in flight and of bytes that are queued for sending."""
@@ -433,6 +444,7 @@ class Hub:
         self._stack.push_async_callback(_cancel_and_wait, following)
         self._write_state(endpoint)
         router.links.start(join)
+        await self._wait_for_other_hubs(endpoint)
         if not cluster.restored:
             await self._wait_for_cluster_history()
         self._write_first_ticket()
@@ -463,6 +475,19 @@ class Hub:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(HISTORY_TIMEOUT):
                 while inherited.unknown_history_reason([">"]) == "joining" and not missing.has_hub("no_gossip"):  # noqa: ASYNC110
+                    await asyncio.sleep(DRAIN_POLL_INTERVAL)
+
+    async def _wait_for_other_hubs(self, endpoint: ext.Endpoint) -> None:
+        """Wait until calls reach each other hub, unless its port is closed. A rolling update stops the next hub as soon
+        as this one is ready, and that hub's spokes can move here only if the hubs are connected."""
+        dial_progress = ext.Diagnostics(endpoint).dial_progress
+
+        def is_down(node_id: str) -> bool:
+            return (progress := dial_progress(node_id)) is not None and is_turned_away(progress[0])
+
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(LINK_TIMEOUT):
+                while not all(map(is_down, self.router.calls.unreachable_hubs())):  # noqa: ASYNC110
                     await asyncio.sleep(DRAIN_POLL_INTERVAL)
 
     async def _follow_dial_files(self, dial_list: DialList) -> None:

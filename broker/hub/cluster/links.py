@@ -1,9 +1,9 @@
 """Connects the hubs of a cluster, and keeps their shared state in step: admitted and banned NodeIds, and the generation
 numbers from which gossip swarm ids are derived.
 
-Each hub holds a connection to every other one. Of two connections between the same hubs, the one that the smaller
-NodeId dialled stays. A hub sends ``hub.realm`` when another connects and whenever its state changes, and a receiver
-passes it on only if it learned something, so the exchange ends.
+Each hub holds a connection to every other one. Of two connections between the same hubs, the one that registers first
+at the smaller NodeId stays. A hub sends ``hub.realm`` when another connects and whenever its state changes, and a
+receiver passes it on only if it learned something, so the exchange ends.
 
 Events travel by gossip: every hub is a member of every swarm. Calls cross these connections (calls.py).
 """
@@ -32,6 +32,7 @@ from broker.hub.spokes.registrations import UNNAMED, Registrations
 from broker.protocol.access.policy import MAX_ENTRIES
 from broker.protocol.calls.remote import CLUSTER_CALLS
 from broker.protocol.chunks import MORE, ChunkAssembler, split_message
+from broker.protocol.liveness import Liveness
 from broker.protocol.messages import Schema
 from broker.protocol.registration import HISTORY, parse
 from broker.protocol.ticket import Ticket
@@ -229,16 +230,19 @@ class ClusterLinks(Component):
             self.status.on_disconnected(session.node_id, stopped=code == CloseCode.GOING_AWAY)
 
     def _close_duplicate(self, session: Session) -> bool:
-        """Close one connection if two hubs have dialled each other, and return whether it was ``session``. The hub with
-        the smaller NodeId closes the one that the other hub dialled."""
-        mine = self._cluster.hub < session.node_id
-        others = [one for one in self._sessions.by_node[session.node_id].values() if one is not session and one.is_hub]
-        if not mine or not others:
+        """Close one connection if two hubs have dialled each other, and return whether it was ``session``.
+
+        The hub with the smaller NodeId decides. It closes the new connection, which carries no call before this hub has
+        announced its providers there. Only a silent connection gives way to a new one.
+        """
+        if self._cluster.hub > session.node_id:
             return False
-        theirs = next((one for one in (session, *others) if one.incoming), None)
-        if theirs is not None:
-            self._sessions.close(theirs.peer, CloseCode.NORMAL, "there is another connection between these hubs")
-        return theirs is session
+        connections = self._sessions.by_node[session.node_id].values()
+        others = [one for one in connections if one is not session and one.is_hub and not one.closing]
+        is_duplicate = any(one.liveness is Liveness.RESPONSIVE for one in others)
+        for one in [session] if is_duplicate else others:
+            self._sessions.close(one.peer, CloseCode.NORMAL, "there is another connection between these hubs")
+        return is_duplicate
 
     def _learn(self, address: Ticket) -> None:
         if can_be_dialled(address) and self._cluster.add(address):

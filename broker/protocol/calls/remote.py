@@ -65,7 +65,7 @@ class RemoteProviders:
         self._links: dict[Peer, _Link] = {}
 
     def add_link(self, peer: CallPeer, *, is_preferred: bool) -> None:
-        """Add a connection to another hub. ``is_preferred`` means that it is the one of two that stays open."""
+        """Add a connection to another hub. ``is_preferred`` chooses between two that are equally responsive."""
         peer.is_link = True
         self._links[peer.peer] = _Link(peer, is_preferred)
 

@@ -235,8 +235,8 @@ class CallTable:
     # Other hubs
 
     def add_link(self, peer: Peer, name: str | None, *, is_preferred: bool) -> None:
-        """Treat a registered peer as the link to another hub. ``is_preferred`` means that it is the one of two
-        connections to that hub that stays open."""
+        """Treat a registered peer as the link to another hub. ``is_preferred`` chooses between two connections to
+        that hub."""
         self._peers[peer].name = name
         self._remote.add_link(self._peers[peer], is_preferred=is_preferred)
 
@@ -250,6 +250,10 @@ class CallTable:
     def has_unreachable_hubs(self) -> bool:
         """Return whether the cluster has a hub whose providers cannot be called."""
         return bool(self._remote.unreachable_hubs())
+
+    def unreachable_hubs(self) -> list[str]:
+        """Return the NodeIds of the hubs whose providers cannot be called."""
+        return [hub.node_id for hub in self._remote.unreachable_hubs()]
 
     def can_deliver(self, request: dict[str, Any]) -> bool:
         """Return whether the spoke to which another hub has addressed a request still provides the operation, with the

@@ -1,6 +1,9 @@
 """Access to hub and spoke internals for the cluster tests."""
 
+from functools import partial
+
 from broker.hub.cluster.history import HistoryExchange
+from broker.hub.spokes.registrations import Registrations
 from broker.protocol.ticket import Ticket
 
 
@@ -13,6 +16,13 @@ def invite_ticket(hub, *scopes):
 def dial(hub, other):
     """Make a hub dial another one, even if they are connected."""
     hub._dials.add_target(Ticket(other.node_id, tuple(other.router.endpoint.addrs())))
+
+
+def hold_pings(monkeypatch):
+    """Keep hubs that start from now on from answering pings. Return a list that gets a function to answer each."""
+    held, on_ping = [], Registrations._on_ping
+    monkeypatch.setattr(Registrations, "_on_ping", lambda *arguments: held.append(partial(on_ping, *arguments)))
+    return held
 
 
 def knows_hub(spoke, hub):

@@ -17,8 +17,8 @@ from broker import Hub, Spoke, SpokeOptions, Will, connect
 from broker.errors import HubAway, OperationNotFound, ValidationFailed
 from broker.hub.spokes import registrations
 from broker.protocol.calls.remote import CLUSTER_CALLS
-from tests.hub.cluster.rig import invite_ticket
-from tests.rig import FAST, TIMEOUT, a_hub, a_peer, details, serving, take, until
+from tests.hub.cluster.rig import dial, hold_pings, invite_ticket
+from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, a_peer, details, serving, take, until
 
 THROUGH_HUB = replace(FAST, direct=False)
 NOTHING_LEFT = {"calls": 0, "queued_bytes": 0}
@@ -116,6 +116,56 @@ async def test_no_call_to_a_sole_provider_fails_while_two_hubs_stop_in_turn(
                 assert await cluster.stop(hub) == NOTHING_LEFT
             is_over = True
         assert sorted(ran) == list(range(next(numbers)))
+
+
+async def test_a_late_dial_between_two_hubs_fails_no_call(tmp_path: Path) -> None:
+    started, release = asyncio.Event(), asyncio.Event()
+
+    async def slow(answer: str) -> str:
+        started.set()
+        await release.wait()
+        return answer
+
+    async with a_cluster(tmp_path, 2) as cluster:
+        smaller, larger = sorted(cluster.hubs, key=lambda hub: hub.node_id)
+        smaller.undial(larger.node_id)
+        await until(lambda: [one.incoming for one in smaller.router.sessions.hubs()] == [True])
+        async with (
+            serving(smaller.ticket, "service", slow=slow),
+            connect(larger.ticket, options=THROUGH_HUB) as caller,
+        ):
+            await wait_for_operation(caller, "slow")
+            call = asyncio.create_task(caller.call("slow", {"answer": "done"}))
+            await started.wait()
+            before = MetricValues(larger)("disconnects_total")
+            dial(smaller, larger)
+            await until(lambda: MetricValues(larger)("disconnects_total") > before)
+            release.set()
+            assert await call == "done"
+
+
+async def test_spokes_can_move_to_a_restarted_hub_as_soon_as_it_is_ready(tmp_path: Path) -> None:
+    async with a_cluster(tmp_path, 2) as cluster:
+        first, second = cluster.hubs
+        await cluster.stop(first)
+        async with connect(second.ticket) as spoke, a_hub(data=tmp_path / "0") as restarted:
+            await second.drain(TIMEOUT)
+            assert spoke.hub_node_id == restarted.node_id
+
+
+async def test_a_hub_stops_only_when_the_others_have_read_what_it_sent(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    held = hold_pings(monkeypatch)
+    async with a_cluster(tmp_path, 2) as cluster:
+        old, busy = cluster.hubs
+        draining = asyncio.create_task(old.drain(TIMEOUT))
+        for _ in range(2):
+            await until(lambda: held or draining.done())
+            assert not draining.done()
+            held.pop()()
+            busy.router.flush_all()
+        assert await draining == NOTHING_LEFT
 
 
 async def wait_for_operation(spoke: Spoke, operation: str) -> None:
