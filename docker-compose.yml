@@ -86,8 +86,14 @@ x-behind: &behind
       tini -- python3 -m broker "$$@"
     - broker
 
+x-cluster: &cluster
+  <<: *tools
+  profiles: [cluster]
+  user: broker
+  networks: [lab]
+
 services:
-  redis:
+  redis: &redis
     <<: *bare
     image: ${REDIS_IMAGE:-redis:7.2-bookworm}
     user: redis
@@ -199,7 +205,7 @@ services:
   # The remaining services run only in a profile. This one builds their image, and exits.
   tools:
     <<: *tools
-    profiles: [chaos, nat, experiment]
+    profiles: [chaos, cluster, nat, experiment]
     pull_policy: if_not_present
     build: {context: ., target: tools, args: *base-images}
     restart: "no"
@@ -240,6 +246,95 @@ services:
     network_mode: service:hub2
     pid: service:hub2
     command: [lab, havoc, hub2, --seed, "${CHAOS_SEED:-1}", --rest, "${CHAOS_REST:-15}", --rounds, "${CHAOS_ROUNDS:-0}", --scenario-file, /scenarios.toml, --shared, /targets]
+
+  # The profile `cluster`: interchangeable hubs on a Redis of their own, behind nginx, and nodes that connect through it
+  # by WebSocket. `--scale cluster-hub=N` grows and shrinks it.
+  cluster-redis:
+    <<: *redis
+    profiles: [cluster]
+    volumes: ["cluster-redis:/data"]
+
+  # Creates the cluster's secret once. Only the hubs can read it.
+  cluster-secret:
+    <<: *cluster
+    restart: "no"
+    healthcheck: {disable: true}
+    entrypoint: [bash, -ec, "umask 077; test -s /data/secret || openssl rand -hex 32 > /data/secret"]
+    tmpfs: [/tmp, /tickets]
+    volumes: ["cluster-secret:/data"]
+
+  # A hub has no volume of its own, so it has a new identity at each start.
+  cluster-hub:
+    <<: *cluster
+    environment:
+      HUB_TOML: |
+        [web]
+        proxies = ["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16"]
+        origins = ["http://127.0.0.1:${CLUSTER_PORT:-8080}", "http://localhost:${CLUSTER_PORT:-8080}", "http://cluster-proxy:8080"]
+        [store]
+        engine = "redis://cluster-redis"
+        [topics.retention]
+        "lab.>" = {age = 300, bytes = 8_000_000}
+    entrypoint:
+      - bash
+      - -ec
+      - |
+        echo "$$HUB_TOML" > /tmp/hub.toml
+        BROKER_CLUSTER_SECRET=$$(cat /secret/secret) exec tini -- python3 -m broker "$$@"
+      - broker
+    command: [hub, --open, --config, /tmp/hub.toml, --bind, "0.0.0.0:4433", --http, "0.0.0.0:9464", --ticket-file, /tickets/hub]
+    volumes: ["cluster-secret:/secret:ro"]
+    healthcheck: *frequent
+    depends_on: {cluster-secret: {condition: service_completed_successfully}, cluster-redis: {condition: service_healthy}}
+    deploy:
+      replicas: ${CLUSTER_HUBS:-3}
+
+  cluster-proxy:
+    <<: *bare
+    profiles: [cluster]
+    image: ${NGINX_IMAGE:-nginx:1.26-bookworm}
+    user: nobody
+    stop_signal: SIGTERM  # the image's own signal waits for every WebSocket to close
+    environment:
+      NGINX_CONF: |
+        daemon off;
+        pid /tmp/nginx.pid;
+        error_log stderr warn;
+        events { worker_connections 4096; }
+        http {
+          access_log off;
+          client_body_temp_path /tmp/body; proxy_temp_path /tmp/proxy;
+          fastcgi_temp_path /tmp/fastcgi; uwsgi_temp_path /tmp/uwsgi; scgi_temp_path /tmp/scgi;
+          resolver 127.0.0.11 valid=1s ipv6=off;  # Docker's DNS, which returns every container of a service
+          server {
+            listen 8080;
+            location / {
+              set $$hubs cluster-hub;  # without a variable, nginx would resolve the name only at its start
+              proxy_pass http://$$hubs:9464;
+              proxy_connect_timeout 2s;
+              proxy_http_version 1.1;
+              proxy_set_header Upgrade $$http_upgrade;
+              proxy_set_header Connection $$http_connection;
+              proxy_set_header X-Forwarded-For $$remote_addr;
+            }
+          }
+        }
+    entrypoint: [bash, -ec, 'echo "$$NGINX_CONF" > /tmp/nginx.conf; exec nginx -e stderr -c /tmp/nginx.conf']
+    ports: ["127.0.0.1:${CLUSTER_PORT:-8080}:8080"]
+    networks: [lab]
+    depends_on: [cluster-hub]
+
+  cluster-spoke:
+    <<: *cluster
+    command: [lab, node, "ws://cluster-proxy:8080/ws", --rate, "${SPOKE_RATE:-5}", --size, "${SPOKE_SIZE:-0}", --calls, "${SPOKE_CALLS:-1}", --http, "0.0.0.0:9464"]
+    depends_on: &proxied {cluster-hub: {condition: service_healthy}, cluster-proxy: {condition: service_started}}
+    deploy:
+      replicas: ${CLUSTER_SPOKES:-6}
+
+  cluster-observer:
+    <<: *cluster
+    command: [lab, observer, "ws://cluster-proxy:8080/ws", "lab.>", --http, "0.0.0.0:9464"]
+    depends_on: *proxied
 
   # The profile `nat`: a hub and nodes behind two routers that drop unsolicited packets, and a relay on a public network.
   # Connections start through the relay and become direct if the routers allow it. HOME_NAT and AWAY_NAT are
@@ -316,6 +411,8 @@ volumes:
   targets:
   relay:
   home-hub:
+  cluster-redis:
+  cluster-secret:
   prometheus:
   prometheus-config:
   grafana:

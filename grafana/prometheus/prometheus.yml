@@ -8,7 +8,7 @@ global:
 rule_files: [rules.yml, alerts.yml]
 
 scrape_configs:
-  # `node` is the Compose service name, by which scenarios refer to a hub. Services of the profile `nat` are looked up
+  # `node` is the Compose service name, by which scenarios refer to a hub. Services of the profiles are looked up
   # less often, because they usually do not exist.
   - job_name: hub
     relabel_configs: &node [{source_labels: [__meta_dns_name], regex: (.+), target_label: node}]
@@ -25,6 +25,13 @@ scrape_configs:
   - job_name: relay
     relabel_configs: *node
     dns_sd_configs: [{names: [relay], type: A, port: 9464, refresh_interval: 5s}]
+  # The profile `cluster` is a second installation, so it has jobs of its own.
+  - job_name: cluster-hub
+    relabel_configs: *node
+    dns_sd_configs: [{names: [cluster-hub], type: A, port: 9464, refresh_interval: 5s}]
+  - job_name: cluster-spoke
+    relabel_configs: *node
+    dns_sd_configs: [{names: [cluster-spoke, cluster-observer], type: A, port: 9464, refresh_interval: 5s}]
   - job_name: prometheus
     static_configs: [{targets: ["127.0.0.1:9090"]}]
   # The services of the chaos profile register themselves in a file while they run.
