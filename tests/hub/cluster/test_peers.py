@@ -16,7 +16,7 @@ from tests.discovery.rig import FakeResolver, address_of, port_of
 from tests.hub.access.test_reload import reload
 from tests.hub.cluster.rig import invite_ticket
 from tests.hub.cluster.test_cluster import two_hubs
-from tests.rig import TIMEOUT, a_hub, until
+from tests.rig import TIMEOUT, MetricValues, a_hub, until
 
 
 def peers_of(hub):
@@ -127,3 +127,13 @@ def test_only_a_hub_itself_replaces_its_stored_addresses():
 async def test_a_healthy_cluster_lists_no_dial_as_disconnected(tmp_path):
     async with two_hubs(tmp_path) as hubs:
         await until(lambda: [row["connected"] for hub in hubs for row in hub.router.dialling.rows()] == [True])
+
+
+async def test_presence_that_a_full_table_drops_is_counted(tmp_path, monkeypatch):
+    monkeypatch.setattr("broker.hub.groups.presence.MAX_PRESENT", 1)
+    monkeypatch.setattr("broker.hub.groups.presence.MAX_HUBS", 0)  # the table then holds one spoke
+    async with two_hubs(tmp_path) as (one, two), connect(one.ticket, presence=True) as first:
+        await until(lambda: f"hub.presence.{first.node_id}" in two.router.topics.by_name)
+        assert MetricValues(one)("limited_total", limit="presence") == 0
+        async with connect(two.ticket, presence=True):
+            await until(lambda: MetricValues(one)("limited_total", limit="presence"))
