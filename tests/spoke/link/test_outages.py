@@ -104,13 +104,13 @@ async def test_a_killed_spoke_is_noticed_by_its_closed_port(gossip):
 async def test_a_restarted_hub_is_noticed_by_its_answer_to_a_new_handshake(tmp_path, caplog):
     """The proxy's port stays open, as a router's does."""
     async with (
-        hub_process(tmp_path) as (process, ready),
+        hub_process(tmp_path, bind=IPV6) as (process, ready),
         cuttable(ready["ticket"]) as (_, ticket),
         connect(ticket, options=IPV4_ONLY) as spoke,
     ):
         process.send_signal(signal.SIGKILL)
         await process.wait()
-        async with hub_process(tmp_path):
+        async with hub_process(tmp_path, bind=Ticket.decode(ready["ticket"]).addrs[0]):
             await until(lambda: spoke.counts()["connects"] == 2)
     assert "it has restarted or moved" in caplog.text
 
