@@ -81,7 +81,8 @@ def _build_extension(commit: str, directory: Path) -> None:
         env["PYO3_CONFIG_FILE"] = str(configs[0])
     else:
         env["PYO3_PYTHON"] = sys.executable
-    command = ["cargo", "rustc", "--locked", "--release", "--lib", "--crate-type", "cdylib"]
+    # Unlike maturin, this also builds the crate's rlib. Cargo then leaves out link-time optimisation, and so minutes.
+    command = ["cargo", "build", "--locked", "--release", "--lib"]
     subprocess.run(command, cwd=crate, env=env, check=True)
     copy = shutil.copy(target / "release" / f"lib_gossip_ext_{commit}.so", directory / "extension.tmp")
     Path(copy).rename(directory / EXTENSION)
