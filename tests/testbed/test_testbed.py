@@ -94,12 +94,13 @@ def test_the_testbed_comes_up_and_traffic_flows(testbed: Testbed) -> None:
 
 def test_every_node_at_both_hubs_reads_the_broadcast_by_gossip(testbed: Testbed) -> None:
     readers = 'broker_topic_subscribers{topic="lab.broadcast", carrier="gossip"}'
-    wanted = {"hub1": 4, "hub2": 2}  # three nodes and the observer; two workers
+    # Three nodes and the observer start at hub1, and two workers at hub2. After a stall, a node moves to the other hub.
+    wanted = 6
 
     def found() -> dict[str, float]:
         return {labels["node"]: count for labels, count in testbed.query(readers)}
 
-    until(lambda: found() == wanted, lambda: f"{found()} is not {wanted}; {testbed.diagnose()}")
+    until(lambda: sum(found().values()) == wanted, lambda: f"{found()} are not {wanted}; {testbed.diagnose()}")
     rows = testbed.compose("exec", "-T", "hub1", "broker", "ls", "@/tickets/hub1", "topics", "--json").splitlines()
     (row,) = [row for row in map(json.loads, rows) if row["topic"] == "lab.broadcast"]
     assert row["by_gossip"] <= row["subscribers"]  # the other hub is in the swarm, but is no subscriber
