@@ -117,6 +117,20 @@ test-python: setup
 test-system: setup system-packages $(DOCS_STAMP) $(WHEELS_STAMP)  ## Run the tests that need Debian packages, Docker, namespaces or a browser
 	.venv/bin/python -m pytest -m system -n $(AT_ONCE) --dist loadscope --max-worker-restart 0 $(ARGS)
 
+.PHONY: prepare
+prepare: $(EXTENSION_STAMP) base-images more-tools  ## Build and install all that the tests need (faster with -j3)
+
+# One after the other, because two pips must not write to .venv at once.
+.PHONY: more-tools
+more-tools: $(EXTENSION_STAMP)
+	$(MAKE) --jobs=1 $(DOCS_STAMP) $(WHEELS_STAMP)
+
+# The Dockerfile's first stage stays in Docker's cache.
+.PHONY: base-images
+base-images: system-packages
+	images=$$(tests/testbed/images.sh); \
+	docker build --quiet --target toolchain --build-arg "$$(grep ^BUILD_IMAGE= <<<"$$images")" - <Dockerfile
+
 .PHONY: soak
 soak: setup  ## Check that the hub's memory stays flat under load while one of 100 subscribers does not read (8 min)
 	.venv/bin/python -m pytest -m soak -s $(ARGS)
@@ -149,9 +163,10 @@ lint-types: setup
 	.venv/bin/python -m mypy.stubtest broker._gossip_ext --mypy-config-file pyproject.toml
 lint-api: setup
 	.venv/bin/python -m tests.public_api
+# Cargo locks its target directory. With its own, clippy does not hold up the tests that build a release or a wheel.
 lint-rust: setup
 	cargo fmt --manifest-path $(CRATE) --check
-	$(CARGO) clippy $(CARGO_FLAGS) --all-targets --quiet -- -D warnings
+	$(CARGO) clippy $(CARGO_FLAGS) --target-dir $(CARGO_TARGET_DIR)/clippy --all-targets --quiet -- -D warnings
 
 .PHONY: format
 format: setup  ## Format the code with ruff and rustfmt
