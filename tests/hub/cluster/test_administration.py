@@ -122,6 +122,27 @@ async def test_kick_and_ban_reach_other_hubs_and_need_an_administrator(tmp_path)
         assert output["changed"]
 
 
+async def test_listings_and_kicks_cover_three_hubs_and_name_the_one_that_has_stopped(tmp_path):
+    key = ext.generate_secret()
+    async with east_and_west(tmp_path) as (east, west), AsyncExitStack() as third, AsyncExitStack() as stack:
+        invite = invite_ticket(east, "realm").encode()
+        north = await third.enter_async_context(a_hub(data=tmp_path / "north", name="north", join=invite))
+        hubs = (east, west, north)
+        await until(lambda: all(MetricValues(hub)("cluster_peer_up") == 2 for hub in hubs))
+        admin = await stack.enter_async_context(admin_of(west, tmp_path))
+        victims = [await stack.enter_async_context(a_peer(only(hub), name="victim", secret=key)) for hub in hubs]
+
+        listing = await admin.call("hub.spokes", {})
+        found = sorted(row["hub_name"] for row in listing["rows"] if row["name"] == "victim")
+        assert (found, listing["unanswered"]) == (["east", "north", "west"], [])
+        kicked = await admin.call("hub.kick", {"node_id": ext.node_id(key)})
+        assert (kicked["connections"], kicked["unanswered"]) == (3, [])
+        assert [(await victim.wait_closed())[0] for victim in victims] == [CloseCode.KICKED] * 3
+
+        await third.aclose()
+        assert list(reasons(await admin.call("hub.spokes", {}))) == ["north"]
+
+
 async def test_a_spoke_cannot_query_or_answer_as_a_hub(tmp_path):
     async with east_and_west(tmp_path) as (east, _), a_peer(only(east)) as peer:
         query = {"id": 0, "kind": "kick", "input": {"node_id": peer.endpoint.node_id}, "after": "", "limit": 0}
