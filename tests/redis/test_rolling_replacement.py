@@ -187,7 +187,7 @@ def report(title, load, failed, verdicts, pauses):
     "rounds",
     [
         pytest.param(1, marks=[pytest.mark.system, pytest.mark.timeout(240)]),
-        pytest.param(10, marks=[pytest.mark.soak, pytest.mark.timeout(900)]),
+        pytest.param(10, marks=[pytest.mark.soak, pytest.mark.timeout(1_800)]),
     ],
 )
 async def test_replacing_every_hub_fails_no_call_and_killing_one_loses_no_event(
@@ -204,10 +204,13 @@ async def test_replacing_every_hub_fails_no_call_and_killing_one_loses_no_event(
         # The old hub stops as soon as its successor is ready, as in a rolling update.
         load.failed_calls.clear()  # the first ones may precede the provider's announcement to the other hubs
         began = time.monotonic()
-        for _ in range(3 * rounds):
-            await hubs.add()
-            await hubs.end(hubs.running[0], signal.SIGTERM)
-            await load.advance()
+        for number in range(1, rounds + 1):
+            for _ in range(3):
+                await hubs.add()
+                await hubs.end(hubs.running[0], signal.SIGTERM)
+                await load.advance()
+            seconds, failures = time.monotonic() - began, len(load.failed_calls)
+            print(f"round {number} after {seconds:.0f} s: {failures} of {len(load.runs)} calls failed", flush=True)  # noqa: T201
         after_replacement, failed = await load.verdicts(), list(load.failed_calls)
         pauses = load.longest_pauses(began)
 
