@@ -3,6 +3,7 @@
 import asyncio
 import re
 from contextlib import aclosing, asynccontextmanager
+from itertools import chain, repeat
 from pathlib import Path
 from random import Random
 
@@ -13,6 +14,7 @@ from playwright.async_api import Error
 from broker.errors import CallError
 from tests.browser.pages import IN_A_BROWSER, run, wait_for_value
 from tests.docs.blocks import parse
+from tests.hub.cluster.test_leaving import a_cluster, a_load_balancer
 from tests.rig import MetricValues, a_hub, conn_of, cut, details, serving, spokes, take, until
 from tests.spoke.test_headers import HEADERS, echo, echoes
 from tests.spoke.topics.test_publish_order import numbers
@@ -368,3 +370,46 @@ async def test_events_and_calls_carry_headers(page, site):
         assert [await python.call("page.echo", headers=headers) for headers in (HEADERS, None)] == [HEADERS, {}]
         await python.publish("back", headers=HEADERS)
         assert await page.evaluate("heard") == HEADERS
+
+
+async def test_a_page_moves_before_its_hub_stops_and_its_calls_finish(page, site, tmp_path, unused_tcp_port):
+    started, release = asyncio.Event(), asyncio.Event()
+
+    async def slow() -> str:
+        started.set()
+        await release.wait()
+        return "slow"
+
+    web = {"origins": [site, f"http://127.0.0.1:{unused_tcp_port}"]}
+    async with a_cluster(tmp_path, 2, http="127.0.0.1:0", web=web) as cluster:
+        old, new = cluster.hubs
+        async with (
+            a_load_balancer(unused_tcp_port, chain([old, old], repeat(new))),
+            serving(new.ticket, "python", slow=slow) as python,
+        ):
+            await page.goto(f"{site}/app")
+            code = """window.hub = await (await import("/broker.js")).connect(given);
+                window.states = [];
+                hub.addEventListener("__state", e => states.push(e.detail));
+                hub.operation("held", () => new Promise(done => (window.answer = done)));
+                hub.operation("quick", () => "quick");"""
+            await run(page, code, f"ws://127.0.0.1:{unused_tcp_port}/ws")
+            await subscribe(page)
+            await until(lambda: new.router.calls.count_providers("quick") and old.router.calls.count_providers("slow"))
+            await run(page, "window.slow = hub.call('slow')")
+            held = asyncio.create_task(python.call("held"))
+            await started.wait()
+            await wait_for_value(page, "'answer' in window")
+            await publish(python, [1])
+
+            stopping = asyncio.create_task(cluster.stop(old))
+            await wait_for_value(page, "hub.hubId", new.node_id)
+            await until(lambda: new.router.calls.count_providers("quick") == 1)  # withdrawn at the old hub
+            assert await python.call("quick") == "quick"
+            await run(page, "await hub.publish('t.b', 2)")
+            assert not stopping.done()
+            release.set()
+            assert await run(page, "answer('held'); return await slow") == "slow"
+            assert (await held, await stopping) == ("held", {"calls": 0, "queued_bytes": 0})
+            await wait_for_value(page, "[got.toSorted(), states]", [[1, 2], []])
+            await run(page, "hub.close()")

@@ -13,6 +13,9 @@ const REPAIR_SCHEDULE = [1, 2, 4, 8, 16, 30]; // ages of a gap, in seconds, at w
 const REPAIR_TIMEOUT = 32; // age of a gap, in seconds, at which its events are reported as lost
 const PING_TIMEOUT = 10e3; // idle milliseconds before a ping, and the time allowed for the reply
 const HEAD_TIMEOUT = 10e3; // milliseconds for which events wait for the hub to say where each topic continues
+const MOVE_ATTEMPTS = 5; // how often the URL is dialled in the hope that a load balancer picks another hub
+const MOVE_TIMEOUT = 4e3; // milliseconds that each of those attempts may take
+const HANDOVER_DELAY = 500; // milliseconds for which a page that has moved offers its operations at both hubs
 const TIMEOUT = 30e3; // milliseconds; for calls and acknowledgements, and the longest reconnect delay
 const TOPIC = /^(?!call\.|hub\.|topic\.|__)[\w-]+(\.[\w-]+)*$/;
 const PATTERN = /^(([\w-]+|\*)\.)*([\w-]+|\*|>)$/;
@@ -22,6 +25,7 @@ const hex = bytes => Array.from(new Uint8Array(bytes), b => b.toString(16).padSt
 const random = () => hex(crypto.getRandomValues(new Uint8Array(8)));
 const failure = (code, message, details) => Object.assign(new Error(message), { code, details });
 const retryable = message => failure("EXECUTION_ERROR", message, { retryable: true });
+const hangUp = socket => Object.assign(socket, { onmessage: null, onclose: null }).close(1000);
 function check(name, form, code) {
   if (typeof name !== "string" || name.length > 255 || !form.test(name)) throw failure(code, `invalid topic, pattern or operation name: ${name}`);
 }
@@ -284,6 +288,8 @@ class Hub extends EventTarget {
   #published = 0; #unsent = []; // the events of all topics, in publish order
   #resuming = new Set(); #resumeDeadline = 0; // the topics whose topic.head the hub has not answered
   #subscriptions = new Set(); #lifetime = new AbortController();
+  #endMove; // gives up the attempt to move to another hub, if there is one
+  #formerHubs = new Set(); #movedCalls = new Map(); // what ends each connection to a hub that was left; its socket by request id
   #failedAttempts = 0; #url; #options; #key; #socket; #lastReceivedAt; #waitingSince; #retryTimer; #maxFrameBytes; #hubCarriesHeaders;
   #link = {
     live: () => this.state === "open" && Date.now() - this.#lastReceivedAt < TIMEOUT,
@@ -327,7 +333,7 @@ class Hub extends EventTarget {
     if (this.#socket.bufferedAmount > MAX_SEND_BUFFER) throw retryable("the send buffer is full; retry later");
     const requestId = random(), queue = new Queue(), abort = () => queue.end(signal.reason);
     this.#send("call.requested", { requestId, operationId, input, stream, timeoutMs: timeout, credit, headers });
-    this.#calls.set(requestId, queue);
+    this.#calls.set(requestId, Object.assign(queue, { operationId }));
     const timer = timeout && setTimeout(() => queue.end(failure("TIMEOUT", `no response from ${operationId} within ${timeout} ms`)), timeout + 500);
     signal?.addEventListener("abort", abort);
     const n = Math.ceil(credit / 2);
@@ -489,7 +495,9 @@ class Hub extends EventTarget {
   }
   #closeSocket() {
     clearTimeout(this.#retryTimer);
-    if (this.#socket) Object.assign(this.#socket, { onmessage: null, onclose: null }).close(1000);
+    this.#endMove?.();
+    for (const end of this.#formerHubs) end();
+    if (this.#socket) hangUp(this.#socket);
     this.#socket = this.#waitingSince = null;
   }
   #onDisconnect(reason, code) {
@@ -502,10 +510,66 @@ class Hub extends EventTarget {
   #dial() {
     this.#closeSocket();
     this.#waitingSince = Date.now();
-    this.#socket = Object.assign(new WebSocket(this.#url, "alkhub.1"), {
-      onmessage: ({ data }) => this.#receive((this.#options.parse ?? JSON.parse)(data)),
-      onclose: ({ code, reason }) => this.#onDisconnect(reason || `no connection to ${this.#url}`, code),
-    });
+    this.#use(new WebSocket(this.#url, "alkhub.1"));
+  }
+  #use(socket) {
+    const onClose = ({ code, reason }) => this.#onDisconnect(reason || `no connection to ${this.#url}`, code);
+    this.#socket = this.#route(socket, message => this.#receive(message), onClose);
+  }
+  #route(socket, onMessage, onclose) {
+    return Object.assign(socket, { onmessage: ({ data }) => onMessage((this.#options.parse ?? JSON.parse)(data)), onclose });
+  }
+  // Answer hub.leaving as broker/spoke/moving.py does: register at one of `hubs`, and switch when that has answered.
+  #move(hubs, attempts = MOVE_ATTEMPTS) {
+    if (!attempts) return this.#send("hub.leaving", {});
+    const socket = new WebSocket(this.#url, "alkhub.1");
+    const retry = () => { this.#endMove(); this.#move(hubs, attempts - 1); }, timer = setTimeout(retry, MOVE_TIMEOUT);
+    const finish = () => { clearTimeout(timer); this.#endMove = null; };
+    this.#endMove = () => { finish(); hangUp(socket); };
+    let hubId;
+    this.#route(socket, ({ type, detail }) => {
+      if (type === "hub.challenge") return hubs.includes(hubId = detail.hub) ? this.#login(detail, socket) : retry();
+      if (type !== "hub.register") return;
+      finish();
+      this.#finishCalls(this.#socket);
+      this.#use(socket);
+      [this.hubId, this.#waitingSince] = [hubId, null];
+      this.#onConnect(detail);
+    }, retry);
+  }
+  // Withdraw the operations at the hub that is being left, and close its socket when the calls on it have ended.
+  #finishCalls(socket) {
+    const moved = this.#movedCalls, own = () => [...moved.keys()].filter(id => moved.get(id) === socket);
+    const ping = n => this.#write(this.#encode("hub.ping", { n }), socket);
+    for (const id of [...this.#calls.keys(), ...this.#runningHandlers.keys()]) if (!moved.has(id)) moved.set(id, socket);
+    for (const queue of this.#calls.values()) { // this stream never ends, and would hold the hub up
+      if (queue.operationId === "hub.watch") queue.end(retryable("the hub is stopping; the page has moved to another"));
+    }
+    let timer = setTimeout(() => {
+      this.#write(this.#encode("hub.register", { ...this.#registration(), operations: [] }), socket);
+      ping(-1); // after its answer no further call arrives
+    }, HANDOVER_DELAY);
+    const awaitCalls = () => {
+      if (own().some(id => this.#calls.has(id) || this.#runningHandlers.has(id))) timer = setTimeout(awaitCalls, 50);
+      else ping(-2); // its answer shows that the last results have arrived
+    };
+    const end = () => {
+      clearTimeout(timer);
+      hangUp(socket);
+      this.#formerHubs.delete(end);
+      for (const id of own()) {
+        this.#calls.get(id)?.end(retryable("the connection to the hub ended"));
+        this.#runningHandlers.get(id)?.abort();
+        moved.delete(id);
+      }
+    };
+    this.#formerHubs.add(end);
+    this.#route(socket, message => {
+      const { type, detail } = message;
+      if (type === "call.requested") moved.set(detail.requestId, socket);
+      if (type.startsWith("call.")) this.#receive(message);
+      else if (type === "hub.pong" && detail.n < 0) (detail.n === -1 ? awaitCalls : end)();
+    }, end);
   }
   #tick() {
     const now = Date.now();
@@ -516,18 +580,18 @@ class Hub extends EventTarget {
     this.#sendEvents();
   }
   #registration() {
-    const capabilities = ["topic.begin", "topic.pending"];
+    const capabilities = ["topic.begin", "topic.pending", "hub.leaving"];
     return { name: this.#options.name, operations: [...this.#operations.values()], capabilities };
   }
-  async #login({ nonce, hub }) {
-    const socket = this.#socket, { host } = this.#url, { token, invite } = this.#options;
+  async #login({ nonce }, socket) {
+    const { host } = this.#url, { token, invite } = this.#options;
     const text = utf8(`iroh-broker websocket v1\0${nonce}${host}`);
     const signature = token || hex(await crypto.subtle.sign("Ed25519", this.#key, text));
     const login = token ? { token } : { id: this.nodeId, host, signature };
-    this.hubId = hub;
     this.#write(this.#encode("hub.register", { ...this.#registration(), login, invite }), socket);
   }
   #onConnect({ maxFrameBytes, capabilities }) {
+    const hasMoved = this.state === "open";
     this.#hubCarriesHeaders = capabilities?.includes("call.headers");
     [this.state, this.error, this.#maxFrameBytes, this.#failedAttempts] = ["open", null, maxFrameBytes, 0];
     if (this.#operations.size) this.#send("hub.register", this.#registration());
@@ -538,11 +602,14 @@ class Hub extends EventTarget {
       const { epoch, seq, acked, events } = box;
       this.#send("topic.head", { topic, epoch, seq, acked, first: events[0].seq });
     }
-    this.#emit("__state", "open");
+    if (!hasMoved) this.#emit("__state", "open");
   }
   #receive(message) {
     const { type, detail } = message, id = detail?.requestId, all = this.#subscriptions;
-    if (type === "hub.challenge") return this.#login(detail);
+    if (type === "hub.challenge") {
+      this.hubId = detail.hub;
+      return this.#login(detail, this.#socket);
+    }
     if (type === "hub.welcome") return (this.nodeId = detail.id);
     [this.#lastReceivedAt, this.#waitingSince] = [Date.now(), null];
     if (message.meta?.seq) return all.forEach(one => one._onEvent(message));
@@ -550,6 +617,7 @@ class Hub extends EventTarget {
     const error = () => failure(detail.code, detail.message, detail.details);
     switch (type) {
       case "hub.register": return this.state === "open" || this.#onConnect(detail);
+      case "hub.leaving": return this.#endMove || this.#move(detail.hubs ?? []);
       case "call.requested": return this.#runHandler(detail);
       case "call.responded": return call?.push(detail.output);
       case "call.completed": return this.#calls.delete(id) && call.end();
@@ -576,7 +644,7 @@ class Hub extends EventTarget {
     return text;
   }
   #send(type, detail) {
-    if (this.state === "open") this.#write(this.#encode(type, detail));
+    if (this.state === "open") this.#write(this.#encode(type, detail), this.#movedCalls.get(detail?.requestId));
   }
   #write(text, socket = this.#socket) {
     if (socket.readyState === socket.OPEN) socket.send(text);
