@@ -97,7 +97,7 @@ class ClusterAddress:
     urls: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
-        if not isinstance(self.key, str) or not _NODE_ID.fullmatch(self.key):
+        if not _is_text(self.key) or not _NODE_ID.fullmatch(self.key):
             raise TicketError("not a ticket: its cluster's key must be 64 lower-case hex digits")
         if len(self.urls) > MAX_URLS or not all(map(_is_http_url, self.urls)):
             raise TicketError(
