@@ -40,8 +40,13 @@ def _restore_log_level() -> Generator[None]:
     logger.setLevel(level)
 
 
-LONGEST_FOLDERS = ("tests/testbed", "tests/nat")
-"""The folders whose system tests take longest, longest first. The whole run waits for them, so they start first."""
+FIRST_FOLDERS = ("tests/testbed", "tests/nat", "tests/redis", "tests/targets", "tests/faults")
+"""The folders whose system tests start first, in this order. The whole run waits for the first two.
+
+The floods and storms of tests/faults must be over before test_testbed.py, which comes last in its folder, starts its
+containers. Linux gives all Docker containers together as much processor time as one busy session, and those tests
+start many sessions. Starved hubs then miss their scrapes, and starved nodes leave their hub.
+"""
 
 
 class ByFolder(LoadScopeScheduling):
@@ -55,8 +60,8 @@ class ByFolder(LoadScopeScheduling):
         return nodeid.partition("::")[0].rpartition("/")[0]
 
     def _assign_work_unit(self, node: Any) -> None:
-        if longest := [folder for folder in LONGEST_FOLDERS if folder in self.workqueue]:
-            self.workqueue.move_to_end(longest[0], last=False)
+        if first := [folder for folder in FIRST_FOLDERS if folder in self.workqueue]:
+            self.workqueue.move_to_end(first[0], last=False)
         super()._assign_work_unit(node)
 
 

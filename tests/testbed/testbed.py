@@ -257,8 +257,8 @@ class Testbed:
         return self.value(expression)
 
     def diagnose(self) -> str:
-        """Describe what is wrong: in one line the targets that are down and the containers that are not well, and then
-        the threads, the Python stacks and the log of each such container."""
+        """Describe what is wrong: in one line the machine's load, the containers that are not well and the targets
+        that are down, and then the threads, the Python stacks and the log of each such container."""
         targets = (self.api("targets") or {}).get("activeTargets", ())
         down = {one["labels"]["instance"]: one["lastError"] for one in targets if one["health"] != "up"}
         summary, details = [], []
@@ -270,7 +270,8 @@ class Testbed:
             if restarts or state["ExitCode"] or (state["Running"] and not (scraped and health == "healthy")):
                 summary.append(f"{name} is {state['Status']} and {health}, with {restarts} restarts")
                 details.append(f"--- {name}\n{_describe_processes(container)}")
-        return "\n".join([f"{'; '.join(summary) or 'all containers are well'}; targets down: {down}", *details])
+        line = f"load {os.getloadavg()[0]:.0f}; {'; '.join(summary) or 'all containers are well'}; targets down: {down}"
+        return "\n".join([line, *details])
 
     def leftovers(self) -> list[str]:
         """Return this project's remaining containers, volumes and networks, plus any new anonymous volumes."""
