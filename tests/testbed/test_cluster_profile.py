@@ -34,11 +34,17 @@ def testbed() -> Iterator[Testbed]:
         bed.compose(*PROFILE, "down", "--volumes", "--remove-orphans", "--timeout", "0")
 
 
+def describe(bed: Testbed) -> str:
+    members = [(one["instance"], one["state"], count) for one, count in bed.query("broker_cluster_members > 0")]
+    logs = bed.compose(*PROFILE, "logs", "--no-color", "--tail", "10", "cluster-hub", "prometheus")
+    return f"{members}\n{bed.diagnose()}\n{logs}"
+
+
 def scale(bed: Testbed, hubs: int) -> None:
     """Change the number of hubs, and wait until Prometheus scrapes exactly those and each is connected to all."""
     bed.compose(*PROFILE, "up", "-d", "--no-deps", "--scale", f"cluster-hub={hubs}", "cluster-hub")
     whole = f'count(broker_cluster_members{{state="connected"}} == {hubs}) == count(up{{{HUBS}}})'
-    until(lambda: bed.value(whole) == hubs, f"a cluster of {hubs}")
+    until(lambda: bed.value(whole) == hubs, lambda: f"a cluster of {hubs}: {describe(bed)}")
 
 
 def wait_for_traffic(bed: Testbed) -> None:
