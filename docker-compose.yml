@@ -36,6 +36,8 @@ x-hub: &hub
       [web]  # a browser on the host arrives from Docker's gateway, without TLS
       proxies = ["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16"]
       origins = ["http://127.0.0.1:${HUB_PORT:-9464}", "http://localhost:${HUB_PORT:-9464}"]
+      [topics.carriers]
+      "lab.broadcast" = "gossip"
       [store]
       engine = "redis://redis"
       [topics.retention]  # Redis holds all stored events in memory

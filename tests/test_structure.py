@@ -22,7 +22,7 @@ IO_MODULES = {
     "hub/store/opening.py", "hub/store/redis.py", "hub/store/worker.py",
     "hub/cluster/opening.py", "hub/cluster/membership.py", "hub/cluster/stored_access.py",
     "hub/store/sqlite.py", "hub/store/sqlite_format.py",
-    "hub/replication/replicator.py", "hub/replication/coordination.py", "hub/replication/translation.py",
+    "hub/store/redis_migration.py", "hub/groups/election.py",
 }  # fmt: skip
 """The hub's modules that do I/O, and so may use the real clock and asyncio."""
 

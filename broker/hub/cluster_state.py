@@ -81,8 +81,7 @@ class Cluster:
         self.admins = dict(admins or {})
         """The administrator of each hub that has a data directory, including this one and departed ones."""
         self.shares_store = False
-        """Whether the hubs store their histories in one Redis, from which each copies what it lacks
-        (hub/replication/)."""
+        """Whether the hubs store their events in one Redis (hub/store/shared_log.py)."""
         self.adopting = False
         """Whether this hub is currently merging the cluster state that another hub sent.
 

@@ -42,16 +42,18 @@ from broker.hub.data_dir import (
     read_state,
     write_state,
 )
+from broker.hub.groups.election import competing
 from broker.hub.memory import fit_to_memory
 from broker.hub.metrics.metrics import HubGauges, HubMetrics
 from broker.hub.relay_watch import RelayWatch
-from broker.hub.replication.coordination import replicating
 from broker.hub.reports.roster import ROSTER_FILE, RosterFile
 from broker.hub.spokes.dial_list import DialList
 from broker.hub.spokes.dialling import Dialler
 from broker.hub.store.confirmed_commit import FILE as CONFIRMED_COMMIT_FILE
 from broker.hub.store.opening import open_store, wait_until_stored
-from broker.hub.store.redis import GROUP_RECORDS, RedisStore
+from broker.hub.store.redis import RedisStore
+from broker.hub.store.shared_log import GROUP_RECORDS
+from broker.hub.store.shared_store import SharedStore
 from broker.hub.web import Web
 from broker.hub.wiring import HubRouter
 from broker.monitoring.extension import RTT_BUCKETS
@@ -399,10 +401,10 @@ class Hub:
         self._report_unused_store()
         self._stack.callback(router.stop)
         self._stack.callback(self._save_watermark)
-        if shared is not None and isinstance(store.engine, RedisStore):
+        if shared is not None and redis_url is not None and isinstance(router.topics.store, SharedStore):
             await self._stack.enter_async_context(shared.following(router.links, router.admission))
             await self._stack.enter_async_context(
-                replicating(store.engine, router.topics, router.swarms, router.coordinator, config.topics.max_topics)
+                competing(redis_url, router.topics.store, cluster, router.coordinator)
             )
             if config.cluster.secret is not None:  # only now is it certain that no other cluster runs on this database
                 await shared.check_secret(claim=True)
@@ -581,6 +583,7 @@ class Hub:
         The hub's next run can then tell what they have received.
         """
         self.router.groups.close()
+        self.router.topics.watermarks.advance()  # on a shared log, the final watermark may need a commit
         await wait_until_stored(self.router.topics.store)
         if self.config.data is None:
             return
@@ -610,7 +613,7 @@ class Hub:
             port = port_to_remember(endpoint, config.bind)
             topics = self.router.topics
             self._saved_state = HubState(
-                port=port, node_id=self.node_id, life=topics.watermarks.incarnation if topics.store.persistent else None
+                port=port, node_id=self.node_id, life=topics.watermarks.life if topics.store.persistent else None
             )
             write_state(config.data, self._saved_state)
 

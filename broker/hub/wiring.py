@@ -23,6 +23,7 @@ from broker.hub.calls.listings import Listings
 from broker.hub.calls.messages import CallRouter
 from broker.hub.calls.operations import HubOperations
 from broker.hub.cluster.calls import ClusterCalls
+from broker.hub.cluster.forwarding import EventForwarding
 from broker.hub.cluster.leaving import LeavingNotice
 from broker.hub.cluster.links import ClusterLinks
 from broker.hub.cluster_queries import ClusterQueries
@@ -57,10 +58,15 @@ from broker.hub.spokes.silence import SilenceWatch
 from broker.hub.store.log_history import LogHistory
 from broker.hub.store.metrics import StoreMetrics
 from broker.hub.store.opening import open_memory_store
+from broker.hub.store.shared_history import SharedHistory
+from broker.hub.store.shared_log import SharedLog
+from broker.hub.store.shared_store import SharedStore
 from broker.hub.store.topic_store import OpenedStore, TopicStore
 from broker.hub.topics.datagrams import DatagramForwarder
 from broker.hub.topics.holding import Holding
 from broker.hub.topics.messages import TopicMessages
+from broker.hub.topics.shared_topics import SharedTopics
+from broker.hub.topics.shared_watermarks import SharedWatermarks
 from broker.hub.topics.topics import Topics
 from broker.hub.topics.watermarks import Watermarks
 from broker.protocol.calls.table import CallLimits, CallTable
@@ -184,15 +190,18 @@ class HubRouter(Router):
 
         # Topics, by stream and by gossip.
         opened = store or open_memory_store(clock)
-        topic_store = TopicStore(
+        is_shared = isinstance(opened.engine, SharedLog)
+        make_store = partial(SharedStore, has_other_hubs=lambda: cluster.has_other_hubs) if is_shared else TopicStore
+        topic_store = make_store(
             opened, config, clock,
             get_watermark=lambda: topics.watermarks.number,
             after_callbacks=lambda: scheduler.flush_now(topics),
             on_required=lambda pattern: topics.on_pattern_required(pattern),
         )  # fmt: skip
-        topics: Topics = Topics(
+        topics: Topics = (SharedTopics if is_shared else Topics)(
             config, transport, sessions, subscriptions, cluster, metrics, scheduler, clock, rng,
-            store=topic_store, send=limits.send, make_ring=factories.ring, make_watermarks=factories.watermarks,
+            store=topic_store, send=limits.send, make_ring=factories.ring,
+            make_watermarks=SharedWatermarks if is_shared else factories.watermarks,
         )  # fmt: skip
         swarms: SwarmManager = SwarmManager(
             config, transport, endpoint, sessions, topics, cluster, admission, limits, metrics, scheduler, clock, rng,
@@ -200,7 +209,7 @@ class HubRouter(Router):
         )  # fmt: skip
         self.topics, self.swarms = topics, swarms
         topics.set_listener(swarms)
-        history = LogHistory(
+        history = (SharedHistory if is_shared else LogHistory)(
             topic_store, opened.state.topics,
             lambda patterns: [state.stored for state in topics.matching(patterns) if state.stored], rng,
         )  # fmt: skip
@@ -215,9 +224,14 @@ class HubRouter(Router):
             topics, sessions, scheduler, clock, waiting_bytes=config.store.waiting_bytes, throttle=self.throttle
         )
         metrics.registry.register(holding)
+        forwarding = None
+        if isinstance(topics, SharedTopics):
+            forwarding = EventForwarding(transport, sessions, topics, scheduler, clock, swarm_messages.relayed)
+            metrics.registry.register(forwarding)
         topic_messages = TopicMessages(
             sessions, topics, limits, swarm_messages, self.throttle, holding, rng,
             default_max_block=config.topics.max_block,
+            on_hub_event=forwarding.on_event if forwarding else swarm_messages.relayed,
             on_subscribe=lambda: receipts.on_subscribe(),
             on_unsubscribe=lambda session, patterns: receipts.on_unsubscribe(session, patterns),
         )  # fmt: skip
@@ -239,6 +253,8 @@ class HubRouter(Router):
         def on_hub_registered(session: Session, name: str | None) -> None:
             cluster_calls.on_hub_registered(session, name)
             presence.on_hub_registered(session)
+            if forwarding:
+                forwarding.on_hub_registered(session)
 
         book = AddressBook(None) if book is None else book
         dialling = self.dialling = Dialler(config, transport, endpoint, sessions, admission, book, clock, rng)
@@ -316,6 +332,7 @@ class HubRouter(Router):
             swarms.members,
             swarms.unshared,
             swarm_messages,
+            *filter(None, [forwarding]),
             self.links,
             self.leaving,
             self.introductions,

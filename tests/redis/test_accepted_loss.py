@@ -5,7 +5,7 @@ import pytest
 
 from broker import connect, keys
 from tests.groups.test_store_loss import verdict
-from tests.redis.test_replication import hub_on  # noqa: F401 - a fixture
+from tests.redis.test_shared_log import hub_on  # noqa: F401 - a fixture
 from tests.rig import TIMEOUT, spokes
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]

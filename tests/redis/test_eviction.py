@@ -1,29 +1,29 @@
-"""A hub deletes events while it does not coordinate the consumer groups."""
+"""The leader evicts and trims the topics of a shared log, and every hub accounts for what is gone."""
 
 # ruff: noqa: F811 - fixtures of other files
-from contextlib import asynccontextmanager
-
+import orjson
 import pytest
 
-from broker.hub.replication import coordination
+from broker.admin import Admin
 from broker.hub.store import log_history
-from broker.hub.store.redis import LEASE_KEY
+from broker.hub.store.redis_scripts import LEASE_KEY
+from broker.hub.store.shared_log import LogChange
+from tests.hub.store.contract import ANN
+from tests.redis.logs import NO_HUB, appending, commit_elsewhere, event
 from tests.redis.test_hubs import handle
-from tests.redis.test_replication import hub_on  # noqa: F401 - a fixture
-from tests.rig import TIMEOUT, spokes, until
+from tests.redis.test_shared_log import admin_at, hub_on, interchangeable, place  # noqa: F401 - fixtures
+from tests.rig import TIMEOUT, details, spokes, take, until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
 
 GROUPS = {"finished": 3, "half": 1, "idle": 0}
 """How many of the three jobs each group acknowledges."""
 MAX_TOPICS = 4
-NO_HUB = " nobody"
-"""A lease token without a NodeId. It keeps a hub from coordinating, and is not taken for another cluster's."""
 
 
 @pytest.fixture
-async def dormant(hub_on, server):
-    """Store the groups and their jobs. Return a function that runs the same hub again without the lease."""
+async def groups(hub_on):
+    """Store the groups and their jobs."""
     async with hub_on() as hub, spokes(hub.ticket, "s") as [spoke]:
         for number in range(3):
             await spoke.publish("jobs.a", number, confirm=True)
@@ -32,18 +32,17 @@ async def dormant(hub_on, server):
                 await handle(work, count)
                 await work.stored(TIMEOUT)
 
-    @asynccontextmanager
-    async def run(**topics):
-        server.client.set(LEASE_KEY, NO_HUB)
-        async with hub_on(topics={"max_topics": MAX_TOPICS} | topics) as hub, spokes(hub.ticket, "s") as [spoke]:
-            yield spoke
-        server.client.delete(LEASE_KEY)
 
-    return run
+def logged_topics(server):
+    return sorted(name.decode() for name in server.client.hkeys("broker:log:topics"))
 
 
-async def evict(spoke, others=MAX_TOPICS):
-    """Fill the hub with topics. Those with the fewest events are evicted."""
+def deleting(server, topic):
+    row = orjson.loads(server.client.hget("broker:log:topics", topic))
+    return LogChange(deletions={topic: (row[8], row[1])})
+
+
+async def fill(spoke, others=MAX_TOPICS):
     for topic in range(others):
         for number in range(5):
             await spoke.publish(f"other.{topic}", number)
@@ -53,7 +52,7 @@ async def evict(spoke, others=MAX_TOPICS):
 async def verdicts(hub):
     """Return each group's verdict, and the jobs that it gets before a new one."""
     found = []
-    async with spokes(hub.ticket, "s") as [spoke]:
+    async with spokes(place(hub), "s") as [spoke]:
         await spoke.publish("jobs.a", "end", confirm=True)
         for name in GROUPS:
             async with spoke.subscribe("jobs.*", group=name) as work:
@@ -64,124 +63,76 @@ async def verdicts(hub):
     return found
 
 
-@pytest.mark.parametrize(("cause", "successor"), [("eviction", "a"), ("eviction", "b"), ("rule", "a")])
-async def test_unfinished_events_are_counted_as_lost_once(dormant, hub_on, cause, successor):
-    async with dormant(**({"retention": {"jobs.*": False}} if cause == "rule" else {})) as spoke:
-        await evict(spoke, MAX_TOPICS if cause == "eviction" else 0)
-    for _ in range(2):
-        async with hub_on(successor) as hub:
+@pytest.mark.usefixtures("groups")
+async def test_events_that_a_rule_deletes_while_no_hub_leads_are_counted_as_lost_once(hub_on, server):
+    server.client.set(LEASE_KEY, NO_HUB)
+    async with hub_on(topics={"retention": {"jobs.*": False}}):
+        assert logged_topics(server) == []
+    server.client.delete(LEASE_KEY)
+    for name in "ab":
+        async with hub_on(name) as hub:
             assert await verdicts(hub) == [("complete", []), ("lost(2)", []), ("lost(3)", [])]
 
 
-@pytest.mark.parametrize("successor", "ab")
-async def test_topics_that_the_groups_never_saw_count_and_a_topic_may_restart(dormant, hub_on, successor):
-    async with dormant() as spoke:
-        await spoke.publish("jobs.b", "unseen", confirm=True)
-        await evict(spoke)
-        await spoke.publish("jobs.a", "new", confirm=True)
-    async with hub_on(successor) as hub:
-        assert await verdicts(hub) == [("lost(1)", ["new"]), ("lost(3)", ["new"]), ("lost(4)", ["new"])]
+@pytest.mark.usefixtures("groups")
+async def test_a_running_leader_counts_the_events_of_a_deleted_topic_that_it_never_saw(hub_on, server):
+    async with hub_on() as hub, spokes(hub.ticket, "s") as [spoke], spoke.subscribe("jobs.*") as live:
+        async with spoke.subscribe("jobs.*", carrier="log") as log:
+            assert await live.settle(TIMEOUT) == await log.settle(TIMEOUT) == "complete"
+            head = int(server.client.hget("broker:log:head", "offset"))
+            change = appending(event("jobs.b", ANN, 1), deletions={"jobs.b": (head, 1)})
+            commit_elsewhere(server, change, deleting(server, "jobs.a"))  # the hub's loop cannot run meanwhile
+            await until(lambda: (live.verdict, log.verdict) == ("unknown", "lost(1)"))
+        assert await verdicts(hub) == [("lost(1)", []), ("lost(3)", []), ("lost(4)", [])]
 
 
-async def test_a_coordinator_evicts_before_it_notices_that_its_lease_is_gone(dormant, hub_on, server):
-    async with hub_on(topics={"max_topics": 1}) as hub, spokes(hub.ticket, "s") as [spoke]:
-        server.client.set(LEASE_KEY, NO_HUB)
-        await evict(spoke, 1)
-    server.client.delete(LEASE_KEY)
-    async with hub_on("b") as hub:
-        assert await verdicts(hub) == [("complete", []), ("lost(2)", []), ("lost(3)", [])]
+@pytest.mark.usefixtures("groups")
+async def test_the_leader_evicts_what_another_hub_has_added_and_spares_waiting_jobs(interchangeable, server):
+    config = {"topics": {"max_topics": MAX_TOPICS}}
+    async with interchangeable(**config) as first, interchangeable(**config) as second:
+        async with spokes(place(second), "s") as [spoke]:
+            await fill(spoke, 12)
+            tables = [hub.router.topics.by_name for hub in (first, second)]
+            await until(lambda: [len(one) for one in (*tables, logged_topics(server))] == [MAX_TOPICS] * 3)
+            async with spoke.subscribe("other.*", since="start") as replay:
+                assert await replay.settle(TIMEOUT) == "unknown"
+            async with spoke.subscribe("other.*", since="start", carrier="log") as log:
+                await take(log, 15)
+                assert await log.settle(TIMEOUT) == "lost(45)"
+        assert await verdicts(second) == [("complete", []), ("complete", [1, 2]), ("complete", [0, 1, 2])]
 
 
-async def test_more_evictions_than_the_hub_remembers_never_give_complete(dormant, hub_on, monkeypatch):
+@pytest.mark.usefixtures("groups")
+async def test_more_deletions_than_the_log_remembers_never_give_complete(hub_on, server, monkeypatch):
     monkeypatch.setattr(log_history, "MAX_TOMBSTONES", 4)
-    async with dormant() as spoke:
-        await evict(spoke, 12)
+    commit_elsewhere(server, appending(*(event(f"other.{number}", ANN, 1) for number in range(12))))
+    commit_elsewhere(server, *(deleting(server, topic) for topic in logged_topics(server)))
     async with hub_on() as hub:
         assert all(verdict == "unknown" or verdict.startswith("lost") for verdict, _ in await verdicts(hub))
 
 
-async def test_the_coordinator_may_evict_any_number_of_topics(hub_on, monkeypatch):
+async def test_the_leader_may_evict_any_number_of_topics(hub_on, server, monkeypatch):
     monkeypatch.setattr(log_history, "MAX_TOMBSTONES", 4)
     async with hub_on(topics={"max_topics": MAX_TOPICS}) as hub, spokes(hub.ticket, "s") as [spoke]:
         for name in GROUPS:
             async with spoke.subscribe("jobs.*", group=name) as work:
                 await work.settle(TIMEOUT)
         assert await verdicts(hub) == [("complete", [])] * 3
-        await evict(spoke, 12)
+        await fill(spoke, 12)
+        await until(lambda: len(logged_topics(server)) == MAX_TOPICS)
     async with hub_on() as hub:
         assert await verdicts(hub) == [("complete", [])] * 3
 
 
-@pytest.fixture
-async def elsewhere(hub_on, server, monkeypatch):
-    """Store an idle group at hub a. Return a function that runs hub b without the lease, as while a is dead."""
-    with monkeypatch.context() as patch:
-        patch.setattr(coordination, "POLL_INTERVAL", 3600)  # a stops before its next poll
-        async with hub_on() as hub, spokes(hub.ticket, "s") as [spoke]:
-            for group, pattern in (("idle", "jobs.*"), ("bystander", "mail.*")):
-                async with spoke.subscribe(pattern, group=group) as work:
-                    await work.settle(TIMEOUT)
-
-    @asynccontextmanager
-    async def run(**topics):
-        server.client.set(LEASE_KEY, NO_HUB)
-        async with hub_on("b", topics={"max_topics": MAX_TOPICS} | topics) as hub, spokes(hub.ticket, "s") as [spoke]:
-            yield spoke
-        server.client.delete(LEASE_KEY)
-
-    return run
-
-
-async def status_after_draining(hub):
-    """Return the verdicts of the groups of `elsewhere`, once they have handled all that the hub has."""
-    found = []
-    async with spokes(hub.ticket, "s") as [spoke]:
-        for group, topic in (("idle", "jobs"), ("bystander", "mail")):
-            await spoke.publish(f"{topic}.end", "end", confirm=True)
-            async with spoke.subscribe(f"{topic}.*", group=group) as work:
-                while await handle(work, 1) != ["end"]:
-                    pass
-                found.append(str(await work.settle(TIMEOUT)))
-    return found
-
-
-@pytest.mark.parametrize("successor", "abc")
-@pytest.mark.parametrize("removal", ["eviction", "trim"])
-async def test_events_that_no_coordinator_ever_had_are_never_complete(elsewhere, hub_on, server, removal, successor):
-    async with elsewhere(retention={"jobs.*": {"events": 1}} if removal == "trim" else {}) as spoke:
-        for number in range(3):
-            await spoke.publish("jobs.a", number, confirm=True)
-        if removal == "eviction":
-            await evict(spoke)
-        else:
-            await until(lambda: [server.client.xlen(key) for key in server.client.keys("*:runs:jobs.a")] == [1])
-    expected = "lost(2)" if (removal, successor) == ("trim", "b") else "unknown"  # only b can count them
-    for name in (successor, "a"):
-        async with hub_on(name) as hub:
-            assert await status_after_draining(hub) == [expected, "complete"]
-
-
-async def test_a_subscriber_is_told_of_a_topic_that_another_hub_evicted_first(elsewhere, hub_on):
-    async with elsewhere() as spoke:
-        await spoke.publish("jobs.a", 0, confirm=True)
-        await evict(spoke)
-    async with hub_on("c") as hub, spokes(hub.ticket, "s") as [spoke]:
-        for carrier in ("auto", "log"):
-            async with spoke.subscribe("jobs.*", since="start", carrier=carrier) as events:
-                assert await events.settle(TIMEOUT) == "unknown"
-
-
-@pytest.mark.parametrize("successor", "abc")
-async def test_another_hub_may_evict_what_the_coordinator_has_copied(elsewhere, hub_on, successor):
-    async with elsewhere() as spoke:
-        await spoke.publish("jobs.a", 0, confirm=True)
-    async with hub_on() as hub:
-        assert await status_after_draining(hub) == ["complete", "complete"]
-    async with elsewhere():  # b copies the last events of a
-        pass
-    async with hub_on():  # a checks the log of b
-        pass
-    async with elsewhere() as spoke:
-        await evict(spoke, MAX_TOPICS - 1)
-    async with hub_on(successor) as hub:
-        assert await status_after_draining(hub) == ["complete", "complete"]
+async def test_retention_and_a_purge_at_any_hub_apply_to_all(interchangeable):
+    config = {"topics": {"retention": {"jobs.*": {"events": 2}}}}
+    async with interchangeable(**config) as first, interchangeable(**config) as second, admin_at(second) as admin:
+        for number in range(5):
+            await admin.publish("jobs.a", number, confirm=True)
+        await until(lambda: second.router.topics.store.topics["jobs.a"].first == 3)
+        async with admin.subscribe("jobs.*", since="start") as replay:
+            assert (details(await take(replay, 2)), await replay.settle(TIMEOUT)) == ([3, 4], "lost([1, 3])")
+        await Admin(admin).purge("jobs.a")
+        async with spokes(place(first), "s") as [spoke], spoke.subscribe("jobs.*", since="start") as replay:
+            assert await replay.settle(TIMEOUT) == "lost([1, 5])"
+        assert first.router.topics.store.size == second.router.topics.store.size == 0

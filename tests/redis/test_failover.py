@@ -4,24 +4,29 @@
 import asyncio
 import signal
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, nullcontext
 from itertools import count
 
 import pytest
 
-from broker.hub.store import StoreError, StoreLost, WriteBatch
-from broker.hub.store.redis import COORDINATOR_KEY, LEASE_KEY, TERM_RECORD, RedisStore
+from broker.hub.store import StoreError, StoreLost
+from broker.hub.store.redis import RedisStore
+from broker.hub.store.redis_scripts import LEASE_KEY
+from broker.hub.store.shared_log import LogChange
 from broker.protocol.codec import decode
+from broker.redis.server import Server
 from tests.cli.processes import eventually
-from tests.hub.store.contract import ALL, RUNS, batch_of, run
+from tests.hub.store.contract import ALL, BOB, RUNS, run
+from tests.redis.logs import appending, frames, stored_frames
 from tests.redis.servers import DURABLE, PASSWORD, RedisServer
 from tests.redis.test_hubs import at, hubs  # noqa: F401 - a fixture
-from tests.redis.test_store import opened  # noqa: F401 - a fixture
+from tests.redis.test_store import opened, poll  # noqa: F401 - a fixture
 from tests.rig import TIMEOUT, until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
 
 COMMITS, REPLICAS = "broker.hub.store.redis_commits", "broker.hub.store.redis_replicas"
+ENGINE = "broker.hub.store.redis"
 LARGE = [run(index, index + 1, 1, size=20_000) for index in range(8)]
 SMALL_TAIL = 60_000
 
@@ -32,7 +37,7 @@ def online(server):
 
 @pytest.fixture
 def replicas(server, tmp_path, monkeypatch):
-    monkeypatch.setattr(f"{COMMITS}.STOP_TIMEOUT", 0)
+    monkeypatch.setattr(f"{ENGINE}.STOP_TIMEOUT", 0)
     server.client.config_set("repl-diskless-sync", "no")  # after a diskless sync, a replica lags for a second
     with ExitStack() as stack:
         settings = *DURABLE, "repl-diskless-sync no", f"replicaof 127.0.0.1 {server.port}"
@@ -58,65 +63,67 @@ def switch(server, promoted):
 
 
 def stored(server):
-    return server.client.xlen("broker:hub:h:runs:t")
+    return server.client.xlen("broker:log:runs:t")
 
 
 def write_each(store, runs):
     for one in runs:
-        store.write(batch_of(one))
+        store.commit(appending(one))
 
 
-@pytest.mark.parametrize("then", ["idle", "read", "write", "close"])
+@pytest.mark.parametrize("then", ["poll", "read", "write", "close"])
 def test_commits_that_the_new_primary_lacks_are_written_again(server, replicas, opened, monkeypatch, then):
-    if then in ("read", "write"):
-        monkeypatch.setattr(f"{COMMITS}.POLL_INTERVAL", 100)
     (store := opened()).load()
     write_each(store, RUNS[:1])
     promote(server, replicas[0])
     write_each(store, RUNS[1:])
+    before = store.read("t", 0, ALL)
     if then == "close":
-        monkeypatch.setattr(f"{COMMITS}.STOP_TIMEOUT", TIMEOUT)
-        monkeypatch.setattr(f"{COMMITS}.STOP_LAG_TIMEOUT", 0)
+        monkeypatch.setattr(f"{ENGINE}.STOP_TIMEOUT", TIMEOUT)
         with ThreadPoolExecutor() as threads:
             threads.submit(store.close)
             switch(server, replicas[0])
             replicas[0].client.replicaof("127.0.0.1", server.port)
     else:
         switch(server, replicas[0])
-    if then == "idle":
-        eventually(lambda: stored(server) == len(RUNS))
-    elif then == "read":
-        assert store.read("t", 0, ALL) == RUNS
-    elif then == "write":
-        store.write(WriteBatch())
+        replicas[0].client.replicaof("127.0.0.1", server.port)
+    if then == "read":
+        assert store.query(lambda: store.read("t", 0, ALL))[0] == before
+    elif then != "close":
+        assert not store.commit(LogChange(must_write=then == "write")).is_reset
     assert stored(server) == len(RUNS)
 
 
-@pytest.mark.parametrize(("lease", "coordinator"), [("h 1", b"h"), ("other 2", b"other")])
-def test_group_records_are_written_again_without_deposing_a_new_coordinator(
-    server, replicas, opened, lease, coordinator
-):
-    (store := opened()).load()
+@pytest.mark.parametrize("loses_a_reply", [False, True])
+def test_two_hubs_write_their_commits_again_in_the_original_order(server, replicas, opened, monkeypatch, loses_a_reply):
+    (one := opened()).load()
+    (other := opened(hub="other")).load()
     promote(server, replicas[0])
     server.client.set(LEASE_KEY, "h 1")
-    store.token = "h 1"
-    store.write(batch_of(*RUNS, records={TERM_RECORD: b'"h 1"', ("name", "w"): b"1"}))
-    replicas[0].client.mset({LEASE_KEY: lease, COORDINATOR_KEY: "other"})
-    switch(server, replicas[0])
-    assert store.read("t", 0, ALL) == RUNS
-    assert (opened().load().records, server.client.get(COORDINATOR_KEY)) == ({("name", "w"): b"1"}, coordinator)
+    one.commit(appending(RUNS[0], records={("name", "w"): b"1"}, term="h 1"))
+    other.commit(appending(RUNS[1]))
+    with monkeypatch.context() as patch, pytest.raises(StoreError) if loses_a_reply else nullcontext():
+        if loses_a_reply:
+            patch.setattr(Server, "exchange", without_commit_reply(Server.exchange))
+        one.commit(appending(RUNS[2]))
+    other.commit(appending(run(0, 3, 1, author=BOB)))
+    before = other.read("t", 0, ALL)
+    switch(server, replicas[0])  # the lease is gone with the commits
+    replicas[0].client.replicaof("127.0.0.1", server.port)
+    with ThreadPoolExecutor() as threads:
+        updates = list(threads.map(poll, (other, one)))
+    assert (len(before), other.read("t", 0, ALL), [update.is_reset for update in updates]) == (4, before, [False] * 2)
+    assert opened(hub="new").load().records == {("name", "w"): b"1"}
 
 
-def test_commits_are_not_written_again_over_those_of_a_newer_process(server, replicas, opened):
-    (store := opened()).load()
-    promote(server, replicas[0])
-    store.write(batch_of(*RUNS))
-    opened(replicas[0].url).load()
-    replicas[0].client.hincrby("broker:hub:h:head", "life", 10_000)
-    switch(server, replicas[0])
-    assert store.read("t", 0, ALL) == []
-    with pytest.raises(StoreError, match="same identity"):
-        store.write(WriteBatch())
+def without_commit_reply(exchange):
+    async def cut(self, connection, commands, blocks=0):
+        replies = await exchange(self, connection, commands, blocks)
+        if "add" in commands[0]:
+            raise ConnectionResetError
+        return replies
+
+    return cut
 
 
 def test_a_full_tail_delays_commits_during_a_failover(server, replicas, opened, monkeypatch):
@@ -132,7 +139,7 @@ def test_a_full_tail_delays_commits_during_a_failover(server, replicas, opened, 
         replicas[0].client.replicaof("127.0.0.1", server.port)
         if delayed.exception():  # it met the primary while that was a replica
             write_each(store, LARGE[3:])
-    assert store.read("t", 0, ALL) == LARGE
+    assert stored_frames(store) == frames(LARGE)
 
 
 def test_one_hung_replica_stops_nothing_and_a_rollback_beyond_the_tail_is_reported(server, replicas, opened, caplog):
@@ -143,7 +150,7 @@ def test_one_hung_replica_stops_nothing_and_a_rollback_beyond_the_tail_is_report
         with RedisServer(server.folder.with_name("empty"), *DURABLE, "repl-diskless-sync no") as empty:
             switch(server, empty)
     with pytest.raises(StoreLost):
-        store.write(WriteBatch())
+        poll(store)
 
 
 @pytest.mark.parametrize(("options", "hung"), [({}, 2), ({"replicas": 2}, 1), ({"replicas": 1, "unsafe": True}, 2)])
@@ -154,8 +161,8 @@ def test_nothing_is_confirmed_without_enough_replicas(replicas, opened, monkeypa
         for replica in replicas[:hung]:
             stack.enter_context(replica.frozen())
         with pytest.raises(StoreError, match=f"set store.replicas to {2 - hung}"):
-            store.write(batch_of(*RUNS))
-    store.write(batch_of(*RUNS))
+            store.commit(appending(*RUNS))
+    store.commit(appending(*RUNS))
 
 
 def test_by_default_commits_go_on_some_time_after_the_last_replica_is_gone(
@@ -167,12 +174,13 @@ def test_by_default_commits_go_on_some_time_after_the_last_replica_is_gone(
     eventually(lambda: not online(server))
     monkeypatch.setattr(f"{COMMITS}.REPLICATION_TIMEOUT", 0.2)
     with pytest.raises(StoreError, match="0 of the 1 required"):
-        store.write(batch_of(*RUNS))
+        store.commit(appending(*RUNS))
     monkeypatch.setattr(f"{REPLICAS}.FAILOVER_TIME", 0.1)
-    store.write(batch_of(*RUNS))
+    store.commit(appending(*RUNS))
     assert "has no replica now" in caplog.text
+    (strict := opened(replicas=1)).load()
     with pytest.raises(StoreError, match="0 of the 1 required"):
-        opened(replicas=1).load()
+        strict.commit(LogChange(must_write=True))
 
 
 @pytest.fixture
@@ -223,13 +231,8 @@ async def test_two_hubs_under_load_lose_nothing_in_a_sentinel_failover(hubs, ser
 
     for hub in a, b:
         hub.end(signal.SIGKILL)
-        assert "has lost confirmed writes" not in hub.errors
-        with closing(RedisStore(hubs.url, hub=hub.ready["node_id"])) as store:
-            assert set(stored_details(store)) >= set(ledger[hub.data.name])
-
-
-def stored_details(store):
-    index = 0
-    while runs := store.read("jobs", index, ALL):
-        yield from (decode(frame).detail for one in runs for frame in one.frames)
-        index = runs[-1].end
+        assert "has lost" not in hub.errors.replace("has lost its lease", "")
+    with closing(RedisStore(hubs.url, hub="reader")) as store:
+        assert sorted(decode(frame).detail for frame in stored_frames(store, "jobs")) == sorted(
+            ledger["a"] + ledger["b"]
+        )

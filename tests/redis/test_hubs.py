@@ -9,7 +9,7 @@ import pytest
 from broker import Hub, HubConfig, connect, keys
 from broker.admin import Admin
 from broker.errors import CallTimeout, ConfigError, ValidationFailed
-from broker.hub.store.redis import COORDINATOR_KEY
+from tests.redis.logs import leader
 from tests.redis.servers import DURABLE, PASSWORD, RedisServer
 from tests.rig import FAST, TIMEOUT, details, take, until
 
@@ -102,7 +102,7 @@ async def test_after_redis_restarts_empty_its_events_are_reported_as_lost(hubs, 
             await handle(work, 4)
         server.kill()
         server.start(empty=True)
-        await until(lambda: "has lost all" in hub.errors and server.client.get(COORDINATOR_KEY))
+        await until(lambda: "has lost all" in hub.errors and leader(server))
         await publish(spoke, range(10, 15))
     hub.end(signal.SIGKILL)
     hub = await hubs.start("a")
@@ -166,7 +166,7 @@ async def test_members_at_two_hubs_share_a_group_and_survive_its_coordinator(hub
         await publish(far, range(60, 70))
         await begun.ack()
         handled += [begun.detail, *await handle(far_work, 49)]
-        assert (sorted(handled), server.client.get(COORDINATOR_KEY).decode()) == (list(range(70)), b.ready["node_id"])
+        assert (sorted(handled), leader(server)) == (list(range(70)), b.ready["node_id"])
         assert await far_work.settle(TIMEOUT) == "complete"
     if stop_signal == signal.SIGSTOP:
         a.process.send_signal(signal.SIGCONT)

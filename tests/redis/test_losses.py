@@ -8,13 +8,19 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from broker.hub.store.redis import COORDINATOR_KEY
+from broker.hub.store import redis_recovery
 from tests.hub.store.contract import ANN
+from tests.redis.logs import appending, commit_elsewhere, event, leader
 from tests.redis.test_hubs import at, handle, hubs, publish  # noqa: F401 - a fixture
-from tests.redis.test_replication import cluster, hub_on, write_dead_hub  # noqa: F401 - fixtures
+from tests.redis.test_shared_log import hub_on  # noqa: F401 - a fixture
 from tests.rig import TIMEOUT, spokes, until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
+
+
+@pytest.fixture(autouse=True)
+def short_wait_for_dead_hubs(monkeypatch):
+    monkeypatch.setattr(redis_recovery, "VOTE_TIMEOUT", 0.5)
 
 
 def backup(server, *, empty=False):
@@ -67,23 +73,30 @@ async def test_a_surviving_hub_detects_the_loss(hubs, server, empty):
         assert await verdicts(spoke) == ["complete"] * 3
         b.end(signal.SIGKILL)
         a.process.send_signal(signal.SIGSTOP)
-        write_dead_hub(server, b.ready["node_id"], [(ANN, 1)], topic="jobs")
+        commit_elsewhere(server, appending(event("jobs", ANN, 1)))
         restore()
         a.process.send_signal(signal.SIGCONT)
-        await until(lambda: server.client.get(COORDINATOR_KEY))
+        await until(lambda: leader(server))
         assert await verdicts(spoke) == ["unknown", "unknown", "complete"]
         assert await live.settle(TIMEOUT) == "unknown"
 
 
-async def test_a_hub_that_has_lost_nothing_sees_anothers_history_go_back(cluster, server):
-    hub, _ = cluster
-    async with spokes(hub.ticket, "s") as [spoke], spoke.subscribe("jobs", group="w") as work:
-        for number, other in enumerate("xy", 1):  # once the hub has y's event, it has finished with x
-            write_dead_hub(server, other, [(ANN, number)], topic="jobs")
-            await handle(work, 1)
-        assert await work.settle(TIMEOUT) == "complete"
-        server.client.hincrby("broker:hub:x:head", "commit", -1)
-        await until(lambda: work.verdict == "unknown")
+async def test_a_hub_that_was_frozen_while_the_log_went_on_without_its_commits_starts_over(hubs, hub_on, server):
+    a = await hubs.start("a")
+    async with at(a) as spoke, spoke.subscribe("jobs") as live:
+        restore = backup(server)
+        await publish(spoke, range(3))
+        a.process.send_signal(signal.SIGSTOP)
+        restore()
+        commit_elsewhere(server, appending(event("jobs", ANN, 1)))
+        a.process.send_signal(signal.SIGCONT)
+        await until(lambda: "has gone on without this hub" in a.errors and live.verdict == "unknown")
+        await publish(spoke, ["later"])
+        async with spoke.subscribe("jobs", group="w", since="start") as work:
+            handled = []
+            while "later" not in handled:
+                handled += await handle(work, 1)
+            assert (handled[0], await work.settle(TIMEOUT)) == (1, "unknown")
 
 
 @pytest.mark.parametrize("back", ["whole", "older", "empty"])

@@ -1,92 +1,117 @@
-"""The upgrade of a hub's history from format 1: the order that it gives, and what an interruption leaves behind."""
+"""The merge of the hubs' histories of format 1 into one log: its result, and what an interruption leaves behind."""
 
 import itertools
-from contextlib import closing
+from contextlib import closing, suppress
 
+import orjson
 import pytest
 
-from broker.hub.store import StoreError, TopicRow
+from broker.hub.store import SequenceRow, StoreError, TopicRow
 from broker.hub.store.redis import RedisStore
+from broker.hub.store.redis_scripts import LEASE_KEY
 from broker.redis.server import Server
-from tests.hub.store.contract import ALL, batch_of, run
+from tests.hub.store.contract import ALL, ANN, BOB, EPOCH, batch_of, run
+from tests.redis.logs import frames, plant
 
 pytestmark = pytest.mark.system
 
 RUNS = [
-    run(index, index + 1, 2, topic=topic, block=block)._replace(at=1.5e9 + at)
-    for block, (topic, index, at) in enumerate([("z", 0, 1), ("a", 0, 2), ("z", 2, 3), ("z", 4, 0), ("a", 2, 4)])
+    run(index, index + 1, 2, topic=topic)._replace(at=1.5e9 + at)
+    for topic, index, at in [("z", 0, 1), ("a", 0, 2), ("z", 2, 3), ("z", 4, 0), ("a", 2, 4)]
 ]
-"""The clock was set back before the fourth run, which must still follow the third."""
+"""The coordinator's. The clock was set back before the fourth run, which must still follow the third."""
+OTHERS = [run(0, 1, 1, topic="a", author=BOB), run(1, 3, 3, topic="a")]
+"""Another hub's. The coordinator has the first two events of the second run."""
+EARLY = b'{"type":"a","detail":0}'
 
 
 class Killed(BaseException):
     pass
 
 
+def write_history(server, hub, runs, *, topics=(), sequences=(), records=()):
+    batch = batch_of(*runs, records={key: orjson.dumps(value) for key, value in dict(records).items()})
+    batch.topics |= dict(topics)
+    batch.sequences = {(one.topic, *one[2:4]): SequenceRow(1, one.last, 0, one.end - 1, one.watermark) for one in runs}
+    batch.sequences |= dict(sequences)
+    plant(server, f"broker:hub:{hub}", batch, has_offsets=False)
+    server.client.hset(f"broker:hub:{hub}:head", mapping={"format": 1, "life": 1, "commit": 1})
+    server.client.sadd("broker:hubs", hub)
+
+
 @pytest.fixture
-def old_keys(server):
-    """Write a history of format 1, and return a function that dumps the keys that this format knows."""
-    with closing(RedisStore(server.url, hub="h")) as store:
-        store.load()
-        batch = batch_of(*RUNS)
-        batch.topics |= {"z": TopicRow(1, 6), "emptied": TopicRow(3, 3)}
-        store.write(batch)
-    added = [f"broker:hub:h:{name}".encode() for name in ("log", "newest", "removed", "created")]
-    server.client.delete(*added)
-    server.client.hset("broker:hub:h:head", "format", 1)
-    server.client.hdel("broker:hub:h:head", "offset")
-
-    def dump():
-        keys = {key: server.client.dump(key) for key in server.client.scan_iter() if key not in added}
-        return keys | {b"broker:hub:h:head": server.client.hmget("broker:hub:h:head", "format", "commit")}
-
-    return dump
+def old_keys(server, monkeypatch):
+    """Write two histories, and return a function that dumps the keys that format 1 knows."""
+    monkeypatch.setattr("broker.redis.lease.TERM_SECONDS", 2.0)
+    monkeypatch.setattr("broker.hub.store.redis_migration.QUIET_POLLS", 1)
+    write_history(server, "x", RUNS, topics={"z": TopicRow(1, 6), "emptied": TopicRow(3, 3)})
+    server.client.set("broker:names:dealer", "x")
+    write_history(
+        server, "h", OTHERS,
+        topics={"gone": TopicRow(1, 1)}, sequences={("gone", ANN, EPOCH): SequenceRow(1, 1, 1, 0, 1)},
+        records={("early", "key"): ["a", ANN, EPOCH, 9, EARLY.decode(), 1.5e9], ("presence", ANN): ["name", 1.0, None]},
+    )  # fmt: skip
+    known = server.client.keys()
+    return lambda: {key: server.client.dump(key) for key in known}
 
 
-def assert_upgrades(server):
+def assert_migrates(server):
     with closing(RedisStore(server.url, hub="h")) as store:
         state = store.load()
         runs = store.read_log({"a", "z"}, 0, state.head, ALL).runs
-    assert [one._replace(offsets=()) for one in runs] == [one._replace(offsets=()) for one in RUNS]
-    assert {name: (row.last_offset, row.removed_offset) for name, row in state.topics.items()} == {
-        "z": (runs[3].offsets[-1], runs[0].offsets[0]),
-        "a": (runs[4].offsets[-1], -1),
-        "emptied": (0, 0),
+    assert [one._replace(offsets=()) for one in runs[:5]] == [one._replace(offsets=()) for one in RUNS]
+    assert frames(runs[5:]) == [*OTHERS[0].frames, OTHERS[1].frames[2], EARLY]
+    assert {name: (row.next, row.last_offset, row.removed_offset) for name, row in state.topics.items()} == {
+        "z": (6, runs[3].offsets[-1], runs[0].offsets[0]),
+        "a": (7, runs[-1].offsets[-1], -1),
+        "emptied": (3, 0, 0),
     }
-    assert server.client.hget("broker:hub:h:head", "format") == b"2"
+    assert {("missed", "gone"), ("cluster_presence", ANN)} <= state.records.keys()
+    assert ("missed", "a") not in state.records
+    assert sorted(server.client.keys("broker:hub:*")) == [b"broker:hub:h:head", b"broker:hub:x:head"]
 
 
-def test_topics_are_merged_by_time_and_each_keeps_its_order(server, old_keys):
-    assert_upgrades(server)
-    assert_upgrades(server)
+def test_the_coordinators_history_becomes_the_log_and_gets_what_only_others_had(server, old_keys):
+    assert_migrates(server)
+    assert_migrates(server)
 
 
-def test_an_upgrade_that_is_killed_at_any_command_leaves_the_old_data(server, old_keys, monkeypatch):
-    before, execute = old_keys(), Server.execute
-    monkeypatch.setattr("broker.hub.store.redis_migration.RUNS_PER_COMMAND", 2)
+def test_a_migration_that_is_killed_at_any_command_leaves_the_old_data_or_goes_on(server, old_keys, monkeypatch):
+    before, execute_all, untouched = old_keys(), Server.execute_all, 0
+    monkeypatch.setattr("broker.hub.store.redis_offsets.RUNS_PER_COMMAND", 2)
     for commands in itertools.count():
-        left = iter(range(commands))
+        left = iter(range(commands if server.client.type("broker:hubs") == b"set" else commands - untouched))
 
-        async def execute_or_die(self, command, left=left):
+        async def execute_or_die(self, command, left=left, **options):
             if next(left, None) is None:
                 raise Killed
-            return await execute(self, command)
+            return await execute_all(self, command, **options)
 
-        with monkeypatch.context() as patch, closing(RedisStore(server.url, hub="h")) as store:
-            patch.setattr(Server, "execute", execute_or_die)
-            with pytest.raises(Killed):
+        with closing(RedisStore(server.url, hub="h")) as store, monkeypatch.context() as patch:
+            patch.setattr(Server, "execute_all", execute_or_die)
+            with suppress(Killed):
                 store.load()
-        if server.client.hget("broker:hub:h:head", "format") == b"2":
+        server.client.delete("broker:log:migration")  # instead of waiting until it expires
+        if server.client.type("broker:hubs") == b"set":
+            assert old_keys() == before
+            untouched += 1
+        elif not server.client.exists("broker:log:migrating"):
             break
-        assert old_keys() == before
-    assert commands > 10
-    assert_upgrades(server)
+    assert 10 < untouched < commands - 10
+    assert_migrates(server)
 
 
-def test_a_full_server_is_left_as_it_was(server, old_keys):
+@pytest.mark.parametrize("obstacle", ["full", "running hub"])
+def test_a_migration_that_cannot_be_done_leaves_the_data_as_it_was(server, old_keys, obstacle):
     before = old_keys()
-    with server.full(), closing(RedisStore(server.url, hub="h")) as store:
-        with pytest.raises(StoreError, match=r"maxmemory(.|\n)*the data is unchanged"):
-            store.load()
-        assert old_keys() == before
-    assert_upgrades(server)
+    with closing(RedisStore(server.url, hub="h")) as store:
+        if obstacle == "full":
+            with server.full(), pytest.raises(StoreError, match=r"maxmemory(.|\n)*the data is unchanged"):
+                store.load()
+        else:
+            server.client.set(LEASE_KEY, "x 1")
+            with pytest.raises(StoreError, match=r"earlier release \(x 1\) is running(.|\n)*stop all its hubs"):
+                store.load()
+            server.client.delete(LEASE_KEY)
+    assert old_keys() == before
+    assert_migrates(server)

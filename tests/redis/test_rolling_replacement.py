@@ -231,5 +231,5 @@ async def test_replacing_every_hub_fails_no_call_and_killing_one_loses_no_event(
             assert load.lost(name) == [], f"{name} says {after_kill[name]}"
         assert set(load.received["live"].values()) == set(load.received["replay"].values()) == {1}
         for verdict in (*after_replacement.values(), *after_kill.values()):
-            assert verdict.startswith((*EXACT, "unknown"))
+            assert verdict.startswith(EXACT)
     assert hubs.tracebacks() == []

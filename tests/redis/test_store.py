@@ -1,14 +1,18 @@
-"""The Redis store engine: the store contract, the settings that it refuses, and a server that loses data."""
+"""The shared log on Redis: its reads, what several writers get, the settings that it refuses, and a loss of data."""
 
 import random
 from contextlib import ExitStack, closing
 
+import orjson
 import pytest
 
-from broker.hub.store import StoreError, StoreLost, StoreState, TopicRow, WriteBatch
+from broker.hub.store import StoreError, StoreLost, log_history
 from broker.hub.store.blocks import frames_in_order
-from broker.hub.store.redis import COORDINATOR_KEY, LEASE_KEY, TERM_RECORD, RedisStore
-from tests.hub.store.contract import ALL, RUNS, Contract, batch_of, interleaved, run
+from broker.hub.store.redis import RedisStore
+from broker.hub.store.redis_scripts import LEASE_KEY, PREFIX
+from broker.hub.store.shared_log import LogChange, LogSnapshot, Trim
+from tests.hub.store.contract import ALL, ANN, BOB, EPOCH, RUNS, ReadContract, interleaved, run
+from tests.redis.logs import appending, frames, plant, stored_frames
 from tests.redis.servers import PASSWORD, RedisServer
 
 pytestmark = pytest.mark.system
@@ -20,103 +24,205 @@ ACL = "~broker:* +@all -@dangerous +info"
 @pytest.fixture
 def opened(server):
     with ExitStack() as stack:
-        yield lambda url=server.url, **more: stack.enter_context(closing(RedisStore(url, hub="h", **more)))
+        yield lambda url=server.url, hub="h", **more: stack.enter_context(closing(RedisStore(url, hub=hub, **more)))
 
 
-class TestRedis(Contract):
-    @pytest.mark.parametrize(
-        "setting",
-        ["appendonly no", "appendfsync everysec", "no-appendfsync-on-rewrite yes", "maxmemory-policy allkeys-lru"],
-    )
-    def test_settings_that_lose_are_refused_at_the_start_and_later(self, store, opened, server, setting):
-        server.client.config_set(*setting.split())
-        for refused in (opened().load, lambda: store.write(batch_of(*RUNS))):
-            with pytest.raises(StoreError, match=rf"{setting.split()[0]}.*\n.*store\.unsafe"):
-                refused()
-        (unsafe := opened(unsafe=True)).load()
-        unsafe.write(batch_of(*RUNS))
-        assert unsafe.read("t", 0, ALL) == RUNS
+@pytest.fixture
+def store(opened):
+    (store := opened()).load()
+    return store
 
-    def test_a_server_that_hides_its_settings_is_accepted_with_a_warning_unless_it_evicts(self, opened, server, caplog):
-        server.client.execute_command("ACL", "SETUSER", "hub", "on", ">pw", *ACL.split())
-        (store := opened(f"redis://hub:pw@127.0.0.1:{server.port}")).load()
-        server.client.config_set("maxmemory-policy", "volatile-lru")
-        store.write(batch_of(*RUNS))
-        assert (store.read("t", 0, ALL), caplog.text.count("CONFIG GET")) == (RUNS, 1)
-        server.client.config_set("maxmemory-policy", "allkeys-lru")
-        with pytest.raises(StoreError, match="noeviction"):
-            store.write(WriteBatch())
 
-    def test_a_server_that_hides_its_replicas_is_refused(self, opened, server):
-        server.client.execute_command("ACL", "SETUSER", "default", "-info")
-        with pytest.raises(StoreError, match=r"\+info.*\n.*store\.unsafe"):
-            opened().load()
-        opened(unsafe=True).load()
+@pytest.fixture
+def other(opened):
+    (other := opened(hub="other")).load()
+    return other
 
-    def test_a_newer_format_is_refused_and_left_alone(self, opened, server):
-        server.client.hset("broker:hub:h:head", "format", 3)
-        with pytest.raises(StoreError, match="newer format"):
-            opened().load()
-        assert server.client.hgetall("broker:hub:h:head") == {b"format": b"3"}
 
-    def test_of_two_hubs_with_one_identity_only_the_later_writes(self, store, opened):
-        (later := opened()).load()
-        with pytest.raises(StoreError, match="same identity"):
-            store.write(batch_of(*RUNS))
-        assert later.read("t", 0, ALL) == []
+def poll(store):
+    return store.commit(LogChange())
 
-    def test_a_killed_server_keeps_all_confirmed_writes(self, store, server):
-        store.write(batch_of(*RUNS[:2]))
-        server.kill()
-        with pytest.raises(StoreError) as caught:
-            store.write(batch_of(*RUNS[2:]))
-        server.start()
-        store.write(batch_of(*RUNS[2:]))
-        assert (store.read("t", 0, ALL), PASSWORD in str(caught.value)) == (RUNS, False)
 
-    def test_a_full_server_accepts_only_writes_that_free_memory(self, store, server):
-        store.write(WriteBatch(topics={"t": TopicRow(0, 6, 120)}, runs=RUNS[:3]))
-        with server.full():
-            with pytest.raises(StoreError, match="maxmemory"):
-                store.write(WriteBatch(topics={"t": TopicRow(0, 10, 200)}, runs=RUNS[3:]))
-            assert store.read("t", 0, ALL) == RUNS[:3]
-            store.write(WriteBatch(cuts={"t": 5}, topics={"t": TopicRow(5, 10, 100)}, runs=RUNS[3:]))
-        assert store.read("t", 0, ALL) == RUNS[2:]
-
-    def test_a_rollback_is_reported_once_and_restores_no_deleted_data(self, opened, tmp_path):
-        with RedisServer(tmp_path / "snapshots") as server:
-            (store := opened(server.url, unsafe=True)).load()
-            store.write(batch_of(*RUNS, run(0, 1, 1, topic="u"), records={("will", "w"): b"1"}))
-            server.client.save()
-            store.write(batch_of(run(0, 50, 1, block=100), deleted={"t", "u"}, records={("will", "w"): None}))
-            server.kill()
-            server.start()
-            with pytest.raises(StoreLost):
-                store.write(batch := batch_of(run(1, 51, 1, block=101)))
-            store.write(batch)
-            assert (store.read("t", 0, ALL), store.load()) == (batch.runs, StoreState(batch.topics, head=batch.head))
+class TestReads(ReadContract):
+    @pytest.fixture
+    def store(self, store, server):
+        store.write = lambda batch: plant(server, PREFIX, batch)
+        return store
 
     def test_a_few_topics_are_read_without_scanning_the_whole_log(self, store):
-        batches, frames = interleaved(random.Random(1), names := [f"t.{number}" for number in range(500)], 40)
+        batches, written = interleaved(random.Random(1), names := [f"t.{number}" for number in range(500)], 40)
         for batch in batches:
             store.write(batch)
         runs, end = store.read_log({names[7], names[9]}, 0, batches[-1].head, ALL)
         assert end == batches[-1].head
-        assert frames_in_order(runs) == [frame for frame in frames if frame.startswith((b"t.7 ", b"t.9 "))]
+        assert frames_in_order(runs) == [frame for frame in written if frame.startswith((b"t.7 ", b"t.9 "))]
 
-    def test_deleted_and_cut_runs_leave_the_log(self, store, server):
-        store.write(batch_of(*RUNS, run(0, 1, 1, topic="u")))
-        store.write(WriteBatch(deleted={"u"}, cuts={"t": 6}, topics={"t": TopicRow(6, 10)}))
-        assert server.client.zrange("broker:hub:h:log", 0, -1) == [b"10 t"]
 
-    def test_groups_are_written_only_under_their_lease(self, store, server):
-        server.client.set(LEASE_KEY, "h 1")
-        store.token = "h 1"
-        store.write(WriteBatch(records={TERM_RECORD: b'"h 1"', ("name", "w"): b"1"}))
-        server.client.set(LEASE_KEY, "other 2")
-        with pytest.raises(StoreError, match="lease"):
-            store.write(late := batch_of(*RUNS, records={("name", "w"): b"2"}))
-        store.token = ""
-        store.write(late)
-        assert (store.load().records, server.client.get(COORDINATOR_KEY)) == ({("name", "w"): b"1"}, b"h")
-        assert store.read("t", 0, ALL) == RUNS
+def test_the_log_numbers_the_events_of_all_hubs_and_each_learns_the_same(store, other, opened):
+    store.follow({"t": True})
+    first = store.commit(appending(RUNS[0], run(0, 1, 1, topic="u"), records={("kind", 'it\'s "ü"'): b"1"}))
+    second = other.commit(appending(RUNS[1], run(0, 2, 1, topic="u")))
+    third = store.commit(appending(*RUNS[2:]))
+    assert first.runs["t"] + third.runs["t"] == store.read("t", 0, ALL)
+    assert [(one.start, one.frames, one.expires) for one in store.read("t", 0, ALL)] == [
+        (one.start, one.frames, one.expires) for one in RUNS
+    ]
+    assert (second.runs, second.records, third.runs.keys()) == ({}, {("kind", 'it\'s "ü"'): b"1"}, {"t"})
+    assert third.sequences["t"][ANN, EPOCH][:4] == (1, 12, 0, 9)
+    state = opened(hub="new").load()
+    assert (state.topics, state.head) == (third.topics, third.head.offset)
+    assert state.sequences["t", BOB, EPOCH] == third.sequences["t"][BOB, EPOCH]
+
+
+def test_events_that_the_log_has_are_left_out_of_a_run(store, other):
+    other.commit(appending(run(0, 1, 3)))
+    whole, between = run(0, 1, 5), run(0, 1, 1, topic="u")
+    change = appending(whole, between)
+    change.runs = [whole._replace(offsets=[0, 1, 2, 3, 5]), between._replace(offsets=range(4, 5))]
+    for _ in range(2):
+        row = store.commit(change).topics["t"]
+        assert (stored_frames(store), row.next, row.size) == (whole.frames, 5, whole.size)
+    in_order = frames_in_order(store.read_log({"t", "u"}, 0, 2**40, ALL).runs)
+    assert in_order == [*whole.frames[:4], *between.frames, whole.frames[4]]
+
+
+def test_the_largest_sequence_number_is_exact(store):
+    assert store.commit(appending(run(0, 2**53 - 1, 1))).sequences["t"][ANN, EPOCH].newest == 2**53 - 1
+
+
+def test_a_gap_before_adopted_events_is_recorded_for_the_groups(store):
+    store.commit(appending(run(0, 1, 1), adopted={"t"}))
+    assert not store.commit(appending(run(0, 3, 1))).records
+    assert ("missed", "t") in store.commit(appending(run(0, 5, 1), adopted={"t"})).records
+
+
+def test_trims_and_deletions_apply_only_to_the_topic_that_the_hub_knew(store, other, server):
+    rows = store.commit(appending(*RUNS, run(0, 1, 1, topic="u"))).topics
+    created = rows["t"].created_offset
+    other.commit(appending(run(0, 2, 1, topic="u")))
+    update = store.commit(LogChange(trims={"t": Trim(created + 1, 6, "age", 0)}, deletions={"u": (created, 1)}))
+    assert (update.topics["t"], update.topics["u"].next) == (rows["t"], 2)
+    update = store.commit(LogChange(trims={"t": Trim(created, 7, "age", 9)}, deletions={"u": (created, 2)}))
+    assert (update.topics["t"][:4], update.topics["u"]) == ((7, 10, RUNS[3].size, "age"), None)
+    assert orjson.loads(update.records["log.tombstone", "u"])[0] == 2
+    assert server.client.zrange(f"{PREFIX}:log", 0, -1) == [b"10 t"]
+    assert other.commit(appending(run(0, 3, 1, topic="u"))).topics["u"][:2] == (0, 1)
+
+
+def test_the_oldest_tombstones_give_way_to_a_floor(store, monkeypatch):
+    monkeypatch.setattr(log_history, "MAX_TOMBSTONES", 4)
+    update = store.commit(appending(*(run(0, 1, 1, topic=f"t.{number}") for number in range(5))))
+    last = store.commit(LogChange(deletions={name: (row.created_offset, 1) for name, row in update.topics.items()}))
+    assert sum(map(bool, last.records.values())) == 3
+    assert (last.head.floor, last.head.numbering) == (update.topics["t.1"].last_offset + 1, update.head.numbering + 1)
+
+
+def test_a_hub_that_has_missed_too_many_changes_reads_everything(store, other, monkeypatch):
+    monkeypatch.setattr("broker.hub.store.redis_scripts.MAX_CHANGES", 4)
+    store.follow({"t.*": True})
+    for number in range(5):
+        assert not other.commit(appending(run(0, 1, 2, topic=f"t.{number}"))).is_whole
+    update = poll(store)
+    assert (update.is_whole, len(update.topics), len(update.sequences), len(update.runs)) == (True, 5, 5, 5)
+
+
+def test_groups_are_written_only_under_their_lease(store, server, opened):
+    server.client.set(LEASE_KEY, "h 1")
+    assert not store.commit(LogChange(records={("name", "w"): b"1"}, term="h 1")).is_fenced
+    server.client.set(LEASE_KEY, "other 2")
+    assert store.commit(appending(*RUNS, records={("name", "w"): b"2"}, term="h 1")).is_fenced
+    assert (opened(hub="new").load().records, stored_frames(store)) == ({("name", "w"): b"1"}, [])
+
+
+@pytest.mark.parametrize(
+    "setting",
+    ["appendonly no", "appendfsync everysec", "no-appendfsync-on-rewrite yes", "maxmemory-policy allkeys-lru"],
+)
+def test_settings_that_lose_are_refused_at_the_start_and_later(store, opened, server, setting):
+    server.client.config_set(*setting.split())
+    for refused in (opened().load, lambda: store.commit(appending(*RUNS))):
+        with pytest.raises(StoreError, match=rf"{setting.split()[0]}.*\n.*store\.unsafe"):
+            refused()
+    (unsafe := opened(unsafe=True)).load()
+    unsafe.commit(appending(*RUNS))
+    assert stored_frames(unsafe) == frames(RUNS)
+
+
+def test_a_server_that_hides_its_settings_is_accepted_with_a_warning_unless_it_evicts(opened, server, caplog):
+    server.client.execute_command("ACL", "SETUSER", "hub", "on", ">pw", *ACL.split())
+    (store := opened(f"redis://hub:pw@127.0.0.1:{server.port}")).load()
+    server.client.config_set("maxmemory-policy", "volatile-lru")
+    store.commit(appending(*RUNS))
+    assert (stored_frames(store), caplog.text.count("CONFIG GET")) == (frames(RUNS), 1)
+    server.client.config_set("maxmemory-policy", "allkeys-lru")
+    with pytest.raises(StoreError, match="noeviction"):
+        store.commit(LogChange(must_write=True))
+
+
+def test_a_server_that_hides_its_replicas_is_refused(opened, server):
+    server.client.execute_command("ACL", "SETUSER", "default", "-info")
+    with pytest.raises(StoreError, match=r"\+info.*\n.*store\.unsafe"):
+        opened().load()
+    opened(unsafe=True).load()
+
+
+def test_a_newer_format_is_refused_and_left_alone(opened, server):
+    server.client.hset(f"{PREFIX}:head", "format", 4)
+    with pytest.raises(StoreError, match="newer format"):
+        opened().load()
+    assert (server.client.keys(), server.client.hgetall(f"{PREFIX}:head")) == ([b"broker:log:head"], {b"format": b"4"})
+
+
+def test_of_two_hubs_with_one_identity_only_the_later_writes(store, opened):
+    (later := opened()).load()
+    with pytest.raises(StoreError, match="same identity"):
+        store.commit(appending(*RUNS))
+    assert stored_frames(later) == []
+
+
+def test_a_killed_server_keeps_all_confirmed_writes(store, server):
+    store.commit(appending(*RUNS[:2]))
+    server.kill()
+    with pytest.raises(StoreError) as caught:
+        store.commit(appending(*RUNS[2:]))
+    server.start()
+    assert not store.commit(appending(*RUNS[2:])).is_reset
+    assert (stored_frames(store), PASSWORD in str(caught.value)) == (frames(RUNS), False)
+
+
+def test_a_full_server_still_removes_events(store, server):
+    created = store.commit(appending(*RUNS[:3])).topics["t"].created_offset
+    with server.full(), pytest.raises(StoreError, match="maxmemory"):
+        store.commit(appending(RUNS[3], trims={"t": Trim(created, 5, "room", 0)}))
+    assert stored_frames(store) == RUNS[2].frames
+
+
+def test_a_rollback_is_reported_and_restoring_brings_back_no_deleted_data(opened, tmp_path):
+    with RedisServer(tmp_path / "snapshots") as server:
+        (store := opened(server.url, unsafe=True)).load()
+        rows = store.commit(appending(*RUNS, run(0, 1, 1, topic="u"), records={("will", "w"): b"1"})).topics
+        server.client.save()
+        deletions = {name: (row.created_offset, row.next) for name, row in rows.items()}
+        store.commit(LogChange(deletions=deletions, records={("will", "w"): None}))
+        store.commit(appending(run(0, 50, 1)))
+        state = store.load()
+        server.kill()
+        server.start()
+        for _ in range(2):  # the first may meet the old connection
+            with pytest.raises(StoreError) as caught:
+                poll(store)
+        assert caught.type is StoreLost
+        assert not store.restore(LogSnapshot(state, 0.0)).is_reset
+        again = store.load()
+        assert (again.topics, again.sequences, again.records) == (state.topics, state.sequences, state.records)
+        store.commit(appending(last := run(0, 51, 1)))
+        assert ([one[1::9] for one in store.read("t", 0, ALL)], stored_frames(store, "u")) == ([(1, last.frames)], [])
+
+
+def test_a_hub_that_returns_to_another_log_starts_over(store, opened, server):
+    store.commit(appending(*RUNS))
+    server.client.flushall()
+    (new := opened(hub="new")).load()
+    new.commit(appending(run(0, 1, 1, topic="u")))
+    update = poll(store)
+    assert (update.is_reset, update.is_whole, list(update.topics)) == (True, True, ["u"])

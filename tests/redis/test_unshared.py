@@ -27,18 +27,17 @@ async def test_only_topics_that_are_not_stored_are_unknown(server, tmp_path, mon
         assert await stored.settle(TIMEOUT) == await verdict(second, "stored.>") == "complete"
 
 
-async def test_a_topic_that_a_full_hub_does_not_copy_is_unknown_there(server, tmp_path, monkeypatch):
+async def test_a_topic_that_only_another_hub_stores_is_unknown_without_a_swarm(server, tmp_path, monkeypatch):
     monkeypatch.setattr("broker.hub.gossip.swarms.MAX_SWARMS", 0)
     store = {"engine": server.url}
     async with (
-        a_hub(data=tmp_path / "first", store=store, topics={"max_topics": 1}) as first,
+        a_hub(data=tmp_path / "first", store=store, topics={"retention": {"jobs.1": False}}) as first,
         joined(first, tmp_path, store=store) as second,
         connect(first.ticket) as spoke,
         spoke.subscribe("jobs.*") as events,
         spoke.subscribe("jobs.*", group="workers") as group,
     ):
         assert await events.settle(TIMEOUT) == await group.settle(TIMEOUT) == "complete"
-        await publish(first, "filler")
         await publish(second, "jobs.1")
         await until(lambda: events.verdict == "unknown")
         assert await group.settle(TIMEOUT) == "unknown"

@@ -8,7 +8,7 @@ import pytest
 from broker import connect, keys
 from tests.hub.store.test_no_silent_deletion import prompt_retention, retention_has_run  # noqa: F401 - a fixture
 from tests.hub.store.test_until_acked import publish_apart, retained, rules
-from tests.redis.test_replication import hub_on  # noqa: F401 - a fixture
+from tests.redis.test_shared_log import hub_on  # noqa: F401 - a fixture
 from tests.rig import TIMEOUT, details, spokes, take, until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
@@ -24,7 +24,7 @@ async def test_the_hub_that_takes_over_has_deleted_only_finished_jobs(hub_on, tm
             await until(lambda: a.router.sessions.hubs() and b.router.sessions.hubs())
             await publish_apart(pub, range(6), "jobs.a")
             await until(lambda: retained(a, "jobs.a") == 6)
-            await retention_has_run(b)
+            await retention_has_run(a)
             assert retained(b, "jobs.a") == 6
             for number in range(6, 9):
                 await pub.publish("jobs.a", number)

@@ -352,6 +352,12 @@ class TopicSwarm(IngressHandler):
         log.warning("%s: dropped event %d of %s: it does not match the hash in its signed batch", topic, seq, publisher)
         return False
 
+    def on_logged(self, publisher: str, epoch: str, first: int, frames: list[bytes]) -> None:
+        if first > 1:
+            self.mark_lost((publisher, epoch), 1, first - 1)
+        if frames:
+            self.on_gossip(publisher, epoch, first, list(frames), requested=True)
+
     def on_head(self, publisher: str, epoch: str, seq: int) -> None:
         """Record a trusted announcement of a publisher's newest sequence number, which may reveal a gap."""
         now = self._clock.monotonic()
@@ -480,8 +486,10 @@ class TopicSwarm(IngressHandler):
         cannot resend those.
 
         Another hub may still have the missing events, so this hub does not deliver the later ones yet. The
-        acknowledgement spares the publisher that wait.
+        acknowledgement spares the publisher that wait, unless a shared log is about to supply them.
         """
+        if self.state.stored and self._topics.store.is_shared:
+            return
         _, acked_elsewhere, _ = self.state.announced.get(key, (0, 0, 0))  # by another hub
         seq = max(self.state.ring.newest(*key), acked_elsewhere, self._acked_early.get(key, 0))
         if len(self._acked_early) >= self._max_sequences:

@@ -191,10 +191,14 @@ class SwarmManager(Component):
         return self._config.carriers[max(patterns, key=len)] if patterns else self._config.carrier
 
     def on_topic_opened(self, state: TopicState) -> None:
-        if self.cluster.has_other_hubs:
+        if self.cluster.has_other_hubs and not self._crosses_by_log(state):
             self.open(state, shared=True)
         elif self.setting_for(state.topic) == "gossip":
             self.open(state)
+
+    def _crosses_by_log(self, state: TopicState) -> bool:
+        """Return whether a topic needs no swarm to reach the other hubs (cluster/forwarding.py)."""
+        return self.topics.store.is_shared and not self.topics.store.has_outsiders and state.stored is not None
 
     def on_topic_closed(self, state: TopicState) -> None:
         if (swarm := self.by_topic.get(state.topic)) is not None:
@@ -207,7 +211,7 @@ class SwarmManager(Component):
         if not self._sharing or state.topic.startswith(HUB_TOPIC_PREFIXES):
             return
         swarm = self.by_topic.get(state.topic)
-        if (swarm is None or not swarm.selector.gossip) and not (self.cluster.shares_store and state.stored):
+        if (swarm is None or not swarm.selector.gossip) and not self._crosses_by_log(state):
             self.unshared.add(state.topic)
 
     def mark_unshared(self, hub: str, topic: str) -> None:
@@ -424,6 +428,7 @@ class SwarmManager(Component):
     def on_hub_connected(self, hub: Session) -> None:
         """Share every topic with a newly connected hub of the cluster, by inviting that hub to the topic's gossip
         swarm."""
+        self.topics.on_hub_connected(hub)
         if self.directory.can_gossip(hub.peer):
             self._sharing = True
             self.topics.missing.discard_hub(hub.node_id)
@@ -432,6 +437,8 @@ class SwarmManager(Component):
         for known in self.by_topic.values():
             known.on_hub_connected(self._clock.monotonic())
         for state in list(self.topics.by_name.values()):
+            if self._crosses_by_log(state) and state.topic not in self.by_topic:
+                continue
             if (swarm := self.open(state, shared=True)) is not None:
                 self.invite_hub(hub, swarm)
             elif state.ring.next_index:

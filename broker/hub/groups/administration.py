@@ -150,7 +150,7 @@ def _find_starts(
     if when == "start":
         then(0, {})
     elif isinstance(when, str):
-        then(None, {topic: topic.next for topic in topics})
+        then(None, {topic: topic.settled_end for topic in topics})
     else:
         groups.log.find_starts(topics, when, then)
 
@@ -202,7 +202,9 @@ def _set_patterns(
     dropped, waiting = waiting - progress.waiting, progress.waiting
     for topic in groups.log.topics_of(group.name, patterns):
         if topic.name not in had:
-            group.join_topic(bounds_of(topic), topic.next if since == "now" else kept.get(topic, starts.get(topic, 0)))
+            group.join_topic(
+                bounds_of(topic), topic.settled_end if since == "now" else kept.get(topic, starts.get(topic, 0))
+            )
     group.has_left_topics |= bool(left)
     progress.reread()
     groups.schedule(group)

@@ -1,7 +1,7 @@
 """Routes consumer group messages to the group coordinator, which is this hub or another one on the same Redis.
 
 When the coordinator changes, members are told to join again. Between hubs the message is ``hub.dealer {text}``, in
-chunks; the text is a JSON list whose first item names its kind. replication/coordination.py elects the coordinator.
+chunks; the text is a JSON list whose first item names its kind. election.py elects the coordinator.
 """
 
 from __future__ import annotations
@@ -108,12 +108,7 @@ class CoordinatorProxy(Component):
 
     def __init__(self, groups: GroupManager, sessions: Sessions, scheduler: Scheduler) -> None:
         self._groups, self._sessions, self._scheduler = groups, sessions, scheduler
-        self._translate: Callable[[MemberReport], MemberReport] | None = None
-        """The function that updates the event ids in a consumer group member's report after a failover, from the
-        previous hub's numbering to this hub's.
-
-        It is None unless this hub is the one that coordinates the groups.
-        """
+        self._is_coordinator = False
         self._links: dict[int, _HubLink] = {}
         self._coordinators: dict[_HubLink, None] = {}
         """The links to the other hubs that claim to coordinate the cluster's consumer groups, oldest claim first.
@@ -135,23 +130,19 @@ class CoordinatorProxy(Component):
     # This hub as the coordinator.
 
     def prepare_term(self) -> Callable[[StoreReader], dict[str, GroupRecords]]:
-        """Return the read of this hub's store that gives `begin_term` the groups as this hub last stored them."""
+        """Return the read of this hub's store that gives `begin_term` the stored groups."""
         return self._groups.log.prepare_loading()
 
-    def begin_term(
-        self,
-        translate: Callable[[MemberReport], MemberReport] = lambda report: report,
-        unfolded: dict[str, GroupRecords] | None = None,
-    ) -> None:
+    def begin_term(self, unfolded: dict[str, GroupRecords] | None = None) -> None:
         """Start coordinating the consumer groups. ``unfolded`` is as for `GroupManager.start`."""
-        self._translate = translate
+        self._is_coordinator = True
         self._groups.start(unfolded)
         self._choose_coordinator(force=True)
         self.announce()
 
     def end_term(self) -> None:
-        if self._translate is not None:
-            self._translate, self._rows = None, self._groups.rows()
+        if self._is_coordinator:
+            self._is_coordinator, self._rows = False, self._groups.rows()
             self._groups.stop()
             for link in self._links.values():
                 link.peers, link.sent_rows = {}, None
@@ -162,7 +153,7 @@ class CoordinatorProxy(Component):
     def announce(self) -> None:
         """If this hub coordinates the cluster's consumer groups, tell the other hubs so, with the current list of
         groups."""
-        if self._translate is not None and (hubs := self._sessions.hubs()):
+        if self._is_coordinator and (hubs := self._sessions.hubs()):
             rows = self._groups.rows()
             for link in map(self._link, hubs):
                 if link.sent_rows != rows and not link.is_congested:
@@ -170,23 +161,13 @@ class CoordinatorProxy(Component):
                     link.send("deals", rows)
             self._scheduler.schedule_flush(self)
 
-    def on_loss_accepted(self, loss: float) -> None:
-        """Record that an operator at another hub has accepted a loss of stored events, so that it stays accepted if
-        this hub takes over the consumer groups."""
-        self._groups.accept_loss(loss)
-
     def on_events_missed(self, topic: str) -> None:
         """Record that a hub has acknowledged events of a topic, or of any if it is ">", that the consumer groups may
         never get. This has no effect unless this hub coordinates them."""
         self._groups.on_events_missed(topic)
 
-    @property
-    def has_groups(self) -> bool:
-        """Whether this hub coordinates at least one consumer group."""
-        return len(self._groups) > 0
-
     def _choose_coordinator(self, *, force: bool = False) -> None:
-        coordinator = None if self._translate else next(reversed(self._coordinators), None)
+        coordinator = None if self._is_coordinator else next(reversed(self._coordinators), None)
         if force or coordinator is not self._coordinator:
             for peer in list(self._numbers):
                 self._rejoin(peer)
@@ -210,7 +191,7 @@ class CoordinatorProxy(Component):
             self._scheduler.schedule_flush(self)
             return
         self._forward(peer, "join", join)
-        if self._translate:
+        if self._is_coordinator:
             self._groups.join(peer, join)
         elif self._coordinator is None and self._groups.lacks_gossip and not self._warned_of_gossip:
             self._warned_of_gossip = True
@@ -218,8 +199,8 @@ class CoordinatorProxy(Component):
 
     def on_report(self, peer: MemberConnection, report: MemberReport) -> None:
         self._forward(peer, "handled", report)
-        if self._translate:
-            self._groups.on_report(peer, self._translate(report))
+        if self._is_coordinator:
+            self._groups.on_report(peer, report)
 
     def on_member_disconnected(self, peer: MemberConnection) -> None:
         self._groups.on_member_disconnected(peer)
@@ -240,14 +221,14 @@ class CoordinatorProxy(Component):
         Groups that only other hubs have coordinated are listed with zeros, so that Prometheus sees all of the increase
         if this hub takes over.
         """
-        others = () if self._translate else self._rows
+        others = () if self._is_coordinator else self._rows
         return dict.fromkeys(others, WorkCounts()) | self._groups.counts
 
     def rows(self) -> dict[str, dict[str, Any]]:
-        return self._groups.rows() if self._translate else self._rows
+        return self._groups.rows() if self._is_coordinator else self._rows
 
     def change(self, input: Any) -> Future[dict[str, Any]]:
-        if self._translate is None and self._coordinator is None:
+        if not self._is_coordinator and self._coordinator is None:
             if self._groups.lacks_gossip:
                 raise ExecutionFailed(NO_GOSSIP, retryable=True)
             raise ExecutionFailed(
@@ -336,18 +317,18 @@ class CoordinatorProxy(Component):
                 self._unsent.setdefault(number, deque()).append(frame.encode())
             case ["changed", int(number), answer]:
                 self._on_change_result(number, answer)
-            case _ if self._translate:
-                self._on_forwarded(link, items, self._translate)
+            case _ if self._is_coordinator:
+                self._on_forwarded(link, items)
         self._choose_coordinator()
 
-    def _on_forwarded(self, link: _HubLink, items: Any, translate: Callable[[MemberReport], MemberReport]) -> None:
+    def _on_forwarded(self, link: _HubLink, items: Any) -> None:
         match items:
             case ["join" | "handled" as kind, int(number), str(node_id), str(label), detail]:
                 peer = link.peers.setdefault(number, _RemoteConnection(link, number, node_id, label))
                 if kind == "join":
                     self._groups.join(peer, GroupJoin.read(detail))
                 else:
-                    self._groups.on_report(peer, translate(MemberReport.read(detail)))
+                    self._groups.on_report(peer, MemberReport.read(detail))
             case ["took", int(number), int(size)] if number in link.peers:
                 link.peers[number].bytes_in_flight -= size
             case ["silent", int(number), bool(is_silent)] if number in link.peers:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -175,6 +175,19 @@ class GroupLog(StoreListener):
             buffer = reader.has_members and progress.can_buffer
             progress.on_stored(_event_runs(progress.tracks, rows, in_order=buffer), buffer=buffer)
             self._on_changed(group)
+
+    def on_skipped(self, topic: str, index: int, offset: int) -> None:
+        stored = self._store.topics[topic]
+        for name in self._index.matching(topic):
+            group = self._readers[name].group
+            group.progress.extend(group.track(topic, stored.created_offset), stored.stored, stored.last_offset)
+            group.progress.reread()
+            self._on_changed(group)
+
+    def on_updated(self, created: Sequence[str], records: Collection[tuple[str, str]]) -> None:
+        for topic in created if self._readers else ():
+            for group, track in self.tracks_of(topic):
+                group.on_topic_created(track, self._store.topics[topic].created_offset)
 
     def on_events_removed(self, topic: str) -> None:
         stored = self._store.topics[topic]

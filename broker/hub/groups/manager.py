@@ -61,7 +61,7 @@ UNUSED_STORE: Final = (
     "`broker group TICKET --accept-loss` accepts that for this run"
 )
 NOT_DURABLE: Final = (
-    "topics.retention has stopped storing topics of this group, now or in an earlier run, or a hub removed events "
+    "topics.retention has stopped storing topics of this group, now or in an earlier run, or events went missing "
     "before the hub that runs the group could count them, so it may miss acknowledged events; "
     "`broker group TICKET {} --accept-loss` accepts that"
 )
@@ -157,8 +157,7 @@ class GroupManager(Component, StoreListener):
         When the hub loads the groups, numbering jumps over this range to the current time, so that the numbers of lost
         commits are not reused.
         """
-        kind, key = ACCEPTED_LOSS
-        self._accepted_loss: float = self.store.records(kind).get(key, 0.0)
+        self._accepted_loss = 0.0
         self._groups: dict[str, _ActiveGroup] = {}
         self.counts: dict[str, WorkCounts] = {}
         """The work that this hub has dispatched, by group. The counts outlast `stop`, so that the sum over a cluster's
@@ -193,6 +192,7 @@ class GroupManager(Component, StoreListener):
         if unfolded is None:
             unfolded = self.store.query_now(self.log.prepare_loading())
         records, now = self.store.records(KIND), self._clock.monotonic()
+        self._accepted_loss = self.store.records(ACCEPTED_LOSS[0]).get(ACCEPTED_LOSS[1], 0.0)
         self._store_id, last = records.get("", ("", 0))
         self._commit = max(last, int(self.store.now() * 1e6))
         self._skipped_commits = range(last + 1, self._commit)
@@ -421,8 +421,8 @@ class GroupManager(Component, StoreListener):
         if since is None and topic.policy.until_acked:  # the topic has kept them for a worker to come
             return self.store.retention.first_needed(topic)
         if since == "last" and not 0 < topic.expires <= self.store.now():
-            return max(topic.first, topic.next - 1)
-        return topic.next
+            return max(topic.first, topic.settled_end - 1)
+        return topic.settled_end
 
     def _create_new(self, join: GroupJoin, starts: Starts, since: float, cursor: int | None) -> None:
         self._write_store_record()
@@ -432,7 +432,7 @@ class GroupManager(Component, StoreListener):
             )
         group = self.create(join.name, join.topics, starts, since, cursor, in_order=join.in_order)
         if (letters := self.store.topics.get(group.dead_letter_topic)) is not None:  # of a deleted group of this name
-            group.start_topic(bounds_of(letters), letters.next)
+            group.start_topic(bounds_of(letters), letters.settled_end)
 
     def _disconnect(self, member: _ConnectedMember) -> None:
         self._detach(member)
@@ -682,7 +682,7 @@ class GroupManager(Component, StoreListener):
         progress, accepted, unknown = group.progress, self._accepted_for(group), self._is_unknown(group)
         reasons = [f"{events} of {topic} ({why})" for topic, why, events in progress.losses]
         if not_copied := self._missing.lacks(group.patterns, "not_copied"):
-            reasons.append("events at another hub are not copied from Redis to the hub that dispatches this group")
+            reasons.append("another hub stores events that topics.retention excludes at the group's hub")
         if group.bypassed:
             reasons.append(NOT_DURABLE.format(group.name))
         why = "; ".join([*reasons, self._loss_reason] if accepted < self.store.last_loss else reasons)

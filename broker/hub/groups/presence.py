@@ -6,8 +6,9 @@ published. An absent spoke counts as disconnected, and as connected again when i
 pause, the hub waits at least until every live spoke has had time to reconnect.
 
 The hubs of a cluster exchange their records, and each publishes the presence events of all spokes to its own
-subscribers. protocol/presence/table.py decides when a spoke is offline, and which hub publishes its will. This module
-feeds it with connections, messages and time, and carries out its changes.
+subscribers; on a shared log, only the hub that makes a change does. protocol/presence/table.py decides when a spoke is
+offline, and which hub publishes its will. This module feeds it with connections, messages and time, and carries out its
+changes.
 
 No will is published for a program that was restarted under a new NodeId (restarts.py), at any hub. ``since="last"``
 leaves out the presence of such a program's past runs.
@@ -31,6 +32,8 @@ from broker.hub.groups.restarts import RestartDetector, identity_of
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
+from broker.hub.store import StoredRun
+from broker.hub.store.topic_store import StoreListener
 from broker.hub.topics.topics import Topics
 from broker.protocol.codec import decode, encode
 from broker.protocol.groups.messages import MAX_WILL_BYTES, Presence
@@ -86,7 +89,7 @@ class _HubPresenceMessage(Schema):
     here: Annotated[str | None, LENIENT] = None
 
 
-class PresenceTracker(Component):
+class PresenceTracker(Component, StoreListener):
     """The hub component that publishes ``hub.presence.NODEID`` events, and the wills of spokes that disappear.
 
     ``absent_after`` is the seconds of silence after which a spoke is absent.
@@ -127,7 +130,7 @@ class PresenceTracker(Component):
             max_online=MAX_PRESENT * (MAX_HUBS + 1), max_offline=MAX_PRESENT, offline_age=OFFLINE_AGE,
             failover=FAILOVER_TIME, reconnect=RECONNECT_TIME, stale_connection=absent_after + SILENCE_MARGIN,
         )  # fmt: skip
-        records = load_records(self._store, cluster.hub, clock.time())
+        records = load_records(self._store, cluster, clock.time())
         is_shared = cluster.has_other_hubs or any(one.version for one in records)
         self._table = PresenceTable(cluster.hub, limits, is_shared=is_shared)
         self._table.restore(records, self._now())
@@ -136,6 +139,8 @@ class PresenceTracker(Component):
         for state in topics.matching([f"{PRESENCE_PREFIX}*"]):
             self._update_expiry(state.topic)
         self.controls = {"hub.presence": self._on_presence, PresenceSync.TYPE: self._on_sync}
+        if self._store.is_shared:
+            self._store.add_listener(self)
         if self._table.pending:
             scheduler.schedule_flush(self)
 
@@ -322,7 +327,9 @@ class PresenceTracker(Component):
                 return
 
     def _apply(self, change: Change, *, catching_up: bool) -> None:
-        store_change(self._store, self._cluster.hub, change, is_shared=self._table.is_shared)
+        is_logged = change.is_merged and self._store.is_shared and not self._store.has_outsiders  # by the other hub
+        if not is_logged:
+            store_change(self._store, self._cluster.hub, change, is_shared=self._table.is_shared)
         node_id, before, record = change.node_id, change.before, change.after
         if record is None:
             return
@@ -332,12 +339,14 @@ class PresenceTracker(Component):
             self._mark_alive(node_id)
         if record.is_online:
             self._track_program(record, first_seen=is_new, catching_up=catching_up)
-            if not was_online:
+            if not (was_online or is_logged):
                 self._publish_presence(node_id, record.name, online=True)
             return
         if change.publishes_will and before is not None and before.will is not None:
             self._publish_will(node_id, before.will)
-        if was_online or (is_new and record.status is Status.OFFLINE):
+        if is_logged:
+            self._update_expiry(PRESENCE_PREFIX + node_id)
+        elif was_online or (is_new and record.status is Status.OFFLINE):
             self._publish_presence(node_id, record.name, online=False)
         if record.status is Status.REPLACED:
             self._hide(node_id)
@@ -441,6 +450,10 @@ class PresenceTracker(Component):
         if self._publisher.ensure_capacity(PRESENCE_PREFIX + node_id, self._is_offline):
             self._publish(PRESENCE_PREFIX + node_id, {"id": node_id, "name": name, "online": online})
             self._update_expiry(PRESENCE_PREFIX + node_id)
+
+    def on_stored(self, topic: str, runs: list[StoredRun]) -> None:
+        if topic.startswith(PRESENCE_PREFIX):  # another hub may have published the event
+            self._update_expiry(topic)
 
     def _update_expiry(self, topic: str) -> None:
         """Let a presence topic's last event age out only while its spoke is offline, unless a rule says otherwise."""

@@ -1,13 +1,15 @@
 """Stores the presence records of a hub, so that wills and goodbyes survive its restart.
 
 The hub's own online spokes are stored in the format that earlier releases read. A hub that has been in a cluster also
-stores every record whole, under a kind that those releases ignore.
+stores every record whole, under a kind that those releases ignore. A shared log has only that kind, and each record is
+stored by the hub that changed it.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
+from broker.hub.cluster_state import Cluster
 from broker.hub.store.topic_store import TopicStore
 from broker.protocol.presence.records import PresenceRecord, Status
 from broker.protocol.presence.table import Change
@@ -18,12 +20,15 @@ OWN: Final = "presence"
 SHARED: Final = "cluster_presence"
 
 
-def load_records(store: TopicStore, hub: str, wall: float) -> list[PresenceRecord]:
-    """Return the records that the hub ``hub`` stored in its previous run."""
-    own, records = store.records(OWN), {}
+def load_records(store: TopicStore, cluster: Cluster, wall: float) -> list[PresenceRecord]:
+    """Return the stored records. Those of a shared log's running hubs are left out, because these send their own."""
+    own, hub, records = store.records(OWN), cluster.hub, {}
     for node_id, (version, claimant, status, *rest) in store.records(SHARED).items():
         record = PresenceRecord(node_id, version, claimant, Status(status), *rest)
-        if _is_own(record, hub) and node_id not in own:  # an earlier release has run since, and declared it offline
+        if store.is_shared:
+            if claimant not in cluster.others:
+                records[node_id] = record
+        elif _is_own(record, hub) and node_id not in own:  # an earlier release has run since, and declared it offline
             store.put(SHARED, node_id, None)
         else:
             records[node_id] = record
@@ -37,7 +42,9 @@ def load_records(store: TopicStore, hub: str, wall: float) -> list[PresenceRecor
 def store_change(store: TopicStore, hub: str, change: Change, *, is_shared: bool) -> None:
     """Store the change of a record in the next commit."""
     before, after = change.before, change.after
-    if after is None or not _is_own(after, hub):
+    if store.is_shared:
+        is_shared = True
+    elif after is None or not _is_own(after, hub):
         if _is_own(before, hub):
             store.put(OWN, change.node_id, None)
     elif before is None or not _is_own(before, hub) or _announcement(before) != _announcement(after):

@@ -122,6 +122,12 @@ class LogReader:
         for row in rows:
             self.unread.setdefault(topics[row.topic], row.start)
 
+    def on_skipped(self, topic: StoredTopic, index: int, offset: int) -> None:
+        """Note that a matching topic has new events from ``index`` on, which lie at ``offset`` or later."""
+        if self.is_caught_up:
+            self.token = self.token._replace(offset=offset)
+        self.unread.setdefault(topic, index)
+
     def on_topic_deleted(self, topic: StoredTopic) -> None:
         """Count the unsent events of a matching topic that is being deleted as lost, with those not yet committed."""
         self._remove(topic, self.unread.pop(topic, topic.stored), topic.next, "room")

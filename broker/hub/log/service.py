@@ -102,8 +102,8 @@ class LogService(Component, StoreListener):
         self._store.add_listener(self)
         for topic in self._store.records(EVICTED_RECORDS) if history.is_new else ():  # evicted without a tombstone
             history.record_gap(topic)
-        if cluster.has_other_hubs and self._store.head:  # they may have accepted events while this hub was down
-            history.distrust_tokens()
+        if cluster.has_other_hubs and self._store.head and not self._store.is_shared:
+            history.distrust_tokens()  # they may have accepted events while this hub was down
 
     # Messages.
 
@@ -253,6 +253,12 @@ class LogService(Component, StoreListener):
             if is_live and sum(row.size for row in rows) <= min(reader.credit, MAX_LIVE_BYTES):
                 self._send(reader, reader.take_page(LogPage(rows, store.head), store.topics, store.now()))
             else:
+                self._wake(reader)
+
+    def on_skipped(self, topic: str, index: int, offset: int) -> None:
+        for reader in self._matching(topic):
+            if reader.has_started:
+                reader.on_skipped(self._store.topics[topic], index, offset)
                 self._wake(reader)
 
     def on_topic_deleted(self, topic: str) -> None:

@@ -77,7 +77,8 @@ class Starts:
             unknown = self._history.unknown_in_past(reader.patterns, 0) or self._unknown_history(reader.patterns)
             start = start._replace(token=start.token._replace(values=1, origin=0), unknown=unknown)
             reader.values = None
-        reader.start(start, {topic: topic.next - with_values for topic in start.indexes if topic.next > topic.stored})
+        uncommitted = [topic for topic in start.indexes if topic.settled_end > topic.stored]
+        reader.start(start, {topic: topic.settled_end - with_values for topic in uncommitted})
 
     def _place_at_watermark(self, reader: LogReader, positions: Mapping[str, Any], done: Callable[[], None]) -> None:
         """Start a reader at the watermark of an ordinary subscription. The subscriber drops what it has read since."""

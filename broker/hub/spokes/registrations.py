@@ -182,11 +182,12 @@ class Registrations(Component):
         # The home relay comes first. The others are where the hub goes if that fails, and a ticket may lack them.
         home = self._endpoint.relay_urls()
         others = [url for url in self._relays if url not in map(relay_url, home)]
+        for_hubs = *GOSSIP_CAPABILITIES, *filter(None, [self._swarms.topics.store.capability])
         registration = Registration(
             operations=self._calls.operations_of(HUB),
             name=self._name,
             protocol=PROTOCOL_VERSION,
-            capabilities=(*CAPABILITIES, *GOSSIP_CAPABILITIES) if self._swarms.enabled else CAPABILITIES,
+            capabilities=(*CAPABILITIES, *for_hubs) if self._swarms.enabled else CAPABILITIES,
             max_frame_bytes=self._sessions.max_frame_bytes,
             max_block=self._max_block,
             addrs=tuple(self._addrs())[:MAX_ADDRS],

@@ -1,11 +1,17 @@
 """The store for durable topics: the interface between the hub and its storage engines.
 
-memory, sqlite, redis   the engines, which block, make no decisions, and are used by one thread at a time
-redis_history           reads a hub's keys in Redis
-redis_commits           confirms commits to Redis, and writes them again after a failover
+memory, sqlite          the engines of one hub, which block, make no decisions, and are used by one thread at a time
+shared_log              the interface of an engine that several hubs write to
+shared_store            what topic_store is to the other engines; likewise shared_topic and shared_history
+redis                   the shared log on Redis
+redis_history           reads its keys
+redis_scripts           changes them
+redis_encoding          the scripts' arguments and replies
+redis_commits           confirms writes to Redis
 redis_replicas          decides how many replicas to wait for, and which commits to keep for a failover
 redis_memory            works out how many events fit into its maxmemory
-redis_migration         upgrades those keys from format 1
+redis_recovery          decides how the hubs go on after a failover
+redis_migration         merges the hubs' histories of format 1 into the log, with redis_offsets
 blocks                  gives events their offsets, and restores their order after a read
 by_time                 finds the offset at which a time was reached
 sqlite_format           the tables of topics.db, and its upgrade from format 1
@@ -82,10 +88,9 @@ that store."""
 
 
 class StoreLost(StoreError):
-    """Raised when a storage engine has lost data that it had confirmed as committed.
+    """Raised when a shared log has lost data that it had confirmed as committed.
 
-    `StoreEngine.write` raises it once. The hub then writes its whole `StoreState` again, and reports the events that it
-    cannot find as lost.
+    The hub then writes its whole `StoreState` again, and reports the events that it cannot find as lost.
     """
 
 
@@ -319,7 +324,7 @@ class StoreReader(Protocol):
 
 
 class StoreEngine(StoreReader, Protocol):
-    """The interface of a storage backend for the hub's events and records: SQLite, Redis or memory. Every failure is a
+    """The interface of a storage backend for the hub's events and records: SQLite or memory. Every failure is a
     StoreError, and the next call retries (see tests/hub/store/contract.py)."""
 
     persistent: bool

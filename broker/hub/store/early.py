@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from broker.hub.store import SequenceRow, StoredRun, TopicRow, WriteBatch
+from broker.hub.store.shared_log import SharedLog
 from broker.hub.store.topic_store import OpenedStore, TopicStore
 from broker.protocol.codec import decode
 from broker.protocol.topics.retention import ttl_of
@@ -89,4 +90,5 @@ def append_early_events(opened: OpenedStore, store: TopicStore, watermark: int) 
             last_offset=run.offsets[-1]
         )
     if batch.runs:
+        assert not isinstance(engine, SharedLog), "a shared log has no such events"
         engine.write(batch)

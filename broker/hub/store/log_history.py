@@ -11,7 +11,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from random import Random
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from broker.hub.store import TopicRow
 from broker.hub.store.stored_topic import StoredTopic
@@ -21,13 +21,11 @@ from broker.protocol.log.incarnations import Incarnations
 from broker.protocol.log.token import Token, hash_patterns
 from broker.protocol.topics.trie import TopicTrie
 
-__all__ = ["ACCEPTED_LOSS", "DELETED_END", "LogHistory", "LogStart", "deleted_in", "deleted_since"]
+__all__ = ["ACCEPTED_LOSS", "TOMBSTONE_RECORDS", "LogHistory", "LogStart", "Tombstone"]
 
 RECORDS: Final = "log"
 ACCEPTED_LOSS: Final = "loss", "accepted"
 """The (kind, key) of the stored record with the time up to which an operator has accepted the store's losses."""
-DELETED_END: Final = RECORDS, "deleted_end"
-"""The (kind, key) of the stored record with the offset after the last event of any deleted topic."""
 TOMBSTONE_RECORDS: Final = "log.tombstone"
 MAX_TOMBSTONES: Final = 4_096
 """Maximum number of tombstones. Beyond it the oldest quarter is dropped, and readers that had not passed their events
@@ -55,30 +53,18 @@ class LogStart(NamedTuple):
     provisional: bool
 
 
-class _Tombstone(NamedTuple):
+class Tombstone(NamedTuple):
     """The record of deleted topics of one name: the number of their events, and the offset after the last. ``gap`` is
-    the store's version after events of the topic last failed to reach the log, or 0."""
+    the store's version after events of the topic last failed to reach the log, or 0. ``watermark``, which only a shared
+    log records, is the last one before the newest of those events."""
 
     events: int = 0
     end: int = 0
     gap: int = 0
+    watermark: int = -1
 
 
-def deleted_in(records: Mapping[tuple[str, str], Any]) -> Deleted:
-    """Return the deleted topics that another hub's stored records, by (kind, key), tell of."""
-    tombstones = {key: _Tombstone._make(one) for (kind, key), one in records.items() if kind == TOMBSTONE_RECORDS}
-    return _deleted(records.get((RECORDS, "state"), {}).get("numbering", 0), tombstones.items())
-
-
-def deleted_since(offset: float, records: Callable[[str], Mapping[str, Any]]) -> set[str] | None:
-    """Return the topics that a hub has deleted with events from an offset on, or None if it has forgotten some of them.
-    ``records`` returns the hub's stored records of a kind, by key."""
-    if offset < records(RECORDS).get("state", {}).get("floor", 0):
-        return None
-    return {name for name, one in records(TOMBSTONE_RECORDS).items() if _Tombstone._make(one).end > offset}
-
-
-def _deleted(numbering: int, tombstones: Iterable[tuple[str, _Tombstone]]) -> Deleted:
+def _deleted(numbering: int, tombstones: Iterable[tuple[str, Tombstone]]) -> Deleted:
     return Deleted(numbering, {name: one.events for name, one in tombstones if one.events})
 
 
@@ -109,7 +95,6 @@ class LogHistory(StoreListener):
         """The number of uncommitted deletions of topics that had uncommitted events."""
         self._floor: int = state.get("floor", 0)
         """The offset below which events may have been deleted whose tombstones are gone."""
-        self._deleted_end: int = records.get(DELETED_END[1], 0)
         self._trusted_from: int = state.get("trusted_from", 0)
         """The version before which a token may have missed events on any topic."""
         self._complete_from: int = state.get("complete_from", 0)
@@ -120,15 +105,18 @@ class LogHistory(StoreListener):
         self.on_unknown: Callable[[str | None], None] = lambda topic: None
         """Called with a topic whose events have failed to reach the log, or with None if any topic's may have."""
         self.on_renumbered: Callable[[], None] = lambda: None
-        self._incarnations = Incarnations(
-            records.get("incarnations"), rng.getrandbits(63), store.head, self.version, store.rules
-        )
-        saved = ((name, _Tombstone._make(one)) for name, one in store.records(TOMBSTONE_RECORDS).items())
+        saved = ((name, Tombstone(*one)) for name, one in store.records(TOMBSTONE_RECORDS).items())
         self._tombstones = dict(sorted(saved, key=lambda item: item[1].end))
         self._tombstone_index = TopicTrie()
         for name in self._tombstones:
             self._tombstone_index.add(name)
         store.add_listener(self)
+        self._open(stored)
+
+    def _open(self, stored: Mapping[str, TopicRow]) -> None:
+        """Begin a new incarnation, and record what the store has lost since the previous one."""
+        store, saved = self._store, self._store.records(RECORDS).get("incarnations")
+        self._incarnations = Incarnations(saved, self._rng.getrandbits(63), store.head, self.version, store.rules)
         if store.persistent:
             store.put(RECORDS, "incarnations", self._incarnations.record())
             self._save()
@@ -163,7 +151,7 @@ class LogHistory(StoreListener):
             self.distrust_tokens()
             self.on_unknown(None)
             return
-        self._put_tombstone(topic, self._tombstones.get(topic, _Tombstone())._replace(gap=self._next_version()))
+        self._put_tombstone(topic, self._tombstones.get(topic, Tombstone())._replace(gap=self._next_version()))
         self.on_unknown(topic)
 
     def distrust_tokens(self) -> None:
@@ -189,16 +177,14 @@ class LogHistory(StoreListener):
 
     def _bury(self, topic: str, events: int, end: int) -> None:
         if events:
-            old = self._tombstones.get(topic, _Tombstone())
-            self._put_tombstone(topic, _Tombstone(old.events + events, max(old.end, end), old.gap))
-            self._deleted_end = max(self._deleted_end, end)
-            self._store.put(*DELETED_END, self._deleted_end)
+            old = self._tombstones.get(topic, Tombstone())
+            self._put_tombstone(topic, Tombstone(old.events + events, max(old.end, end), old.gap))
 
-    def _put_tombstone(self, topic: str, tombstone: _Tombstone) -> None:
+    def _put_tombstone(self, topic: str, tombstone: Tombstone) -> None:
         if self._tombstones.pop(topic, None) is None:
             self._tombstone_index.add(topic)
         self._tombstones[topic] = tombstone
-        self._store.put(TOMBSTONE_RECORDS, topic, list(tombstone))
+        self._store.put(TOMBSTONE_RECORDS, topic, list(tombstone[:3]))
         if len(self._tombstones) <= MAX_TOMBSTONES:
             return
         for name in list(self._tombstones)[: MAX_TOMBSTONES // 4 + 1]:
@@ -211,7 +197,7 @@ class LogHistory(StoreListener):
         self._save()
         self.on_renumbered()
 
-    def _tombstones_of(self, patterns: Sequence[str]) -> list[_Tombstone]:
+    def _tombstones_of(self, patterns: Sequence[str]) -> list[Tombstone]:
         names = {name for pattern in patterns for name in self._tombstone_index.topics_matching(pattern)}
         return [self._tombstones[name] for name in names]
 

@@ -14,8 +14,7 @@ from broker.errors import ConfigError
 from broker.hub.store import StoreEngine, StoreError, StoreState
 from broker.hub.store.confirmed_commit import ConfirmedCommitFile
 from broker.hub.store.memory import MemoryStore
-from broker.hub.store.redis import RedisStore
-from broker.hub.store.redis_commits import STOP_TIMEOUT
+from broker.hub.store.redis import STOP_TIMEOUT, RedisStore
 from broker.hub.store.topic_store import OpenedStore, TopicStore
 from broker.hub.store.worker import LoopWorker, ThreadWorker
 from broker.redis.server import RedisFails
@@ -71,7 +70,7 @@ async def open_store(config: HubConfig, node_id: str, clock: Clock) -> AsyncIter
         worker.stop()
 
 
-def _create_engine(config: HubConfig, node_id: str) -> StoreEngine | None:
+def _create_engine(config: HubConfig, node_id: str) -> StoreEngine | RedisStore | None:
     """Create the configured persistent engine, or return None if the hub stores events in memory only."""
     engine = config.store.engine or "sqlite"
     if engine == "memory":

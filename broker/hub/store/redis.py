@@ -1,126 +1,57 @@
-"""The storage engine on Redis Streams. redis_history.py describes the keys and reads them; this module writes them.
+"""The shared log on Redis Streams: runs a hub's commits and polls, and takes part in recoveries.
 
-A batch is one Lua script with a commit number. redis_commits.py confirms it, and repeats it after a failover.
-hub/replication/ copies events between the hubs' histories.
+redis_scripts.py changes the keys, redis_history.py reads them, and redis_commits.py confirms the writes.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
+import secrets
 import threading
-from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Set
+import time
+from collections.abc import Callable, Coroutine, Mapping, Sequence, Set
 from typing import Any, Final, TypeVar
 
 import orjson
 
-from broker.hub.store import (
-    FORMER_INCARNATION_RECORD,
-    INCARNATION_RECORD,
-    LogPage,
-    PlainPage,
-    StoredRun,
-    StoreError,
-    StoreLost,
-    StoreState,
-    WriteBatch,
-    pack,
-)
+from broker.hub.store import BLOCK_OFFSETS, LogPage, PlainPage, StoredRun, StoreError, StoreLost, StoreState
 from broker.hub.store.confirmed_commit import ConfirmedCommitFile
-from broker.hub.store.redis_commits import Committer
-from broker.hub.store.redis_history import History, encode_slots, log_member
+from broker.hub.store.redis_commits import DONE, POLL_INTERVAL, Committer
+from broker.hub.store.redis_encoding import commit_steps, flatten, parse_eras, parse_news, place_runs, restore_steps
+from broker.hub.store.redis_history import History, pairs
 from broker.hub.store.redis_memory import RedisMemory
-from broker.hub.store.redis_migration import add_offsets
+from broker.hub.store.redis_migration import Migration
+from broker.hub.store.redis_recovery import Step, Vote, has_diverged, next_step
 from broker.hub.store.redis_replicas import Commit
-from broker.hub.store.topic_store import LOSS_RECORD
-from broker.redis.server import Command, RedisFails, Server, script
+from broker.hub.store.redis_scripts import COMMIT, CONFIRM, HEARTBEAT, OPEN, POLL, PREFIX, RESUME, VOTE, limits
+from broker.hub.store.shared_log import Era, LogChange, LogHead, LogSnapshot, LogUpdate
+from broker.protocol.topics.trie import TopicTrie
+from broker.redis.server import Argument, Command, RedisFails, Server, script
 
-__all__ = ["COORDINATOR_KEY", "GROUP_RECORDS", "HUBS_KEY", "LEASE_KEY", "TERM_RECORD", "History", "RedisStore"]
+__all__ = ["RedisStore"]
 
 log = logging.getLogger("broker.hub")
 
 T = TypeVar("T")
 
-FORMAT: Final = 2
-HUBS_KEY: Final = "broker:hubs"
-"""Redis key of the set of NodeIds of all hubs that have written to this Redis."""
-LEASE_KEY, COORDINATOR_KEY = "broker:names:lease", "broker:names:dealer"
-"""The Redis keys for choosing the one hub of a cluster that runs all consumer groups (the coordinator).
-
-``LEASE_KEY`` is the expiring lock that the coordinator holds. ``COORDINATOR_KEY`` holds the NodeId of the hub whose
-stored consumer groups are current.
-"""
-GROUP_RECORDS: Final = "name"
-"""Kind of the stored records that hold consumer groups."""
-TERM_RECORD: Final = ("term", "")
-"""The (kind, key) of the stored record that holds this hub's token for the Redis lease (an expiring lock) on running
-the cluster's consumer groups.
-
-A transaction with a new token contains all consumer group records.
-"""
 MAX_TAIL_BYTES: Final = 64 << 20
 """Default size limit of the commits that are kept until every Redis replica has them."""
-MAX_DELETED_TOPICS: Final = 10_000
-"""Maximum number of deleted topics that are remembered, to delete them again if Redis rolls back to when
-they existed."""
+MAX_UPDATE_BYTES: Final = 8 << 20
+"""The most bytes of other hubs' events that one update carries. Subscribers read any further ones from the store."""
+HEARTBEAT_INTERVAL: Final = 2.0
+STOP_TIMEOUT: Final = 10.0
+"""Seconds that a stopping hub waits for a failover to end, if some replica lacks its commits."""
+STOP_LAG_TIMEOUT: Final = 2.0
+"""Seconds that a stopping hub waits for its commits to reach every replica, if nothing points to a failover."""
 
-# A new incarnation id stops any earlier process from writing, also during an upgrade of the format.
-_OPEN: Final = f"""#!lua flags=allow-oom
-local format, life, commit = unpack(redis.call('HMGET', KEYS[1], 'format', 'life', 'commit'))
-if format and format ~= '1' and format ~= '{FORMAT}' then return false end
-life = math.max((life or 0) + 1, redis.call('TIME')[1] * 1000)
-redis.call('HSET', KEYS[1], 'format', format or {FORMAT}, 'life', life)
-return {{life, tonumber(commit or 0), tonumber(format or {FORMAT})}}
-"""
-_FINISH_UPGRADE: Final = f"""#!lua flags=allow-oom
-if redis.call('HGET', KEYS[1], 'life') ~= ARGV[1] then return false end
-return redis.call('HSET', KEYS[1], 'format', {FORMAT}, 'offset', ARGV[2])
-"""
-_WRITE: Final = f"""
-local life, commit, offset = unpack(redis.call('HMGET', KEYS[1], 'life', 'commit', 'offset'))
-life, commit = tonumber(life or 0), tonumber(commit or 0)
-if life > tonumber(ARGV[1]) or commit >= tonumber(ARGV[3]) then return {{'overtaken', commit}} end
-if commit < tonumber(ARGV[2]) then return {{'lost', commit}} end
-if ARGV[4] ~= '' and redis.call('GET', KEYS[2]) ~= ARGV[4] then return {{'fenced', commit}} end
-local own = {{}}
-function own.add(runs, index, id, head, member, frames, slots, last, listed)
-  if #redis.call('XRANGE', runs, id, '+', 'COUNT', 1) > 0 then return end
-  redis.call('XADD', runs, id, 'run', head, 'index', member, 'frames', frames, 'slots', slots)
-  redis.call('ZADD', index, 0, member)
-  redis.call('ZADD', KEYS[3], last, listed)
-end
-function own.cut(runs, index, place, topic)
-  for entry in function() return redis.call('XRANGE', runs, '-', place, 'COUNT', 1)[1] end do
-    redis.call('ZREM', index, entry[2][4] or '')
-    redis.call('ZREM', KEYS[3], entry[1]:match('%d*') .. ' ' .. topic)
-    redis.call('XDEL', runs, entry[1])
-  end
-  if redis.call('XLEN', runs) == 0 then redis.call('DEL', runs) end
-end
-function own.unlist(index, topic)
-  for _, member in ipairs(redis.call('ZRANGE', index, 0, -1)) do
-    redis.call('ZREM', KEYS[3], member:match('%d*$') .. ' ' .. topic)
-  end
-end
-function own.claim(coordinator, hub, token)
-  if redis.call('GET', KEYS[2]) == token then redis.call('SET', coordinator, hub) end
-end
-if tonumber(ARGV[5]) > tonumber(offset or 0) then offset = ARGV[5] end
-local at = 6
-while at <= #ARGV do
-  local last, step = at + ARGV[at], own[ARGV[at + 1]]
-  if step then step(unpack(ARGV, at + 2, last)) else redis.call(unpack(ARGV, at + 1, last)) end
-  at = last + 1
-end
-redis.call('HSET', KEYS[1], 'format', {FORMAT}, 'life', ARGV[1], 'commit', ARGV[3], 'offset', offset or 0)
-return {{'done', commit}}
-"""
-_REWRITE: Final = f"#!lua flags=allow-oom{_WRITE}"
+_GROWING_COMMIT: Final = f"#!lua{COMMIT}"
+_OTHER_COMMIT: Final = f"#!lua flags=allow-oom{COMMIT}"
 
 
 class RedisStore:
-    """A `broker.hub.store.StoreEngine` on Redis.
+    """A `broker.hub.store.shared_log.SharedLog` on Redis, as the hub with the NodeId ``hub`` uses it.
 
     It refuses a server whose settings could lose confirmed writes, unless ``unsafe`` is true. `Committer`
     describes that argument, ``replicas`` and ``max_tail_bytes``.
@@ -138,26 +69,28 @@ class RedisStore:
         max_tail_bytes: int = MAX_TAIL_BYTES,
         commit_file: ConfirmedCommitFile | None = None,
     ) -> None:
-        self.url, self._server = url, Server(url)
-        self._history, self._commit_file = History(self._server, hub, needs_offsets=True), commit_file
-        get_number = "HGET", self._history.key("head"), "commit"
-        self._committer = Committer(
-            self._server, get_number, unsafe=unsafe, replicas=replicas, max_tail_bytes=max_tail_bytes
-        )
+        self.url, self._hub, self._server, self._commit_file = url, hub, Server(url), commit_file
+        self._history = History(self._server, PREFIX, needs_offsets=True)
+        self._committer = Committer(self._server, unsafe=unsafe, replicas=replicas, max_tail_bytes=max_tail_bytes)
         self._loop = asyncio.SelectorEventLoop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="broker-redis", daemon=True)
         """The thread that runs the Redis client's private event loop, because a storage engine's methods block and that
         client is asynchronous."""
         self._thread.start()
-        self._incarnation = self._confirmed = self._attempted = 0
-        self._sizes: dict[str, int] = {}
-        self._deleted: deque[tuple[int, str]] = deque(maxlen=MAX_DELETED_TOPICS)
-        self._rewrite_all = False
-        """Whether the next transaction rewrites the hub's whole state, because Redis has lost confirmed commits."""
-        self._term = ""
-        self.token = ""
-        """The token of the Redis lease that makes this hub the consumer group coordinator; empty if it is not. It is
-        set from the hub's event loop. Group records made under any other token are not written."""
+        self.loaded = LogUpdate(LogHead(), ())
+        self._head, self._eras = LogHead(), list[Era]()
+        """The log as of the last update."""
+        self._ends: dict[str, tuple[int, int]] = {}
+        """The ``created_offset`` and the next index of each topic, as of the last update."""
+        self._followed = TopicTrie()
+        self._must_reload, self._is_reset = True, False
+        self._life = self._attempt = 0
+        """The id of this process among the writers, and the number of its last attempt to commit."""
+        self._unconfirmed: Sequence[Argument] | None = None
+        """The arguments of that attempt if it has failed, and so may or may not be in the log and on the replicas."""
+        self._writers: Any = []
+        self._hubs: set[str] = set()
+        self._heartbeat_due = 0.0
 
     def has_seen_replicas(self) -> bool:
         """Return whether Redis has had a replica since the hub started, so that it may fail over."""
@@ -166,43 +99,60 @@ class RedisStore:
     @property
     def dropped_commits(self) -> int:
         """The number of commits that the hub could not keep until every replica had them."""
-        return self._committer.dropped_commits
+        return self._committer.tail.total_dropped
 
     def load(self) -> StoreState:
         try:
             return self._run(self._load())
         except (ValueError, TypeError) as error:
             raise StoreError(
-                f"{self._server.name} has a damaged record under {self._history.key('*')} ({error})\n"
-                "restore Redis from a backup"
+                f"{self._server.name} has a damaged record under broker:* ({error})\nrestore Redis from a backup"
             ) from None
 
-    def write(self, batch: WriteBatch) -> None:
-        self._run(self._write(batch))
+    def follow(self, patterns: Mapping[str, bool]) -> None:
+        for pattern, is_followed in patterns.items():
+            (self._followed.add if is_followed else self._followed.remove)(pattern)
+
+    def commit(self, change: LogChange) -> LogUpdate:
+        return self._run(self._commit(change))
+
+    def query(self, read: Callable[[], T]) -> tuple[T, LogUpdate | None]:
+        while True:
+            result = read()
+            is_valid, update = self._run(self._check_read())
+            if is_valid:
+                return result, update
+
+    def restore(self, snapshot: LogSnapshot) -> LogUpdate:
+        self._run(self._recover(snapshot))
+        return self.commit(LogChange())
+
+    def reload(self) -> None:
+        self._must_reload = True
 
     def read(self, topic: str, index: int, max_bytes: int) -> list[StoredRun]:
-        return self._read(lambda: self._history.read(topic, index, max_bytes))
+        return self._run(self._history.read(topic, index, max_bytes))
 
     def find(self, topic: str, publisher: str, epoch: str, first: int, max_bytes: int) -> list[StoredRun]:
-        return self._read(lambda: self._history.find(topic, publisher, epoch, first, max_bytes))
+        return self._run(self._history.find(topic, publisher, epoch, first, max_bytes))
 
     def oldest(self, topic: str, index: int, count: int) -> list[StoredRun]:
-        return self._read(lambda: self._history.read(topic, index, None, count))
+        return self._run(self._history.read(topic, index, None, count))
 
     def read_log(self, topics: Set[str], start: int, end: int, max_bytes: int) -> LogPage:
-        return self._read(lambda: self._history.read_log(topics, start, end, max_bytes))
+        return self._run(self._history.read_log(topics, start, end, max_bytes))
 
     def read_plain(self, topics: Set[str], start: int, end: int, max_bytes: int) -> PlainPage | None:
         return None
 
     def rows_at(self, indexes: Mapping[str, int], max_bytes: int | None) -> dict[str, StoredRun | None]:
-        return self._read(lambda: self._history.rows_at(indexes, max_bytes))
+        return self._run(self._history.rows_at(indexes, max_bytes))
 
     def rows_from(self, topics: Set[str], offset: int) -> dict[str, StoredRun]:
-        return self._read(lambda: self._history.rows_from(topics, offset))
+        return self._run(self._history.rows_from(topics, offset))
 
     def next_row(self, offset: int) -> StoredRun | None:
-        return self._read(lambda: self._history.next_row(offset))
+        return self._run(self._history.next_row(offset))
 
     def compact(self) -> bool:
         return False
@@ -215,14 +165,10 @@ class RedisStore:
 
     def close(self) -> None:
         if not self._loop.is_closed():
-            self._run(self._committer.aclose())
-            self._run(self._server.aclose())
+            self._run(self._close())
             self._loop.call_soon_threadsafe(self._loop.stop)
             self._thread.join()
             self._loop.close()
-
-    def _read(self, read: Callable[[], Awaitable[T]]) -> T:
-        return self._run(self._committer.read(read))
 
     def _run(self, work: Coroutine[Any, Any, T]) -> T:
         try:
@@ -230,128 +176,282 @@ class RedisStore:
         except RedisFails as error:
             raise StoreError(str(error)) from None
 
+    # Start and stop.
+
     async def _load(self) -> StoreState:
-        history = self._history
         await self._server.execute(("PING",))
         await self._committer.check_server()
-        if (opened := await self._committer.execute(script(_OPEN, [history.key("head")]))) is None:
-            raise StoreError(
-                f"{self._server.name} has this hub's topics in a newer format: run the version that wrote it"
+        if (life := await self._server.execute(script(OPEN, [], self._hub))) is None:
+            raise StoreError(f"{self._server.name} has its topics in a newer format: run the version that wrote it")
+        self._life, recorded = life, self._commit_file.read() if self._commit_file else 0
+        is_behind = await Migration(self._server, self._hub, recorded, self._commit).run()
+        self._must_reload = True
+        update = await self._commit(LogChange())
+        is_behind |= recorded is None or recorded > update.head.version
+        self.loaded = LogUpdate(update.head, update.eras, is_reset=is_behind)
+        return StoreState(
+            {name: row for name, row in update.topics.items() if row},
+            {(topic, *key): row for topic, rows in update.sequences.items() for key, row in rows.items()},
+            {key: value for key, value in update.records.items() if value},
+            update.head.offset,
+        )
+
+    async def _close(self) -> None:
+        """Wait until no failover can undo a confirmed commit, and tell the other hubs not to wait for this one."""
+        tail, give_up_at = self._committer.tail, time.monotonic() + STOP_LAG_TIMEOUT
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(STOP_TIMEOUT):
+                while tail and time.monotonic() < give_up_at:
+                    try:
+                        is_settled = (await self._poll(self._head.version))[1]
+                    except (RedisFails, StoreError):
+                        is_settled = False
+                    if not is_settled or self._committer.replicas.may_be_failing_over(time.monotonic()):
+                        give_up_at = time.monotonic() + STOP_LAG_TIMEOUT
+                    await asyncio.sleep(POLL_INTERVAL if tail else 0)
+        if tail:
+            log.warning(
+                "%d commit(s) may be missing on a replica of %s: a failover to it would lose acknowledged events",
+                *(len(tail) + tail.dropped, self._server.name),
             )
-        self._incarnation, self._confirmed, found_format = opened
-        if found_format < FORMAT:
-            head = await add_offsets(self._server, History(self._server, history.hub))
-            if (
-                await self._committer.execute(script(_FINISH_UPGRADE, [history.key("head")], self._incarnation, head))
-                is None
-            ):
-                raise self._overtaken()
-        recorded = self._commit_file.read() if self._commit_file else 0
-        self._attempted = max(self._confirmed, recorded or 0)
-        if recorded is None or recorded > self._confirmed:
-            await self._record_rollback()
-        records = await history.records("records") | await history.records("names")
-        state = StoreState(await history.topics(), {}, records, await history.head())
-        state.sequences.update(await history.sequences(list(state.topics)))
-        self._sizes = {name: topic.size for name, topic in state.topics.items()}
-        return state
+        with contextlib.suppress(RedisFails, TimeoutError):
+            async with asyncio.timeout(1):
+                if self._life:
+                    await self._server.execute(("ZREM", self._history.key("hubs"), self._hub))
+        await self._server.aclose()
 
-    async def _record_rollback(self) -> None:
-        """Record that Redis has lost confirmed commits, and continue as after a restore from a backup.
+    # Commits and polls.
 
-        The counters from which subscribers and consumer groups resume have gone back too, so values issued since the
-        lost commits will be issued again.
-        """
-        log.error(
-            "%s has lost confirmed writes: consumer groups and earlier history report `unknown`", self._server.name
-        )
-        seconds, micro = map(int, await self._server.execute(("TIME",)))
-        loss = max(seconds + micro / 1e6, await self._history.last_loss() + 0.001)
-        await self._committer.execute(_put(self._history.key("names"), (GROUP_RECORDS, ""), None))
-        batch = WriteBatch(records={LOSS_RECORD: orjson.dumps(loss), INCARNATION_RECORD: None})
-        if incarnation := await self._history.record(INCARNATION_RECORD):
-            batch.records[FORMER_INCARNATION_RECORD] = incarnation
-        await self._write(batch)
+    @property
+    def _position(self) -> tuple[str, int]:
+        return self._eras[-1].id if self._eras else "-", self._head.version
 
-    async def _write(self, batch: WriteBatch) -> None:
-        self._attempted += 1
-        deleted = set(batch.deleted)
-        if self._rewrite_all:
-            deleted |= (await self._history.topics()).keys() - batch.topics.keys()
-            deleted |= {topic for commit, topic in self._deleted if commit > self._confirmed}
-        term = orjson.loads(batch.records.get(TERM_RECORD) or b"null") or self._term
-        writes_groups = term == self.token and any(
-            key[0] == GROUP_RECORDS or key == TERM_RECORD for key in batch.records
-        )
-        steps = [*self._steps(batch, deleted), *(self._group_steps(batch, term) if writes_groups else ())]
-
-        # A full Redis must still accept a batch that adds no bytes, or nothing could ever be deleted.
-        before = sum(self._sizes.get(name, 0) for name in {*deleted, *batch.topics})
-        flags = "" if sum(topic.size for topic in batch.topics.values()) > before else " flags=allow-oom"
-        numbers = self._incarnation, self._confirmed, self._attempted
-        words = [word for step in steps for word in (len(step), *step)]
-        keys = [self._history.key("head"), LEASE_KEY, self._history.key("log")]
-        command = script(f"#!lua{flags}{_WRITE}", keys, *numbers, term if writes_groups else "", batch.head, *words)
-        # A repetition is not fenced, because the lease may expire during a failover. Its group records were confirmed
-        # under the lease and lie in this hub's own keys; only the step "claim" affects other hubs, and checks itself.
-        repetition = script(_REWRITE, keys, *numbers, "", batch.head, *words)
-        match await self._committer.commit(command, Commit(self._attempted, self._confirmed, repetition)):
-            case [b"overtaken", _]:
-                raise self._overtaken()
-            case [b"fenced", _]:
-                raise StoreError("this hub's lease as the consumer group coordinator has expired")
-            case [b"lost", commit]:
-                self._confirmed, self._rewrite_all = commit, True
-                raise StoreLost(f"{self._server.name} has lost {'some' if commit else 'all'} of its confirmed writes")
+    async def _commit(self, change: LogChange) -> LogUpdate:
+        if self._unconfirmed is not None:
+            await self._confirm(self._unconfirmed)
+        if time.monotonic() >= self._heartbeat_due:
+            self._hubs = {hub.decode() for hub in await self._server.execute(script(HEARTBEAT, [], self._hub))}
+            self._heartbeat_due = time.monotonic() + HEARTBEAT_INTERVAL
+        if not (steps := commit_steps(change, secrets.token_hex(8))) and not change.must_write:
+            return await self._update((await self._poll(self._head.version))[0])
+        while self._committer.must_delay():
+            await asyncio.sleep(POLL_INTERVAL)
+            await self._poll(self._head.version)
+        try:
+            reply = await self._write(change, steps)
+        except RedisFails as error:
+            # A full Redis must still delete events, or it would stay full.
+            if "maxmemory" in str(error) and (change.trims or change.deletions):
+                removals = LogChange(trims=change.trims, removed=change.removed, deletions=change.deletions)
+                await self._write(removals, commit_steps(removals, ""))
+            raise
+        if reply[0] != DONE:
+            update = await self._update((await self._poll(self._head.version))[0])
+            update.is_fenced = True
+            return update
+        _, news, version, offset, at, starts = reply
         if self._commit_file:
-            self._commit_file.write(self._attempted)
-        self._confirmed, self._rewrite_all, self._term = self._attempted, False, term
-        for topic in deleted:
-            self._deleted.append((self._attempted, topic))
-            self._sizes.pop(topic, None)
-        self._sizes.update((name, topic.size) for name, topic in batch.topics.items())
+            self._commit_file.write(version)
+        update = await self._update(news, place_runs(change.runs, starts, offset, version - 1, float(at)))
+        update.is_written = True
+        return update
 
-    def _overtaken(self) -> StoreError:
-        return StoreError(f"a newer hub with the same identity writes to {self._server.name}: stop one of them")
-
-    def _steps(self, batch: WriteBatch, deleted: set[str]) -> Iterator[Command]:
-        key, keys = self._history.key, self._history.keys
-        yield "SADD", HUBS_KEY, self._history.hub
-        if self._rewrite_all:
-            yield "DEL", key("records")
-        for topic in deleted:
-            yield from (
-                ("unlist", key("index", topic), topic),
-                ("UNLINK", *keys(topic)),
-                ("HDEL", key("topics"), topic),
+    async def _write(self, change: LogChange, steps: list[Command]) -> Any:
+        """Run and confirm a commit. Return its reply, which is `DONE` or says that the hub has lost its lease."""
+        blocks = max((run.offsets[-1] // BLOCK_OFFSETS + 1 for run in change.runs), default=0)
+        arguments = self._unconfirmed = [change.at, blocks, *limits(), *flatten(steps)]
+        self._attempt += 1
+        while True:
+            first = *self._position, self._hub, self._life, self._attempt, change.term, self._head.version
+            reply = await self._committer.write(
+                script(_GROWING_COMMIT if change.runs else _OTHER_COMMIT, [], *first, *arguments),
+                keep=lambda reply: _repetition(reply[2], arguments),
             )
-            yield from (("ZREM", key(name), topic) for name in ("changed", "newest", "removed", "created"))
-        for topic, index in batch.cuts.items():
-            yield "cut", *keys(topic)[:2], index, topic
-        for topic, row in batch.topics.items():
-            yield "HSET", key("topics"), topic, orjson.dumps(row[:6])
-            yield "ZADD", key("changed"), self._attempted, topic
-            yield "ZADD", key("newest"), row.last_offset, topic
-            if topic in deleted or topic not in self._sizes or self._rewrite_all:
-                yield "ZADD", key("created"), row.created_offset, topic
-            if row.removed_offset >= 0:
-                yield "ZADD", key("removed"), row.removed_offset, topic
-        for run in batch.runs:
-            member = b"%b%020d %d" % (orjson.dumps([run.publisher, run.epoch]), run.last, run.end)
-            entry = f"{run.end}-0", orjson.dumps(run[1:10]), member, pack(run), encode_slots(run)
-            yield "add", *keys(run.topic)[:2], *entry, run.offsets[-1], log_member(run)
-        for (topic, publisher, epoch), one in batch.sequences.items():
-            yield _put(key("sequences", topic), (publisher, epoch), one and orjson.dumps(list(one)))
-        for pair, value in batch.records.items():
-            if pair[0] != GROUP_RECORDS and pair != TERM_RECORD:
-                yield _put(key("records"), pair, value)
+            if reply[0] in (DONE, b"fenced"):
+                self._unconfirmed = None
+                return reply
+            await self._on_refusal(reply[0])
+            if self._is_reset:  # the change refers to indexes that the log has given to other events
+                raise StoreLost(f"{self._server.name} has lost some of its confirmed writes")
 
-    def _group_steps(self, batch: WriteBatch, term: str) -> Iterator[Command]:
-        names = self._history.key("names")
-        if TERM_RECORD in batch.records:
-            yield from (("DEL", names), ("claim", COORDINATOR_KEY, self._history.hub, term))
-        yield from (_put(names, pair, value) for pair, value in batch.records.items() if pair[0] == GROUP_RECORDS)
+    async def _confirm(self, arguments: Sequence[Argument]) -> None:
+        """Find out whether a failed commit is in the log. If so, wait for the replicas and keep it for a failover."""
+        while True:
+            reply = await self._committer.write(
+                script(CONFIRM, [], *self._position, self._hub, self._life, self._attempt),
+                keep=lambda reply: _repetition(reply[1], arguments) if reply[1] else None,
+            )
+            if reply[0] == DONE:
+                self._unconfirmed = None
+                return
+            await self._on_refusal(reply[0])
+
+    async def _poll(self, since: int) -> tuple[Any, bool]:
+        """Return the news after a version, and whether the log was in order at the first attempt."""
+        is_first = True
+        while (reply := await self._committer.poll(script(POLL, [], *self._position, since)))[0] != DONE:
+            await self._on_refusal(reply[0])
+            is_first = False
+        return reply[1], is_first
+
+    async def _check_read(self) -> tuple[bool, LogUpdate | None]:
+        """Return whether the log was whole during the last read, and the update that belongs to that read.
+
+        There is none after a failed commit, whose events it would get acknowledged although no replica may have them.
+        """
+        news, is_valid = await self._poll(self._head.version)
+        return is_valid, await self._update(news) if is_valid and self._unconfirmed is None else None
+
+    # Updates.
+
+    async def _update(self, news: Any, own: Sequence[StoredRun] = ()) -> LogUpdate:
+        """Turn a script's news into an update. Nothing is noted as known unless this succeeds."""
+        if self._must_reload or len(news) == 1:
+            update, news = await self._read_all()
+        else:
+            update = parse_news(news)
+        eras = self._eras if news[0][0].decode() == self._position[0] else await self._read_eras(until=news[0][0])
+        ends = {} if self._is_reset else self._ends
+        for run in own:
+            update.runs.setdefault(run.topic, []).append(run)
+        lacking: dict[str, int] = {}
+        for name, row in update.topics.items():
+            created, end = ends.get(name, (-1, 0))
+            count = row.next - (end if created == row.created_offset else 0) if row else 0
+            if not (count and _count(update.runs.get(name, ())) == count):
+                update.runs.pop(name, None)
+                if count and self._followed.patterns_matching(name):
+                    lacking[name] = count
+        if lacking and not self._is_reset:
+            update.runs |= await self._fetch(lacking, update.head.offset)
+        if update.is_whole:
+            self._ends = {}
+        for name, row in update.topics.items():
+            if row:
+                self._ends[name] = row.created_offset, row.next
+            else:
+                self._ends.pop(name, None)
+        self._writers = news[2] or self._writers
+        update.eras, update.is_reset = eras, self._is_reset
+        self._head, self._eras, self._must_reload, self._is_reset = update.head, eras, False, False
+        return update
+
+    async def _fetch(self, counts: Mapping[str, int], end: int) -> dict[str, list[StoredRun]]:
+        """Read the events that some topics have had since the last update. Return those that have the right number."""
+        found: dict[str, list[StoredRun]] = {}
+        start, budget = self._head.offset, MAX_UPDATE_BYTES
+        while start < end and budget > 0:
+            runs, start = await self._history.read_log(counts.keys(), start, end, budget)
+            budget -= sum(run.size for run in runs)
+            for run in runs:
+                found.setdefault(run.topic, []).append(run)
+        return {name: runs for name, runs in found.items() if _count(runs) == counts[name]}
+
+    async def _read_all(self) -> tuple[LogUpdate, Any]:
+        """Read everything but the events in small steps, and then the changes that were made meanwhile."""
+        history = self._history
+        while True:
+            version = int(await self._server.execute(("HGET", history.key("head"), "version")) or 0)
+            topics, records = await history.topics(), await history.records("records")
+            sequences = await history.sequences(list(topics))
+            news, is_valid = await self._poll(version)
+            if is_valid and len(news) > 1:
+                break
+        update = parse_news(news)
+        for (topic, publisher, epoch), one in sequences.items():
+            if (row := update.topics.get(topic, topics[topic])) and row.created_offset == topics[topic].created_offset:
+                update.sequences.setdefault(topic, {}).setdefault((publisher, epoch), one)
+        update.topics, update.records, update.is_whole = (
+            {**topics, **update.topics},
+            {**records, **update.records},
+            True,
+        )
+        return update, news
+
+    async def _read_eras(self, until: bytes | None = None) -> list[Era]:
+        eras = parse_eras(await self._server.execute(("LRANGE", self._history.key("eras"), 0, -1)))
+        ids = [era.id.encode() for era in eras]
+        if until is not None and until not in ids:
+            raise StoreError(f"{self._server.name} has changed during a read")
+        return eras if until is None else eras[: ids.index(until) + 1]
+
+    # Recovery.
+
+    async def _on_refusal(self, reason: bytes) -> None:
+        if reason == b"overtaken":
+            raise StoreError(f"a newer hub with the same identity writes to {self._server.name}: stop one of them")
+        await self._recover(None)
+
+    async def _recover(self, snapshot: LogSnapshot | None) -> None:
+        """Take part in a recovery if there is one, and catch up with the log's eras.
+
+        Raises:
+            StoreLost: This hub must restore the log, and ``snapshot`` is None.
+        """
+        tail, key, repeated, reached = self._committer.tail, self._history.key, 0, 0
+        attempt = f"{self._hub} {self._life} {self._attempt}" if self._unconfirmed else ""
+        seen = [word for hub, entry in pairs(self._writers) for word in _attempt_and_version(hub, entry)]
+        has_diverged_before = has_diverged(await self._read_eras(), *self._position)
+        known = 0 if has_diverged_before else self._head.version
+        version = int(await self._server.execute(("HGET", key("head"), "version")) or 0)
+        while True:
+            offers = tail.after(version) if known else []
+            vote = orjson.dumps(list(Vote(known, offers[0].version if offers else 0, attempt)))
+            first = self._position[0], known, secrets.token_hex(8), self._hub, vote
+            if (reply := await self._server.execute(script(VOTE, [], *first, *seen))) is None:
+                break
+            before, (recovery, version, waited, votes, versions, hubs) = version, reply
+            versions, reached = {id.decode(): int(one) for id, one in pairs(versions)}, version
+            if self._unconfirmed and versions.get(attempt, 0) > version:
+                tail.add(_repetition(versions.pop(attempt), self._unconfirmed))
+            if known and (next_ones := tail.consecutive_after(version)):
+                replies = await self._server.execute_all([commit.command for commit in next_ones])
+                repeated += sum(reply[0] == DONE for reply in replies)
+                continue
+            if version != before:
+                continue
+            cast = {hub.decode(): Vote(*orjson.loads(one)) for hub, one in pairs(votes)}
+            expected = self._hubs | {hub.decode() for hub in hubs}
+            step = next_step(self._hub, cast, versions, expected, version, waited / 1000)
+            if step is Step.WAIT:
+                await asyncio.sleep(POLL_INTERVAL / 4)
+                continue
+            steps: list[Command] = []
+            if step is Step.RESTORE:
+                if snapshot is None:
+                    what = "some" if version else "all"
+                    raise StoreLost(f"{self._server.name} has lost {what} of its confirmed writes")
+                steps = restore_steps(snapshot, self._head, self._eras)
+            ids = secrets.token_hex(8), secrets.randbits(52)
+            await self._committer.write(script(RESUME, [], recovery, version, *ids, *flatten(steps)))
+        if repeated:
+            log.warning(
+                "%s lacked %d confirmed commit(s), which the hub has written again", self._server.name, repeated
+            )
+        await self._enter_era(is_restored=reached >= self._head.version and not has_diverged_before)
+
+    async def _enter_era(self, *, is_restored: bool) -> None:
+        """Adopt the log's eras. ``is_restored`` means that a recovery was seen to reach the version of this hub."""
+        eras = await self._read_eras()
+        if not eras:
+            return
+        has_lost = has_diverged(eras, *self._position)
+        if self._eras and (not is_restored if has_lost is None else has_lost):
+            log.error("%s has lost confirmed writes, and has gone on without this hub", self._server.name)
+            self._committer.tail.clear()
+            self._head, self._must_reload, self._is_reset = LogHead(), True, True
+        self._eras, self._heartbeat_due = eras, 0.0
 
 
-def _put(key: str, pair: tuple[str, str], value: bytes | None) -> Command:
-    return ("HDEL", key, orjson.dumps(pair)) if value is None else ("HSET", key, orjson.dumps(pair), value)
+def _repetition(version: int, arguments: Sequence[Argument]) -> Commit:
+    """Return the commit that made a version, as it is run again: without the lease, which may have expired."""
+    return Commit(version, script(_OTHER_COMMIT, [], "", version - 1, "", 0, 0, "", 0, *arguments))
+
+
+def _attempt_and_version(hub: bytes, entry: bytes) -> tuple[bytes, bytes]:
+    life, _, attempt, version = entry.split()
+    return b" ".join((hub, life, attempt)), version
+
+
+def _count(runs: Sequence[StoredRun]) -> int:
+    return sum(run.events for run in runs)

@@ -1,20 +1,19 @@
-"""Reads one hub's history in Redis, which lies in keys under ``broker:hub:NODEID:``. redis.py writes them.
+"""Reads the log in Redis, which lies in keys under ``broker:log:``. redis_scripts.py writes them.
 
-head               the format, the incarnation id of the process that may write, the number of its last commit, and the
-                   offset at which the log ends
+head               the format, the fields of `LogHead`, the current era, and the server's replication id
+eras               a list of all eras
 topics, records    hashes of JSON values
-names              the records of consumer groups, which only the holder of the coordinator lease may write
-changed            each topic's last commit, for other hubs
 runs:TOPIC         a stream of runs; an entry's id is the topic index after its run
 index:TOPIC        the topic's runs by sequence and last sequence number
 sequences:TOPIC    a hash of JSON values
 log                the runs of all topics, as "INDEX TOPIC", by the offset of their last event
-newest, removed,   sorted sets with each topic's newest offset, its newest removed offset, and the offset at which it
-created            was created
+changes            the topics, sequences and records that have changed lately, by the version of their last change
+tombstones         the records of deleted topics, likewise
+hubs, writers      each hub's last heartbeat, and its last commit
+votes, seen        exist during a recovery (redis_recovery.py)
 
-Format 1 lacks the offsets: the last four keys, and the entries' field ``slots``. All else is the same, so hubs of both
-formats can read each other's histories. Each topic has its own stream, because deleting entries from the
-middle of a stream frees no memory.
+Each topic has its own stream, because deleting entries from the middle of a stream frees no memory. The histories of
+format 1, one for each hub, have much the same keys; redis_migration.py reads them with this module too.
 """
 
 from __future__ import annotations
@@ -24,12 +23,10 @@ from typing import Final, NamedTuple
 
 import orjson
 
-from broker.hub.store import BLOCK_OFFSETS, LogPage, SequenceRow, StoredRun, TopicRow, as_offsets, unpack
-from broker.hub.store.timeline import JUMPS_RECORD, Corrections
-from broker.hub.store.topic_store import LOSS_RECORD
+from broker.hub.store import BLOCK_OFFSETS, LogPage, SequenceRow, StoredRun, TopicRow, as_offsets, unpack_frames
 from broker.redis.server import Server, script
 
-__all__ = ["MAX_RUNS", "History", "encode_slots", "log_member", "pairs"]
+__all__ = ["MAX_RUNS", "History", "encode_slots", "log_member", "pairs", "parse_topic"]
 
 MAX_RUNS: Final = 256
 """Maximum number of stream entries of one topic, or of topics to search, in one read from Redis. Redis serves no other
@@ -112,7 +109,6 @@ _SCORES: Final = """#!lua flags=no-writes
 return redis.call('ZRANGE', KEYS[1], ARGV[1], ARGV[2], 'BYSCORE', 'LIMIT', 0, ARGV[3], 'WITHSCORES')
 """
 _HEAD_TYPES: Final = (int, str, str, int, int, int, int, int | float, int | float)
-_SNAPSHOT: Final = "return {redis.call('HGET', KEYS[1], ARGV[1]), redis.call('HGETALL', KEYS[2])}"
 
 
 class _Listed(NamedTuple):
@@ -128,47 +124,23 @@ class _Listed(NamedTuple):
 
 
 class History:
-    """Reads what one hub has stored in Redis, on behalf of that hub or any other. A Redis failure raises RedisFails.
+    """Reads the keys that begin with ``prefix``. A Redis failure raises RedisFails.
 
     With ``needs_offsets``, a run that the log does not list counts as damaged. Otherwise its ``offsets`` are empty, as
     in a history of format 1.
     """
 
-    def __init__(self, server: Server, hub: str, *, needs_offsets: bool = False) -> None:
-        self._server, self.hub, self._needs_offsets = server, hub, needs_offsets
+    def __init__(self, server: Server, prefix: str, *, needs_offsets: bool = False) -> None:
+        self._server, self.prefix, self._needs_offsets = server, prefix, needs_offsets
 
     def key(self, *words: str) -> str:
-        return ":".join(("broker:hub", self.hub, *words))
+        return ":".join((self.prefix, *words))
 
     def keys(self, topic: str) -> list[str]:
         return [self.key(kind, topic) for kind in ("runs", "index", "sequences")]
 
     async def topics(self) -> dict[str, TopicRow]:
-        newest, removed, created = [dict(await self._scores(name)) for name in ("newest", "removed", "created")]
-        return {
-            name.decode(): _topic(row)._replace(
-                last_offset=newest.get(name, -1),
-                removed_offset=removed.get(name, -1),
-                created_offset=created.get(name, 0),
-            )
-            for name, row in await self._hash("topics")
-        }
-
-    async def head(self) -> int:
-        """Return the offset at which the log ends; 0 in format 1."""
-        return int(await self._server.execute(("HGET", self.key("head"), "offset")) or 0)
-
-    async def end(self, topic: str) -> int:
-        """Return the position in a topic's log just after its last stored event."""
-        return _topic(await self._server.execute(("HGET", self.key("topics"), topic))).next
-
-    async def snapshot(self, topic: str) -> tuple[TopicRow, dict[tuple[str, str], SequenceRow]]:
-        """Read from Redis, atomically, a topic's metadata and the range of sequence numbers of each of its
-        publishers."""
-        row, rows = await self._server.execute(
-            script(_SNAPSHOT, [self.key("topics"), self.key("sequences", topic)], topic)
-        )
-        return _topic(row), {_pair(key): SequenceRow(*orjson.loads(one)) for key, one in pairs(rows)}
+        return {name.decode(): parse_topic(row) for name, row in await self._hash("topics")}
 
     async def sequences(self, topics: Sequence[str]) -> dict[tuple[str, str, str], SequenceRow]:
         """Read the ranges of sequence numbers of many topics, by topic, publisher and epoch, in few round trips."""
@@ -182,20 +154,6 @@ class History:
 
     async def records(self, table: str) -> dict[tuple[str, str], bytes]:
         return {_pair(key): value for key, value in await self._hash(table)}
-
-    async def record(self, key: tuple[str, str]) -> bytes | None:
-        """Return the JSON of one stored record, other than a consumer group's, given its (kind, key)."""
-        value: bytes | None = await self._server.execute(("HGET", self.key("records"), orjson.dumps(key)))
-        return value
-
-    async def last_loss(self) -> float:
-        """Return when the hub's store was last found to have lost events, in seconds since 1970; 0 for never."""
-        return float(await self.record(LOSS_RECORD) or 0)
-
-    async def corrections(self, today: float) -> Corrections:
-        """Return the offsets that correct this hub's stored timestamps for jumps of its system clock, given that the
-        current time is ``today``."""
-        return Corrections(orjson.loads(await self.record(JUMPS_RECORD) or b"[]"), today)
 
     async def read(self, topic: str, index: int, max_bytes: int | None, count: int = MAX_RUNS) -> list[StoredRun]:
         """Read up to ``count`` stream entries of a topic's events that end after log position ``index``. If
@@ -275,7 +233,7 @@ class History:
 
     async def _scan(self, start: int, count: int) -> list[_Listed]:
         """Return the log's first ``count`` runs that end at the offset ``start`` or later."""
-        members = ((offset, *member.partition(b" ")) for member, offset in await self._scores("log", start, count))
+        members = ((offset, *member.partition(b" ")) for member, offset in await self.scores("log", start, count))
         return [
             _Listed(offset, topic.decode(errors="replace"), int(end) if end.isdigit() else 0)
             for offset, end, _, topic in members
@@ -307,18 +265,25 @@ class History:
     def _decode(
         self, topic: str, entry_id: bytes, head: bytes, packed: bytes, last: bytes, slots: bytes
     ) -> StoredRun | None:
-        """Decode a stream entry into the consecutive events that it holds, or return None if its header is damaged."""
+        """Decode a stream entry into the consecutive events that it holds, or return None if its header is damaged.
+
+        A tenth field in the header says that the checksum leaves out the index, which only the commit assigned. Its
+        value is the number of leading frames that are not part of the run, because the log already had them.
+        """
         try:
-            run = StoredRun._make([topic, *orjson.loads(head), [], ()])
+            fields = list(orjson.loads(head))
+            run = StoredRun._make([topic, *fields[:9], [], ()])
+            start, skipped = (0, int(fields[9])) if fields[9:] else (run.start, 0)
             if not all(map(isinstance, run[1:10], _HEAD_TYPES)) or run.events <= 0 or entry_id != b"%d-0" % run.end:
                 return None
             if last or self._needs_offsets:
-                run = run._replace(offsets=_decode_offsets(run.events, int(float(last)), slots))
+                run = run._replace(offsets=_decode_offsets(run.events, int(float(last)), slots, skipped))
         except (ValueError, TypeError):
             return None
-        return unpack(run, packed)
+        frames = unpack_frames(packed, start, run.publisher, run.epoch, run.first - skipped, run.events + skipped)
+        return run._replace(frames=frames[skipped:])
 
-    async def _scores(self, name: str, start: int | str = "-inf", count: int = -1) -> list[tuple[bytes, int]]:
+    async def scores(self, name: str, start: int | str = "-inf", count: int = -1) -> list[tuple[bytes, int]]:
         """Return the members of a sorted set with their offsets, from the offset ``start`` on."""
         found = await self._server.execute(script(_SCORES, [self.key(name)], start, "+inf", count))
         return [(member, int(float(offset))) for member, offset in pairs(found)]
@@ -337,10 +302,10 @@ def encode_slots(run: StoredRun) -> bytes:
     return b"" if isinstance(run.offsets, range) else orjson.dumps([offset % BLOCK_OFFSETS for offset in run.offsets])
 
 
-def _decode_offsets(events: int, last: int, slots: bytes) -> Sequence[int]:
+def _decode_offsets(events: int, last: int, slots: bytes, skipped: int) -> Sequence[int]:
     if not slots:
         return range(last + 1 - events, last + 1)
-    offsets = [last - last % BLOCK_OFFSETS + slot for slot in orjson.loads(slots)]
+    offsets = [last - last % BLOCK_OFFSETS + slot for slot in orjson.loads(slots)[skipped:]]
     if len(offsets) != events or offsets[-1] != last or offsets != sorted(set(offsets)):
         raise ValueError("damaged slots")
     return as_offsets(offsets)
@@ -352,8 +317,8 @@ def _whole_blocks(listed: list[_Listed], known: int, end: int) -> tuple[list[_Li
     return [one for one in listed if one.offset < end], end
 
 
-def _topic(row: bytes | None) -> TopicRow:
-    return TopicRow(*orjson.loads(row or b"[]"))
+def parse_topic(row: bytes) -> TopicRow:
+    return TopicRow(*orjson.loads(row)[: len(TopicRow._fields)])
 
 
 def _pair(text: bytes) -> tuple[str, str]:

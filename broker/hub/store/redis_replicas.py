@@ -2,7 +2,7 @@
 
 A failover can promote a replica that lacks confirmed commits: in a planned one, the old primary goes on confirming
 writes through its other replicas. So the hub keeps a *tail* of the commits that are not on every replica yet, and
-redis_commits.py writes them again. A replica that has just disconnected still counts, because that is all that the old
+redis.py writes them again. A replica that has just disconnected still counts, because that is all that the old
 primary sees of a promotion.
 """
 
@@ -25,7 +25,7 @@ FAILOVER_TIME: Final = 10.0
 FORGET_TIME: Final = 60.0
 """Seconds after which a disconnected replica no longer counts, so that the tail is not kept for it."""
 WORD_OVERHEAD: Final = 48
-"""Approximate bytes of memory that each word of a kept command takes beyond its content."""
+"""Approximate bytes of memory that each word of a kept command takes beyond its bytes. Its strings are shared."""
 
 _FIELDS: Final = re.compile(rb"^(master_replid2?|master_repl_offset):(\w+)", re.MULTILINE)
 _ONLINE: Final = re.compile(rb"state=online,offset=(\d+)")
@@ -100,16 +100,9 @@ class Replicas:
 
 
 class Commit(NamedTuple):
-    """One numbered transaction of a single writer.
+    """One transaction: the version of the log that it made, and the command that runs it again."""
 
-    Attributes:
-        number: Its number, which Redis stores with it.
-        base: The number of the confirmed commit before it. Those in between failed, and this one includes them.
-        command: The command that writes it again.
-    """
-
-    number: int
-    base: int
+    version: int
     command: Command
 
 
@@ -140,10 +133,12 @@ class Tail:
         """Whether the tail exceeds its size limit."""
         return self._size > self._max_bytes
 
-    def add(self, commit: Commit, status: ReplicationStatus) -> None:
-        """Keep a commit, given the primary's status just after it."""
-        size = sum(WORD_OVERHEAD + (len(word) if isinstance(word, bytes | str) else 0) for word in commit.command)
-        self._entries.append(_Entry(commit, size, status.offset))
+    def add(self, commit: Commit, status: ReplicationStatus | None = None) -> None:
+        """Keep a commit, unless it is kept already. ``status`` is the primary's just after it, if that has it."""
+        if self._entries and self._entries[-1].commit.version >= commit.version:
+            return
+        size = sum(WORD_OVERHEAD + (len(word) if isinstance(word, bytes) else 0) for word in commit.command)
+        self._entries.append(_Entry(commit, size, status.offset if status else 0))
         self._size += size
 
     def release(self, status: ReplicationStatus, expected: int) -> None:
@@ -172,17 +167,15 @@ class Tail:
             self.dropped += 1
             self.total_dropped += 1
 
-    def take_missing(self, stored: int) -> list[Commit]:
-        """Return the commits to write again on a primary whose last commit has the number ``stored``.
+    def after(self, version: int) -> list[Commit]:
+        """Return the commits that a primary lacks whose log has this version. They stay in the tail."""
+        if missing := [entry.commit for entry in self._entries if entry.commit.version > version]:
+            self._stream = None  # they get new offsets
+        return missing
 
-        They stay in the tail. If the primary lacks earlier ones too, the tail is useless and is emptied.
-        """
-        if not self._entries or stored >= self._entries[-1].commit.number:
-            return []
-        if stored < self._entries[0].commit.base:
-            self.clear()
-        self._stream = None  # they get new offsets
-        return [entry.commit for entry in self._entries if entry.commit.number > stored]
+    def consecutive_after(self, version: int) -> list[Commit]:
+        """Return those of the commits `after` a version that follow it with no other hub's commit in between."""
+        return [commit for at, commit in enumerate(self.after(version), version + 1) if commit.version == at]
 
     def clear(self) -> None:
         self._entries.clear()

@@ -134,6 +134,10 @@ class Retention:
         """The time of each topic's next retention check. Entries of the heap ``_later`` that differ from it
         are stale."""
         self._reading = self._step_again = False
+        self.is_active = True
+        """Whether this hub deletes events. Of the hubs on a shared log, only one does."""
+        self.on_advanced: Callable[[StoredTopic], None] = lambda topic: None
+        """Called with a topic whose oldest unfinished event may be a later one than before."""
         self.removed = Counter[str]()
         """Number of stored events that have been deleted, by reason."""
 
@@ -190,6 +194,7 @@ class Retention:
             return
         was_pinned = self.consumption.is_pinned(name)
         self.consumption.on_advanced(topic)
+        self.on_advanced(topic)
         if was_pinned:
             self.review(topic)
             self._check_size(topic)
@@ -235,6 +240,8 @@ class Retention:
         self.alarm.set(self._clock.monotonic() + (CHECK_INTERVAL if after is None else after))
 
     def _step(self) -> None:
+        if not self.is_active:
+            return
         if self._reading:
             self._step_again = True
             return
@@ -262,7 +269,7 @@ class Retention:
                 if topics.get(name) is unread[name]:
                     self._on_first_row(unread[name], run)
             for (topic, _, stored), runs in zip(selected, oldest, strict=True):
-                if topics.get(topic.name) is topic:
+                if topics.get(topic.name) is topic and self.is_active:
                     self._trim(topic, runs, stored, shortage)
             self._finish_step(free, size_on_disk)
 

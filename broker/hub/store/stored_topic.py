@@ -14,7 +14,7 @@ from broker.protocol.topics.cursor import RingSequence
 from broker.protocol.topics.retention import RetentionPolicy, ttl_of
 from broker.protocol.topics.ring import Ring
 
-__all__ = ["MAX_RUN_BYTES", "StoredTopic", "any_expires"]
+__all__ = ["MAX_RUN_BYTES", "StoredTopic", "any_expires", "by_ttl"]
 
 MAX_RUN_BYTES: Final = BLOCK_BYTES
 """Maximum bytes of consecutive events that are stored as one database row, and so the most that one damaged row loses.
@@ -75,6 +75,11 @@ class StoredTopic:
         """The position in the topic's log that its next event will get."""
         return self.ring.next_index
 
+    @property
+    def settled_end(self) -> int:
+        """The position in the topic's log just after the last event whose position is final."""
+        return self.ring.next_index
+
     def collect_runs(self, at: float, watermark: int) -> None:
         """Group the topic's new events into database rows for the next commit, stamped with the arrival time ``at``.
 
@@ -85,7 +90,7 @@ class StoredTopic:
         arrivals = ring.arrivals(taken, ring.next_index)
         for start, sequence, first, all_frames in ring.runs(taken, BLOCK_OFFSETS, MAX_RUN_BYTES):
             self._changed[sequence] = None
-            for frames, size, ttl in _by_ttl(all_frames):
+            for frames, size, ttl in by_ttl(all_frames):
                 end = start + (events := len(frames))
                 mark = sequence.watermark = ring.watermark_before(end - 1, watermark)
                 expires = self.expires = 0.0 if ttl is None else at + ttl
@@ -176,10 +181,10 @@ class StoredTopic:
 
 def any_expires(frames: list[bytes]) -> bool:
     """Return whether any of the encoded events has a ttl."""
-    return any(ttl is not None for *_, ttl in _by_ttl(frames))
+    return any(ttl is not None for *_, ttl in by_ttl(frames))
 
 
-def _by_ttl(frames: list[bytes]) -> list[tuple[list[bytes], int, float | None]]:
+def by_ttl(frames: list[bytes]) -> list[tuple[list[bytes], int, float | None]]:
     """Split frames into consecutive groups with the same ttl, and return (frames, bytes, ttl in seconds) for each."""
     if b'"ttl"' not in (text := b"".join(frames)):
         return [(frames, len(text), None)]

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import orjson
 
-from broker.hub.store import LogPage, PlainPage, StoredRun, StoreEngine, StoreState
+from broker.hub.store import LogPage, PlainPage, StoredRun, StoreReader, StoreState
 from broker.hub.store.redis_memory import RedisMemory
 from broker.runtime.clock import Clock
 
@@ -170,7 +170,7 @@ class CorrectedReader:
     """A `broker.hub.store.StoreReader` that corrects the timestamps of the events it reads for jumps of the system
     clock."""
 
-    def __init__(self, store: StoreEngine, timeline: Timeline) -> None:
+    def __init__(self, store: StoreReader, timeline: Timeline) -> None:
         self._store, self._correct, self._correct_all = store, timeline.correct, timeline.correct_all
 
     def read(self, topic: str, index: int, max_bytes: int) -> list[StoredRun]:

@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import logging
 from collections import Counter, deque
-from collections.abc import Callable, Iterable
-from typing import Any, Final, NamedTuple, TypeVar
+from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import Any, Final, NamedTuple, TypeVar, cast
 
 import orjson
 
@@ -22,7 +22,6 @@ from broker.hub.store import (
     StoredRun,
     StoreEngine,
     StoreError,
-    StoreLost,
     StoreReader,
     StoreState,
     TopicRow,
@@ -33,6 +32,7 @@ from broker.hub.store.by_time import LATE_RECORD, LateRanges, find_first_offset
 from broker.hub.store.compaction import Compaction
 from broker.hub.store.policies import SETTINGS_RECORD, Policies
 from broker.hub.store.retention import Retention
+from broker.hub.store.shared_log import SharedLog
 from broker.hub.store.stored_topic import MAX_RUN_BYTES, StoredTopic
 from broker.hub.store.timeline import JUMPS_RECORD, CorrectedReader, Timeline
 from broker.hub.store.worker import StoreWorker
@@ -46,6 +46,7 @@ from broker.runtime.clock import Alarm, Clock
 
 __all__ = [
     "LOSS_RECORD",
+    "Changes",
     "OpenedStore",
     "StoreListener",
     "StoredTopic",
@@ -77,7 +78,7 @@ LOSS_RECORD: Final = ("loss", "")
 class OpenedStore(NamedTuple):
     """An opened storage engine, the worker that runs its calls, and the state that was loaded from it."""
 
-    engine: StoreEngine
+    engine: StoreEngine | SharedLog
     worker: StoreWorker
     state: StoreState
 
@@ -108,9 +109,13 @@ class StoreListener:
         """Handle a topic that is about to be deleted from the store with all its events. If it is created again, its
         log positions restart at 0."""
 
-    def on_rollback(self) -> None:
-        """Handle the discovery that the storage engine has lost confirmed commits. The hub then writes its topic
-        metadata, sequence number ranges and records again."""
+    def on_skipped(self, topic: str, index: int, offset: int) -> None:
+        """Handle a topic's new events in a shared log, from ``index`` on, that will not be passed to
+        `on_log_advanced`. They lie at ``offset`` or later."""
+
+    def on_updated(self, created: Sequence[str], records: Collection[tuple[str, str]]) -> None:
+        """Handle news of a shared log, before its events: the topics that it has ``created``, which fixes their
+        ``created_offset``, and the ``records`` that other hubs have changed."""
 
     def on_loss(self) -> None:
         """Handle a newly recorded loss of stored data; see `TopicStore.last_loss`."""
@@ -125,6 +130,13 @@ class TopicStore:
         on_required: Called with a pattern whose topics must be stored from now on.
     """
 
+    is_shared = False
+    """Whether other hubs may write to the same log (shared_store.py)."""
+    has_outsiders = False
+    """Whether the log is shared, but not with every hub of the cluster."""
+    has_too_many_topics = False
+    """Whether events on new topics must wait until others are evicted."""
+
     def __init__(
         self,
         opened: OpenedStore,
@@ -135,7 +147,8 @@ class TopicStore:
         after_callbacks: Callable[[], None],
         on_required: Callable[[str], None],
     ) -> None:
-        self._engine, self._worker, state = opened
+        engine, self._worker, state = opened
+        self._engine = cast(StoreEngine, engine)  # a SharedStore overrides the methods that write
         self._clock, self._get_watermark = clock, get_watermark
         self._after_callbacks, self._on_required = after_callbacks, on_required
         self.commits = Histogram(COMMIT_BUCKETS)
@@ -163,7 +176,7 @@ class TopicStore:
         self._late = LateRanges(orjson.loads(state.records.get(LATE_RECORD, b"[]")), 0.0)
         max_bytes = self.limits.bytes if self.persistent else min(self.limits.bytes, config.topics.log_bytes_total)
         self.retention: Retention = Retention(self, max_bytes, state.topics, self._policies, clock)
-        self._next, self._writing = _Changes(), _Changes()
+        self._next, self._writing = Changes(), Changes()
         self._alarm = Alarm(clock, self._commit)
         self._compaction = Compaction(self._engine, self._worker, clock)
         self._compaction.request()
@@ -246,13 +259,25 @@ class TopicStore:
         if row is None:
             ring.make_durable()
             row = TopicRow(first=ring.first_index, created_offset=self.head)
-        topic = self.topics[name] = StoredTopic(name, ring, policy, row)
+        topic = self.topics[name] = self._new_topic(name, ring, policy, row)
         self.size += topic.size
         if topic.size:
             self.retention.on_appended(topic)
         if len(ring):
             self.on_appended(topic)
         return topic
+
+    def _new_topic(self, name: str, ring: Ring, policy: RetentionPolicy, row: TopicRow) -> StoredTopic:
+        return StoredTopic(name, ring, policy, row)
+
+    def has_other_hubs(self) -> bool:
+        """Return whether another hub may write to this log."""
+        return False
+
+    @property
+    def capability(self) -> str:
+        """The capability by which hubs recognise that they have the same log; empty unless it is shared."""
+        return ""
 
     def delete(self, name: str) -> None:
         """Delete a topic with all its events in the next commit."""
@@ -384,7 +409,7 @@ class TopicStore:
             topic.write(batch)
         changes.head, batch.records = batch.head, {key: self._records.get(key) for key in changes.records}
         self._alarm.cancel()
-        self._writing, self._next, self._due = changes, _Changes(), None
+        self._writing, self._next, self._due = changes, Changes(), None
         return batch
 
     def assign_offsets(self, runs: list[StoredRun], batch: WriteBatch) -> list[StoredRun]:
@@ -405,7 +430,7 @@ class TopicStore:
         if self._stopped:
             return
         self.commits.add(self._clock.monotonic() - (self.commit_started or 0.0))
-        changes, self._writing, self.commit_started = self._writing, _Changes(), None
+        changes, self._writing, self.commit_started = self._writing, Changes(), None
         self._idle_since = None if self._next.topics else self._clock.monotonic()
         if error is None:
             self._alarm.set(self._due)
@@ -414,7 +439,7 @@ class TopicStore:
             self._on_commit_failed(changes, error)
         self._after_callbacks()
 
-    def _on_commit_succeeded(self, changes: _Changes) -> None:
+    def _on_commit_succeeded(self, changes: Changes) -> None:
         if self.failure:
             self.failure = ""
             log.warning("the store has recovered and accepts events again")
@@ -438,7 +463,7 @@ class TopicStore:
         for then in changes.waiters:
             then()
 
-    def _on_commit_failed(self, changes: _Changes, error: StoreError) -> None:
+    def _on_commit_failed(self, changes: Changes, error: StoreError) -> None:
         if str(error) != self.failure:
             log.error(
                 "the store is failing, so events on durable topics are not acknowledged until it recovers: %s", error
@@ -450,12 +475,6 @@ class TopicStore:
             for listener in self._listeners:
                 listener.on_store_failed(topic.name)
         self._next.include(changes)
-        if isinstance(error, StoreLost):
-            self._next.records |= dict.fromkeys(self._records)
-            for topic in self.topics.values():
-                self.mark_changed(topic, topic.ring.sequences.all())
-            for listener in self._listeners:
-                listener.on_rollback()
         self.retention.wake()
         self.schedule_commit()
 
@@ -463,7 +482,7 @@ class TopicStore:
         """Commit all changes synchronously. Use it only at startup, before the worker has any job. Raises
         StoreError."""
         self._engine.write(self._build_batch())
-        changes, self._writing = self._writing, _Changes()
+        changes, self._writing = self._writing, Changes()
         self._on_commit_succeeded(changes)
 
     # Reading.
@@ -574,13 +593,13 @@ class TopicStore:
             self._submit(*self._queries.popleft())
 
     def _submit(self, read: Callable[[StoreReader], T], then: Callable[[T], object]) -> None:
-        def answered(answer: T | StoreError) -> None:
+        def answered(answer: Callable[[], T] | StoreError) -> None:
             self._reads_in_flight -= 1
             if self._stopped:
                 return
             self._submit_queries()
             if not isinstance(answer, StoreError):
-                then(answer)
+                then(answer())
                 self._after_callbacks()
                 return
             self.errors += 1
@@ -590,7 +609,16 @@ class TopicStore:
             self._clock.call_later(RETRY_DELAY, self.query, read, then)
 
         self._reads_in_flight += 1
-        self._worker.submit(lambda: read(self._reader), answered)
+        self._worker.submit(self._prepare(read), answered)
+
+    def _prepare(self, read: Callable[[StoreReader], T]) -> Callable[[], Callable[[], T]]:
+        """Return the worker's job for a read. Its result is called on the event loop, and gives the answer."""
+
+        def job() -> Callable[[], T]:
+            answer = read(self._reader)
+            return lambda: answer
+
+        return job
 
     def stop(self) -> None:
         """Stop all commits and reads. Changes that have not been written by now are discarded."""
@@ -601,7 +629,7 @@ class TopicStore:
         self.retention.report()
 
 
-class _Changes:
+class Changes:
     """The pending changes of one store commit: changed and deleted topics, key-value records, and the callbacks that
     wait for it."""
 
@@ -614,7 +642,7 @@ class _Changes:
         self.waiters: list[Callable[[], object]] = []
         self.freed = self.head = 0
 
-    def include(self, earlier: _Changes) -> None:
+    def include(self, earlier: Changes) -> None:
         self.deleted |= earlier.deleted
         self.topics |= earlier.topics
         self.records |= earlier.records

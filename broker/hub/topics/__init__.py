@@ -21,6 +21,7 @@ replays        the history that subscribers asked to have replayed
 resends        events that a reconnected publisher is sending again
 reservations   backpressure on behalf of subscribers whose connection broke
 topics         the component that ties these together
+shared_watermarks, shared_topics   the variants of those two for a log that several hubs share
 messages       validation and access checks of incoming messages
 datagrams      unreliable events, which have no sequence number
 """

@@ -262,6 +262,8 @@ class Backlog(LaggingSubscribers):
     def _repair(self, peer: int, topic: str, publisher: str, epoch: str, first: int, last: int) -> None:
         state = self._registry.by_name.get(topic)
         if state and state.stored and (sequence := state.ring.sequences.get(publisher, epoch)):
+            if self._store.has_other_hubs() and state.ring.has_tentative_gap(sequence):
+                return  # the log may fill the gap, and the subscriber asks again
             state.stored.expire(self._store.now())
             if max(first, sequence.first) <= min(last, state.ring.oldest_seq(sequence) - 1):
                 queue = self._connection(peer).queue

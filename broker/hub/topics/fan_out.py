@@ -43,6 +43,8 @@ class FanOut:
         """The topics, by name, whose publishers get their delayed acknowledgements when the timer next fires."""
         self._blocked: dict[TopicState, None] = {}
         """The topics whose publishers are currently being delayed by a slow subscriber."""
+        self.on_published: Callable[[TopicState, list[bytes]], None] | None = None
+        """Called with a topic's new events that were published at this hub, as they are sent to its subscribers."""
 
     def send_pending(self, state: TopicState) -> Sequence[int]:
         """Send a topic's new events to its live subscribers, and return the subscribers that fell behind.
@@ -60,6 +62,8 @@ class FanOut:
         state.published_bytes += size
         counters.published += count
         counters.originated += count - state.replicated
+        if self.on_published and count > state.replicated:
+            self.on_published(state, pending[state.replicated :])
         state.replicated = 0
         counters.totals.events += count
         counters.totals.bytes += size

@@ -159,6 +159,7 @@ class Holding(Component, Collector):
         if self._retention.is_protected(topic) and (limit := self._reached_limit(topic)):
             return f"{topic} is retained until acknowledged (until_acked), and {limit}; {REMEDY}"
         is_behind = self._store.waiting_bytes + self._admitted_bytes > self._max_waiting_bytes
+        is_behind |= self._store.has_too_many_topics and topic not in self._store.topics
         return BEHIND if is_behind and self._is_stored(topic) else ""
 
     def _reached_limit(self, topic: str) -> str:

@@ -204,6 +204,15 @@ class LaggingSubscribers:
             self._unread_topics.setdefault(peer, set()).add(state.topic)
         return subscribed
 
+    def send_from(self, state: TopicState, index: int) -> None:
+        """Make a topic's live subscribers catch up from the log position ``index``. The caller then feeds them."""
+        for peer in self._start_lagging(state, state.fan_out_set.members(), index):
+            state.fan_out_set.remove(peer)
+
+    def on_reordered(self) -> None:
+        """Drop the cached batches, because some log positions now hold other events."""
+        self._packed.clear()
+
     def hold_back(self, state: TopicState) -> None:
         """Pause a topic's delivery by stream until `end_hold_back`, so that its gossip swarm gets all of the hub's
         outgoing bandwidth."""

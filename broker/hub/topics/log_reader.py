@@ -65,6 +65,9 @@ class LogReader:
         """By name, the topics to which the result of the running read still applies."""
         self._expects_plain = False
         """Whether the next page is likely to be a `PlainPage` of many rows."""
+        self._from_store = store.head if store.has_other_hubs() else 0
+        """The offset before which events are read from the store even if the rings have them, because other hubs'
+        events have not arrived in the order of the log."""
 
     def add(self, state: TopicState) -> None:
         """Add a topic, or take note that its cursor may have moved back."""
@@ -102,12 +105,14 @@ class LogReader:
 
     def needs_store(self, states: Iterable[TopicState]) -> bool:
         """Return whether an unread event of the topics may have left its ring."""
-        now, peer = self._store.now(), self.peer
+        now, peer, is_merged = self._store.now(), self.peer, len(self.topics) > 1
         for state in states:
             if state.stored:
                 state.stored.expire(now)
                 cursor = state.ring.cursor(peer)
                 if (cursor.reads_store and cursor.index < state.ring.first_index) or state in self._targets:
+                    return True
+                if is_merged and cursor.index < state.stored.stored and self._offsets.get(state, 0) < self._from_store:
                     return True
         return False
 
@@ -247,6 +252,7 @@ class LogReader:
         """Send the unread events of the topics until the send queue is full, and return whether all have been sent."""
         lagging, peer = self._lagging, self.peer
         self._offsets.clear()
+        self._from_store = 0
         heap: list[tuple[int, int]] = []
         for at, state in enumerate(states):
             lagging.flush_topic(state)

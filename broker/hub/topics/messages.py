@@ -27,7 +27,7 @@ from broker.protocol.messages import (
 from broker.protocol.topics.patterns import MAX_BLOCK_SECONDS, SubscribeOptions
 from broker.protocol.topics.retention import ttl_of
 from broker.protocol.topics.sequence import parse_since
-from broker.protocol.wire import BEGIN, PENDING, RESERVED_PREFIXES, STARTS
+from broker.protocol.wire import BEGIN, HUB_TOPIC_PREFIXES, PENDING, RESERVED_PREFIXES, STARTS
 
 __all__ = ["TopicMessages"]
 
@@ -44,7 +44,6 @@ class GossipListener(Protocol):
     def subscribed(self, session: Session, patterns: Sequence[str]) -> None: ...
     def unsubscribed(self, peer: int) -> None: ...
     def reported(self, session: Session, topic: str, publisher: str, epoch: str, seq: int) -> None: ...
-    def relayed(self, session: Session, message: Message, frame: bytes) -> None: ...
 
 
 class TopicMessages(Component):
@@ -55,6 +54,7 @@ class TopicMessages(Component):
         throttle: Takes a topic's events instead of its ingress handler when the topic has used up its credit.
         holding: Takes the events that must wait for the store.
         default_max_block: Backpressure budget, in seconds, of a subscriber that requests none.
+        on_hub_event: Takes an event that another hub has sent.
         on_subscribe: Called after a spoke has subscribed.
         on_unsubscribe: Called with the patterns that a spoke has unsubscribed from.
     """
@@ -70,9 +70,11 @@ class TopicMessages(Component):
         rng: Random,
         *,
         default_max_block: float,
+        on_hub_event: Callable[[Session, Message, bytes], None],
         on_subscribe: Callable[[], None],
         on_unsubscribe: Callable[[Session, list[str]], None],
     ) -> None:
+        self._on_hub_event = on_hub_event
         self._after_subscribe, self._after_unsubscribe = on_subscribe, on_unsubscribe
         self._sessions, self.topics, self._limits, self._gossip = sessions, topics, limits, gossip
         self._throttle, self._holding, self._rng, self._store = throttle, holding, rng, topics.store
@@ -101,18 +103,18 @@ class TopicMessages(Component):
     def on_event(self, session: Session, message: Message, frame: bytes) -> None:
         """Check a published event and pass it to its topic, or answer with a ``hub.error``."""
         topic = message.type
-        if topic.startswith(RESERVED_PREFIXES):
+        if topic.startswith(RESERVED_PREFIXES) and not (session.is_hub and topic.startswith(HUB_TOPIC_PREFIXES)):
             code = "UNKNOWN_TYPE" if not topic.startswith("__") else "RESERVED_TOPIC"
             name = topic[:MAX_ABOUT_CHARS]
             self._sessions.send_error(
                 session.peer, code, f"{name!r} is a reserved name, and not a message type that this hub knows", name
             )
             return
+        if session.is_hub:
+            self._on_hub_event(session, message, frame)
+            return
         if not session.permissions.everything and not session.permissions.may("publish", topic):
             self._sessions.deny(session, "publish", topic)
-            return
-        if session.is_hub:
-            self._gossip.relayed(session, message, frame)
             return
         session.batch_events += 1
         try:

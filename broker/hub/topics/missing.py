@@ -2,7 +2,7 @@
 subscribers.
 
 A subscription that matches such a topic cannot be complete, so its spoke is sent a ``gap`` and the verdict becomes
-``unknown``. gossip/unshared.py, cluster/links.py and replication/replicator.py detect these topics.
+``unknown``. gossip/unshared.py, cluster/links.py and shared_topics.py detect these topics.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ of the ``topic.begin`` message."""
 REASONS: Final[dict[Reason, str]] = {
     "no_gossip": "one of the two hubs has gossip.enabled = false, or their gossip.message_bytes differ",
     "no_swarm": "one of the two hubs has no swarm for it (too many topics have one, or it has too many publishers)",
-    "not_copied": "it is not copied from Redis (topics.max_topics is reached here, or topics.retention excludes it)",
+    "not_copied": "topics.retention excludes it here, but not at the hub that stores it in Redis",
 }
 """The log text for each reason why another hub's events do not reach this hub."""
 MAX_MISSING_TOPICS: Final = 50_000
@@ -104,13 +104,9 @@ class MissingTopics:
             return
         for topic in topics:
             self._topics.setdefault((reason, topic), set()).add(hub)
-        affected: dict[int, list[str]] = {}
         for topic in new:
             self._indexes[reason].add(topic)
-            for peer in self._subscriptions.match(topic):
-                affected.setdefault(peer, []).append(topic)
-        for peer, matched in affected.items():
-            self._notify(peer, matched, reason)
+        self.notify_subscribers(new, reason)
         if new and (now := self._clock.monotonic()) >= self._log_after:
             self._log_after = now + LOG_INTERVAL
             log.warning(
@@ -118,6 +114,15 @@ class MissingTopics:
                 "(%d such topics so far)",
                 *(new[0], hub[:10], REASONS[reason], len(self._topics)),
             )
+
+    def notify_subscribers(self, topics: Sequence[str], reason: str) -> None:
+        """Tell the subscribers of some topics that they may have missed events."""
+        affected: dict[int, list[str]] = {}
+        for topic in topics:
+            for peer in self._subscriptions.match(topic):
+                affected.setdefault(peer, []).append(topic)
+        for peer, matched in affected.items():
+            self._notify(peer, matched, reason)
 
     def discard(self, hub: str, topic: str) -> None:
         """Remove a topic from those whose events at another hub of the cluster are known not to reach this hub."""
@@ -159,7 +164,7 @@ class MissingTopics:
         copied = self._cluster.shares_store and reason != "not_copied"
         return not (copied and (pattern is None or all_durable(self._store.rules, pattern)))
 
-    def _notify(self, peer: int, topics: list[str], reason: Reason) -> None:
+    def _notify(self, peer: int, topics: list[str], reason: str) -> None:
         """Tell a subscriber that it may be missing other hubs' events on some topics or patterns. A spoke of an earlier
         release applies that to all its subscriptions."""
         if peer in self._lagging.last_watermarks:  # older spokes have no message for it

@@ -167,6 +167,13 @@ class TopicRegistry:
         reserve = self._max_topics // RESERVE_DIVISOR or 1
         return len(self.by_name) >= protected + reserve or self._surplus_protected() is not None
 
+    @property
+    def surplus(self) -> int:
+        """The number of topics beyond the limit that `is_full` applies."""
+        protected, reserve = len(self._consumption.protected), self._max_topics // RESERVE_DIVISOR or 1
+        limit = max(self._max_topics, min(protected, self._max_topics) + reserve)
+        return max(len(self.by_name) - limit, protected - self._max_topics if self._surplus_protected() else 0)
+
     def _surplus_protected(self) -> str | None:
         """Return a finished topic among those that are retained until acknowledged, if they are at the limit."""
         at_limit = len(self._consumption.protected) >= self._max_topics

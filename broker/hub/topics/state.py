@@ -92,6 +92,10 @@ class IngressHandler:
         """Handle the announcement that the (publisher, epoch) ``key`` has published up to sequence number ``seq``,
         which the hub has not received yet."""
 
+    def on_logged(self, publisher: str, epoch: str, first: int, frames: list[bytes]) -> None:
+        """Handle a sequence's events from the number ``first`` on that a shared log has, and the ring may lack. No
+        earlier ones will come."""
+
     def heads_beyond_ring(self) -> dict[tuple[str, str], int]:
         """Return the newest known sequence number of each (publisher, epoch) that has events which are not in the
         topic's ring buffer yet."""

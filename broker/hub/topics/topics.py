@@ -124,7 +124,7 @@ class Topics(Component, StoreListener):
         )
         self.by_name = registry.by_name
         """The registry's table of all topics by name, least recently active first. Do not modify it."""
-        fan_out = self._fan_out = FanOut(registry, sessions, clock, send)
+        fan_out = self.fan_out = FanOut(registry, sessions, clock, send)
         lagging = self.lagging = Backlog(
             store, self.schedule_flush, transport, registry, fan_out, subscriptions, sessions, metrics, clock
         )
@@ -145,6 +145,9 @@ class Topics(Component, StoreListener):
         store.add_listener(self)
         metrics.on_topic_label_removed = self._on_label_removed
         metrics.registry.register(TopicGauges(self.by_name, sessions, self.missing, self.log_subscriptions))
+
+    def on_hub_connected(self, hub: Session) -> None:
+        """Handle another hub that has connected, before any topic is shared with it."""
 
     def set_listener(self, listener: TopicListener) -> None:
         """Set the object that is told of topics that open, close or get events. Call it before `restore`."""
@@ -336,29 +339,36 @@ class Topics(Component, StoreListener):
             self._listener.on_events(victim)
         self._listener.on_topic_closed(victim)
         self.lagging.flush_topic(victim)
-        self._fan_out.cancel_acks(victim)
         if victim.stored:
-            if victim.stored.first < victim.stored.next:
-                log.warning(
-                    "topic %s and its stored events are deleted because the hub has too many topics: raise "
-                    "topics.max_topics",
-                    victim.topic,
-                )
+            self._warn_of_eviction(victim)
             self.store.delete(victim.topic)
             # Acknowledge only when a crash can no longer hide that the topic was deleted.
             self.store.when_stored(lambda: self._send_final_acks(victim))
         else:
             self._send_final_acks(victim)
-        for peer in members.union(victim.lagging):
-            self.lagging.send_heads(victim, peer)
-        self.watermarks.on_topic_evicted(victim)
-        self._registry.remove(victim)
-        self.lagging.on_topic_evicted(victim)
-        self._fan_out.on_topic_evicted(victim)
+        self._close(victim, members)
+
+    def _warn_of_eviction(self, victim: TopicState) -> None:
+        if victim.stored and victim.stored.first < victim.stored.next:
+            log.warning(
+                "topic %s and its stored events are deleted because the hub has too many topics: raise "
+                "topics.max_topics",
+                victim.topic,
+            )
+
+    def _close(self, state: TopicState, members: set[int]) -> None:
+        """Forget a topic whose swarm has ended. ``members`` were its gossip subscribers."""
+        self.fan_out.cancel_acks(state)
+        for peer in members.union(state.lagging):
+            self.lagging.send_heads(state, peer)
+        self.watermarks.on_topic_evicted(state)
+        self._registry.remove(state)
+        self.lagging.on_topic_evicted(state)
+        self.fan_out.on_topic_evicted(state)
 
     def _send_final_acks(self, state: TopicState) -> None:
         for head in state.ring.final_acks():
-            self._fan_out.ack(state, *head)
+            self.fan_out.ack(state, *head)
 
     # Stored topics.
 
@@ -428,13 +438,13 @@ class Topics(Component, StoreListener):
         state = self.by_name[topic]
         self._warned.clear()
         state.unacked = state.unacked or 1  # so that acknowledgements withheld now are released later
-        self._fan_out.release_acks(state)
+        self.fan_out.release_acks(state)
         if state.ring.sequences.evicted:
             self.lagging.announce_forgotten_sequences(state)
 
     def on_events_removed(self, topic: str) -> None:
         self.by_name[topic].ring.forget_watermarks(self.store.topics[topic].first)
-        self._fan_out.release_acks(self.by_name[topic])
+        self.fan_out.release_acks(self.by_name[topic])
         self._account(self.by_name[topic])
 
     def on_store_failed(self, topic: str) -> None:
@@ -471,31 +481,31 @@ class Topics(Component, StoreListener):
                 self._listener.on_events(state)
                 lagging.flush_topic(state)
                 if state in lagging.topics:
-                    self._fan_out.check_lagging(state)
+                    self.fan_out.check_lagging(state)
                     lagging.feed_all(state)
                 if state.stored:
                     self.store.on_appended(
                         state.stored, fanned_out=bool(len(state.fan_out_set) or state.gossip_subscribers)
                     )
                 else:
-                    self._fan_out.schedule_acks(state)
+                    self.fan_out.schedule_acks(state)
                 registry.account(state, most_recent=True)
                 if state.ring.sequences.evicted:
                     lagging.announce_forgotten_sequences(state)
             if registry.bytes > registry.max_bytes:
                 for state in registry.evict_events():
-                    self._fan_out.check_lagging(state)
+                    self.fan_out.check_lagging(state)
         if lagging.ready:
             lagging.run_replays()
         if self._publisher_waits:
             self._publisher_waits = False
-            self._fan_out.send_delayed_acks()
+            self.fan_out.send_delayed_acks()
             self.store.hurry()
         if lagging.progressed:
             lagging.release_acks()
         if self.watermarks.awaiting_catch_up:
             self.watermarks.notify_caught_up()
-        return self._fan_out.next_deadline(now, self.watermarks.next_deadline)
+        return self.fan_out.next_deadline(now, self.watermarks.next_deadline)
 
     def subscribe(
         self,
@@ -536,7 +546,7 @@ class Topics(Component, StoreListener):
                 self._pauses.remove(peer, pattern)
                 accepted.append(pattern)
                 self._expect_events(pattern)
-        self._requests.add(
+        self._enqueue(
             SubscribeRequest(
                 peer=peer,
                 patterns=accepted,
@@ -550,6 +560,9 @@ class Topics(Component, StoreListener):
             )
         )
         return refused
+
+    def _enqueue(self, request: SubscribeRequest) -> None:
+        self._requests.add(request)
 
     def _answer(self, request: SubscribeRequest) -> None:
         """Reply to a subscribe request, and start delivery on those of its patterns that are still subscribed."""
@@ -661,12 +674,12 @@ class Topics(Component, StoreListener):
         Nothing is sent while the hub holds back acknowledgements because the topic's gossip queue is full.
         """
         if not state.acks_withheld:
-            self._fan_out.ack(state, publisher, epoch, state.ring.ackable(publisher, epoch))
+            self.fan_out.ack(state, publisher, epoch, state.ring.ackable(publisher, epoch))
 
     def release_acks(self, state: TopicState) -> None:
         """Send a topic's publishers the acknowledgements that the hub held back to slow them down while its gossip
         queue was full."""
-        self._fan_out.release_acks(state)
+        self.fan_out.release_acks(state)
 
     def unsubscribe(self, peer: int, patterns: Sequence[str]) -> list[str]:
         """Unsubscribe a connection from topic patterns, and return those to which it was subscribed."""
@@ -678,7 +691,7 @@ class Topics(Component, StoreListener):
             self.lagging.flush_topic(state)
             if peer not in self.subscriptions.match(state.topic):
                 self.lagging.leave(state, peer)
-                self._fan_out.release_acks(state)
+                self.fan_out.release_acks(state)
             else:
                 self._update_pause_state(state, peer)
         return removed
@@ -743,5 +756,5 @@ class Topics(Component, StoreListener):
     def tick(self, now: float) -> None:
         """Stop waiting for subscribers that have delayed publishers for too long, and send the acknowledgements and
         resume positions (watermarks) that are due."""
-        self._fan_out.tick(self.lagging.topics)
+        self.fan_out.tick(self.lagging.topics)
         self.watermarks.tick(now)

@@ -266,6 +266,11 @@ class Watermarks:
             self._save()
         return is_new
 
+    @property
+    def life(self) -> str:
+        """The id by which the hub recognises at its next start that it has the same store."""
+        return self.incarnation
+
     # The counter.
 
     @property
@@ -290,42 +295,39 @@ class Watermarks:
             self._evicting[state] = state.beginnings(None)
             self._store.when_stored(lambda: self._evicting.pop(state, None))
 
-    def record_missed(self, topic: str) -> None:
-        """Record that another hub had events on a topic that this hub will never receive."""
-        self._number = self.advance() + 1
-        self._forget(topic, self._number - 1)
-
-    def record_missed_everywhere(self) -> None:
-        """Record that this hub may have missed events on any topic, and notify all subscribers immediately."""
-        self._forgotten_through = self.advance()
-        self._number += 1
-        self._save()
-        for peer in list(self._lagging.last_watermarks):
-            self._lagging.send_now(peer, [encode("topic.begin", {"gap": "forgot"})])
-
     def _forget(self, name: str, watermark: int) -> None:
         """Record that the hub no longer knows the past events of the topic ``name``.
 
         Subscribers that resume from ``watermark`` (a value of the hub-wide resume counter) or earlier will be warned
         that they may have missed some.
         """
-        self._evicted[name] = max(self._evicted.pop(name, -1), watermark)
-        changed = [name]
-        if len(self._evicted) > MAX_EVICTED_TOPICS:
-            changed.append(next(iter(self._evicted)))
-            self._forgotten_through = max(self._forgotten_through, self._evicted.pop(changed[-1]))
+        changed = self._remember_evicted(name, watermark)
         if self._store.persistent:
             self._save()
             for topic in changed:
                 self._store.put(EVICTED_RECORDS, topic, self._evicted.get(topic))
 
-    def watermark_of(self, since: Any) -> int | None:
+    def _remember_evicted(self, name: str, watermark: int) -> list[str]:
+        """Add a topic to the evicted ones. Return it, and the oldest if that had to go."""
+        self._evicted[name] = max(self._evicted.pop(name, -1), watermark)
+        changed = [name]
+        if len(self._evicted) > MAX_EVICTED_TOPICS:
+            changed.append(next(iter(self._evicted)))
+            self._forgotten_through = max(self._forgotten_through, self._evicted.pop(changed[-1]))
+        return changed
+
+    def _watermark_for(self, since: Any, patterns: Sequence[str]) -> int | None:
+        """Return the watermark in ``since`` that is valid for all topics that match the patterns."""
+        return self.watermark_of(since)
+
+    def watermark_of(self, since: Any, *, is_stored: bool = True) -> int | None:
         """Return the value of this hub's resume counter (watermark) that a subscriber sent in the ``since`` of its
         subscribe request.
 
         Return 0 if ``since`` has no watermarks at all, which asks for the whole history. Return None if none of them is
         valid here, for example because the hub has lost its history since it issued one. A watermark from before a
-        restore counts at most up to the backup, and `has_forgotten_since` is true for it.
+        restore counts at most up to the backup, and `has_forgotten_since` is true for it. ``is_stored`` says
+        whether the watermark is for topics that are stored, which matters in a shared log.
         """
         if not isinstance(since, Mapping) or WATERMARKS_KEY not in since:
             return 0
@@ -363,7 +365,7 @@ class Watermarks:
             return StartPosition(since)
         if WATERMARKS_KEY not in since:
             return StartPosition(since.get(state.topic, {}))
-        known = self.watermark_of(since)
+        known = self.watermark_of(since, is_stored=state.stored is not None)
         return StartPosition(
             since.get(state.topic), state.ring.index_after_watermark(known or 0), known is not None, known or 0
         )
@@ -393,7 +395,7 @@ class Watermarks:
             continuations: Where sequences continue after the subscriber's watermark, if that was looked up.
             listed: For the topics of which the reply omits sequences, the other ones.
         """
-        number, known = self.advance(), self.watermark_of(since)
+        number, known = self.advance(), self._watermark_for(since, patterns)
         last_sent = self._lagging.last_watermarks.setdefault(peer, number)
         checked = () if since == "last" else states  # forgotten publishers do not matter for a last value
         unlisted = self._unlisted_events(checked, known) if tag and since is not None and known is not None else {}

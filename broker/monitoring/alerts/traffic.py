@@ -153,7 +153,7 @@ RULES: Final = (
 
             - `no_gossip`: one of the hubs has `gossip.enabled = false`, or their `gossip.message_bytes` differ.
             - `no_swarm`: too many topics have a swarm, or the topic has too many publishers.
-            - `not_copied`: the topic is not copied from Redis, because this hub has reached `topics.max_topics` or its
+            - `not_copied`: another hub stores the topic in Redis, but this hub's
               `topics.retention` excludes the topic.
             """,
         console=Console("The log names the topics and the cause. Their subscribers get the verdict unknown.", "topics"),

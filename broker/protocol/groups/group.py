@@ -100,6 +100,11 @@ class ConsumerGroup:
             self.progress.add(track := TopicProgress(topic, self._generation + created, created))
         return track
 
+    def on_topic_created(self, track: TopicProgress, created: int) -> None:
+        """Record the offset at which a shared log has created a topic that the group has tracked without events."""
+        track.generation, track.created = self._generation + created, created
+        self.progress.cursor.changed[track.topic] = None
+
     def start_topic(self, bounds: TopicBounds, start: int, *, at_cursor: bool = False) -> TopicProgress:
         """Add a topic's stored events from the index ``start`` on, and skip the others. Then call
         `GroupProgress.reread`.

@@ -10,7 +10,7 @@ key                         value
 ==========================  ===========================================================================
 
 Records are *unfolded* when every topic of a group has a complete `TopicRecord`. Earlier releases stored them like that,
-without a cursor. A group is always rebuilt from that form, and a failover translates it.
+without a cursor. A group is always rebuilt from that form.
 """
 
 from __future__ import annotations

@@ -62,6 +62,20 @@ class Incarnations:
             self._ended, dropped = ended[-MAX_INCARNATIONS:], ended[:-MAX_INCARNATIONS]
             self._forgot_rules = saved["forgot_rules"] or any(one.rules is not None for one in dropped)
 
+    @classmethod
+    def of_shared_log(
+        cls,
+        store: int,
+        current: int,
+        rules: Mapping[str, bool],
+        ended: Sequence[tuple[int, int, int, Mapping[str, bool] | None]],
+    ) -> Incarnations:
+        """Return the incarnations of a log that records them itself: the id, last head, last version and rules of each
+        that has ``ended``."""
+        incarnations = cls(None, current, 0, 0, rules)
+        incarnations.store, incarnations._ended = store, list(map(_Ended._make, ended))
+        return incarnations
+
     def record(self) -> dict[str, Any]:
         """Return the incarnations as JSON, to be stored before any token is issued."""
         return {

@@ -78,6 +78,8 @@ class Change(NamedTuple):
     after: PresenceRecord | None
     publishes_will: bool = False
     """Whether this hub must publish the will in ``before``."""
+    is_merged: bool = False
+    """Whether another hub has made the change."""
 
 
 @dataclass(slots=True)
@@ -225,14 +227,14 @@ class PresenceTable:
             if not record.is_online:
                 self._doubted.setdefault(node_id, now.monotonic + self._limits.stale_connection)
             elif record.hub == self._hub or not self._is_connected(record):
-                self._put(record, now)
+                self._put(record, now, is_merged=True)
                 self.claim_again(node_id, now)
                 return
         if record.hub == self._hub and record.is_online:  # a claim of an earlier run, which this hub had not stored
             self._put(record._replace(status=Status.DISCONNECTED), now)
             self.pending[node_id] = _PendingWill(now.monotonic + max(record.after, self._limits.reconnect))
         else:
-            self._put(record, now)
+            self._put(record, now, is_merged=True)
 
     def _on_reachable_changed(self, before: frozenset[str], now: Now) -> None:
         if not (changed := before ^ self.peers.reachable):
@@ -305,12 +307,12 @@ class PresenceTable:
 
     # Records.
 
-    def _put(self, record: PresenceRecord, now: Now, *, publishes_will: bool = False) -> None:
+    def _put(self, record: PresenceRecord, now: Now, *, publishes_will: bool = False, is_merged: bool = False) -> None:
         node_id = record.node_id
         before = self.online.pop(node_id, None) or self._offline.pop(node_id, None)
         pending = self.pending.pop(node_id, None)
         self.claimed.discard(node_id)
-        self.changes.append(Change(node_id, before, record, publishes_will))
+        self.changes.append(Change(node_id, before, record, publishes_will, is_merged))
         self.peers.mark_unsent(node_id)
         if not record.is_online:
             self._offline[node_id] = record

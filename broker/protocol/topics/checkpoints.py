@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple
 
 from broker.protocol.topics.handshake import HubWatermark
-from broker.protocol.topics.positions import COMPACT_KEY, WATERMARKS_KEY
+from broker.protocol.topics.positions import COMPACT_KEY, WATERMARKS_KEY, set_watermark
 from broker.protocol.topics.sequence import Key, Sequences
 
 __all__ = ["Checkpoints"]
@@ -81,7 +81,7 @@ class Checkpoints:
         while self._pending and self._pending[0].queued <= read:
             _, watermark, at, covers = reached = self._pending.popleft()
             self._reached_at = max(self._reached_at, at)
-            self._watermarks[watermark.hub] = watermark.incarnation, watermark.number
+            set_watermark(self._watermarks, *watermark)
             if covers:
                 self._covering = reached
 

@@ -62,6 +62,18 @@ class Entries:
         self._byte_offsets.extend(islice(accumulate(map(len, frames), initial=before), 1, None))
         return self._byte_offsets[-1] - before
 
+    def truncate(self, index: int) -> None:
+        """Remove the events from the log position ``index`` on."""
+        at = index - self._base
+        del self._sequences[at:], self._seqs[at:], self._arrivals[at:], self._frames[at:], self._byte_offsets[at + 1 :]
+
+    def has_run(self, index: int, sequence: RingSequence, first_seq: int, count: int) -> bool:
+        """Return whether ``count`` consecutive events of a sequence lie at the log position ``index``."""
+        begin = index - self._base
+        if self._sequences[begin : begin + count].count(sequence) != count:
+            return False
+        return self._seqs[begin] == first_seq and self._seqs[begin + count - 1] == first_seq + count - 1
+
     def origin_at(self, index: int) -> tuple[RingSequence, int]:
         """Return the publisher's record and the sequence number of the event at a position in the topic's log."""
         sequence = self._sequences[index - self._base]

@@ -30,7 +30,14 @@ from enum import Enum
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from broker.protocol.topics.patterns import matches
-from broker.protocol.topics.positions import COMPACT_KEY, WATERMARKS_KEY, SequenceStart, Since, without_extra_epochs
+from broker.protocol.topics.positions import (
+    COMPACT_KEY,
+    WATERMARKS_KEY,
+    SequenceStart,
+    Since,
+    set_watermark,
+    without_extra_epochs,
+)
 from broker.protocol.topics.sequence import MAX_TRACKERS, Key, Sequences
 from broker.protocol.topics.times import StartTime
 from broker.protocol.topics.verdict import Verdict, combined_status
@@ -48,7 +55,7 @@ UNKNOWN_HISTORY_REASONS: Final = {
     "refused": "the hub has refused a pattern",
     "no_gossip": "the hubs of this cluster do not exchange events: gossip is disabled at one, or set up differently",
     "no_swarm": "events at another hub do not reach this hub: one of them has no swarm for a subscribed topic",
-    "not_copied": "events at another hub do not reach this hub: it does not copy a subscribed topic from Redis",
+    "not_copied": "events at another hub do not reach this hub: its retention rules exclude a subscribed topic",
     "joining": "the hub has not learned yet which earlier events the other hubs of its cluster have",
     "inherited": "the hub got its history from another hub, which cannot tell whether earlier events are missing",
     "old": "this hub does not report where sequences start",
@@ -385,6 +392,6 @@ class Handshake(Generic[T]):
         incarnation, number = self.watermarks.get(watermark.hub, ("", 0))
         if watermark.incarnation == incarnation and watermark.number < number:
             return None
-        self.watermarks[watermark.hub] = watermark.incarnation, watermark.number
+        set_watermark(self.watermarks, *watermark)
         # Positions do not record gaps. With this watermark, a restarted program would never learn of a missing event.
         return watermark if self._sequences.is_gapless else None

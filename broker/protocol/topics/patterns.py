@@ -12,7 +12,7 @@ Rules:
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final, Literal, get_args
 
@@ -203,6 +203,8 @@ class SubscriptionTable:
         self._patterns: dict[Peer, dict[str, SubscribeOptions]] = {}
         self._counts: dict[str, int] = {}
         self._cache: dict[str, Mapping[Peer, SubscribeOptions]] = {}
+        self.on_pattern_changed: Callable[[str, bool], None] = lambda pattern, is_subscribed: None
+        """Called when a pattern gains its first subscriber or loses its last."""
 
     def __len__(self) -> int:
         """Return the number of subscriptions, counting each pair of peer and pattern."""
@@ -223,6 +225,8 @@ class SubscriptionTable:
             )
         peer_patterns[pattern] = options
         self._counts[pattern] = self._counts.get(pattern, 0) + new
+        if new and self._counts[pattern] == 1:
+            self.on_pattern_changed(pattern, True)
         tokens = pattern.split(".")
         has_tail = tokens[-1] == ">"
         node = self._root
@@ -242,6 +246,7 @@ class SubscriptionTable:
         self._counts[pattern] -= 1
         if not self._counts[pattern]:
             del self._counts[pattern]
+            self.on_pattern_changed(pattern, False)
         self._prune(peer, pattern)
         self._cache.clear()
         return True

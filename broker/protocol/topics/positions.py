@@ -29,6 +29,7 @@ __all__ = [
     "parse_origin",
     "parse_since",
     "received_up_to",
+    "set_watermark",
     "without_extra_epochs",
 ]
 
@@ -54,6 +55,8 @@ It is not a valid topic.
 COMPACT_KEY: Final = "compact"
 """The key of an entry among the watermarks of saved positions which says that the positions leave out sequences that
 were read. It is not a valid NodeId."""
+MAX_WATERMARK_HUBS: Final = 16
+"""The most hubs whose watermarks a subscriber keeps. Hubs without a disk have a new NodeId at each start."""
 
 
 class SequenceStart(NamedTuple):
@@ -152,6 +155,14 @@ def iter_positions(positions: Positions) -> Iterator[tuple[str, Origin]]:
         if topic != WATERMARKS_KEY:
             for name, (epoch, seq) in publishers.items():
                 yield topic, Origin(name.removesuffix(extra_epoch_key("", epoch)), epoch, seq)
+
+
+def set_watermark(watermarks: dict[str, tuple[str, int]], hub: str, incarnation: str, number: int) -> None:
+    """Record a hub's newest watermark, and forget the oldest hub's if there are more than `MAX_WATERMARK_HUBS`."""
+    watermarks.pop(hub, None)
+    watermarks[hub] = incarnation, number
+    if len(watermarks) > MAX_WATERMARK_HUBS:
+        del watermarks[next(one for one in watermarks if one != COMPACT_KEY)]
 
 
 def without_extra_epochs(positions: Positions) -> Positions:

@@ -346,6 +346,11 @@ class Ring:
         self.stored = index
         self._evict_to_capacity()
 
+    def has_tentative_gap(self, sequence: RingSequence) -> bool:
+        """Return whether events are missing before some uncommitted ones of a sequence. A shared log may have them."""
+        count = len(sequence.indexes) - bisect_left(sequence.indexes, self.stored)
+        return count > 0 and sequence.newest - count > (sequence.stored if sequence.watermark else 0)
+
     def leave_to_store(self, index: int) -> None:
         """Evict from memory the events before the log index ``index``, which are already in the store.
 

@@ -51,7 +51,65 @@ def batch_of(*runs, **more):
 RUNS = [run(0, 1, 3), run(3, 1, 2, author=BOB), run(5, 4, 1)._replace(expires=1.6e9), run(6, 9, 4)]
 
 
-class Contract:
+class ReadContract:
+    """The part that also applies to a shared log, into which a test plants the batches."""
+
+    def test_runs_are_read_whole_from_an_index_up_to_a_size(self, store):
+        store.write(batch_of(*RUNS, run(0, 1, 5, topic="t.other")))
+        assert store.read("t", 4, ALL) == RUNS[1:]
+        assert store.read("t", 5, 1) == RUNS[2:3]
+        assert store.read("t", 0, 61) == RUNS[:2]
+        assert store.read("t", 10, ALL) == store.read("none", 0, ALL) == []
+        assert store.oldest("t", 4, 2) == [one._replace(frames=[]) for one in RUNS[1:3]]
+
+    def test_runs_are_found_by_number(self, store):
+        store.write(batch_of(*RUNS, run(10, 1, 20, epoch="f" * 16)))
+        assert store.find("t", ANN, EPOCH, 3, ALL) == [RUNS[0], *RUNS[2:]]
+        assert store.find("t", ANN, EPOCH, 4, 1) == RUNS[2:3]
+        assert store.find("t", ANN, EPOCH, 5, ALL) == RUNS[3:]
+        assert store.find("t", BOB, EPOCH, 3, ALL) == []
+
+    def test_many_small_runs_and_large_ones_come_back_in_order(self, store):
+        rng, runs, index = random.Random(1), [], 0
+        for _ in range(1_500):
+            runs.append(run(index, index + 1, rng.randint(1, 3), size=1 << 20 if rng.random() < 0.002 else 20))
+            index = runs[-1].end
+        store.write(batch_of(*runs))
+        found = []
+        while some := store.read("t", found[-1].end if found else 0, 1 << 18):
+            found += some
+        assert found == runs
+
+    @pytest.mark.parametrize(("topics", "wanted"), [(1, 1), (3, 3), (3, 2), (200, 200), (200, 5), (200, 1)])
+    def test_the_log_is_read_in_the_order_of_arrival(self, store, topics, wanted):
+        rng, names = random.Random(topics), [f"t.{number}" for number in range(topics)]
+        batches, frames = interleaved(rng, names, 12)
+        for batch in batches:
+            store.write(batch)
+        chosen, head, start, found = set(rng.sample(names, wanted)), batches[-2].head, 0, []
+        while start < head:
+            runs, end = store.read_log(chosen, start, head, rng.choice([1, 5_000, ALL]))
+            assert start < end <= head
+            assert all(start <= one.offsets[0] and one.offsets[-1] < end for one in runs)
+            assert runs == sorted(runs, key=lambda one: one.offsets[-1])
+            found, start = found + frames_in_order(runs), end
+        before_head = frames[: -sum(one.events for one in batches[-1].runs)]
+        assert found == [frame for frame in before_head if frame.split()[0].decode() in chosen]
+
+    def test_rows_of_many_topics_are_found_in_one_query(self, store):
+        other = run(0, 1, 2, topic="u")
+        store.write(batch_of(*RUNS, other))
+        indexes = {"none": 0, "t": 4, "u": 1}
+        assert store.rows_at(indexes, ALL) == {"none": None, "t": RUNS[1], "u": other}
+        assert store.rows_at(indexes, 1) == {"none": None, "t": RUNS[1]}
+        assert store.rows_at({"t": 10, "u": 0}, None) == {"t": None, "u": header(other)}
+        assert store.rows_from({"t", "u", "none"}, 0) == {"t": header(RUNS[0]), "u": header(other)}
+        assert store.rows_from({"t", "u"}, RUNS[1].offsets[-1]) == {"t": header(RUNS[1])}
+        assert store.next_row(RUNS[0].offsets[-1] + 1) == header(other)
+        assert store.next_row(RUNS[-1].offsets[-1] + 1) is None
+
+
+class Contract(ReadContract):
     @pytest.fixture
     def store(self, opened):
         store = opened()
@@ -75,21 +133,6 @@ class Contract:
         assert again.load() == state
         assert again.read("t", 0, ALL) == RUNS
         again.close()
-
-    def test_runs_are_read_whole_from_an_index_up_to_a_size(self, store):
-        store.write(batch_of(*RUNS, run(0, 1, 5, topic="t.other")))
-        assert store.read("t", 4, ALL) == RUNS[1:]
-        assert store.read("t", 5, 1) == RUNS[2:3]
-        assert store.read("t", 0, 61) == RUNS[:2]
-        assert store.read("t", 10, ALL) == store.read("none", 0, ALL) == []
-        assert store.oldest("t", 4, 2) == [one._replace(frames=[]) for one in RUNS[1:3]]
-
-    def test_runs_are_found_by_number(self, store):
-        store.write(batch_of(*RUNS, run(10, 1, 20, epoch="f" * 16)))
-        assert store.find("t", ANN, EPOCH, 3, ALL) == [RUNS[0], *RUNS[2:]]
-        assert store.find("t", ANN, EPOCH, 4, 1) == RUNS[2:3]
-        assert store.find("t", ANN, EPOCH, 5, ALL) == RUNS[3:]
-        assert store.find("t", BOB, EPOCH, 3, ALL) == []
 
     def test_a_retried_batch_with_additions_is_written_once(self, store):
         store.write(batch_of(*RUNS[:2]))
@@ -120,33 +163,6 @@ class Contract:
         assert again.read("t", 0, ALL) == again.find("t", ANN, EPOCH, 1, ALL) == [recreated]
         again.close()
 
-    def test_many_small_runs_and_large_ones_come_back_in_order(self, store):
-        rng, runs, index = random.Random(1), [], 0
-        for _ in range(1_500):
-            runs.append(run(index, index + 1, rng.randint(1, 3), size=1 << 20 if rng.random() < 0.002 else 20))
-            index = runs[-1].end
-        store.write(batch_of(*runs))
-        found = []
-        while some := store.read("t", found[-1].end if found else 0, 1 << 18):
-            found += some
-        assert found == runs
-
-    @pytest.mark.parametrize(("topics", "wanted"), [(1, 1), (3, 3), (3, 2), (200, 200), (200, 5), (200, 1)])
-    def test_the_log_is_read_in_the_order_of_arrival(self, store, topics, wanted):
-        rng, names = random.Random(topics), [f"t.{number}" for number in range(topics)]
-        batches, frames = interleaved(rng, names, 12)
-        for batch in batches:
-            store.write(batch)
-        chosen, head, start, found = set(rng.sample(names, wanted)), batches[-2].head, 0, []
-        while start < head:
-            runs, end = store.read_log(chosen, start, head, rng.choice([1, 5_000, ALL]))
-            assert start < end <= head
-            assert all(start <= one.offsets[0] and one.offsets[-1] < end for one in runs)
-            assert runs == sorted(runs, key=lambda one: one.offsets[-1])
-            found, start = found + frames_in_order(runs), end
-        before_head = frames[: -sum(one.events for one in batches[-1].runs)]
-        assert found == [frame for frame in before_head if frame.split()[0].decode() in chosen]
-
     def test_a_read_of_the_log_can_start_inside_a_row_and_skips_what_was_cut(self, store):
         store.write(batch := batch_of(*RUNS))
         assert store.read_log({"t"}, RUNS[1].offsets[-1], batch.head, ALL) == (RUNS[1:], batch.head)
@@ -154,15 +170,3 @@ class Contract:
         assert store.read_log(set(), 0, batch.head, ALL) == ([], batch.head)
         store.write(WriteBatch(cuts={"t": 5}, topics={"t": TopicRow(5, 10)}))
         assert store.read_log({"t", "none"}, 0, batch.head, ALL) == (RUNS[2:], batch.head)
-
-    def test_rows_of_many_topics_are_found_in_one_query(self, store):
-        other = run(0, 1, 2, topic="u")
-        store.write(batch_of(*RUNS, other))
-        indexes = {"none": 0, "t": 4, "u": 1}
-        assert store.rows_at(indexes, ALL) == {"none": None, "t": RUNS[1], "u": other}
-        assert store.rows_at(indexes, 1) == {"none": None, "t": RUNS[1]}
-        assert store.rows_at({"t": 10, "u": 0}, None) == {"t": None, "u": header(other)}
-        assert store.rows_from({"t", "u", "none"}, 0) == {"t": header(RUNS[0]), "u": header(other)}
-        assert store.rows_from({"t", "u"}, RUNS[1].offsets[-1]) == {"t": header(RUNS[1])}
-        assert store.next_row(RUNS[0].offsets[-1] + 1) == header(other)
-        assert store.next_row(RUNS[-1].offsets[-1] + 1) is None

@@ -5,10 +5,11 @@ import contextlib
 import orjson
 import pytest
 
-from broker.hub.store import TopicRow, WriteBatch
 from broker.hub.store.redis import RedisStore
+from broker.hub.store.shared_log import LogChange, Trim
 from tests.hub.store.contract import ALL, ANN, EPOCH, batch_of, header, run
 from tests.hub.store.test_durable_topics import publish_all, read
+from tests.redis.logs import plant
 from tests.redis.servers import DURABLE, RedisServer
 from tests.rig import TIMEOUT, a_hub, details, spokes, take
 
@@ -50,7 +51,7 @@ async def test_a_group_reports_an_undecodable_entry_as_lost_and_goes_on(tmp_path
         async with worker.subscribe("jobs.*", group="g"):
             pass
         await publish_all(hub, "jobs.a", range(3), apart=True)
-    rewrite(server, f"broker:hub:{hub.node_id}:runs:jobs.a", {position}, with_head(bytes(20)))
+    rewrite(server, "broker:log:runs:jobs.a", {position}, with_head(bytes(20)))
     intact = [job for job in range(3) if job != position]
 
     async with a_hub(**config) as hub, spokes(hub.ticket, "worker") as (worker,):
@@ -73,10 +74,11 @@ def test_any_damage_to_entries_costs_only_their_own_events(server):
     runs = [run(place, place + 1, 1) for place in range(6)]
     intact = [runs[0], *runs[3:5]]
     for number, damage in enumerate(damages):
-        with contextlib.closing(RedisStore(server.url, hub=str(number))) as store:
+        with contextlib.closing(RedisStore(server.url, hub="h")) as store:
+            server.client.flushall()
             store.load()
-            store.write(batch_of(*runs))
-            rewrite(server, f"broker:hub:{number}:runs:t", {1, 2, 5}, damage)
+            plant(server, "broker:log", batch_of(*runs))
+            rewrite(server, "broker:log:runs:t", {1, 2, 5}, damage)
             assert store.read("t", 0, ALL) == store.find("t", ANN, EPOCH, 1, ALL) == intact, number
             assert store.read("t", 1, 1) == store.find("t", ANN, EPOCH, 2, 1) == [runs[3]], number
             assert store.read_log({"t"}, 0, 2**30, ALL).runs == intact, number
@@ -84,5 +86,5 @@ def test_any_damage_to_entries_costs_only_their_own_events(server):
             after = runs[0].offsets[-1] + 1
             assert store.rows_from({"t"}, after) == {"t": store.next_row(after)} == {"t": header(runs[3])}, number
             assert [one.start for one in store.oldest("t", 0, 2)] == [0, 3], number
-            store.write(WriteBatch(cuts={"t": 4}, topics={"t": TopicRow(4, 6)}))
+            store.commit(LogChange(trims={"t": Trim(0, 4, "age", 0)}))
             assert store.read("t", 0, ALL) == store.find("t", ANN, EPOCH, 1, ALL) == [runs[4]], number

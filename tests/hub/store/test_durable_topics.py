@@ -8,7 +8,7 @@ import pytest
 from broker.cli.app import main
 from broker.errors import TopicError
 from broker.hub.spokes import registrations
-from broker.hub.store import StoreLost, WriteBatch, retention
+from broker.hub.store import retention
 from broker.hub.store.sqlite import SqliteStore
 from broker.protocol.codec import encode
 from broker.protocol.topics import sequence_table
@@ -251,22 +251,6 @@ async def test_a_flipped_bit_loses_its_run_and_no_more(tmp_path, capsys):
         assert await read(hub, "t") == (["before", "after"], "lost([2, 2])")
         assert await repair(hub, sequence, 1, 3) == ["before", (2, 2, "damaged"), "after"]
         assert MetricValues(hub)("store_damaged_total") == 2
-
-
-async def test_events_that_an_engine_lost_are_reported_after_a_restart(tmp_path, monkeypatch):
-    write = SqliteStore.write
-
-    def emptied(store, _batch):
-        monkeypatch.setattr(SqliteStore, "write", write)
-        write(store, WriteBatch(deleted={"t"}, records=dict.fromkeys(store.load().records)))
-        raise StoreLost("it came back empty")
-
-    async with a_hub(data=tmp_path) as hub:
-        await publish_all(hub, "t", [1, 2])
-        monkeypatch.setattr(SqliteStore, "write", emptied)
-        await publish_all(hub, "u", [3])
-    async with a_hub(data=tmp_path) as hub:
-        assert await read(hub, "*") == ([3], "lost([1, 2])")
 
 
 async def test_the_write_backlog_of_a_hanging_store_is_bounded(tmp_path):

@@ -70,5 +70,5 @@ async def test_a_start_from_a_damaged_record_in_redis_advises_a_restore(tmp_path
         config = {"data": tmp_path / "data", "store": {"engine": server.url}}
         async with a_hub(**config) as hub:
             await publish_all(hub, "t", [1])
-        server.client.hset(f"broker:hub:{hub.node_id}:topics", "t", "\0")
+        server.client.hset("broker:log:topics", "t", "\0")
         assert "restore Redis from a backup" in await start_error(**config)

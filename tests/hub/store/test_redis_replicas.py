@@ -10,14 +10,14 @@ def status(*replicas, offset=100, id=b"first", former=b"0"):
 def tail_of(*numbers):
     """Return a tail whose commits each end at ten times their number in the replication stream."""
     tail = Tail(10_000)
-    for base, number in zip((0, *numbers), numbers, strict=False):
-        tail.add(Commit(number, base, ("PING",)), after := status(0, 0, offset=10 * number))
+    for number in numbers:
+        tail.add(Commit(number, ("PING",)), after := status(0, 0, offset=10 * number))
         tail.release(after, 2)
     return tail
 
 
 def missing(tail, stored):
-    return [commit.number for commit in tail.take_missing(stored)]
+    return [commit.version for commit in tail.consecutive_after(stored)]
 
 
 def test_a_commit_is_kept_until_every_expected_replica_has_it():
@@ -25,13 +25,7 @@ def test_a_commit_is_kept_until_every_expected_replica_has_it():
     tail.release(status(40), 2)
     assert len(tail) == 3
     tail.release(status(40, 10), 2)
-    assert (missing(tail, 4), missing(tail, 3), missing(tail, 1), missing(tail, 0), len(tail)) == (
-        [],
-        [4],
-        [2, 4],
-        [],
-        0,
-    )
+    assert (missing(tail, 4), missing(tail, 3), missing(tail, 1), missing(tail, 0)) == ([], [4], [2], [])
 
 
 def test_offsets_of_a_former_primary_release_nothing():

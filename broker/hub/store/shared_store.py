@@ -1,0 +1,472 @@
+"""The `TopicStore` of a hub whose log is shared with other hubs (shared_log.py).
+
+It asks the log for changes, and polls it for those of the others. Every result, also that of a read, is an update,
+which hub/topics/shared_topics.py applies before any callback runs. So the hub has always seen at least what it reads.
+
+The hub that holds the group coordinator's lease, the *leader*, also enforces retention and evicts topics.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any, Final, NamedTuple, TypeVar
+
+import orjson
+
+from broker.hub.store import StoredRun, StoreError, StoreLost, StoreReader, StoreState, TopicRow
+from broker.hub.store.blocks import assign_offsets
+from broker.hub.store.by_time import LATE_RECORD
+from broker.hub.store.shared_log import (
+    GROUP_RECORDS,
+    MISSED_RECORDS,
+    LogChange,
+    LogSnapshot,
+    LogUpdate,
+    SharedLog,
+)
+from broker.hub.store.shared_topic import SharedTopic
+from broker.hub.store.stored_topic import StoredTopic
+from broker.hub.store.timeline import JUMPS_RECORD
+from broker.hub.store.topic_store import LOSS_RECORD, Changes, OpenedStore, TopicStore
+from broker.protocol.topics.retention import RetentionPolicy
+from broker.protocol.topics.ring import Ring
+from broker.protocol.topics.shared_ring import SharedRing
+from broker.runtime.clock import Alarm
+
+__all__ = ["Followed", "SharedStore"]
+
+log = logging.getLogger("broker.hub")
+
+T = TypeVar("T")
+
+POLL_INTERVAL: Final = 0.1
+"""The most seconds between two looks at the log, and so how far a hub may be behind."""
+FIRST_POLL_DELAY: Final = 0.002
+"""Seconds after which the log is polled for forwarded events that a consumer group or a log reader waits for. The delay
+doubles while they are not there."""
+ADOPTION_DELAY: Final = 30.0
+"""Seconds after which a hub appends forwarded events that their own hub has not. A publisher that is alive resends them
+sooner, and only that keeps their order across topics."""
+SPARE_TOPICS: Final = 1_024
+"""How many topics beyond twice ``topics.max_topics`` a hub takes while it waits for the leader to evict some."""
+FINISHED_RECORDS: Final = "finished"
+"""The kind of the records in which the leader tells how far the groups have finished each ``until_acked`` topic."""
+
+Key = tuple[str, str]
+
+
+class Followed(NamedTuple):
+    """A topic whose ring has followed an update, from the index ``begin`` on. ``runs`` has all its new events, or
+    none."""
+
+    topic: SharedTopic
+    row: TopicRow
+    begin: int
+    runs: list[StoredRun]
+
+
+class SharedStore(TopicStore):
+    """A `TopicStore` on a `SharedLog`. ``has_other_hubs`` returns whether any other hub may write to it."""
+
+    is_shared = True
+    topics: dict[str, SharedTopic]  # type: ignore[assignment]
+
+    def __init__(self, opened: OpenedStore, *args: Any, has_other_hubs: Callable[[], bool], **kwargs: Any) -> None:
+        assert isinstance(opened.engine, SharedLog)
+        self._log, self._has_other_hubs = opened.engine, has_other_hubs
+        self.log_head, self.eras, self.was_behind = (
+            self._log.loaded.head,
+            self._log.loaded.eras,
+            self._log.loaded.is_reset,
+        )
+        self._rows_at_start = opened.state.topics
+        self._change = LogChange(must_write=True)
+        """The deletions, gaps and the like for the next commit."""
+        super().__init__(opened, *args, **kwargs)
+        self._change.rules = self.rules
+        self.apply: Callable[[LogUpdate], None]
+        """Applies an update to the hub's topics. It calls `adopt_records` and then `finish_update`."""
+        self.on_deposed: Callable[[], None] = lambda: None
+        """Called when the hub finds that it may no longer be the leader."""
+        self.on_interest: Callable[[str, bool], None] = lambda pattern, is_wanted: None
+        """Called when the hub starts or stops to have a use for the events that match a pattern."""
+        self.term = ""
+        """The token of this hub's lease while it is the leader, otherwise empty."""
+        self.interests = Counter[str]()
+        self._interest_changes: dict[str, bool] = {}
+        self._awaited: set[SharedTopic] = set()
+        """The topics that may have tentative events which another hub should append."""
+        self.evicting: set[str] = set()
+        """The topics whose deletion this hub has asked for."""
+        self._poll_alarm, self._poll_delay = Alarm(self._clock, self._poll), POLL_INTERVAL
+        self._is_reachable, self._must_restore, self._must_reload = True, False, False
+        self._healthy_since = self.now()
+        self.retention.is_active, self.retention.on_advanced = False, self._share_progress
+        self._late_at_start = list(orjson.loads(self._records.get(LATE_RECORD, b"[]")))
+        self._adopt_head(self._log.loaded)
+
+    def has_other_hubs(self) -> bool:
+        return self._has_other_hubs()
+
+    @property
+    def capability(self) -> str:
+        return f"log/{self.log_head.id:x}"
+
+    # Interest.
+
+    def add_interest(self, pattern: str, is_wanted: bool) -> None:
+        """Count one more or one fewer use of the events that match a pattern."""
+        self.interests[pattern] += 1 if is_wanted else -1
+        if self.interests[pattern] != is_wanted:
+            return
+        if not is_wanted:
+            del self.interests[pattern]
+        if self._interest_changes.pop(pattern, None) is None:
+            self._interest_changes[pattern] = is_wanted
+        self.on_interest(pattern, is_wanted)
+
+    def require(self, pattern: str) -> bool:
+        if is_stored := super().require(pattern):
+            self.add_interest(pattern, True)
+        return is_stored
+
+    def release(self, pattern: str) -> None:
+        if pattern in self._required_counts:
+            self.add_interest(pattern, False)
+        super().release(pattern)
+
+    # Leadership.
+
+    def set_term(self, token: str) -> None:
+        """Make this hub the leader under a lease's token or, if that is empty, end its term."""
+        if self.term and not token:  # records of groups that are not committed by now never will be
+            self._must_reload = True
+        self.term, self.retention.is_active = token, bool(token)
+        self.retention.wake(0)
+        self.schedule_commit()
+
+    def take_missed(self) -> list[str]:
+        """Return the topics of which acknowledged events may be missing, and have the next commit forget them."""
+        topics = list(self.records(MISSED_RECORDS))
+        for topic in topics:
+            self.put(MISSED_RECORDS, topic, None)
+        return topics
+
+    def _share_progress(self, topic: StoredTopic) -> None:
+        consumption = self.retention.consumption
+        if topic.policy.until_acked and consumption.first_unfinished is not None:
+            index = min(consumption.first_needed(topic), topic.stored)
+            if index != consumption.finished.get(topic.name):
+                consumption.finished[topic.name] = index
+                self.put(FINISHED_RECORDS, topic.name, [topic.created_offset, index])
+
+    def _adopt_progress(self, name: str) -> None:
+        created, index = orjson.loads(self._records.get((FINISHED_RECORDS, name), b"[-1, 0]"))
+        if (topic := self.topics.get(name)) is not None and topic.created_offset == created:
+            self.retention.consumption.finished[name] = index
+            self.retention.on_consumed(name)
+
+    # Requests for changes.
+
+    def _new_topic(self, name: str, ring: Ring, policy: RetentionPolicy, row: TopicRow) -> StoredTopic:
+        assert isinstance(ring, SharedRing)
+        return SharedTopic(name, ring, policy, row)
+
+    def add(self, name: str, ring: Ring, policy: RetentionPolicy, row: TopicRow | None = None) -> StoredTopic:
+        topic = super().add(name, ring, policy, row)
+        self._adopt_progress(name)
+        self._count_waiting(topic, topic.waiting_bytes)
+        return topic
+
+    def delete(self, name: str) -> None:
+        """Ask the log to delete a topic, which it does unless the topic has had further events."""
+        if (topic := self.topics.get(name)) is None:
+            self._change.deletions[name] = (row := self._rows_at_start[name]).created_offset, row.next
+        else:
+            self._change.deletions[name] = topic.created_offset, topic.stored
+            self.evicting.add(name)
+            self.retention.forget(topic)
+        self.schedule_commit()
+
+    def forget(self, topic: SharedTopic) -> None:
+        """Drop a topic that the log has deleted or has never had, and tell the listeners."""
+        if topic.name in self.evicting:
+            self.evicting.remove(topic.name)
+            self.retention.removed["room"] += topic.next - topic.first
+        self.size -= topic.size
+        self.retention.forget(topic)
+        for listener in self._listeners:
+            listener.on_topic_deleted(topic.name)
+        del self.topics[topic.name]
+        self._awaited.discard(topic)
+        self._count_waiting(topic, 0)
+        if self.retention.consumption.finished.pop(topic.name, None) is not None and self.term:
+            self.put(FINISHED_RECORDS, topic.name, None)
+
+    def on_appended(self, topic: StoredTopic, *, fanned_out: bool = True) -> None:
+        assert isinstance(topic, SharedTopic)
+        if topic.stored == topic.next:
+            self._count_waiting(topic, 0)
+            return
+        if topic.publishers or self._owns_all:
+            super().on_appended(topic, fanned_out=fanned_out)
+            return
+        self._count_waiting(topic, topic.ring.bytes_from(topic.stored))
+        if topic not in self._awaited:
+            self._awaited.add(topic)
+            topic.note_arrivals(self.now())
+        if self.is_required(topic.name):
+            self.poll_soon()
+
+    @property
+    def _owns_all(self) -> bool:
+        return self.has_outsiders or not self.has_other_hubs()
+
+    @property
+    def has_too_many_topics(self) -> bool:  # type: ignore[override]
+        return len(self.topics) >= 2 * self.limits.most_topics + SPARE_TOPICS
+
+    def _count_waiting(self, topic: StoredTopic, waiting: int) -> None:
+        super()._count_waiting(topic, waiting)
+        self.full = self.full or self.has_too_many_topics
+
+    def on_trimmed(self, topic: StoredTopic, size: int) -> None:
+        assert isinstance(topic, SharedTopic)
+        topic.freed[topic.first] = topic.freed.get(topic.first, 0) + size
+        super().on_trimmed(topic, size)
+
+    def put(self, kind: str, key: str, value: Any) -> None:
+        if (kind, key) != JUMPS_RECORD or not self.has_other_hubs():  # it would apply to the others' events too
+            super().put(kind, key, value)
+
+    def record_gap(self, topic: str) -> None:
+        """Record in the log that an unknown number of a topic's events will never be in it."""
+        self._change.gaps.add(topic)
+        self.schedule_commit()
+
+    def record_loss(self, loss: float) -> None:
+        self._change.is_loss = True
+        super().record_loss(loss)
+
+    def raise_version(self) -> None:
+        """Make the next commit a write, even if nothing has changed."""
+        self._change.must_write = True
+        self.schedule_commit()
+
+    @property
+    def is_committing(self) -> bool:
+        """Whether any hub may have events that this one has not seen committed."""
+        return self.has_other_hubs() or super().is_committing
+
+    # Polls and commits. A commit without changes is a poll.
+
+    def poll_soon(self) -> None:
+        """Look at the log shortly, because it is expected to have news."""
+        self._poll_delay = FIRST_POLL_DELAY
+        self._poll_alarm.set(self._clock.monotonic() + FIRST_POLL_DELAY)
+
+    def _poll(self) -> None:
+        self.schedule_commit(0.0)
+
+    def _job(self, run: Callable[[], T]) -> Callable[[], T]:
+        """Return a job for the worker that first tells the engine what this hub wants in its updates."""
+        interests, self._interest_changes = self._interest_changes, {}
+        must_reload, self._must_reload = self._must_reload, False
+
+        def job() -> T:
+            self._log.follow(interests)
+            if must_reload:
+                self._log.reload()
+            return run()
+
+        return job
+
+    def _commit(self) -> None:
+        self.commit_started = self._clock.monotonic()
+        if self._is_reachable:
+            change = self._build_change()
+            self._worker.submit(self._job(partial(self._log.commit, change)), partial(self._on_result, change))
+            return
+        # Building a commit of all that waits for a failing store would take the hub's time from its subscribers.
+        for topic in self._existing(self._next.topics):
+            self.topics[topic.name].note_arrivals(self.now())
+        self._writing, self._next, self._due = self._next, Changes(), None
+        probe = partial(self._log.commit, LogChange())
+        run = partial(self._log.restore, self._snapshot()) if self._must_restore else probe
+        self._worker.submit(self._job(run), partial(self._on_result, None))
+
+    def write_now(self) -> None:
+        self._rows_at_start = {}
+        change = self._build_change()
+        self._on_result(change, self._job(partial(self._log.commit, change))(), is_start=True)
+
+    def _build_change(self) -> LogChange:
+        for listener in reversed(self._listeners):
+            listener.on_commit_starting()
+        changes, change, now, owns_all = self._next, self._change, self.now(), self._owns_all
+        adopt_before = now - ADOPTION_DELAY if now - ADOPTION_DELAY >= self._healthy_since else -math.inf
+        for topic in list(self._awaited):
+            topic.note_arrivals(now)
+            if (since := topic.waiting_since) is None:
+                self._awaited.remove(topic)
+            elif since <= adopt_before or owns_all:
+                changes.topics[topic] = None
+        runs: list[StoredRun] = []
+        for topic in (self.topics[one.name] for one in self._existing(changes.topics)):
+            topic.note_arrivals(now)
+            runs += topic.runs_to_append(change, owns_all=owns_all, adopt_before=adopt_before)
+            topic.add_removals(change)
+        change.runs, change.at = assign_offsets(runs, 0)[0] if runs else [], now
+        if not self.term:
+            changes.records = {key: None for key in changes.records if key[0] != GROUP_RECORDS}
+        change.records = {key: self._records.get(key) for key in changes.records}
+        change.term = self.term if any(kind == GROUP_RECORDS for kind, _ in change.records) else ""
+        self._alarm.cancel()
+        self._writing, self._next, self._change, self._due = changes, Changes(), LogChange(), None
+        return change
+
+    def _on_result(self, change: LogChange | None, result: LogUpdate | StoreError, *, is_start: bool = False) -> None:
+        """Handle the end of a commit or, if ``change`` is None, of a probe of a failing log."""
+        if self._stopped:
+            return
+        is_committed = change is not None and isinstance(result, LogUpdate) and not result.is_fenced
+        if isinstance(result, LogUpdate):
+            if result.is_written and not is_start:
+                self.commits.add(self._clock.monotonic() - (self.commit_started or 0.0))
+            if result.is_fenced and change is not None and change.term == self.term:
+                self.on_deposed()
+            self.apply(result)
+        changes, self._writing, self.commit_started = self._writing, Changes(), None
+        if change is not None and (changes.topics or changes.records):
+            self._idle_since = None if self._next.topics else self._clock.monotonic()
+        if change is not None and not is_committed:
+            self._ask_again(change)
+        self._is_reachable, self._must_restore = isinstance(result, LogUpdate), isinstance(result, StoreLost)
+        if isinstance(result, StoreError):
+            self._on_commit_failed(changes, result)
+        elif is_committed and change is not None:
+            self._on_committed(changes, change)
+        else:
+            for topic in changes.topics:
+                topic.on_commit_failed()
+            self._next.include(changes)
+            self._due = self._clock.monotonic()
+        self._alarm.set(self._due)
+        if not is_start:
+            self._after_callbacks()
+
+    def _ask_again(self, change: LogChange) -> None:
+        later = self._change
+        later.deletions, later.gaps = change.deletions | later.deletions, change.gaps | later.gaps
+        later.is_loss, later.must_write = later.is_loss or change.is_loss, later.must_write or change.must_write
+
+    def _on_committed(self, changes: Changes, change: LogChange) -> None:
+        if self.failure:
+            self.failure, self._healthy_since = "", self.now()
+            log.warning("the store has recovered and accepts events again")
+        self.evicting.difference_update(change.deletions)
+        for topic in self._existing(changes.topics):
+            if topic.stored < topic.next:
+                self._awaited.add(self.topics[topic.name])
+        is_urgent = self._poll_delay < POLL_INTERVAL and any(
+            one.stored < one.next and self.is_required(one.name) for one in self._awaited
+        )
+        self._poll_delay = min(2 * self._poll_delay, POLL_INTERVAL) if is_urgent else POLL_INTERVAL
+        self._poll_alarm.cancel()
+        self._poll_alarm.set(self._clock.monotonic() + self._poll_delay)
+        for then in changes.waiters:
+            then()
+
+    def _snapshot(self) -> LogSnapshot:
+        state = StoreState(records=dict(self._records), head=self.head)
+        for name, topic in self.topics.items():
+            if topic.is_logged:
+                state.topics[name], sequences = topic.rows(self.log_head.version)
+                state.sequences |= sequences
+        # A single hub can report exactly which events are lost. Another may have committed more than this one saw.
+        return LogSnapshot(state, max(self.now(), self.last_loss + 0.001) if self.has_other_hubs() else 0.0)
+
+    def _prepare(self, read: Callable[[StoreReader], T]) -> Callable[[], Callable[[], T]]:
+        run = self._job(partial(self._log.query, partial(read, self._reader)))
+
+        def finish(answer: T, update: LogUpdate | None) -> T:
+            if update is not None:
+                self.apply(update)
+            return answer
+
+        return lambda: partial(finish, *run())
+
+    # Updates.
+
+    def adopt_records(self, update: LogUpdate) -> dict[Key, bytes | None]:
+        """Adopt an update's records, except those that this hub is about to write. Return the previous values of those
+        that have changed."""
+        records, previous = self._records, dict[Key, bytes | None]()
+        news = dict.fromkeys(records) | update.records if update.is_whole else update.records
+        for key, value in news.items():
+            is_pending = key in self._next.records or key in self._writing.records
+            if value == records.get(key) or (is_pending and (self.term or key[0] != GROUP_RECORDS)):
+                continue
+            previous[key] = records.pop(key, None)
+            if value is not None:
+                records[key] = value
+        return previous
+
+    def record(self, key: Key) -> bytes | None:
+        """Return the JSON of one record."""
+        return self._records.get(key)
+
+    def report_skipped(self, topic: SharedTopic, begin: int, offset: int) -> None:
+        """Tell the listeners of a topic's events that are in the log from ``begin`` and ``offset`` on, but not here."""
+        for listener in self._listeners:
+            listener.on_skipped(topic.name, begin, offset)
+
+    def finish_update(
+        self, update: LogUpdate, followed: Sequence[Followed], records: Mapping[Key, bytes | None]
+    ) -> None:
+        """Adopt the rest of an update, and tell the listeners. ``records`` is the result of `adopt_records`."""
+        offset, created, trimmed = self.head, list[str](), list[SharedTopic]()
+        for topic, row, begin, runs in followed:
+            if not topic.is_logged:
+                created.append(topic.name)
+            self.size -= topic.size
+            if topic.on_row(row, runs, has_grown=begin < row.next):
+                trimmed.append(topic)
+            self.size += topic.size
+            self._count_waiting(topic, topic.ring.bytes_from(topic.stored))
+        self._adopt_head(update)
+        if (loss := float(self._records.get(LOSS_RECORD, 0))) > self.last_loss:
+            log.error("the store has lost confirmed writes: consumer groups and earlier history report `unknown`")
+            self.last_loss = loss
+            for listener in self._listeners:
+                listener.on_loss()
+        for listener in self._listeners:
+            listener.on_updated(created, records.keys())
+        for topic, _, begin, runs in followed:
+            self.retention.on_appended(topic, runs[0] if runs else None)
+            if begin < topic.stored and not runs:
+                self.report_skipped(topic, begin, offset)
+            for listener in self._listeners:
+                listener.on_stored(topic.name, runs)
+        if added := [run for one in followed for run in one.runs]:
+            for listener in self._listeners:
+                listener.on_log_advanced(added)
+        for topic in trimmed:
+            topic.ring.leave_to_store(topic.first)
+            for listener in self._listeners:
+                listener.on_events_removed(topic.name)
+        for name in [key for kind, key in records if kind == FINISHED_RECORDS]:
+            self._adopt_progress(name)
+
+    def _adopt_head(self, update: LogUpdate) -> None:
+        head = self.log_head = update.head
+        self.head, self.eras = head.offset, update.eras
+        self._late.ranges = [*self._late_at_start, *([(head.late_from, head.late_to)] if head.late_to else ())]
+
+    def stop(self) -> None:
+        super().stop()
+        self._poll_alarm.cancel()

@@ -1,0 +1,280 @@
+"""Hubs on one Redis have one log: events are stored once, go only where they are wanted, and have exact verdicts."""
+
+import asyncio
+import random
+from contextlib import AsyncExitStack
+from dataclasses import replace
+from functools import partial
+
+import pytest
+
+from broker import connect, keys
+from broker.errors import CallTimeout
+from broker.hub.cluster.secret import ClusterSecret
+from broker.hub.groups.coordinator_proxy import WINDOW_BYTES
+from broker.hub.store import redis as engine
+from broker.hub.store import shared_store
+from broker.protocol.ticket import Ticket
+from tests.hub.store.contract import ANN, BOB, EPOCH
+from tests.redis.logs import appending, commit_elsewhere, event
+from tests.redis.rig import unsent_proxy_bytes
+from tests.rig import TIMEOUT, MetricValues, a_hub, a_peer, details, not_reading, spokes, take, until
+
+pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
+
+SECRET = "5e" * 32
+EXACT = ("complete", "repaired")
+
+
+@pytest.fixture
+def interchangeable(server):
+    """Return a function that runs a hub without a disk. All are of one cluster."""
+    return partial(a_hub, store={"engine": server.url}, cluster={"secret": SECRET})
+
+
+def place(hub):
+    """Return a ticket that leads to this hub, and not to any hub of its cluster."""
+    return replace(Ticket.decode(hub.ticket), others=(), cluster=None).encode()
+
+
+def admin_at(hub):
+    return connect(place(hub), secret=ClusterSecret(bytes.fromhex(SECRET)).admin_key(), timeout=TIMEOUT)
+
+
+@pytest.fixture
+async def three(interchangeable):
+    """Three linked hubs, and a spoke at each."""
+    async with AsyncExitStack() as stack:
+        hubs = [await stack.enter_async_context(interchangeable()) for _ in range(3)]
+        await until(lambda: all(len(hub.router.sessions.hubs()) == 2 for hub in hubs))
+        yield hubs, [await stack.enter_async_context(connect(place(hub))) for hub in hubs]
+
+
+@pytest.fixture
+def hub_on(server, tmp_path):
+    return lambda name="a", **config: a_hub(data=tmp_path / name, store={"engine": server.url}, **config)
+
+
+@pytest.fixture
+async def cluster(hub_on, tmp_path):
+    async with hub_on() as a, connect(a.ticket, secret=keys.load(keys.admin_key_path(tmp_path / "a"))) as admin:
+        invite = await admin.call("hub.invite", {"scopes": ["realm"]})
+        async with hub_on("b", join=invite["ticket"]) as b:
+            await until(lambda: a.router.sessions.hubs() and b.router.sessions.hubs())
+            yield a, b
+
+
+async def test_events_are_stored_once_and_forwarded_only_to_hubs_that_subscribe(three, server):
+    hubs, (near, far, _) = three
+    async with far.subscribe("wanted.*") as events:
+        assert await events.settle(TIMEOUT) == "complete"
+        forwarded = lambda: MetricValues(hubs[0])("cluster_events_forwarded_total")  # noqa: E731
+        while not forwarded():  # the interest is on its way
+            await near.publish("wanted.probe", None, confirm=True)
+            await take(events, 1)
+        before = forwarded()
+        for number in range(20):
+            await near.publish(f"{'wanted' if number % 2 else 'unwanted'}.t", number)
+        await near.flush(TIMEOUT)
+        assert (details(await take(events, 10)), forwarded() - before) == (list(range(1, 20, 2)), 10)
+    await until(lambda: "unwanted.t" in hubs[2].router.topics.by_name)
+    assert [hub.router.topics.ring_bytes for hub in hubs[2:]] == [0]
+    assert [hub.router.swarms.by_topic for hub in hubs] == [{}] * 3
+    assert server.client.keys("*runs:unwanted.t") == [b"broker:log:runs:unwanted.t"]
+
+
+@pytest.mark.parametrize("hindrance", ["none", "no links", "small updates"])
+async def test_publishers_at_three_hubs_give_one_order_everywhere(three, monkeypatch, hindrance):
+    hubs, everyone = three
+    for hub in hubs if hindrance == "no links" else ():
+        hub.router.topics.fan_out.on_published = None
+    if hindrance == "small updates":
+        monkeypatch.setattr(engine, "MAX_UPDATE_BYTES", 1)
+    total = 600
+
+    async def publish(spoke, at):
+        rng = random.Random(at)
+        for number in range(total // 3):
+            await spoke.publish(f"t.{rng.randrange(3)}", [at, number], key="k")
+            await asyncio.sleep(rng.choice([0, 0, 0.002]))
+        await spoke.flush(TIMEOUT)
+
+    async def read(events):
+        taken = await take(events, total)
+        if events is opened[2]:
+            await taken[-1].ack(TIMEOUT)
+        assert await events.settle(TIMEOUT) in EXACT
+        return details(taken)
+
+    async with AsyncExitStack() as stack:
+        kinds = [(everyone[0], {}), (everyone[1], {"carrier": "log"}), (everyone[2], {"group": "g"})]
+        opened = [await stack.enter_async_context(spoke.subscribe("t.*", **options)) for spoke, options in kinds]
+        assert [await events.settle(TIMEOUT) for events in opened] == ["complete"] * 3
+        live, log, group, *_ = await asyncio.gather(*map(read, opened), *map(publish, everyone, range(3)))
+    assert sorted(live) == sorted(log) == [[at, number] for at in range(3) for number in range(total // 3)]
+    assert sorted(log, key=lambda one: one[0]) == sorted(log)
+    assert group == log
+    for spoke in everyone:
+        async with spoke.subscribe("t.*", since="start") as replay:
+            assert await read(replay) == log
+
+
+@pytest.mark.parametrize("carrier", ["auto", "log"])
+async def test_positions_of_one_hub_resume_exactly_at_a_hub_that_replaces_it(interchangeable, carrier):
+    async def publish_once(hub, number):
+        async with connect(place(hub)) as job:
+            await job.publish(f"t.{number % 2}", number, confirm=True)
+
+    async with interchangeable() as hub, connect(place(hub)) as spoke:
+        await publish_once(hub, -1)
+        async with spoke.subscribe("t.*", carrier=carrier) as events:
+            await events.settle(TIMEOUT)
+            await publish_once(hub, 0)
+            assert (details(await take(events, 1)), await events.settle(TIMEOUT)) == ([0], "complete")
+            positions = events.positions()
+        await publish_once(hub, 1)
+    async with interchangeable() as hub, connect(place(hub)) as spoke:
+        await publish_once(hub, 2)
+        async with spoke.subscribe("t.*", since=positions, carrier=carrier) as events:
+            assert details(await take(events, 2)) == [1, 2]
+            assert await events.settle(TIMEOUT) in EXACT
+
+
+async def test_a_hub_answers_with_all_that_any_hub_has_acknowledged(three, monkeypatch):
+    monkeypatch.setattr(shared_store, "POLL_INTERVAL", 3600)
+    _, (near, far, _) = three
+    for number in range(5):
+        await near.publish("state", number, confirm=True)
+        async with far.subscribe("state", since="last") as events:
+            assert details(await take(events, 1)) == [number]
+
+
+async def test_without_redis_events_still_cross_and_settle_says_pending(three, server):
+    hubs, (near, far, _) = three
+    await near.publish("t", 0, confirm=True)
+    await until(lambda: "t" in hubs[1].router.topics.by_name)
+    server.kill()
+    with pytest.raises(CallTimeout):
+        await near.publish("t", 1, confirm=True, timeout=0.2)
+    async with far.subscribe("t") as events:  # its hub has not had the event 1, and must ask for it
+        got, number = asyncio.ensure_future(take(events, 2)), 1
+        while not got.done():
+            await near.publish("t", number := number + 1)
+            await asyncio.wait([got], timeout=0.05)
+        assert (details(got.result()), await events.settle(1.5)) == ([1, 2], "pending")
+        server.start()
+        await near.flush(TIMEOUT)
+        assert await events.settle(TIMEOUT) in EXACT
+
+
+async def test_forwarded_events_that_their_hub_never_appends_are_adopted(three, monkeypatch):
+    monkeypatch.setattr(shared_store, "ADOPTION_DELAY", 0.2)
+    hubs, (near, far, _) = three
+    async with far.subscribe("t", carrier="log") as log:
+        await log.settle(TIMEOUT)
+        while not MetricValues(hubs[0])("cluster_events_forwarded_total"):
+            await near.publish("t", None, confirm=True)
+            await take(log, 1)
+        monkeypatch.setattr(hubs[0].router.topics.store, "on_appended", lambda *_, **__: None)
+        await near.publish("t", "orphan")
+        assert (details(await take(log, 1)), await log.settle(TIMEOUT)) == (["orphan"], "complete")
+        await near.flush(TIMEOUT)
+
+
+async def test_a_gossip_topic_has_the_same_events_at_every_hub(interchangeable):
+    config = {"topics": {"carrier": "gossip"}}
+    async with interchangeable(**config) as one, interchangeable(**config) as other:
+        async with spokes(place(one), "p", "a") as (publisher, near), spokes(place(other), "b") as (far,):
+            await until(one.router.sessions.hubs)
+            async with near.subscribe("t") as here, far.subscribe("t") as there:
+                assert await here.settle(TIMEOUT) == await there.settle(TIMEOUT) == "complete"
+                for number in range(50):
+                    await (publisher if number % 5 else far).publish("t", number)
+                await asyncio.gather(publisher.flush(TIMEOUT), far.flush(TIMEOUT))
+                for events in here, there:
+                    assert sorted(details(await take(events, 50))) == list(range(50))
+                    assert await events.settle(TIMEOUT) in EXACT
+        await until(lambda: [hub.router.topics.store.topics["t"].stored for hub in (one, other)] == [50, 50])
+
+
+async def test_presence_events_are_in_the_log_once(three):
+    hubs, everyone = three
+    async with connect(place(hubs[1]), presence=True) as device:
+        topic = f"hub.presence.{device.node_id}"
+        async with everyone[0].subscribe(topic, since="last") as events:
+            assert details(await take(events, 1))[0]["online"]
+    async with everyone[2].subscribe(topic, since="start", carrier="log") as events:
+        while details(await take(events, 1))[0]["online"]:
+            pass
+    await until(lambda: [hub.router.topics.store.topics[topic].stored for hub in hubs] == [2] * 3)
+
+
+async def test_a_hub_with_another_store_gets_the_events_by_gossip(hub_on, tmp_path):
+    async with hub_on() as a, connect(a.ticket, secret=keys.load(keys.admin_key_path(tmp_path / "a"))) as admin:
+        await admin.publish("t", 0, confirm=True)
+        invite = await admin.call("hub.invite", {"scopes": ["realm"]})
+        async with a_hub(data=tmp_path / "b", join=invite["ticket"]) as b, spokes(b.ticket, "s") as [spoke]:
+            await spoke.publish("t", 1, confirm=True)
+            for reader, carrier in (spoke, "auto"), (admin, "log"):
+                async with reader.subscribe("t", since="start", carrier=carrier) as events:
+                    assert sorted(details(await take(events, 2))) == [0, 1]
+
+
+async def test_expired_events_and_gaps_of_another_hub_are_reported_as_lost(server, hub_on):
+    async with hub_on() as hub, spokes(hub.ticket, "s") as [spoke], spoke.subscribe("t") as events:
+        await events.settle(TIMEOUT)
+        commit_elsewhere(server, appending(event("t", ANN, 1, ago=7200), event("t", ANN, 2), event("t", BOB, 1)))
+        assert details(await take(events, 2)) == [2, 1]
+        commit_elsewhere(server, appending(event("t", ANN, 4)))
+        assert (details(await take(events, 1)), await events.settle(TIMEOUT)) == ([4], "lost([1, 1], [3, 3])")
+
+
+async def test_a_forgotten_publishers_resent_events_are_acknowledged_and_not_stored_twice(server, cluster):
+    async with a_peer(cluster[0].ticket) as peer:
+        publisher, topics = peer.endpoint.node_id, cluster[0].router.topics
+        commit_elsewhere(server, appending(event("t", publisher, 1), event("t", publisher, 2)))
+        await until(lambda: "t" in topics.by_name and topics.store.topics["t"].stored == 2)
+        table = topics.by_name["t"].ring.sequences
+        table.current.clear()
+        table.active.clear()
+        for seq in 2, 3:
+            peer.send("t", seq, meta={"author": publisher, "epoch": EPOCH, "seq": seq})
+        assert await peer.receive("topic.ack", seq=3)
+        assert (topics.store.topics["t"].stored, topics.store.topics["t"].next, topics.store.waiting_bytes) == (3, 3, 0)
+
+
+async def test_a_publisher_from_a_dead_hub_does_not_overtake_its_events_stored_there(server, cluster):
+    async with (
+        spokes(cluster[0].ticket, "s") as [spoke],
+        spoke.subscribe("t", group="w") as work,
+        spoke.subscribe("t") as live,
+        a_peer(cluster[0].ticket) as peer,
+    ):
+        publisher = peer.endpoint.node_id
+        assert await live.settle(TIMEOUT) == await work.settle(TIMEOUT) == "complete"
+        commit_elsewhere(server, appending(event("t", publisher, 1), event("t", publisher, 2)))
+        peer.send("topic.head", {"topic": "t", "author": publisher, "epoch": EPOCH, "seq": 3, "first": 3, "acked": 2})
+        peer.send("t", 3, meta={"author": publisher, "epoch": EPOCH, "seq": 3})
+        assert details(await take(work, 3)) == details(await take(live, 3)) == [1, 2, 3]
+
+
+async def test_work_for_a_stalled_member_waits_at_the_coordinator(cluster):
+    a, b = cluster
+    async with (
+        spokes(a.ticket, "p") as [publisher],
+        spokes(b.ticket, "m") as [member],
+        member.subscribe("t", group="w", concurrency=100) as work,
+    ):
+        with not_reading(member):
+            for number in range(60):
+                await publisher.publish("t", [number, "x" * 300_000], carrier="stream")
+            await publisher.flush()
+            await until(lambda: unsent_proxy_bytes(b) > WINDOW_BYTES // 2)
+            assert unsent_proxy_bytes(b) < 2 * WINDOW_BYTES
+        assert [number for number, _ in details(await take(work, 60))] == list(range(60))
+
+
+async def test_a_spoke_cannot_act_as_the_coordinator():
+    async with a_hub() as hub, a_peer(hub.ticket) as peer:
+        peer.send("hub.dealer", {"text": '["deals", {}]'})
+        assert await peer.receive("hub.error", code="ACCESS_DENIED")

@@ -1,0 +1,54 @@
+"""The upgrade of a cluster on Redis whose hubs are processes of an earlier release."""
+
+# ruff: noqa: F811 - fixtures of other files
+import asyncio
+import signal
+
+import pytest
+
+from tests import releases
+from tests.redis.test_hubs import at, handle, hubs  # noqa: F401 - a fixture
+from tests.redis.test_shared_log import EXACT
+from tests.rig import TIMEOUT, details, take
+
+pytestmark = [pytest.mark.system, pytest.mark.timeout(1800)]  # the first use of a release compiles it
+
+
+async def test_two_hubs_are_stopped_once_and_keep_all_events_groups_and_positions(hubs, server):
+    old = releases.environment("b985b8f")
+    a = await hubs.start("a", **old)
+    b = await hubs.start("b", joins=a, **old)
+    async with at(a) as spoke, spoke.subscribe("jobs.*", group="w") as work, spoke.subscribe("jobs.*") as live:
+        await live.settle(TIMEOUT)
+        for number in range(30):
+            await spoke.publish(f"jobs.{number % 3}", number)
+        await spoke.flush(TIMEOUT)
+        handled = await handle(work, 10)
+        await take(live, 30)
+        await live.settle(TIMEOUT)
+        positions = live.positions()
+    assert len(server.client.keys("broker:hub:*:head")) == 2, "the hubs are not of the earlier release"
+
+    assert await asyncio.to_thread((early := hubs.begin("c")).end) != 0
+    assert "stop all its hubs" in early.errors
+    a.process.send_signal(signal.SIGSTOP)
+    async with at(b) as spoke:  # only b has these, and stops before it can take over the groups
+        await spoke.publish("jobs.0", 30)
+        await spoke.flush(TIMEOUT)
+    a.end(signal.SIGKILL)
+    b.end(signal.SIGKILL)
+
+    for name in "ba":
+        hub = await hubs.start(name)
+    async with at(hub) as spoke, spoke.subscribe("jobs.*", group="w") as work:
+        handled += await handle(work, 21)
+        assert (sorted(handled), await work.settle(TIMEOUT)) == (list(range(31)), "complete")
+        for since, expected in ("start", list(range(31))), (positions, [30]):
+            async with spoke.subscribe("jobs.*", since=since) as events:
+                assert sorted(details(await take(events, len(expected)))) == expected
+                assert await events.settle(TIMEOUT) in EXACT
+    assert len(server.client.keys("*:runs:jobs.0")) == 1
+
+    hub.end(signal.SIGTERM)
+    for name in "ad":
+        assert await asyncio.to_thread(hubs.begin(name, **old).end) != 0
