@@ -8,7 +8,7 @@ from dataclasses import replace
 import orjson
 import pytest
 
-from broker.protocol.ticket import Ticket
+from broker.protocol.ticket import ClusterAddress, Ticket
 from tests import releases
 from tests.faults.gossip_rig import START_TIMEOUT, ProcessLauncher, until
 
@@ -47,7 +47,8 @@ def test_a_release_ignores_host_names(commit, tmp_path):
         invite = run("invite", ticket.encode(), "--key", tmp_path / "first/admin.key", "--scopes", "realm")
         assert Ticket.decode(invite).hosts == (host,)
         _, of_old_hub = hub("old", "--join", invite, **old)
-        run("pub", ticket.encode(), "news", '"crossed"', **old)
+        cluster = ClusterAddress(ticket.node_id, ("http://127.0.0.1:9",))  # which a release ignores too
+        run("pub", replace(ticket, cluster=cluster).encode(), "news", '"crossed"', **old)
         alone = replace(of_old_hub, others=()).encode()
         assert "crossed" in run("sub", alone, "news", "--since", "start", "--count", "1")
 

@@ -13,7 +13,9 @@ from aiohttp import ClientSession, web
 
 from broker import Spoke, SpokeOptions, connect
 from broker import _gossip_ext as ext
+from broker.discovery.member_list import MemberListError, fetch_members
 from broker.errors import Refused, Unreachable
+from broker.lab.authority import Authority
 from broker.protocol.member_list import list_path, sign_list
 from broker.protocol.ticket import ClusterAddress, Ticket
 from broker.spoke.link import dialler
@@ -85,6 +87,16 @@ async def test_spokes_spread_over_hubs_that_their_ticket_does_not_name(hubs, mon
     await until(lambda: len(Ticket.decode(later[0].ticket).others) == 2)
     assert await hubs_reached(later[0].ticket) == everyone
     assert await hubs_reached(replace(Ticket.decode(first.ticket), cluster=None)) == {first.node_id}
+
+
+async def test_the_list_is_fetched_over_https_from_a_trusted_server_only(hubs, tmp_path):
+    authority = Authority(tmp_path)
+    files = authority.issue("hub", ["127.0.0.1"])
+    hub = await hubs.start(http="127.0.0.1:0", web={"cert": files.cert, "key": files.key})
+    [url] = Ticket.decode(hub.ticket).cluster.urls
+    assert [one.node_id for one in await fetch_members(url, KEY, authority.file)] == [hub.node_id]
+    with pytest.raises(MemberListError, match="certificate verify failed"):
+        await fetch_members(url, KEY, None)
 
 
 async def test_the_list_leaves_out_stopping_hubs_and_needs_the_key_and_a_nonce(hubs):
