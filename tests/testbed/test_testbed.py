@@ -182,8 +182,9 @@ def test_prometheus_evaluates_every_rule(testbed: Testbed) -> None:
     recorded: dict[tuple[str, ...], str] = {
         ("rule", rule["name"]): rule["name"] for rule in rules if rule["type"] == "recording"
     }
-    # These list only targets that have never answered, and other exporters in the jobs of our own.
-    del recorded["rule", "broker:target:presumed"], recorded["rule", "job:broker_other_exporters:group"]
+    # These list only targets that have never answered or have stopped, and other exporters in the jobs of our own.
+    for name in ("broker:target:presumed", "broker:target:stopped_seconds", "job:broker_other_exporters:group"):
+        del recorded["rule", name]
     assert len(recorded) >= 3
     until(lambda: not _remove_answered(recorded, testbed), ("rules that give no series", recorded))
     for board in BOARDS:
