@@ -76,7 +76,7 @@ class Model:
                 if (due := table.next_deadline()) is not None and due <= self.time:
                     table.tick(self.now(hub), Surroundings(len(self.hubs), 0, hears_anyone=True))
                 while table.changes:
-                    spoke, _, record, publishes_will = table.changes.popleft()
+                    spoke, _, record, publishes_will, _ = table.changes.popleft()
                     self.stored[hub][spoke] = record
                     self.wills += [spoke] * publishes_will
                     self.offline += [spoke] * (not record.is_online)
