@@ -181,6 +181,27 @@ async def test_forwarded_events_that_their_hub_never_appends_are_adopted(three, 
         await near.flush(TIMEOUT)
 
 
+@pytest.mark.parametrize("until_acked", [False, True])
+async def test_a_publisher_that_moves_keeps_its_order_across_topics(interchangeable, monkeypatch, until_acked):
+    config = {"topics": {"retention": {"t.*": {"until_acked": until_acked}}}}
+    async with AsyncExitStack() as first, interchangeable(**config) as second, connect(place(second)) as reader:
+        hub = await first.enter_async_context(interchangeable(**config))
+        await until(lambda: hub.router.sessions.hubs() and second.router.sessions.hubs())
+        async with connect(place(hub)) as publisher, reader.subscribe("t.*") as live:
+            await live.settle(TIMEOUT)
+            while not MetricValues(hub)("cluster_events_forwarded_total"):
+                await publisher.publish("t.probe", None, confirm=True)
+                await take(live, 1)
+            monkeypatch.setattr(hub.router.topics.store, "on_appended", lambda *_, **__: None)
+            await publisher.publish("t.a", 0, key="k")
+            await take(live, 1)  # forwarded, and not in the log
+            await first.aclose()
+            await publisher.publish("t.b", 1, key="k", confirm=True)
+            async with reader.subscribe("t.a", "t.b", since="start", carrier="log") as log:
+                assert details(await take(log, 1)) == [0]
+                assert details(await take(log, 1)) == [1]
+
+
 async def test_a_gossip_topic_has_the_same_events_at_every_hub(interchangeable):
     config = {"topics": {"carrier": "gossip"}}
     async with interchangeable(**config) as one, interchangeable(**config) as other:

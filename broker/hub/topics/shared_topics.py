@@ -93,12 +93,14 @@ class SharedTopics(Topics):
         state, key = self.by_name.get(head.topic), (publisher, head.epoch)
         if state and state.ingress.is_direct and key not in state.publishers and isinstance(state.stored, SharedTopic):
             sequence = state.ring.sequences.get(*key)
-            if sequence and sequence.stored < sequence.newest <= head.seq and head.first <= sequence.stored + 1:
+            if sequence and sequence.stored < sequence.newest and head.first <= sequence.stored + 1:
                 # Its former hub forwarded these topic by topic. They are resent in the order in which it published.
                 self.lagging.flush_topic(state)
                 state.stored.ring.forget_tentative(sequence)
                 self.lagging.on_reordered()
         super().on_publisher_head(peer, publisher, head)
+        if state and state.stored:  # any tentative events of the publisher that remain are now this hub's to append
+            self.store.on_appended(state.stored)
 
     # Subscribe requests. One for past events is answered once the hub has all that any hub had acknowledged before.
 
