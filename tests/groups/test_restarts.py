@@ -171,8 +171,9 @@ async def test_another_device_does_not_replace_a_dead_one():
 
 
 async def test_last_values_show_one_presence_for_all_runs_of_a_program(tmp_path):
+    whole_history = {"retention": {"hub.presence.*": {"events": 10}}}
     for _ in range(2):
-        async with a_hub(data=tmp_path) as hub:
+        async with a_hub(data=tmp_path, topics=whole_history) as hub:
             for _ in range(2):
                 async with connect(hub.ticket, name="cron", presence=True) as run:
                     node_id = run.node_id
