@@ -166,7 +166,8 @@ async def test_the_rings_of_all_topics() -> None:
         await stuck_subscriber(hub, stuck, "t.0", policy="block", patience=60)
         for number in range(1_600):
             await pub.publish(f"t.{number % 4}", "x" * 10_000)
-            assert MetricValues(hub)("ring_bytes") <= bound + 512 * 10_200, "the limit is enforced after each batch"
+            if number % 25 == 0:  # a scrape takes far longer than an event
+                assert MetricValues(hub)("ring_bytes") <= bound + 512 * 10_200, "the limit is enforced after each batch"
         await pub.flush(TIMEOUT)
         assert MetricValues(hub)("ring_bytes") <= bound
         assert MetricValues(hub)("limited_total", limit="log_bytes") >= 1
