@@ -139,7 +139,7 @@ class _Election(StoreListener):
             log.info("this hub is now the consumer group coordinator")
 
     async def _read(self, read: Callable[[StoreReader], T]) -> T:
-        answers: asyncio.Queue[T] = asyncio.Queue()
+        answers: asyncio.Queue[T] = asyncio.Queue(maxsize=1)
         self._store.when_stored(lambda: self._store.query(read, answers.put_nowait))
         return await answers.get()
 

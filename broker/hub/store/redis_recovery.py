@@ -35,7 +35,7 @@ class Vote(NamedTuple):
 
 
 class Step(Enum):
-    """What a hub does next in a recovery, if it cannot write the next commit itself."""
+    """A hub's next step in the recovery from a Redis failover, if it cannot write the next commit itself."""
 
     WAIT = "wait"
     RESUME = "resume"

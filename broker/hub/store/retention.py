@@ -105,7 +105,7 @@ class Retention:
         self._capacity = max_bytes
         """The most bytes that the store may hold, given the free disk space at the last check."""
         self.space_limit = "the disk (store.free_bytes)"
-        """What limits the store while `is_disk_short`."""
+        """The name, for messages, of the limit that the store has reached while `is_disk_short`."""
         self._shortened = set(policies.shortened)
         """The topics whose retention policy may have become stricter at this start, until each has been trimmed to it.
         Their deletions are logged."""

@@ -136,7 +136,7 @@ class LogChange:
 
 @dataclass(slots=True)
 class LogUpdate:
-    """What has changed in a log since the previous update. A value of None stands for a deleted entry.
+    """The changes in a shared log since the previous update. A value of None stands for a deleted entry.
 
     Attributes:
         runs: By topic, all its new events, if they are the hub's own, or it follows the topic and they are not many.

@@ -288,7 +288,8 @@ class SharedTopics(Topics):
         self.missing.notify_subscribers([name], "forgot")
 
     def _drop(self, state: TopicState, end: int = 0, last_offset: int = -1) -> None:
-        """Close a topic that is no longer in the log, where it had ``end`` events. Its tentative ones begin it anew."""
+        """Close a topic that the log has deleted with ``end`` events. If it has uncommitted events, open it again with
+        those."""
         name, topic = state.topic, state.stored
         assert isinstance(topic, SharedTopic)
         members = set(state.gossip_subscribers)
