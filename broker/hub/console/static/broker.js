@@ -58,23 +58,29 @@ function withHeaders(event) {
  */
 export async function connect(url = new URL("ws", import.meta.url), options = {}) {
   url = new URL(new URL(url, import.meta.url).href.replace(/^http/, "ws"));
-  const hub = new Hub(url, options, options.token ? null : await identity());
+  const hub = new Hub(url, options, options.token ? null : await identity(options.keyPair));
   await new Promise(done => hub.addEventListener("__state", done, { once: true }));
   if (hub.error) throw hub.error;
   return hub;
 }
 
 // Load or create the key that all tabs of this origin share. Scripts cannot export its private half.
-async function identity() {
+async function storedKeyPair() {
   const result = request => new Promise((resolve, reject) => {
     request.onsuccess = () => resolve(request.result);
     request.onerror = () => reject(request.error);
   });
+  const fresh = await crypto.subtle.generateKey("Ed25519", false, ["sign"]), db = indexedDB.open("broker");
+  // The console takes over only a key without `created`, which it may have shared with pages of an earlier release.
+  db.onupgradeneeded = () => db.result.createObjectStore("keys").add({ ...fresh, created: Date.now() }, 0);
+  const keys = await result((await result(db)).transaction("keys").objectStore("keys").get(0));
+  db.result.close();
+  return keys;
+}
+async function identity(keys) {
+  if (keys && keys.privateKey?.algorithm?.name !== "Ed25519") throw failure("VALIDATION_ERROR", "keyPair must be an Ed25519 CryptoKeyPair");
   try {
-    const fresh = await crypto.subtle.generateKey("Ed25519", false, ["sign"]), db = indexedDB.open("broker");
-    db.onupgradeneeded = () => db.result.createObjectStore("keys").add(fresh, 0);
-    const keys = await result((await result(db)).transaction("keys").objectStore("keys").get(0));
-    db.result.close();
+    keys ??= await storedKeyPair();
     return { key: keys.privateKey, id: hex(await crypto.subtle.exportKey("raw", keys.publicKey)) };
   } catch (error) {
     throw failure("NO_KEY", "cannot create a key: that requires https or localhost, Ed25519 and IndexedDB; pass a token instead", error);
