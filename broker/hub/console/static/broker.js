@@ -9,9 +9,18 @@ const MAX_OUTBOXES = 1024; // topics with an outbox
 const MAX_UNACKED = 1024; // unacknowledged events per topic
 const MAX_SEND_BUFFER = 8 << 20; // bytes in the socket's send buffer above which calls are rejected
 const MAX_HEADERS_BYTES = 8192; // for all headers of a message, as JSON
+const MAX_PATTERNS = 10000; // of one subscription to the log
+const LOG_WINDOW = 4 << 20; // bytes of the log that the hub may send ahead of the page
+const MAX_REPAIR_REQUESTS = 256; // gaps that are requested together; the hub queues twice as many
+const SYNC_TIMEOUT = 300e3; // milliseconds for which gaps wait for the hub to send what it has queued
 const REPAIR_SCHEDULE = [1, 2, 4, 8, 16, 30]; // ages of a gap, in seconds, at which a repair is requested
 const REPAIR_TIMEOUT = 32; // age of a gap, in seconds, at which its events are reported as lost
 const PING_TIMEOUT = 10e3; // idle milliseconds before a ping, and the time allowed for the reply
+// Milliseconds without a message after which a connection counts as dead. A page cannot see part of a message arrive,
+// and 1 MiB takes 33 s at 256 kbit/s. On a slower link the limit doubles until the message gets through.
+const MIN_SILENCE = 40e3, MAX_SILENCE = 640e3;
+const EXPLAIN_TIMEOUT = 3e3; // milliseconds in which the hub must say why it refused a WebSocket
+const UNEXPLAINED_ATTEMPTS = 4; // how often a first connection may fail although the hub says that it would accept it
 const HEAD_TIMEOUT = 10e3; // milliseconds for which events wait for the hub to say where each topic continues
 const MOVE_ATTEMPTS = 5; // how often the URL is dialled in the hope that a load balancer picks another hub
 const MOVE_TIMEOUT = 4e3; // milliseconds that each of those attempts may take
@@ -25,7 +34,8 @@ const hex = bytes => Array.from(new Uint8Array(bytes), b => b.toString(16).padSt
 const random = () => hex(crypto.getRandomValues(new Uint8Array(8)));
 const failure = (code, message, details) => Object.assign(new Error(message), { code, details });
 const retryable = message => failure("EXECUTION_ERROR", message, { retryable: true });
-const hangUp = socket => Object.assign(socket, { onmessage: null, onclose: null }).close(1000);
+const hangUp = socket => Object.assign(socket, { onmessage: null, onclose: null, onerror() {} }).close(1000);
+const address = url => `${url.protocol}//${url.host}${url.pathname}`; // for messages, which must not quote secrets
 function check(name, form, code) {
   if (typeof name !== "string" || name.length > 255 || !form.test(name)) throw failure(code, `invalid topic, pattern or operation name: ${name}`);
 }
@@ -43,6 +53,17 @@ function checkHeaders(given) {
   if (size > MAX_HEADERS_BYTES) throw invalid(`the headers have ${size} bytes as JSON, and the limit is ${MAX_HEADERS_BYTES}`);
   return entries.length ? headers : undefined;
 }
+// Return a description of a value in `detail` that JSON turns into null or {}, if there is one.
+function findLossyValue(detail) {
+  let found;
+  JSON.stringify(detail, (key, value) => {
+    const kind = Object.prototype.toString.call(value).slice(8, -1), where = key && ` in the field "${key}"`;
+    if (typeof value === "number" && !Number.isFinite(value)) found ??= `${value}${where}`;
+    else if (value instanceof Object && !/^(Object|Array|Number|String|Boolean|Function)$/.test(kind) && JSON.stringify(value) === "{}") found ??= `the ${kind}${where}`;
+    return value;
+  });
+  return found;
+}
 // Give a received event its `headers`. The hub does not check those of events, so only strings are taken.
 function withHeaders(event) {
   const { headers, traceparent } = event.meta ?? {}, sent = headers instanceof Object && !Array.isArray(headers) ? headers : {};
@@ -50,18 +71,46 @@ function withHeaders(event) {
   return { ...event, headers: Object.fromEntries(entries.filter(([, value]) => typeof value === "string")) };
 }
 
-/**
- * Connect to a hub. Rejects if the first attempt fails; after that, the client reconnects automatically.
- * @param {string | URL} [url] The hub's WebSocket endpoint; by default that of the hub which served this file.
- * @param {{name?: string, invite?: string, token?: string, parse?: (text: string) => any}} [options]
- * @returns {Promise<Hub>}
- */
-export async function connect(url = new URL("ws", import.meta.url), options = {}) {
-  url = new URL(new URL(url, import.meta.url).href.replace(/^http/, "ws"));
-  const hub = new Hub(url, options, options.token ? null : await identity(options.keyPair));
+/** Connect to a hub, by default the one that served this file. broker.d.ts describes the whole API. */
+export async function connect(target = "ws", options = {}) {
+  const route = webSocketRoute(target), { signal } = options;
+  const login = options.token ? null : await identity(options.keyPair);
+  signal?.throwIfAborted();
+  const hub = new Hub(route, { ...options, invite: options.invite ?? route.invite }, login), abort = () => hub.close(signal.reason);
+  signal?.addEventListener("abort", abort);
   await new Promise(done => hub.addEventListener("__state", done, { once: true }));
+  signal?.removeEventListener("abort", abort);
   if (hub.error) throw hub.error;
   return hub;
+}
+
+// A route says how a hub is reached. `open(n)` returns a socket to the n-th of its `count` possible endpoints, and
+// `explain()` resolves to the hub's {reason, message} for refusing one, or to undefined if no hub answers.
+function webSocketRoute(target) {
+  let url;
+  try { // in a bundle, import.meta.url is missing or names a source file
+    url = new URL(new URL(target, /^http/.test(import.meta.url) ? import.meta.url : globalThis.location?.href).href.replace(/^http/, "ws"));
+  } catch { /* the browser's own error would quote an invite's secret */ }
+  if (!/^wss?:$/.test(url?.protocol) || !/^(#invite=[0-9a-f]{64})?$/.test(url.hash)) {
+    throw failure("VALIDATION_ERROR", "the hub's URL must start with wss://, ws://, https:// or http://, and may end with #invite= and 64 hex digits");
+  }
+  if (!globalThis.WebSocket) throw failure("UNREACHABLE", 'there is no WebSocket class; use Node 22, or set globalThis.WebSocket to that of the package "ws"');
+  const invite = url.hash.slice("#invite=".length) || undefined;
+  url.hash = "";
+  // The URL is that of the hub, with the endpoint at /ws below it, or that of the endpoint, which a proxy may rename.
+  const below = Object.assign(new URL(url), { pathname: url.pathname.replace(/(\/ws)?\/*$/, "/ws") });
+  const urls = below.href === url.href ? [url] : url.pathname.endsWith("/") ? [below, url] : [url, below];
+  const ask = async one => { // POST, because a browser sends no Origin with a GET to the page's own origin
+    const request = { method: "POST", credentials: "omit", signal: AbortSignal.timeout(EXPLAIN_TIMEOUT) };
+    const { reason, message } = await (await fetch(one.href.replace(/^ws/, "http"), request)).json();
+    if (reason === undefined || typeof message !== "string") throw new TypeError("not a hub");
+    return { reason, message };
+  };
+  return {
+    invite, host: url.host, name: address(url), count: urls.length,
+    open: n => new WebSocket(urls[n], "alkhub.1"),
+    explain: () => Promise.any(urls.map(ask)).catch(() => {}),
+  };
 }
 
 // Load or create the key that all tabs of this origin share. Scripts cannot export its private half.
@@ -98,6 +147,10 @@ class Queue {
   end(error) {
     this.ended ??= { error };
     this.push();
+  }
+  discard() {
+    this.items.length = 0;
+    this.discarded = true;
   }
   async *read() {
     while (this.items.length || !this.ended) {
@@ -144,13 +197,23 @@ class Sequence {
   }
 }
 
+// Return the reason for the verdict "unknown", given the hub's code for it.
+const unknownReason = gap => ({
+  life: "the hub was killed or replaced",
+  other_log: "the position is from another hub or store, or the hub has restarted without a disk",
+  restored: "the hub's store has lost events, was restored from a backup, or was down while other hubs ran",
+  rules: "retention rules excluded some of the topics for a time",
+  patterns: "the position was saved with other patterns",
+}[gap] ?? (["no_gossip", "no_swarm", "not_copied", "missed"].includes(gap) ? "events at another hub do not reach this one"
+  : "the hub no longer knows which events were missed"));
+
 // An async iterable of events. It follows the rules of broker/protocol/topics/sequence.py, for delivery by stream only.
 class Subscription {
   why = ""; lost = 0; repaired = 0; datagramsDropped = 0;
   #queue = new Queue(); #sequences = new Map(); #withGaps = new Set(); #pendingTags = new Set();
   #held = 0; #link; #since; #watermarks; #match; #uncertain; #evicted; #finalVerdict;
   constructor(link, patterns, since) {
-    for (const one of patterns.length ? patterns : [""]) check(one, PATTERN, "BAD_PATTERN");
+    if (since?.log) throw failure("VALIDATION_ERROR", 'a subscription that starts at saved positions needs carrier: "log"');
     if (since != null && !["start", "last"].includes(since) && !(Number.isSafeInteger(since) && since >= 0)) {
       throw failure("VALIDATION_ERROR", `since must be "start", "last" or a sequence number, not ${String(since)}`);
     }
@@ -171,6 +234,7 @@ class Subscription {
   async *[Symbol.asyncIterator]() {
     try {
       for await (const event of this.#queue.read()) {
+        if (this.#queue.discarded) return;
         if (this.paused && !this.#finalVerdict && this.#queue.items.length <= MAX_UNREAD / 2) {
           this.paused = false;
           this.#request("topic.resume");
@@ -179,7 +243,14 @@ class Subscription {
       }
     } finally { this.close(); }
   }
+  positions() {
+    throw failure("VALIDATION_ERROR", 'positions() needs a subscription with carrier: "log"');
+  }
   close(error) {
+    this._end(error);
+    this.#queue.discard();
+  }
+  _end(error) { // unlike close(), this leaves the buffered events to be read
     this.#finalVerdict ??= error && !this.lost ? "pending" : this.verdict;
     this.#queue.end(error);
     this.#link.leave(this);
@@ -212,7 +283,7 @@ class Subscription {
     this.paused = true;
     this.#link.pause();
   }
-  _onEvent(event) {
+  _onEvent(event, ownCopy) {
     const { seq } = event.meta;
     if (this.#watermarks) this.#update({ ...event.meta, topic: event.type }, seq, one => {
       const missed = seq <= one.top && seq > one.past;
@@ -221,14 +292,14 @@ class Subscription {
       one.lowestReceived = Math.min(one.lowestReceived, seq);
       if (this.#queue.items.length + (seq > one.next ? this.#held : 0) >= MAX_BUFFERED_EVENTS) return one.extendTo(seq);
       one.fill(seq, seq);
-      one.held.splice(one.held.findLastIndex(held => held.meta.seq < seq) + 1, 0, event);
+      one.held.splice(one.held.findLastIndex(held => held.meta.seq < seq) + 1, 0, ownCopy());
       this.#held++;
       this.repaired += missed;
     });
   }
-  _onDatagram(event) {
+  _onDatagram(event, ownCopy) {
     if (!this.#match.test(event.type)) return;
-    if (this.#queue.items.length < MAX_UNREAD) this.#queue.push(withHeaders(event));
+    if (this.#queue.items.length < MAX_UNREAD) this.#queue.push(withHeaders(ownCopy().detail));
     else this.datagramsDropped++;
   }
   _onLost(what) {
@@ -246,8 +317,7 @@ class Subscription {
   }
   _onBegin({ at, tag, mark, gap, asked, more }, hub) {
     const answer = this.#pendingTags.has(tag), startConfirmed = !!this.#watermarks;
-    if (gap && (answer || !tag)) this.why ||= gap === "life" ? "the hub was killed or replaced"
-      : ["no_gossip", "no_swarm", "not_copied"].includes(gap) ? "events at another hub do not reach this one" : "the hub no longer knows which events were missed";
+    if (gap && (answer || !tag)) this.why ||= unknownReason(gap);
     if (!answer && (!startConfirmed || (tag && at))) return;
     // If the history is unknown, a sequence may have begun earlier than this hub reports.
     const missed = startConfirmed && (!!this.why || (!answer && this.#pendingTags.size > 0));
@@ -270,12 +340,17 @@ class Subscription {
     if (!at) for (const one of this.#withGaps) one.waited = Math.max(one.waited, 0);
   }
   // Request repairs and expire gaps. Counts ticks, not elapsed time, so that sleep does not turn gaps into losses.
-  _tick() {
+  // `round` counts the gaps of all subscriptions that have aged in this tick, and the requests for them.
+  _tick(round) {
     for (const one of this.paused ? [] : this.#withGaps) {
+      if (round.requests >= MAX_REPAIR_REQUESTS) return;
+      round.aged += one.waited >= 0;
       if (++one.waited === 1) [one.requestedUpTo, one.past] = [one.top, 0];
       const gaps = within(one.gaps, 1, one.requestedUpTo);
       if (REPAIR_SCHEDULE.includes(one.waited)) {
-        for (const [from, to] of gaps) this.#link.send("topic.repair", { ...one.of, from, to });
+        const ranges = gaps.length > MAX_REPAIR_REQUESTS ? [[gaps[0][0], gaps.at(-1)[1]]] : gaps;
+        for (const [from, to] of ranges) this.#link.send("topic.repair", { ...one.of, from, to });
+        round.requests += ranges.length;
       } else if (one.waited >= REPAIR_TIMEOUT) {
         if (one.assumed && gaps[0]?.[0] === one.start) { one.confirmStart(gaps[0][1] + 1); this.#uncertain = true; }
         this.#markLost(one, 1, one.requestedUpTo);
@@ -286,20 +361,124 @@ class Subscription {
   }
 }
 
+// A position in the hub's log, laid out as in broker/protocol/log/token.py.
+class Token {
+  static #FIELDS = { offset: 41, count: 49, values: 65 }; // where each 64-bit field starts
+  static #BODY = 73; // bytes before the checksum
+  #view;
+  constructor(text) {
+    this.text = text;
+    this.#view = new DataView(Uint8Array.from(atob(text.replaceAll("-", "+").replaceAll("_", "/")), c => c.charCodeAt(0)).buffer);
+  }
+  static isValid(text) {
+    return /^A[Q-Za-f][\w-]{101}$/.test(text) && new Token(text).with({}) === text; // version 1, and the checksum fits
+  }
+  get(field) { return Number(this.#view.getBigUint64(Token.#FIELDS[field], true)); }
+  with(fields) { // returns the text of a changed copy
+    const view = new DataView(this.#view.buffer.slice()), bytes = new Uint8Array(view.buffer);
+    for (const [field, value] of Object.entries(fields)) view.setBigUint64(Token.#FIELDS[field], BigInt(value), true);
+    let crc = -1;
+    for (const byte of bytes.subarray(0, Token.#BODY)) {
+      crc ^= byte;
+      for (let bit = 0; bit < 8; bit++) crc = (crc >>> 1) ^ (crc & 1 ? 0xedb88320 : 0);
+    }
+    view.setInt32(Token.#BODY, ~crc, true);
+    return btoa(String.fromCharCode(...bytes)).replaceAll("+", "-").replaceAll("/", "_").replaceAll("=", "");
+  }
+}
+
+// An async iterable of the events in the hub's log. It follows the rules of broker/protocol/log/progress.py.
+class LogSubscription {
+  why = ""; lost = 0; repaired = 0; datagramsDropped = 0;
+  #queue = new Queue(); #id = random(); #text = "";
+  #used = 0; #freed = 0; // bytes of credit that have not been given back, and those of them that the page has read
+  #newest; #taken; // the last entry that was queued, and the last that the page took; each knows the position after it
+  #link; #token; #head; #finalVerdict;
+  constructor(link, patterns, since) {
+    const start = since?.log ?? since ?? "now";
+    if (typeof start !== "string" || !(["now", "start", "last"].includes(start) || Token.isValid(start))) {
+      throw failure("VALIDATION_ERROR", 'with carrier "log", since must be "start", "last" or the unchanged result of positions()');
+    }
+    if (patterns.length > MAX_PATTERNS) throw failure("LIMIT", `a subscription to the log can have ${MAX_PATTERNS} patterns, not ${patterns.length}`);
+    [this.#link, this.patterns] = [link, patterns];
+    this.#newest = this.#taken = { position: () => start };
+  }
+  get verdict() {
+    if (this.#finalVerdict) return this.#finalVerdict;
+    if (this.lost) return this.why ? "unknown" : `lost(${this.lost})`;
+    const hasReachedHead = this.#token?.get("offset") >= this.#head && !this.#token.get("values");
+    if (!this.#link.live() || !hasReachedHead || this.#used >= LOG_WINDOW) return "pending";
+    return this.why ? "unknown" : "complete";
+  }
+  positions() { return { log: this.#taken.position() }; }
+  async *[Symbol.asyncIterator]() {
+    try {
+      for await (const entry of this.#queue.read()) {
+        if (this.#queue.discarded) return;
+        if ((this.#freed += entry.size) > LOG_WINDOW / 4 && !this.#finalVerdict) {
+          this.#link.send("topic.log.credit", { id: this.#id, credit: this.#freed });
+          [this.#used, this.#freed] = [this.#used - this.#freed, 0];
+        }
+        this.#taken = entry;
+        yield entry.event;
+      }
+    } finally { this.close(); }
+  }
+  close(error) {
+    this._end(error);
+    this.#queue.discard();
+  }
+  _end(error) {
+    this.#finalVerdict ??= error && !this.lost ? "pending" : this.verdict;
+    this.#queue.end(error);
+    this.#link.leaveLog(this, this.#id);
+  }
+  _onConnect() {
+    if (!this.#link.hubHas("log/1")) return this._end(failure("NOT_KEPT", 'this hub is too old for carrier "log"; upgrade it'));
+    const log = this.#newest.position(), since = log === "now" ? null : ["start", "last"].includes(log) ? log : { log };
+    [this.#text, this.#head, this.#used, this.#freed] = ["", undefined, this.#used - this.#freed, 0];
+    this.#link.send("topic.log.open", { id: this.#id, topics: this.patterns, credit: LOG_WINDOW - this.#used, since });
+  }
+  _onBatch({ id, token, text = "", more, size = 0, last, lost = 0, why, gap, sync, head = 0, code }) {
+    if (id !== this.#id) return;
+    if (code) {
+      const error = failure(code, `the hub has refused the subscription: ${why}`);
+      this._end(error);
+      return this.#link.reportError(error);
+    }
+    this.#text += text;
+    if (more) return;
+    const [offsets, ...events] = this.#text ? this.#link.parse(this.#text) : [[]], end = (this.#token = new Token(token));
+    events.forEach((event, n) => {
+      const after = events.length - 1 - n;
+      const position = () => end.with(last ? { values: offsets[n] + 2 } : { offset: offsets[n] + 1, count: end.get("count") - after });
+      this.#queue.push((this.#newest = { event: withHeaders(event), size: after ? 0 : size, position }));
+    });
+    this.#newest.position = () => token;
+    [this.#text, this.#used, this.lost] = ["", this.#used + size, this.lost + lost];
+    if (sync != null) this.#head = head;
+    if (gap) this.why ||= unknownReason(gap);
+    if (lost) this.#link.reportError(failure("LOST", `${lost} events of ${this.patterns.join(", ")} were lost`));
+  }
+}
+
 /** A connection to a hub. Fires `__state` when `state` changes, and `__error` for lost events and hub errors. */
 class Hub extends EventTarget {
-  /** @type {"connecting" | "open" | "closed"} */
   state = "connecting";
   #calls = new Map(); #runningHandlers = new Map(); #operations = new Map(); #outboxes = new Map(); #listeners = new Map();
   #published = 0; #unsent = []; // the events of all topics, in publish order
   #resuming = new Set(); #resumeDeadline = 0; // the topics whose topic.head the hub has not answered
-  #subscriptions = new Set(); #lifetime = new AbortController();
+  #subscriptions = new Set(); #logSubscriptions = new Set(); #lifetime = new AbortController();
   #endMove; // gives up the attempt to move to another hub, if there is one
   #formerHubs = new Set(); #movedCalls = new Map(); // what ends each connection to a hub that was left; its socket by request id
-  #failedAttempts = 0; #url; #options; #key; #socket; #lastReceivedAt; #waitingSince; #retryTimer; #maxFrameBytes; #hubCarriesHeaders;
+  #endpoint = 0; #unexplained = 0; #startedAt = Date.now(); // of the search for the first connection
+  #maxSilence = MIN_SILENCE; #pingedAt = 0; #syncDeadline = 0;
+  #failedAttempts = 0; #route; #options; #key; #socket; #lastReceivedAt; #waitingSince; #retryTimer; #maxFrameBytes; #capabilities; #hasWarned;
   #link = {
     live: () => this.state === "open" && Date.now() - this.#lastReceivedAt < TIMEOUT,
     send: (type, detail) => this.#send(type, detail),
+    parse: text => (this.#options.parse ?? JSON.parse)(text),
+    hubHas: capability => this.#capabilities?.includes(capability),
     reportError: error => this.#emit("__error", error),
     pause: () => {
       const all = [...this.#subscriptions];
@@ -309,24 +488,24 @@ class Hub extends EventTarget {
       if (this.#subscriptions.delete(one)) this.#sendUnwanted("__unsubscribe", one.patterns, [...this.#subscriptions]);
       this.#link.pause();
     },
+    leaveLog: (one, id) => this.#logSubscriptions.delete(one) && this.#link.hubHas("log/1") && this.#send("topic.log.close", { id }),
   };
-  constructor(url, options, identity) {
+  constructor(route, options, identity) {
     super();
-    [this.#url, this.#options, this.#key, this.nodeId] = [url, options, identity?.key, identity?.id];
+    [this.#route, this.#options, this.#key, this.nodeId] = [route, options, identity?.key, identity?.id];
     const { signal } = this.#lifetime, ticker = setInterval(() => this.#tick(), 1000);
-    const on = (type, action) => globalThis.addEventListener?.(type, action, { signal });
+    const on = (type, action) => globalThis.addEventListener?.(type, action, { signal, capture: true });
     const wake = () => this.#maxFrameBytes && this.state !== "open" && !document.hidden && this.#dial();
     signal.onabort = () => clearInterval(ticker);
     on("visibilitychange", wake);
     on("pageshow", wake);
-    on("pagehide", () => this.#onDisconnect("the page was left"));
-    this.#dial();
+    // An open socket would keep the page out of the back/forward cache. This event follows pagehide and
+    // visibilitychange, so the page's handlers of those can still publish.
+    on("freeze", () => this.#maxFrameBytes && this.#onDisconnect("the page was suspended"));
+    try { this.#dial(); } catch (error) { this.#lifetime.abort(); throw error; } // such as ws:// in an https page
   }
 
-  /**
-   * Call an operation and return its result.
-   * @param {{timeout?: number, signal?: AbortSignal, headers?: Record<string, string>}} [options] `timeout` is in milliseconds.
-   */
+  /** Call an operation and return its result. */
   async call(id, input, options) {
     for await (const output of this.stream(id, input, { timeout: TIMEOUT, ...options, stream: false })) return output;
   }
@@ -335,7 +514,7 @@ class Hub extends EventTarget {
     signal?.throwIfAborted();
     headers = checkHeaders(headers);
     if (this.state !== "open") throw this.error;
-    if (headers && !this.#hubCarriesHeaders) throw failure("EXECUTION_ERROR", "this hub cannot carry the headers of calls; upgrade the hub, or omit headers");
+    if (headers && !this.#link.hubHas("call.headers")) throw failure("EXECUTION_ERROR", "this hub cannot carry the headers of calls; upgrade the hub, or omit headers");
     if (this.#socket.bufferedAmount > MAX_SEND_BUFFER) throw retryable("the send buffer is full; retry later");
     const requestId = random(), queue = new Queue(), abort = () => queue.end(signal.reason);
     this.#send("call.requested", { requestId, operationId, input, stream, timeoutMs: timeout, credit, headers });
@@ -379,19 +558,18 @@ class Hub extends EventTarget {
       }
       send("call.completed");
     } catch (error) {
-      send("call.error", { code: "EXECUTION_ERROR", message: String(error).slice(0, 999).toWellFormed() });
+      send("call.error", { code: "EXECUTION_ERROR", message: new TextDecoder().decode(utf8(String(error).slice(0, 999))) });
     } finally { this.#runningHandlers.delete(requestId); }
   }
 
-  /**
-   * Subscribe to topics and return an async iterable of their events.
-   * @param {string | string[]} patterns
-   * @param {{since?: "start" | "last" | number}} options
-   */
-  subscribe(patterns, { since } = {}) {
+  /** Subscribe to topics and return an async iterable of their events. */
+  subscribe(patterns, { since, carrier } = {}) {
     if (this.state === "closed") throw this.error;
-    const one = new Subscription(this.#link, [patterns].flat(), since);
-    this.#subscriptions.add(one);
+    patterns = [patterns].flat();
+    for (const one of patterns.length ? patterns : [""]) check(one, PATTERN, "BAD_PATTERN");
+    const [Kind, all] = carrier === "log" ? [LogSubscription, this.#logSubscriptions] : [Subscription, this.#subscriptions];
+    const one = new Kind(this.#link, patterns, since);
+    all.add(one);
     one._onConnect();
     return one;
   }
@@ -488,7 +666,7 @@ class Hub extends EventTarget {
   close(error) {
     if (this.state === "closed") return;
     this.#lifetime.abort();
-    for (const one of this.#subscriptions) one.close(error);
+    for (const one of [...this.#subscriptions, ...this.#logSubscriptions]) one._end(error);
     this.#setState("closed", error ?? failure("CLOSED", "closed by the page"));
     for (const topic of this.#outboxes.keys()) this.#rejectOutbox(topic, this.error);
   }
@@ -508,32 +686,49 @@ class Hub extends EventTarget {
   }
   #onDisconnect(reason, code) {
     if (code >= 4016 && code <= 4034) return this.close(failure("REFUSED", reason, { code, nodeId: this.nodeId }));
-    if (!this.#maxFrameBytes) return this.close(failure("UNREACHABLE", `${reason}; check that the hub's web.origins includes this page's origin`));
+    if (!this.#maxFrameBytes) return this.#onFirstFailure(reason, code);
     this.#setState("connecting", retryable(reason));
+    this.#dialLater();
+  }
+  // Decide whether to go on trying for the first connection. A page cannot read a refused handshake, so it asks the hub.
+  async #onFirstFailure(message, code) {
+    this.#closeSocket();
+    const closedByHub = code > 4000 || code === 1001; // it is at a limit, too busy for the login, or stopping
+    if (!closedByHub && (this.#endpoint = (this.#endpoint + 1) % this.#route.count)) return this.#dial();
+    const answer = closedByHub ? { reason: "limit", message } : await this.#route.explain(), { retry } = this.#options;
+    const isTemporary = !answer ? retry
+      : answer.reason === "limit" ? retry || Date.now() - this.#startedAt < TIMEOUT
+      : !answer.reason && (retry || ++this.#unexplained < UNEXPLAINED_ATTEMPTS);
+    if (isTemporary) return this.#dialLater();
+    const advice = answer?.message ?? "no hub answers there, or it is of an earlier release and its web.origins lacks this page's origin";
+    this.close(failure("UNREACHABLE", closedByHub ? message : `${message}: ${advice}`, { reason: answer?.reason ?? null }));
+  }
+  #dialLater() {
     const delay = Math.random() * Math.min(TIMEOUT, 250 * 2 ** this.#failedAttempts++);
     if (this.state !== "closed") this.#retryTimer = setTimeout(() => this.#dial(), delay);
   }
   #dial() {
     this.#closeSocket();
     this.#waitingSince = Date.now();
-    this.#use(new WebSocket(this.#url, "alkhub.1"));
+    this.#use(this.#route.open(this.#endpoint));
   }
   #use(socket) {
-    const onClose = ({ code, reason }) => this.#onDisconnect(reason || `no connection to ${this.#url}`, code);
-    this.#socket = this.#route(socket, message => this.#receive(message), onClose);
+    const onClose = ({ code, reason }) => this.#onDisconnect(reason || `no connection to ${this.#route.name}`, code);
+    this.#socket = this.#attach(socket, (message, text) => this.#receive(message, text), onClose);
   }
-  #route(socket, onMessage, onclose) {
-    return Object.assign(socket, { onmessage: ({ data }) => onMessage((this.#options.parse ?? JSON.parse)(data)), onclose });
+  #attach(socket, onMessage, onclose) {
+    const onerror = () => onclose({}); // in Node, no close event follows a refused connection
+    return Object.assign(socket, { onmessage: ({ data }) => onMessage(this.#link.parse(data), data), onclose, onerror });
   }
   // Answer hub.leaving as broker/spoke/moving.py does: register at one of `hubs`, and switch when that has answered.
   #move(hubs, attempts = MOVE_ATTEMPTS) {
     if (!attempts) return this.#send("hub.leaving", {});
-    const socket = new WebSocket(this.#url, "alkhub.1");
+    const socket = this.#route.open(this.#endpoint);
     const retry = () => { this.#endMove(); this.#move(hubs, attempts - 1); }, timer = setTimeout(retry, MOVE_TIMEOUT);
     const finish = () => { clearTimeout(timer); this.#endMove = null; };
     this.#endMove = () => { finish(); hangUp(socket); };
     let hubId;
-    this.#route(socket, ({ type, detail }) => {
+    this.#attach(socket, ({ type, detail }) => {
       if (type === "hub.challenge") return hubs.includes(hubId = detail.hub) ? this.#login(detail, socket) : retry();
       if (type !== "hub.register") return;
       finish();
@@ -570,7 +765,7 @@ class Hub extends EventTarget {
       }
     };
     this.#formerHubs.add(end);
-    this.#route(socket, message => {
+    this.#attach(socket, message => {
       const { type, detail } = message;
       if (type === "call.requested") moved.set(detail.requestId, socket);
       if (type.startsWith("call.")) this.#receive(message);
@@ -578,19 +773,34 @@ class Hub extends EventTarget {
     }, end);
   }
   #tick() {
-    const now = Date.now();
-    if (this.#waitingSince && now - this.#waitingSince > PING_TIMEOUT) this.#onDisconnect("the hub is not responding");
-    if (this.state !== "open" || this.#waitingSince) return;
-    if (now - this.#lastReceivedAt > PING_TIMEOUT) this.#send("hub.ping", { n: (this.#waitingSince = now) });
-    for (const one of this.#subscriptions) one._tick();
+    const now = Date.now(), isOpen = this.state === "open", silence = now - this.#lastReceivedAt;
+    if (this.#waitingSince && now - this.#waitingSince > PING_TIMEOUT && (!isOpen || silence > this.#maxSilence)) {
+      if (isOpen) this.#maxSilence = Math.min(2 * this.#maxSilence, MAX_SILENCE);
+      return this.#onDisconnect("the hub is not responding");
+    }
+    if (!isOpen) return;
+    if (Math.min(silence, now - this.#pingedAt) > PING_TIMEOUT) { // repeated, so that the hub hears from a page that is downloading
+      this.#send("hub.ping", { n: (this.#pingedAt = now) });
+      this.#waitingSince ??= now;
+    }
+    if (this.#waitingSince) return;
+    if (now >= this.#syncDeadline) this.#ageGaps();
     this.#sendEvents();
+  }
+  // The hub answers topic.sync after all that it owes. Gaps do not age until then, or a slow link would turn them into losses.
+  #ageGaps() {
+    const round = { aged: 0, requests: 0 };
+    for (const one of this.#subscriptions) one._tick(round);
+    if (!round.aged || !this.#link.hubHas("topic.sync")) return;
+    this.#syncDeadline = Date.now() + SYNC_TIMEOUT;
+    this.#send("topic.sync", {});
   }
   #registration() {
     const capabilities = ["topic.begin", "topic.pending", "hub.leaving"];
     return { name: this.#options.name, operations: [...this.#operations.values()], capabilities };
   }
   async #login({ nonce }, socket) {
-    const { host } = this.#url, { token, invite } = this.#options;
+    const { host } = this.#route, { token, invite } = this.#options;
     const text = utf8(`iroh-broker websocket v1\0${nonce}${host}`);
     const signature = token || hex(await crypto.subtle.sign("Ed25519", this.#key, text));
     const login = token ? { token } : { id: this.nodeId, host, signature };
@@ -598,11 +808,11 @@ class Hub extends EventTarget {
   }
   #onConnect({ maxFrameBytes, capabilities }) {
     const hasMoved = this.state === "open";
-    this.#hubCarriesHeaders = capabilities?.includes("call.headers");
+    [this.#capabilities, this.#syncDeadline] = [capabilities, 0];
     [this.state, this.error, this.#maxFrameBytes, this.#failedAttempts] = ["open", null, maxFrameBytes, 0];
     if (this.#operations.size) this.#send("hub.register", this.#registration());
     [this.#unsent, this.#resuming, this.#resumeDeadline] = [[], new Set(this.#outboxes.keys()), Date.now() + HEAD_TIMEOUT];
-    for (const one of this.#subscriptions) one._onConnect();
+    for (const one of [...this.#subscriptions, ...this.#logSubscriptions]) one._onConnect();
     this.#link.pause();
     for (const [topic, box] of this.#outboxes) {
       const { epoch, seq, acked, events } = box;
@@ -610,15 +820,19 @@ class Hub extends EventTarget {
     }
     if (!hasMoved) this.#emit("__state", "open");
   }
-  #receive(message) {
+  #receive(message, text) {
     const { type, detail } = message, id = detail?.requestId, all = this.#subscriptions;
     if (type === "hub.challenge") {
       this.hubId = detail.hub;
       return this.#login(detail, this.#socket);
     }
     if (type === "hub.welcome") return (this.nodeId = detail.id);
-    [this.#lastReceivedAt, this.#waitingSince] = [Date.now(), null];
-    if (message.meta?.seq) return all.forEach(one => one._onEvent(message));
+    const now = Date.now();
+    if (this.#waitingSince && this.state === "open") this.#maxSilence = Math.min(Math.max(MIN_SILENCE, 2 * (now - this.#lastReceivedAt)), MAX_SILENCE);
+    [this.#lastReceivedAt, this.#waitingSince] = [now, null];
+    let copies = 0;
+    const ownCopy = () => (copies++ ? this.#link.parse(text) : message); // for each subscription that takes the event
+    if (message.meta?.seq) return all.forEach(one => one._onEvent(message, ownCopy));
     const call = this.#calls.get(id), answer = this.#runningHandlers.get(id);
     const error = () => failure(detail.code, detail.message, detail.details);
     switch (type) {
@@ -634,11 +848,13 @@ class Hub extends EventTarget {
       case "topic.begin": return all.forEach(one => one._onBegin(detail, this.hubId));
       case "topic.pending": return all.forEach(one => one._onPending(detail));
       case "topic.lost": return all.forEach(one => one._onLost(detail));
-      case "hub.datagram": return all.forEach(one => one._onDatagram(detail));
+      case "topic.sync": return (this.#syncDeadline = 0);
+      case "topic.log": return this.#logSubscriptions.forEach(one => one._onBatch(detail));
+      case "hub.datagram": return all.forEach(one => one._onDatagram(detail, ownCopy));
       case "hub.error": {
         const { about, code, action = "subscribe" } = detail;
         if (action === "publish" && code !== "LIMIT") this.#rejectOutbox(about, error());
-        if (action === "subscribe") for (const one of all) if (one.patterns.includes(about)) one.close(error());
+        if (action === "subscribe") for (const one of all) if (one.patterns.includes(about)) one._end(error());
         this.#link.reportError(error());
       }
     }
@@ -647,6 +863,13 @@ class Hub extends EventTarget {
     const text = JSON.stringify({ type, detail, meta }), limit = this.#maxFrameBytes;
     if (text.length * 3 > limit && utf8(text).length > limit) throw failure("LIMIT", `the message has more than ${limit} bytes, the hub's limit`);
     if (/[^\\](\\\\)*\\ud[89a-f]/.test(text)) throw failure("VALIDATION_ERROR", "a string contains an unpaired UTF-16 surrogate");
+    const lossy = !this.#hasWarned && /null|{}/.test(text) && findLossyValue(detail);
+    if (lossy) {
+      const problem = `JSON cannot represent ${lossy} (${detail?.operationId ?? type}); convert it first`;
+      if (this.#options.strict) throw failure("VALIDATION_ERROR", problem);
+      this.#hasWarned = true;
+      console.warn(`broker.js: ${problem}. It was sent as null or {}; connect with strict: true to refuse such values.`);
+    }
     return text;
   }
   #send(type, detail) {
