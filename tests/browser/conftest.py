@@ -1,5 +1,7 @@
 """Browser fixtures: one Chromium per module and a fresh profile per test. An error that a page logs fails the test."""
 
+import re
+
 import pytest_asyncio
 from aiohttp import web
 from aiohttp.test_utils import TestServer
@@ -23,8 +25,11 @@ async def page(browser):
     errors = []
 
     def logged(message):
-        # Chromium logs each failed WebSocket attempt while the hub is down, and scripts cannot prevent that.
-        if message.type == "error" and not message.text.startswith("WebSocket connection to"):
+        # Chromium logs each failed attempt to reach /ws, and scripts cannot prevent that.
+        is_attempt = message.text.startswith("WebSocket connection to") or re.search(
+            r"/ws('|$)", f"{message.text} {message.location['url']}"
+        )
+        if message.type == "error" and not is_attempt:
             errors.append(message.text)
 
     async with await browser.new_context() as context:

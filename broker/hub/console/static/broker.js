@@ -27,6 +27,7 @@ const MOVE_TIMEOUT = 4e3; // milliseconds that each of those attempts may take
 const HANDOVER_DELAY = 500; // milliseconds for which a page that has moved offers its operations at both hubs
 const TIMEOUT = 30e3; // milliseconds; for calls and acknowledgements, and the longest reconnect delay
 const TOPIC = /^(?!call\.|hub\.|topic\.|__)[\w-]+(\.[\w-]+)*$/;
+const TICKET = /^\s*(hub\d|relay1)[^/:.]{40,}$|^\s*[0-9a-f]{64}(@|\s*$)/i;
 const PATTERN = /^(([\w-]+|\*)\.)*([\w-]+|\*|>)$/;
 
 const utf8 = text => new TextEncoder().encode(text);
@@ -73,8 +74,9 @@ function withHeaders(event) {
 
 /** Connect to a hub, by default the one that served this file. broker.d.ts describes the whole API. */
 export async function connect(target = "ws", options = {}) {
-  const route = webSocketRoute(target), { signal } = options;
-  const login = options.token ? null : await identity(options.keyPair);
+  const { signal } = options, isTicket = typeof target === "string" && TICKET.test(target);
+  const route = isTicket ? await irohRoute(target, options) : webSocketRoute(target);
+  const login = isTicket || options.token ? null : await identity(options.keyPair);
   signal?.throwIfAborted();
   const hub = new Hub(route, { ...options, invite: options.invite ?? route.invite }, login), abort = () => hub.close(signal.reason);
   signal?.addEventListener("abort", abort);
@@ -84,12 +86,25 @@ export async function connect(target = "ws", options = {}) {
   return hub;
 }
 
-// A route says how a hub is reached. `open(n)` returns a socket to the n-th of its `count` possible endpoints, and
-// `explain()` resolves to the hub's {reason, message} for refusing one, or to undefined if no hub answers.
+// The base of relative URLs: this file, or the page if a bundler has removed or rewritten the file's URL.
+const baseUrl = () => (/^http/.test(import.meta.url) ? import.meta.url : globalThis.location?.href ?? import.meta.url);
+
+// A route says how a hub is reached. `open(n, hubs)` returns a socket to the n-th of its `count` possible endpoints, and
+// `explain()` resolves to the hub's {reason, message} for refusing one, or to undefined if no hub answers. `host` is
+// what a login signs; without it, the transport proves the NodeId.
+async function irohRoute(ticket, options) {
+  const file = new URL(options.iroh ?? "iroh.js", (options.iroh && globalThis.location?.href) || baseUrl()).href;
+  // The specifier is computed, so that bundlers leave iroh.js and its WebAssembly out of the bundle.
+  const { open } = await import(/* webpackIgnore: true */ /* @vite-ignore */ file).catch(error => {
+    throw failure("NO_MODULE", `a ticket needs iroh.js, which could not be loaded from ${file}; serve the files of "make wasm" there, or set the option iroh`, error);
+  });
+  const iroh = await open(ticket, options);
+  return { invite: iroh.invite, name: "the hub", count: 1, open: (_, hubs) => iroh.dial(hubs), explain: async () => {} };
+}
 function webSocketRoute(target) {
   let url;
-  try { // in a bundle, import.meta.url is missing or names a source file
-    url = new URL(new URL(target, /^http/.test(import.meta.url) ? import.meta.url : globalThis.location?.href).href.replace(/^http/, "ws"));
+  try {
+    url = new URL(new URL(target, baseUrl()).href.replace(/^http/, "ws"));
   } catch { /* the browser's own error would quote an invite's secret */ }
   if (!/^wss?:$/.test(url?.protocol) || !/^(#invite=[0-9a-f]{64})?$/.test(url.hash)) {
     throw failure("VALIDATION_ERROR", "the hub's URL must start with wss://, ws://, https:// or http://, and may end with #invite= and 64 hex digits");
@@ -684,14 +699,14 @@ class Hub extends EventTarget {
     if (this.#socket) hangUp(this.#socket);
     this.#socket = this.#waitingSince = null;
   }
-  #onDisconnect(reason, code) {
+  #onDisconnect(reason, code, error) {
     if (code >= 4016 && code <= 4034) return this.close(failure("REFUSED", reason, { code, nodeId: this.nodeId }));
-    if (!this.#maxFrameBytes) return this.#onFirstFailure(reason, code);
+    if (!this.#maxFrameBytes) return this.#onFirstFailure(reason, code, error);
     this.#setState("connecting", retryable(reason));
     this.#dialLater();
   }
   // Decide whether to go on trying for the first connection. A page cannot read a refused handshake, so it asks the hub.
-  async #onFirstFailure(message, code) {
+  async #onFirstFailure(message, code, error) {
     this.#closeSocket();
     const closedByHub = code > 4000 || code === 1001; // it is at a limit, too busy for the login, or stopping
     if (!closedByHub && (this.#endpoint = (this.#endpoint + 1) % this.#route.count)) return this.#dial();
@@ -700,6 +715,7 @@ class Hub extends EventTarget {
       : answer.reason === "limit" ? retry || Date.now() - this.#startedAt < TIMEOUT
       : !answer.reason && (retry || ++this.#unexplained < UNEXPLAINED_ATTEMPTS);
     if (isTemporary) return this.#dialLater();
+    if (!this.#route.host) return this.close(error ?? failure("UNREACHABLE", message));
     const advice = answer?.message ?? "no hub answers there, or it is of an earlier release and its web.origins lacks this page's origin";
     this.close(failure("UNREACHABLE", closedByHub ? message : `${message}: ${advice}`, { reason: answer?.reason ?? null }));
   }
@@ -713,7 +729,7 @@ class Hub extends EventTarget {
     this.#use(this.#route.open(this.#endpoint));
   }
   #use(socket) {
-    const onClose = ({ code, reason }) => this.#onDisconnect(reason || `no connection to ${this.#route.name}`, code);
+    const onClose = ({ code, reason, error }) => this.#onDisconnect(reason || `no connection to ${this.#route.name}`, code, error);
     this.#socket = this.#attach(socket, (message, text) => this.#receive(message, text), onClose);
   }
   #attach(socket, onMessage, onclose) {
@@ -723,7 +739,7 @@ class Hub extends EventTarget {
   // Answer hub.leaving as broker/spoke/moving.py does: register at one of `hubs`, and switch when that has answered.
   #move(hubs, attempts = MOVE_ATTEMPTS) {
     if (!attempts) return this.#send("hub.leaving", {});
-    const socket = this.#route.open(this.#endpoint);
+    const socket = this.#route.open(this.#endpoint, hubs);
     const retry = () => { this.#endMove(); this.#move(hubs, attempts - 1); }, timer = setTimeout(retry, MOVE_TIMEOUT);
     const finish = () => { clearTimeout(timer); this.#endMove = null; };
     this.#endMove = () => { finish(); hangUp(socket); };
@@ -802,8 +818,7 @@ class Hub extends EventTarget {
   async #login({ nonce }, socket) {
     const { host } = this.#route, { token, invite } = this.#options;
     const text = utf8(`iroh-broker websocket v1\0${nonce}${host}`);
-    const signature = token || hex(await crypto.subtle.sign("Ed25519", this.#key, text));
-    const login = token ? { token } : { id: this.nodeId, host, signature };
+    const login = host && (token ? { token } : { id: this.nodeId, host, signature: hex(await crypto.subtle.sign("Ed25519", this.#key, text)) });
     this.#write(this.#encode("hub.register", { ...this.#registration(), login, invite }), socket);
   }
   #onConnect({ maxFrameBytes, capabilities }) {
