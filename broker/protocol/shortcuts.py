@@ -2,33 +2,40 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Annotated, Any, Final
 
 from pydantic import Field, StrictInt
 
 from broker.protocol.calls.caller import MAX_CALLS
 from broker.protocol.codec import MAX_REQUEST_ID
-from broker.protocol.messages import Number, Schema, Tag
+from broker.protocol.messages import Flag, Id, Number, Schema, Tag
 from broker.protocol.registration import MAX_OPERATIONS
 
-__all__ = ["SHORTCUT", "CallReport", "ShortcutRequest", "ShortcutUpdate"]
+__all__ = ["MAX_REPLICAS", "SHORTCUT", "CallReport", "ShortcutRequest", "ShortcutUpdate"]
 
 SHORTCUT: Final = "shortcut/1"
 """The capability for automatic direct connections between spokes (shortcuts), announced by a hub that allows them and
 by a callee that accepts them."""
+MAX_REPLICAS: Final = 16
+"""Maximum number of providers of one operation that a caller connects to directly. With more, calls use the hub."""
 
 
 @dataclass(frozen=True)
 class ShortcutRequest(Schema):
-    """A caller's request to the hub for an automatic direct connection to the provider of ``operation``, with the
-    caller's own addresses."""
+    """A caller's request to the hub for an automatic direct connection to a provider of ``operation``, with the
+    caller's own addresses.
+
+    ``balances`` means that the caller can spread its calls over several providers, and ``id`` selects one of them.
+    """
 
     TYPE = "hub.shortcut"
     ref: Tag
     operation: str
     addrs: Any = None
     relays: Any = None
+    balances: Flag = False
+    id: Id | None = None
 
 
 @dataclass(frozen=True)
@@ -38,6 +45,10 @@ class ShortcutUpdate(Schema):
     As the reply to the request ``ref``, it also has that spoke's addresses and a signed permission to call it, or the
     reason why the request was ``refused``. With ``gone``, it tells a callee that its caller ``id`` has disconnected
     from the hub.
+
+    ``replicas`` has the number of providers of each operation that has several. The receiver may call such an operation
+    directly only while it is connected to that many. A reply lists the NodeIds of the requested operation's providers
+    in ``providers``.
     """
 
     TYPE = "hub.shortcut"
@@ -46,6 +57,8 @@ class ShortcutUpdate(Schema):
     id: str = ""
     operations: Annotated[frozenset[str], Field(max_length=MAX_OPERATIONS, fail_fast=True)] = frozenset()
     gone: bool = False
+    replicas: Annotated[dict[str, StrictInt], Field(max_length=MAX_OPERATIONS)] = field(default_factory=dict)
+    providers: Annotated[tuple[Id, ...], Field(max_length=MAX_REPLICAS, fail_fast=True)] = ()
 
 
 @dataclass(frozen=True)

@@ -1,8 +1,9 @@
 """The hub's side of shortcuts: direct connections that a spoke sets up automatically for operations it calls often.
 
-The hub allows a shortcut (``hub.shortcut``) only while it has nothing to decide: exactly one spoke in the cluster
-provides the operation and is at this hub, the caller's scopes are unchanged, and no call limit is stricter than those
-that spokes enforce themselves. When that changes, the hub tells the caller, whose calls go through the hub again.
+The hub allows shortcuts (``hub.shortcut``) for an operation only while the caller can do all that the hub would: it can
+connect to every provider that may get a call, its scopes are unchanged, and no call limit is stricter than those that
+spokes enforce themselves. The hub tells the caller when that ends or the number of providers changes, and the calls go
+through the hub again.
 Callers report their direct calls (``hub.called``) for the hub's metrics.
 
 Grants are issued by introductions.py; the caller's side is spoke/direct/shortcuts.py.
@@ -10,9 +11,9 @@ Grants are issued by introductions.py; the caller's side is spoke/direct/shortcu
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
-from functools import partial
+from functools import cache, partial
 from typing import Any, Final
 
 from broker.config import CallsConfig, HubConfig, LimitsConfig
@@ -23,7 +24,8 @@ from broker.hub.session import Session
 from broker.hub.sessions import Sessions
 from broker.hub.spokes.introductions import Introductions
 from broker.protocol.calls.table import CallTable
-from broker.protocol.shortcuts import SHORTCUT, CallReport, ShortcutRequest
+from broker.protocol.liveness import Liveness
+from broker.protocol.shortcuts import MAX_REPLICAS, SHORTCUT, CallReport, ShortcutRequest
 
 __all__ = ["ShortcutGrants"]
 
@@ -48,11 +50,14 @@ since only the hub enforces them."""
 class _ShortcutCaller:
     """The hub's record of a spoke that may call other spokes over automatic direct connections (shortcuts)."""
 
-    __slots__ = ("callees", "in_flight", "reportable")
+    __slots__ = ("balances", "callees", "in_flight", "reportable")
 
     def __init__(self) -> None:
-        self.callees: dict[str, frozenset[str]] = {}
-        """The operations that the caller may call directly, by the callee's NodeId."""
+        self.callees: dict[str, dict[str, int]] = {}
+        """The operations that the caller may call directly, each with its number of providers, by the callee's
+        NodeId."""
+        self.balances = False
+        """Whether the caller can spread the calls of one operation over several providers."""
         self.reportable: dict[str, None] = {}
         self.in_flight = 0
 
@@ -90,52 +95,53 @@ class ShortcutGrants(Component):
     def _on_shortcut_request(self, session: Session, detail: Any) -> None:
         request = ShortcutRequest.read(detail)
         try:
-            answer = self._introductions.introduce_for_shortcut(
-                session, self._find_callee(session, request.operation), request
-            )
+            answer = self._introductions.introduce_for_shortcut(session, self._find_callee(session, request), request)
         except CallError as error:
             self._sessions.send(session.peer, "hub.shortcut", {"ref": request.ref, "refused": str(error)})
         else:
-            answer.add_done_callback(partial(self._on_introduced, session, session.identity, request.ref))
+            answer.add_done_callback(partial(self._on_introduced, session, session.identity, request))
 
-    def _find_callee(self, session: Session, operation: str) -> Session:
+    def _find_callee(self, session: Session, request: ShortcutRequest) -> Session:
         if self._strict_limit is not None:
             raise ExecutionFailed(
                 f"automatic direct connections are disabled: {self._strict_limit} is below its default, "
                 "and only the hub can enforce it"
             )
-        peer = self._calls.sole_provider(operation) if session.permissions.may("call", operation) else None
-        callee = None if peer is None else self._sessions.get(peer)
-        if (
-            callee is None
-            or callee is session
-            or not self._only_session(session.node_id)
-            or not self._exclusive_operations(callee.node_id)
-        ):
+        may_call = session.permissions.may("call", request.operation) and self._only_session(session.node_id)
+        providers = self._providers(request.operation, request.balances) if may_call else {}
+        if not providers or session.node_id in providers:
             raise ExecutionFailed(
-                "the operation must have exactly one provider, another spoke at this hub that accepts automatic direct "
-                "connections"
+                f"the operation must have 1 to {MAX_REPLICAS} providers, all of them other spokes at this hub that "
+                "accept automatic direct connections"
+                if request.balances
+                else "the operation must have exactly one provider, another spoke at this hub that accepts automatic "
+                "direct connections"
             )
+        if (callee := providers.get(request.id or next(iter(providers)))) is None:
+            raise ExecutionFailed(f"the spoke {request.id} gets no calls of the operation")
         return callee
 
-    def _on_introduced(self, session: Session, identity: dict[str, Any], ref: str, answer: Future[Any]) -> None:
+    def _on_introduced(
+        self, session: Session, identity: dict[str, Any], request: ShortcutRequest, answer: Future[Any]
+    ) -> None:
         if self._sessions.get(session.peer) is not session:
             return
         if (error := answer.exception()) is not None or session.identity is not identity:
-            self._sessions.send(
-                session.peer, "hub.shortcut", {"ref": ref, "refused": str(error or "the caller's scopes changed")}
-            )
+            reason = str(error or "the caller's scopes changed")
+            self._sessions.send(session.peer, "hub.shortcut", {"ref": request.ref, "refused": reason})
             return
         introduction, caller = answer.result(), self._callers.setdefault(session.peer, _ShortcutCaller())
-        operations = sorted(
-            id for id in self._exclusive_operations(introduction["id"]) if session.permissions.may("call", id)
-        )
-        if caller.callees.pop(introduction["id"], None) is None and len(caller.callees) >= MAX_CALLEES:
-            self._restrict(session.peer, oldest := next(iter(caller.callees)), frozenset())
+        caller.balances, callee = request.balances, introduction["id"]
+        offered = self._direct_operations(callee, caller.balances, self._providers)
+        operations = {id: count for id, count in offered.items() if session.permissions.may("call", id)}
+        if caller.callees.pop(callee, None) is None and len(caller.callees) >= MAX_CALLEES:
+            self._restrict(session.peer, oldest := next(iter(caller.callees)), {})
             del caller.callees[oldest]
-        caller.callees[introduction["id"]] = frozenset(operations)
+        caller.callees[callee] = operations
         caller.reportable = dict.fromkeys([*operations, *caller.reportable][:MAX_REPORTABLE_OPERATIONS])
-        self._sessions.send(session.peer, "hub.shortcut", {**introduction, "ref": ref, "operations": operations})
+        providers = list(self._providers(request.operation, caller.balances))
+        reply = {**introduction, "ref": request.ref, **_describe(operations), "providers": providers}
+        self._sessions.send(session.peer, "hub.shortcut", reply)
 
     def _only_session(self, node_id: str) -> Session | None:
         """Return the session of ``node_id`` if it has exactly one. A dial cannot choose between programs that share a
@@ -143,24 +149,48 @@ class ShortcutGrants(Component):
         sessions = self._sessions.by_node.get(node_id, {})
         return next(iter(sessions.values())) if len(sessions) == 1 else None
 
-    def _exclusive_operations(self, node_id: str) -> frozenset[str]:
-        """Return the non-streaming operations that only ``node_id`` provides, or none if it does not accept automatic
-        direct connections."""
+    def _providers(self, operation: str, balances: bool) -> dict[str, Session]:
+        """Return the spokes that may get the next call of ``operation``, by NodeId, if a caller may connect to all of
+        them directly; otherwise none. A caller that does not balance needs an operation with a single provider."""
+        peers = self._calls.local_candidates(operation)
+        if len(peers) > MAX_REPLICAS or (not balances and self._calls.count_providers(operation) != 1):
+            return {}
+        providers = {}
+        for peer in peers:
+            callee = self._sessions.get(peer)
+            if (
+                callee is None
+                or callee.closing
+                or SHORTCUT not in callee.registration.capabilities
+                or not self._only_session(callee.node_id)
+                or self._calls.is_subscription(peer, operation)
+            ):
+                return {}
+            providers[callee.node_id] = callee
+        return providers
+
+    def _direct_operations(
+        self, node_id: str, balances: bool, providers: Callable[[str, bool], dict[str, Session]]
+    ) -> dict[str, int]:
+        """Return the operations that may be called directly at ``node_id``, each with its number of providers.
+        ``providers`` is `_providers`, or a cached form of it."""
         callee = self._only_session(node_id)
-        if callee is None or callee.closing or SHORTCUT not in callee.registration.capabilities:
-            return frozenset()
-        offered = (one.id for one in self._calls.operations_of(callee.peer) if one.kind != "subscription")
-        return frozenset(id for id in offered if self._calls.sole_provider(id) == callee.peer)
+        offered = () if callee is None else self._calls.operations_of(callee.peer)
+        return {one.id: len(found) for one in offered if node_id in (found := providers(one.id, balances))}
 
     # Withdrawing.
 
     def on_providers_changed(self) -> None:
-        """Check the shortcuts again, because the providers at other hubs have changed."""
+        """Check the shortcuts again, because the providers that may get calls have changed."""
         self._changed = True
         self._scheduler.schedule_flush(self)
 
     def on_registered(self, session: Session) -> None:
         self._changed = True
+
+    def on_liveness_changed(self, session: Session, before: Liveness) -> None:
+        if session.registration.operations:
+            self.on_providers_changed()
 
     def on_access_changed(self, sessions: Sequence[Session]) -> None:
         """Withdraw the automatic direct connections of callers whose permission scopes changed, because their signed
@@ -168,7 +198,7 @@ class ShortcutGrants(Component):
         self._changed = True
         for session in sessions:
             for callee in self._callers[session.peer].callees if session.peer in self._callers else ():
-                self._restrict(session.peer, callee, frozenset())
+                self._restrict(session.peer, callee, {})
 
     def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
         """Tell the spokes that a disconnected caller was calling directly that it is gone, so that they do not wait for
@@ -183,19 +213,19 @@ class ShortcutGrants(Component):
         if not self._changed:
             return
         self._changed = False
-        alone: dict[str, frozenset[str]] = {}
+        allowed = cache(partial(self._direct_operations, providers=cache(self._providers)))
         for peer, caller in self._callers.items():
             single = self._only_session(self._sessions[peer].node_id)
             for callee in caller.callees:
-                if callee not in alone:
-                    alone[callee] = self._exclusive_operations(callee)
-                self._restrict(peer, callee, alone[callee] if single else frozenset())
+                self._restrict(peer, callee, allowed(callee, caller.balances) if single else {})
 
-    def _restrict(self, peer: int, callee: str, allowed: frozenset[str]) -> None:
+    def _restrict(self, peer: int, callee: str, allowed: dict[str, int]) -> None:
+        """Withdraw a caller's operations at ``callee`` that are not in ``allowed``, and update the others' numbers of
+        providers."""
         callees = self._callers[peer].callees
-        if not callees[callee] <= allowed:
-            callees[callee] &= allowed
-            self._sessions.send(peer, "hub.shortcut", {"id": callee, "operations": sorted(callees[callee])})
+        if not callees[callee].items() <= allowed.items():
+            callees[callee] = {id: allowed[id] for id in callees[callee] if id in allowed}
+            self._sessions.send(peer, "hub.shortcut", {"id": callee, **_describe(callees[callee])})
 
     # Reports.
 
@@ -213,6 +243,11 @@ class ShortcutGrants(Component):
         for number, us in enumerate(report.us, 1) if report.operation in caller.reportable else ():
             trace = report.last if number == len(report.us) else ""
             self._metrics.call_ended(report.operation, report.code, min(us / 1e6, longest), trace)
+
+
+def _describe(operations: dict[str, int]) -> dict[str, Any]:
+    """Return the fields of a ``hub.shortcut`` message for these operations and their numbers of providers."""
+    return {"operations": sorted(operations), "replicas": {id: count for id, count in operations.items() if count > 1}}
 
 
 def _strict_limit(config: HubConfig) -> str | None:

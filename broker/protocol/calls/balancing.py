@@ -113,6 +113,14 @@ class LoadBalancer(Generic[P]):
             return local.take(here)
         return remote.take(there)
 
+    def candidates(self, operation: str) -> list[P]:
+        """Return the providers among which :meth:`pick` chooses."""
+        if (providers := self._by_operation.get(operation)) is None:
+            return []
+        if providers.is_stale:
+            providers.find_candidates()
+        return providers.local.peers + providers.remote.peers
+
     def providers_of(self, operation: str) -> list[P]:
         providers = self._by_operation.get(operation)
         return list(providers.peers) if providers is not None else []

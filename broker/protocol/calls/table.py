@@ -209,15 +209,18 @@ class CallTable:
         spoke = self._peers.get(peer)
         return tuple(spoke.operations.values()) if spoke else ()
 
+    def is_subscription(self, peer: Peer, operation: str) -> bool:
+        """Return whether an operation that this peer provides is a streaming one."""
+        return self._peers[peer].operations[operation].kind == "subscription"
+
     def count_providers(self, operation: str) -> int:
         """Return the number of providers of ``operation`` in the cluster."""
         return len(self._balancer.providers_of(operation))
 
-    def sole_provider(self, operation: str) -> Peer | None:
-        """Return the only provider of ``operation``, or None if the cluster has none or several, or it is at another
-        hub."""
-        spokes = self._balancer.providers_of(operation)
-        return spokes[0].peer if len(spokes) == 1 and not spokes[0].is_remote else None
+    def local_candidates(self, operation: str) -> list[Peer]:
+        """Return the providers that may get the next call of ``operation``, or none if one is at another hub."""
+        spokes = self._balancer.candidates(operation)
+        return [] if any(spoke.is_remote for spoke in spokes) else [spoke.peer for spoke in spokes]
 
     def liveness_of_providers(self, operation: str) -> list[Liveness]:
         """Return the liveness of each provider of ``operation``, in the order of its `OperationRow`."""

@@ -27,6 +27,7 @@ from broker.spoke.component import Acceptor, Component, ConnectedHub
 from broker.spoke.direct.connection import DirectLink
 from broker.spoke.direct.introductions import keep_newer
 from broker.spoke.direct.peers import DIAL_TIMEOUT, DirectPeer, DirectPeers
+from broker.spoke.direct.replicas import Replicas, find_complete_routes
 from broker.spoke.direct.resuming import CallResumer
 from broker.spoke.link.link import Link
 
@@ -73,8 +74,10 @@ class DirectManager(Component):
         self.explicit_routes: dict[str, list[DirectLink]] = {}
         """The direct connections that the program asked for, by the ids of the operations that can be
         called on them."""
-        self.shortcut_routes: dict[str, DirectLink] = {}
-        """The automatic direct connection of each operation that has one."""
+        self.shortcut_routes: dict[str, Replicas] = {}
+        """The automatic direct connections of each operation that has one to every provider."""
+        self.balanced: set[str] = set()
+        """The operations whose calls this spoke may spread over several providers itself."""
         self.hub_answers_pings = False
         self._pings: deque[asyncio.Future[None]] = deque()
         self.controls = {"hub.introduce": self.peers.on_introduce, "hub.pong": self._on_pong}
@@ -117,16 +120,12 @@ class DirectManager(Component):
 
     def update_routes(self) -> None:
         self.explicit_routes.clear()
-        self.shortcut_routes.clear()
         for peer in self.peers.by_id.values():
             if peer.link is not None and peer.explicit:
                 peer.link.report = None
                 for operation in peer.operations:
                     self.explicit_routes.setdefault(operation, []).append(peer.link)
-            elif peer.link is not None and peer.link.report is not None:
-                self.shortcut_routes.update(
-                    dict.fromkeys(peer.shortcut_active.intersection(peer.operations), peer.link)
-                )
+        self.shortcut_routes = find_complete_routes(self.peers.by_id.values(), self.balanced, self.shortcut_routes)
 
     # Services and callbacks for connections.
 
@@ -252,9 +251,12 @@ class DirectManager(Component):
         if (link := self._links.pop(conn, None)) is not None:
             live = not link.ended  # otherwise this side closed it, and there may be a new introduction since
             self.on_link_ended(link, code, reason, gone=remote and code == CloseCode.GOING_AWAY)
-            banned = live and remote and code == CloseCode.BANNED
-            if banned and (peer := self.peers.by_id.get(link.node_id)) is not None:
+            if not (live and remote) or (peer := self.peers.by_id.get(link.node_id)) is None:
+                return
+            if code == CloseCode.BANNED:
                 self.peers.drop(peer, CloseCode.BANNED, reason)  # the peer closed it on the hub's instruction
+            elif code == CloseCode.GOING_AWAY and link.report is not None and not peer.inbound_until:
+                self.peers.drop(peer, CloseCode.NORMAL, reason)  # frees its place for the replica that replaces it
 
     def on_dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
         for peer in self.peers.by_id.values():

@@ -94,6 +94,8 @@ class DirectPeer:
         self.shortcut_allowed = self.shortcut_active = frozenset[str]()
         """The operations that the hub allows this spoke to call at this peer over an automatic direct connection.
         ``shortcut_active`` has those that use it already."""
+        self.replicas: dict[str, int] = {}
+        """The number of providers of each operation in ``shortcut_allowed`` that has several."""
         self.calls_by_shortcut = self.left_hub = False
         """Whether the peer calls this spoke over an automatic direct connection. ``left_hub`` is set if it has since
         disconnected from the hub."""
@@ -172,8 +174,10 @@ class DirectPeers:
         """Return whether this peer object is still in the table, and has not been dropped or replaced."""
         return self.by_id.get(peer.node_id) is peer
 
-    def has_capacity(self, node_id: str, *, shortcut: bool) -> bool:
-        return node_id in self.by_id or len(self.by_id) < (MAX_SHORTCUTS if shortcut else MAX_PEERS)
+    def has_capacity(self, *node_ids: str, shortcut: bool) -> bool:
+        """Return whether these spokes all fit into the table."""
+        new = sum(node_id not in self.by_id for node_id in node_ids)
+        return not new or len(self.by_id) + new <= (MAX_SHORTCUTS if shortcut else MAX_PEERS)
 
     # The hub.
 

@@ -1,8 +1,9 @@
 """The caller's side of shortcuts: direct connections that are set up automatically for frequently called operations.
 
-No call waits for a shortcut. Calls go through the hub until there is a connection on a direct network path, and return
-to the hub when it withdraws the shortcut, when it disconnects, or when that path falls silent. Streams and
-scatter-gather calls always use the hub. hub/spokes/shortcuts.py decides when a shortcut is allowed.
+No call waits for a shortcut. Calls go through the hub until there is a connection on a direct network path to every
+provider. They return to the hub when it withdraws a shortcut or reports another provider, when it disconnects, when a
+path falls silent, or when one of several providers is slow (protocol/calls/pace.py). Streams and scatter-gather calls
+always use the hub. hub/spokes/shortcuts.py decides when a shortcut is allowed.
 """
 
 from __future__ import annotations
@@ -10,14 +11,17 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from collections.abc import Coroutine
 from contextvars import Context
 from dataclasses import dataclass
+from functools import partial
 from itertools import count
 from typing import Any, Final
 
 from broker.errors import BrokerError, ExecutionFailed, Unreachable
 from broker.protocol.calls.answering import ERROR_CODES
 from broker.protocol.calls.caller import MAX_CALLS
+from broker.protocol.calls.pace import ReplicaPace
 from broker.protocol.codec import MAX_FRAME_BYTES
 from broker.protocol.registration import MAX_OPERATION_ID
 from broker.protocol.shortcuts import SHORTCUT, ShortcutUpdate
@@ -29,6 +33,7 @@ from broker.spoke.direct.introductions import parse_introduction
 from broker.spoke.direct.manager import DirectManager
 from broker.spoke.direct.peers import DIAL_TIMEOUT, DirectPeer
 from broker.spoke.link.link import Link
+from broker.transport import Stats
 
 __all__ = ["Shortcuts"]
 
@@ -40,6 +45,8 @@ justifies a handshake and keep-alives."""
 INITIAL_COOLDOWN, MAX_COOLDOWN = 2.0, 600.0
 """The initial and maximum seconds before an automatic direct connection is requested again for an operation. The time
 quadruples after each failed attempt."""
+STABLE_SECONDS: Final = 30.0
+"""Seconds after the end of a cooldown from which a failure no longer counts as a repeated one."""
 MAX_TRACKED_OPERATIONS: Final = 1_024
 """Maximum number of operations whose calls are counted to decide on an automatic direct connection; the oldest is
 evicted."""
@@ -64,12 +71,22 @@ class _Demand:
     since: float
     calls: int = 0
     cooldown: float = 0.0
-    not_before: float = 0.0
+    not_before: float = -math.inf
+    cooldown_ends: float = -math.inf
+    is_connecting: bool = False
+
+    def back_off(self, now: float) -> None:
+        """Postpone the next request after a failure. Further failures during the cooldown do not extend it."""
+        if now >= self.cooldown_ends:
+            is_repeated = now < self.cooldown_ends + STABLE_SECONDS
+            self.cooldown = min(4 * self.cooldown, MAX_COOLDOWN) if is_repeated else INITIAL_COOLDOWN
+            self.not_before = self.cooldown_ends = now + self.cooldown
 
 
 class Shortcuts(Component):
     """The spoke component that requests and maintains shortcuts: automatic direct connections to the providers of
-    frequently called operations. Each shortcut is one task, from the request to its end."""
+    frequently called operations. One task connects to an operation's providers, and then one task maintains each
+    connection."""
 
     def __init__(self, link: Link, manager: DirectManager) -> None:
         self._link, self._manager, self._peers, self._clock = link, manager, manager.peers, link.clock
@@ -79,7 +96,7 @@ class Shortcuts(Component):
         self._tasks: set[asyncio.Task[None]] = set()
         self._maintained: set[DirectPeer] = set()
         self._refs = count(1)
-        self._pending: dict[str, asyncio.Future[DirectPeer]] = {}
+        self._pending: dict[str, asyncio.Future[tuple[DirectPeer, ShortcutUpdate]]] = {}
         self._durations: dict[tuple[str, str], list[int]] = {}
         """The durations in microseconds of the finished direct calls not yet reported to the hub, by operation and
         result code."""
@@ -88,7 +105,7 @@ class Shortcuts(Component):
         self._alarm = Alarm(link.clock, self._send_report)
 
     def __len__(self) -> int:
-        return len(set(self._manager.shortcut_routes.values()))
+        return len({link for replicas in self._manager.shortcut_routes.values() for link in replicas.links})
 
     def find_route(self, operation: str) -> DirectLink | None:
         """Return the direct connection for a call that is about to be made, or None to use the hub. Calls through the
@@ -96,8 +113,10 @@ class Shortcuts(Component):
         manager = self._manager
         if type(operation) is not str:
             return None  # the call itself then raises TypeError
-        if way := (manager.explicit_routes and manager.find_route(operation)) or manager.shortcut_routes.get(operation):
-            return way
+        if manager.explicit_routes and (link := manager.find_route(operation)):
+            return link
+        if (replicas := manager.shortcut_routes.get(operation)) is not None:
+            return replicas.pick()
         if self._enabled:
             demand = self._demands.get(operation) or self._track(operation)
             demand.calls += 1
@@ -121,6 +140,7 @@ class Shortcuts(Component):
         one finish there."""
         self._enabled = False
         self._demands.clear()
+        self._manager.balanced.clear()
         for task in self._tasks:
             task.cancel()
         for peer in self._maintained:
@@ -135,43 +155,52 @@ class Shortcuts(Component):
         self.on_hub_disconnected()
         self._alarm.cancel()
 
-    # The task of a shortcut.
+    # Connecting.
 
     def _track(self, operation: str) -> _Demand:
         if len(self._demands) >= MAX_TRACKED_OPERATIONS:
-            del self._demands[next(iter(self._demands))]
+            del self._demands[oldest := next(iter(self._demands))]
+            self._manager.balanced.discard(oldest)
         return self._demands.setdefault(operation, _Demand(self._clock.monotonic()))
 
     def _maybe_start(self, operation: str, demand: _Demand) -> None:
         now, since = self._clock.monotonic(), demand.since
         demand.calls, demand.since = 0, now
         due = now - since <= TRIGGER_WINDOW and now >= demand.not_before and len(operation) <= MAX_OPERATION_ID
-        if due and len(self._tasks) < MAX_TRACKED_OPERATIONS:
-            demand.not_before = math.inf
-            task = asyncio.create_task(self._run(operation, demand), name="broker-shortcut", context=Context())
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.remove)
+        if due and not demand.is_connecting and len(self._tasks) < MAX_TRACKED_OPERATIONS:
+            demand.is_connecting, demand.not_before = True, now + INITIAL_COOLDOWN
+            self._spawn(self._connect(operation, demand))
 
-    async def _run(self, operation: str, demand: _Demand) -> None:
-        began = self._clock.monotonic()
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = asyncio.create_task(work, name="broker-shortcut", context=Context())
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.remove)
+        return task
+
+    async def _connect(self, operation: str, demand: _Demand) -> None:
+        """Connect to every provider of an operation. The first reply of the hub names them all."""
         try:
-            peer = await self._request(operation)
-            if peer not in self._maintained:  # otherwise the peer's existing task picks up the new operations
-                self._maintained.add(peer)
-                try:
-                    link = await self._wait_for_direct_path(peer)
-                    demand.not_before = began  # the shortcut may outlast this operation's use of it
-                    await self._maintain(peer, link)
-                finally:
-                    self._maintained.remove(peer)
-                    peer.shortcut_active = frozenset()
-                    self._manager.update_routes()
+            first, reply = await self._request(operation)
+            if not self._peers.has_capacity(*reply.providers, shortcut=True):
+                raise ExecutionFailed("this spoke has reached its limit of shortcuts")
+            peers = [first]
+            for node_id in reply.providers:
+                known = self._peers.by_id.get(node_id)
+                if known is not first and not (known in self._maintained and operation in known.shortcut_allowed):
+                    peers.append((await self._request(operation, node_id))[0])
+            links = [await self._wait_for_direct_path(peer) for peer in peers]
         except (BrokerError, TimeoutError) as error:
             log.debug("calls of %s go through the hub: %s", operation, error)
-        now = self._clock.monotonic()
-        lasted = now - began > 3 * DIAL_TIMEOUT
-        demand.cooldown = INITIAL_COOLDOWN if lasted else min(max(4 * demand.cooldown, INITIAL_COOLDOWN), MAX_COOLDOWN)
-        demand.not_before = now + demand.cooldown
+            demand.back_off(self._clock.monotonic())
+            return
+        finally:
+            demand.is_connecting = False
+        self._manager.balanced.add(operation)
+        self._manager.update_routes()
+        for peer, link in zip(peers, links, strict=True):
+            if peer not in self._maintained:  # otherwise the peer's existing task picks up the new operations
+                self._maintained.add(peer)
+                self._spawn(self._maintain(peer, link)).add_done_callback(partial(self._on_ended, peer))
 
     async def _wait_for_direct_path(self, peer: DirectPeer) -> DirectLink:
         """Wait until the connection to ``peer`` has a direct network path, since a relayed one is no shorter than the
@@ -183,18 +212,41 @@ class Shortcuts(Component):
                     return peer.link
                 await asyncio.sleep(POLL_INTERVAL)
 
+    # Maintaining a connection.
+
     async def _maintain(self, peer: DirectPeer, link: DirectLink) -> None:
-        """Monitor an automatic direct connection and renew the hub's permission for it, until it ends or has been
-        unused for half of that permission's lifetime."""
+        try:
+            await self._monitor(peer, link)
+        except (BrokerError, TimeoutError) as error:
+            log.debug("calls to %s go through the hub: %s", peer, error)
+            for operation in peer.shortcut_allowed:
+                self._back_off(operation)
+
+    def _on_ended(self, peer: DirectPeer, _task: object) -> None:
+        self._maintained.remove(peer)
+        peer.shortcut_active = frozenset()
+        self._manager.update_routes()
+
+    def _back_off(self, operation: str) -> None:
+        if (demand := self._demands.get(operation)) is not None:
+            demand.back_off(self._clock.monotonic())
+
+    async def _monitor(self, peer: DirectPeer, link: DirectLink) -> None:
+        """Monitor an automatic direct connection and renew the hub's permission for it, until that is withdrawn or has
+        been unused for half of its lifetime. Raise Unreachable if the connection is lost."""
         received, silent, renewed, last_count = self._bytes_received(link), 0, link.call_count, link.call_count
-        while not link.ended and not peer.explicit and peer.shortcut_allowed and peer.claims is not None:
+        pace = ReplicaPace()
+        while not peer.explicit and peer.shortcut_allowed and peer.claims is not None:
+            if link.ended:
+                raise Unreachable(f"the direct connection to {peer} has ended")
             if not peer.shortcut_allowed <= peer.shortcut_active:
+                link.report = partial(self._record_call, pace)
                 await self._activate(peer, link)
             elif self._peers.hub_time() >= peer.claims.until - peer.claims.lifetime_ms / 2:
                 if link.call_count == renewed and not link.in_flight:
                     return
                 renewed = link.call_count
-                await self._request(min(peer.shortcut_allowed))
+                await self._request(min(peer.shortcut_allowed), peer.node_id)
             else:
                 before, received = received, self._bytes_received(link)
                 used, last_count = bool(link.in_flight or silent) or link.call_count != last_count, link.call_count
@@ -206,7 +258,19 @@ class Shortcuts(Component):
                     link.control("hub.ping", {})  # makes the peer's QUIC send an acknowledgement
                 if used:
                     self._alarm.set(self._clock.monotonic())
+                    self._check_pace(peer, link, pace)
             await asyncio.sleep(POLL_INTERVAL)
+
+    def _check_pace(self, peer: DirectPeer, link: DirectLink, pace: ReplicaPace) -> None:
+        """Return to the hub the operations that are slow at ``peer`` and have other providers."""
+        now, stats = self._clock.monotonic(), self._direct_path(link)
+        running = ((detail["operationId"], now - since) for detail, since in link.in_flight.values())
+        for operation in pace.check(running, 0.0 if stats is None else stats.rtt):
+            if operation in peer.replicas and operation in self._manager.balanced:
+                log.debug("calls of %s go through the hub: they are slow at %s", operation, peer)
+                self._manager.balanced.remove(operation)
+                self._manager.update_routes()
+                self._back_off(operation)
 
     async def _activate(self, peer: DirectPeer, link: DirectLink) -> None:
         """Start sending calls over an automatic direct connection, for the operations that the hub allows there.
@@ -215,26 +279,31 @@ class Shortcuts(Component):
         callee through the hub, and direct calls are held back until it is answered.
         """
         link.hold_until(passed := asyncio.get_running_loop().create_future())
-        link.report = self._record_call
         peer.shortcut_active = peer.shortcut_allowed
         self._manager.update_routes()
         try:
-            await self._request(min(peer.shortcut_allowed))
+            await self._request(min(peer.shortcut_allowed), peer.node_id)
         finally:
             passed.set_result(None)
 
     def _bytes_received(self, link: DirectLink) -> int | None:
         """Return the bytes received on a direct connection so far, or None if it has no direct network path."""
+        return None if (stats := self._direct_path(link)) is None else stats.bytes_received
+
+    def _direct_path(self, link: DirectLink) -> Stats | None:
         stats = self._link.endpoint.stats(link.conn) if self._link.endpoint is not None else None
-        return stats.bytes_received if stats is not None and stats.path == "direct" else None
+        return stats if stats is not None and stats.path == "direct" else None
 
     # Messages to and from the hub.
 
-    async def _request(self, operation: str) -> DirectPeer:
+    async def _request(self, operation: str, node_id: str | None = None) -> tuple[DirectPeer, ShortcutUpdate]:
+        """Ask the hub for a shortcut to the provider ``node_id`` of an operation, or to any. Return that peer and the
+        hub's reply."""
         ref = str(next(self._refs))
-        answer = self._pending[ref] = asyncio.Future[DirectPeer]()
+        answer = self._pending[ref] = asyncio.Future[tuple[DirectPeer, ShortcutUpdate]]()
+        request = {"ref": ref, "operation": operation, "balances": True, "id": node_id}
         try:
-            self._link.control("hub.shortcut", {"ref": ref, "operation": operation, **self._peers.own_addresses()})
+            self._link.control("hub.shortcut", {**request, **self._peers.own_addresses()})
             async with asyncio.timeout(DIAL_TIMEOUT):
                 return await answer
         finally:
@@ -251,18 +320,20 @@ class Shortcuts(Component):
             try:
                 if update.refused is not None or not self._peers.has_capacity(update.id, shortcut=True):
                     raise ExecutionFailed(update.refused or "this spoke has reached its limit of shortcuts")
-                answer.set_result(self._peers.accept_grant(parse_introduction(detail)))
+                answer.set_result((self._peers.accept_grant(parse_introduction(detail)), update))
             except ExecutionFailed as error:
                 answer.set_exception(error)
                 return
         if (peer := self._peers.by_id.get(update.id)) is not None:
-            peer.shortcut_allowed = update.operations
-            peer.shortcut_active &= update.operations
+            # Calls to a single provider start in order, so an operation with only one left is activated anew.
+            peer.shortcut_active &= update.operations - (peer.replicas.keys() - update.replicas.keys())
+            peer.shortcut_allowed, peer.replicas = update.operations, update.replicas
             self._manager.update_routes()
 
-    def _record_call(self, request_id: str, operation: str, code: str, seconds: float) -> None:
+    def _record_call(self, pace: ReplicaPace, request_id: str, operation: str, code: str, seconds: float) -> None:
         """Record the result code and duration of a call that finished on an automatic direct connection, for the next
         report to the hub."""
+        pace.durations[operation].append(seconds)
         key = operation, code if code == "OK" or code in ERROR_CODES else "UNKNOWN_ERROR"
         if (times := self._durations.get(key)) is None:
             times = self._durations[key] = []

@@ -45,6 +45,7 @@ def quick_turns(monkeypatch):
     monkeypatch.setattr(shortcuts, "POLL_INTERVAL", 0.02)
     monkeypatch.setattr(shortcuts, "MAX_SILENT_POLLS", 10_000)
     monkeypatch.setattr(shortcuts, "INITIAL_COOLDOWN", 0.0)
+    monkeypatch.setattr("broker.protocol.calls.pace.SLOW_SECONDS", 3600.0)
 
 
 async def often(spoke, operation="shop.get"):
