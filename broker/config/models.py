@@ -348,7 +348,8 @@ class WebConfig(Table):
     """Accept WebSocket connections at ``/ws``."""
     origins: tuple[Origin, ...] = ()
     """Origins of this hub and of the web pages that may connect, such as ``https://hub.example.org``. The address that
-    the HTTP port is bound to needs no entry."""
+    the HTTP port is bound to needs no entry. Any scheme is allowed, and ``*`` stands for the port or for text in the
+    host's first label: ``http://localhost:*``, ``https://*.example.org``."""
     proxies: tuple[Network, ...] = ()
     """Addresses or networks of reverse proxies. They may connect without TLS, and their ``X-Forwarded-For`` header is
     trusted."""

@@ -13,6 +13,7 @@ from typing import Annotated, Final, Literal
 from pydantic import AfterValidator, BeforeValidator, Field, ValidatorFunctionWrapHandler, WrapValidator
 
 from broker import _gossip_ext as ext
+from broker.config.origins import normalize_origin
 from broker.config.paths import expand_home
 from broker.errors import TopicError, UsageError
 from broker.protocol.access.policy import ADMIN, MAX_ENTRIES, check_operation_pattern
@@ -217,12 +218,9 @@ def _pkarr_url(text: str) -> str:
 
 def _origin(text: str) -> str:
     try:
-        url = HubUrl.parse(text)
-        if url.path != "/" or url.invite:
-            raise ValueError("it must not have a path")
+        return normalize_origin(text)
     except ValueError as error:
         raise ValueError(f"{text!r} is not an origin, such as https://hub.example.org: {error}") from None
-    return url.origin
 
 
 def _cluster_url(text: str) -> str:

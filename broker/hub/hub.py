@@ -23,6 +23,7 @@ from typing import Any, Self
 from broker import _gossip_ext as ext
 from broker.config import HubConfig
 from broker.config.changes import with_keys_of
+from broker.config.origins import public_origin
 from broker.discovery.address_book import AddressBook
 from broker.discovery.relays import read_authorities
 from broker.errors import BindError, ConfigError
@@ -239,7 +240,7 @@ class Hub:
         if self.url is None:
             return None
         web = self.config.web
-        where = web.origins[0] if web.origins and (web.cert or web.proxies) else self.url
+        where = (public_origin(web.origins) if web.cert or web.proxies else None) or self.url
         return HubUrl.parse(where).invite_link(self.router.admission.create_invite((ADMIN,), CONSOLE_INVITE_TTL)[0])
 
     def dial(self, whom: str | Ticket) -> str:

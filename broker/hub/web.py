@@ -9,17 +9,19 @@ from __future__ import annotations
 import ipaddress
 import logging
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from aiohttp import web
 from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 from broker.config import HubConfig
+from broker.config.origins import Patterns, is_http, normalize_origin
 from broker.config.values import join_address, split_address
 from broker.hub.console import files
+from broker.hub.log_limit import LimitedLog
 from broker.hub.metrics.metrics import HubMetrics
 from broker.monitoring.certificates import Certificate
 from broker.monitoring.http import serve_http
@@ -37,6 +39,17 @@ MAX_QUEUED_EVENT_BYTES: Final = 262_144
 been written."""
 PROXY_HEADERS: Final = ("X-Forwarded-For", "Forwarded", "X-Real-IP")
 """HTTP headers whose presence shows that a request came through a proxy."""
+UPGRADE_ADVICE: Final = "a reverse proxy must use HTTP/1.1 and pass on the headers Upgrade and Connection"
+MAX_QUOTED_ORIGIN: Final = 300
+
+
+class _Refusal(NamedTuple):
+    """Why a request may not connect: the label for ``broker_refused_total``, the text for the client, and that for the
+    hub's log."""
+
+    reason: str
+    message: str
+    log_text: str
 
 
 class Web(Collector):
@@ -57,6 +70,11 @@ class Web(Collector):
         cert, key = config.web.cert, config.web.key
         self.tls = None if cert is None or key is None else Certificate(cert, key)
         self._proxies = [ipaddress.ip_network(one) for one in config.web.proxies]
+        self._clock = clock
+        self._refusal_log = LimitedLog(
+            "refused WebSockets for more than %d reasons; no more are logged for %d s, but broker_refused_total counts "
+            "them"
+        )
         self._http, self._metrics_http = config.http, config.metrics.http
         self.address: str | None = None
         """The ``HOST:PORT`` that the main HTTP port is bound to, or None if it is off."""
@@ -103,11 +121,13 @@ class Web(Collector):
 
     def routes(self, status: Callable[[], str]) -> list[web.RouteDef]:
         """Return the HTTP routes of ``/ws`` and the console; none if ``web.enabled`` is false."""
-        return (
-            [web.get("/ws", self._on_websocket_request, allow_head=False), *files.routes(status)]
-            if self._config.enabled
-            else []
-        )
+        if not self._config.enabled:
+            return []
+        return [
+            web.get("/ws", self._on_websocket_request, allow_head=False),
+            web.post("/ws", self._on_diagnosis_request),  # a same-origin GET would lack the Origin header
+            *files.routes(status),
+        ]
 
     def origins(self, bound: str) -> list[str]:
         """Return the allowed page origins: those in the config, followed by those of the bound ``HOST:PORT``."""
@@ -132,18 +152,57 @@ class Web(Collector):
             yield from self.tls.expiry.collect()
 
     async def _on_websocket_request(self, request: web.Request) -> web.Response:
+        peer, origins = self._inspect(request)
+        if (refusal := self._check(request, peer, origins)) is not None:
+            self._metrics.record_refusal(refusal.reason)
+            self._log_refusal(refusal.log_text)
+            raise web.HTTPForbidden(text=f"{refusal.message}\n")
+        if "Sec-WebSocket-Key" in request.headers and not _asks_for_upgrade(request):
+            self._log_refusal(f"the request from {peer} lacks the headers of an upgrade: {UPGRADE_ADVICE}")
+        # An app's origin, such as tauri://localhost, does not name a host at which this hub can be dialled.
+        hosts = Patterns(origin.partition("://")[2] for origin in origins if is_http(origin))
+        return self.transport.accept(request, self._client_address(request, peer), hosts)
+
+    async def _on_diagnosis_request(self, request: web.Request) -> web.Response:
+        """Tell a page why its WebSocket was refused, which a browser hides from scripts. Any page may read the answer,
+        so it has nothing from the config and no address."""
+        peer, origins = self._inspect(request)
+        reason: str | None
+        if (refusal := self._check(request, peer, origins)) is not None:
+            reason, message = refusal.reason, refusal.message
+        elif self.transport.is_full_for(self._client_address(request, peer)):
+            reason, message = "limit", "the hub has reached a limit on connections or logins; try again later"
+        else:
+            reason, message = None, f"the hub answers HTTP requests, but no WebSocket reached it: {UPGRADE_ADVICE}"
+        headers = {"Access-Control-Allow-Origin": "*", "Cache-Control": "no-store"}
+        return web.json_response({"reason": reason, "message": message}, headers=headers)
+
+    def _inspect(self, request: web.Request) -> tuple[Address, Sequence[str]]:
+        """Return the address of a request's TCP peer, and the origins that are allowed for the request."""
         if request.remote is None or (here := request.get_extra_info("sockname")) is None:
             raise web.HTTPBadRequest  # the client has already disconnected
-        peer = _parse_address(request.remote)
-        forwarded = any(name in request.headers for name in PROXY_HEADERS)
-        if self.tls is None and not self._is_proxy(peer) and (forwarded or not peer.is_loopback):
-            raise self._forbidden("no_tls", f"/ws needs TLS (web.cert), or {peer} among the hub's web.proxies")
         # Behind a proxy, the socket address is not the one that the client dialled: for it, 127.0.0.1 is another hub.
-        origins = self._config.origins if forwarded else self.origins(join_address(*here[:2]))
-        if any(origin not in origins for origin in request.headers.getall("Origin", ())):
-            raise self._forbidden("origin", "the origin of this page is not among the hub's web.origins")
-        hosts = [origin.partition("://")[2] for origin in origins]
-        return self.transport.accept(request, self._client_address(request, peer), hosts)
+        origins = self._config.origins if _is_forwarded(request) else self.origins(join_address(*here[:2]))
+        return _parse_address(request.remote), origins
+
+    def _check(self, request: web.Request, peer: Address, origins: Sequence[str]) -> _Refusal | None:
+        """Return why the config forbids a request to connect, or None if it does not."""
+        if self.tls is None and not self._is_proxy(peer) and (_is_forwarded(request) or not peer.is_loopback):
+            return _Refusal(
+                "no_tls",
+                "/ws needs TLS (web.cert), or the address of the reverse proxy in the hub's web.proxies; "
+                "the hub's log names the address",
+                f'the request from {peer} has no TLS: if that is your reverse proxy, add "{peer}" to web.proxies; '
+                "otherwise set web.cert and web.key",
+            )
+        for origin in request.headers.getall("Origin", ()):
+            if origin not in Patterns(origins):
+                advice = _origin_advice(origin)
+                return _Refusal("origin", advice, advice)
+        return None
+
+    def _log_refusal(self, text: str) -> None:
+        self._refusal_log.warn(self._clock.monotonic(), text, "refused a WebSocket: %s", text)
 
     def _client_address(self, request: web.Request, address: Address) -> Address:
         """Return the client's address by following ``X-Forwarded-For`` from the right through trusted proxies only.
@@ -159,9 +218,22 @@ class Web(Collector):
     def _is_proxy(self, address: Address) -> bool:
         return any(address in network for network in self._proxies)
 
-    def _forbidden(self, reason: str, text: str) -> web.HTTPForbidden:
-        self._metrics.record_refusal(reason)
-        return web.HTTPForbidden(text=f"{text}\n")
+
+def _is_forwarded(request: web.Request) -> bool:
+    return any(name in request.headers for name in PROXY_HEADERS)
+
+
+def _asks_for_upgrade(request: web.Request) -> bool:
+    return "Upgrade" in request.headers and "upgrade" in request.headers.get("Connection", "").lower()
+
+
+def _origin_advice(origin: str) -> str:
+    """Return what to do about an origin that is not allowed. The client chose it, so it is quoted only if it is a
+    valid entry that allows nothing but itself."""
+    with suppress(ValueError):
+        if len(origin) <= MAX_QUOTED_ORIGIN and "*" not in origin and normalize_origin(origin) == origin:
+            return f'the origin of the page is not allowed: if the page is yours, add "{origin}" to web.origins'
+    return "the page has no origin that web.origins can name; serve it over HTTP, not from a file or a sandboxed frame"
 
 
 def _parse_address(text: str) -> Address:

@@ -32,7 +32,7 @@ async def page(browser):
         if message.type == "error" and not is_attempt:
             errors.append(message.text)
 
-    async with await browser.new_context() as context:
+    async with await browser.new_context(ignore_https_errors=True) as context:
         context.on("console", logged)
         context.on("weberror", lambda error: errors.append(error.error.stack))
         yield await context.new_page()

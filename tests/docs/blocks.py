@@ -6,6 +6,7 @@ The convention, for README.md and docs/*.md:
     ```python       saved in that directory and run with `python FILE`; a first line `# NAME.py` sets the file name
     ```bash make    lines of `make TARGET`: not run, but the targets must exist in the Makefile
     ```js           run in Chromium by tests/browser, if it is in docs/browser.md
+    ```nginx        run by tests/browser, if it is in docs/reverse-proxy.md
     ```text         not run, for sketches and formats; the same holds for the other tags in NOT_RUN
 
 Any other tag, or none, is an error, so that no code goes unchecked by accident.
@@ -17,7 +18,7 @@ import re
 from dataclasses import dataclass
 
 RUN = frozenset({"bash", "python", "bash make"})
-NOT_RUN = frozenset({"text", "json", "toml", "yaml", "ini", "html", "js", "mermaid", "promql", "diff", "rust"})
+NOT_RUN = frozenset({"text", "json", "toml", "yaml", "ini", "html", "js", "mermaid", "nginx", "promql", "diff", "rust"})
 FENCE = re.compile(r"^(?P<indent> *)(?P<ticks>`{3,})(?P<info>[^`]*)$")
 
 

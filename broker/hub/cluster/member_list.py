@@ -10,6 +10,7 @@ from aiohttp import web
 
 from broker import _gossip_ext as ext
 from broker.config import HubConfig
+from broker.config.origins import public_origin
 from broker.config.values import join_address, split_address
 from broker.discovery.relays import all_on_loopback
 from broker.hub.cluster.secret import ClusterSecret
@@ -41,8 +42,8 @@ class MemberList:
         settings = self._config.web
         if http_address is None:
             return ()
-        if settings.origins and (settings.cert or settings.proxies):
-            return settings.origins[:1]
+        if (settings.cert or settings.proxies) and (origin := public_origin(settings.origins)):
+            return (origin,)
         bound, port = split_address(http_address)
         address = ipaddress.ip_address(bound.partition("%")[0])
         if address.is_unspecified:

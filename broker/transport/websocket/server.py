@@ -184,6 +184,10 @@ class WebSocketServer(WebSocketTransport):
             raise web.HTTPTooManyRequests(text=f"{problem}\n", headers={"Retry-After": "1"})
         return hand_over(request, _ServerConnection(self, address, hosts), self.max_frame_bytes)
 
+    def is_full_for(self, address: Address) -> bool:
+        """Return whether `accept` would now refuse a client at ``address`` because of a limit."""
+        return self._check_capacity(_address_key(address)) is not None
+
     def _check_capacity(self, address_key: bytes) -> str | None:
         """Return the reason why another connection from this address would exceed a limit, or None if it would not."""
         if self.connections_by_address[address_key] >= self._per_address:

@@ -231,7 +231,7 @@ def test_a_wrong_url_is_refused_without_being_quoted(text):
 
 @pytest.mark.parametrize(
     ("key", "value"),
-    [("ORIGINS", "*"), ("ORIGINS", "https://*.a.org"), ("ORIGINS", "https://a.org/b"), ("PROXIES", "a"), ("CERT", "c")],
+    [("ORIGINS", "*"), ("ORIGINS", "https://*.org"), ("ORIGINS", "https://a.org/b"), ("PROXIES", "a"), ("CERT", "c")],
 )
 def test_a_wrong_web_table_is_refused(key, value):
     with pytest.raises(ConfigError, match=key.lower()):

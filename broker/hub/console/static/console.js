@@ -97,7 +97,7 @@ function showLogin(error) {
     h(notAdmitted ? "p.dim" : "p.bad", capital(error.message)),
     notAdmitted && [
       h("p", "Open the link that ", h("code", "broker hub"), " printed in its terminal. It works once. An administrator can create a new one on the Access page, or with:"),
-      h("pre", `broker invite TICKET --key DATA/admin.key \\\n  --scopes admin --web ${location.origin}`),
+      h("pre", `broker invite TICKET --key DATA/admin.key \\\n  --scopes admin --web ${new URL(".", location).href.slice(0, -1)}`),
     ],
     form(retry, labelled("Invite link or token", "", secret), h(".bar", h("button.primary", "Connect"))),
     nodeId && h("p.dim", "This browser’s NodeId is ", h("code", nodeId))));
