@@ -40,7 +40,7 @@ CARGO = MAKEFLAGS= PYO3_BUILD_EXTENSION_MODULE=1 \
 CARGO_FLAGS := --locked --release --manifest-path $(CRATE)
 
 # Debian packages that the tests marked `system` and the benchmarks start or call.
-SYSTEM_PACKAGES := chromium faketime iproute2 nats-server nftables nginx openssl prometheus redis-sentinel redis-server systemd valgrind
+SYSTEM_PACKAGES := chromium esbuild faketime iproute2 nats-server nftables nginx node-typescript node-ws nodejs openssl prometheus redis-sentinel redis-server systemd valgrind
 
 # --- Set-up: three stamps, each rebuilt only when what it depends on has changed -----------------------------------
 

@@ -64,6 +64,13 @@ class HubUrl(NamedTuple):
         """The URL of the hub's WebSocket endpoint, which clients connect to."""
         return f"{'wss' if self.secure else 'ws'}://{self.host}{self._base_path}/ws"
 
+    @property
+    def endpoints(self) -> list[str]:
+        """The URLs to try in turn: `websocket_url`, and then the same without ``/ws``, for a proxy that serves the
+        endpoint under a name of its own."""
+        base = self.websocket_url.removesuffix("/ws")
+        return [self.websocket_url, *([base] if self._base_path else []), f"{base}/"]
+
     def invite_link(self, invite: str) -> str:
         """Return a link to the hub's console that carries an invite's secret. The secret is in the fragment, which
         browsers do not send to servers."""

@@ -25,10 +25,8 @@ async def page(browser):
     errors = []
 
     def logged(message):
-        # Chromium logs each failed attempt to reach /ws, and scripts cannot prevent that.
-        is_attempt = message.text.startswith("WebSocket connection to") or re.search(
-            r"/ws('|$)", f"{message.text} {message.location['url']}"
-        )
+        # Chromium logs each failed attempt to reach a hub, and scripts cannot prevent that.
+        is_attempt = re.match("WebSocket connection to|Access to fetch at|Failed to load resource: net::", message.text)
         if message.type == "error" and not is_attempt:
             errors.append(message.text)
 

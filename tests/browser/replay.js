@@ -16,7 +16,7 @@ async histories => {
   const say = message => socket.onmessage({ data: JSON.stringify(message) });
   function up(hub) {
     say({ type: "hub.challenge", detail: { nonce: "", hub } });
-    say({ type: "hub.register", detail: { maxFrameBytes: 1 << 20 } });
+    say({ type: "hub.register", detail: { maxFrameBytes: 1 << 20, capabilities: hub === "syncs" ? ["topic.sync"] : [] } });
   }
   for (const steps of JSON.parse(histories)) {
     asked = [];

@@ -22,6 +22,7 @@ from tests.spoke.topics.test_publish_order import numbers
 pytestmark = IN_A_BROWSER
 
 MANUAL = (Path(__file__).parents[2] / "docs/browser.md").read_text()
+EXAMPLES = [block.text for block in parse("browser.md", MANUAL) if block.tag == "js"]
 READ = (
     "window.got = []; (async () => { for await (const e of events) got.push(e.detail); })().catch(e => window.end = e);"
 )
@@ -76,7 +77,7 @@ async def test_the_documented_example_runs(page, site):
         yield "a line"
 
     async with hub_for(site) as hub, serving(hub.ticket, "shop", stock__get=stock, log__follow=follow) as shop:
-        code = "\n".join(block.text for block in parse("browser.md", MANUAL) if block.tag == "js")
+        code = EXAMPLES[0]
         await page.goto(f"{site}/app")
         await run(page, "window.shown = []; window.show = (...what) => shown.push(what);")
         async with shop.subscribe("orders.seen", since="start") as seen:

@@ -213,3 +213,11 @@ async def test_a_late_start_reported_before_the_subscribe_reply_stays_unknown(pa
 async def test_unknown_history_that_the_hub_reports_unprompted(page, site):
     gap = ["say", {"type": "topic.begin", "detail": {"gap": "forgot"}}]
     assert await verdicts_after(page, site, [], gap) == ["complete", "unknown"]
+
+
+async def test_a_gap_does_not_age_while_its_repair_may_be_on_the_way(page, site):
+    event = {"type": "t", "detail": 2, "meta": {"author": "ann", "epoch": "1", "seq": 2}}
+    steps = [["say", event], ["wait", 120], *[["say", {"type": "topic.sync", "detail": {}}], ["wait", 1]] * 31]
+    begin = [["down"], ["up", "syncs"], ["answer", {"tag": 1, "mark": ["l", 1], "at": []}]]
+    verdicts = await verdicts_after(page, site, [["t", "ann", "1", 1, 0]], *begin, *steps)
+    assert verdicts[-3:] == ["pending", "pending", "lost([1, 1])"]

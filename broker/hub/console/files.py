@@ -14,6 +14,8 @@ from typing import Final
 
 from aiohttp import web
 
+from broker.hub.console.package import serve_package
+
 __all__ = ["routes"]
 
 STATIC: Final = Path(__file__).with_name("static")
@@ -50,7 +52,7 @@ def routes(status: Callable[[], str]) -> list[web.RouteDef]:
         return _file_response(request, files[request.path])
 
     files = {f"/{path.name}": path for path in STATIC.iterdir() if path.suffix in CONTENT_TYPES}
-    return [web.get("/", front), *(web.get(name, file) for name in files)]
+    return [web.get("/", front), web.get("/broker.tgz", serve_package), *(web.get(name, file) for name in files)]
 
 
 def _file_response(request: web.Request, path: Path) -> web.Response:

@@ -34,6 +34,9 @@ MAX_COMBINED_FRAME_BYTES: Final = 2_048
 """The average frame size below which frames are combined into one write. Up to this size, masking a frame in Python
 costs less than a separate write."""
 
+WRONG_PATH_STATUSES = frozenset({200, 301, 302, 307, 308, 404})
+"""The HTTP statuses with which a proxy, or an application behind it, answers for a path that is not the hub's."""
+
 
 class _ClientConnection(WebSocketConnection):
     """The client's end of a WebSocket to a hub. It answers the hub's login challenge."""
@@ -138,9 +141,20 @@ class WebSocketClient(WebSocketTransport):
     async def _connect(self, connection: _ClientConnection, url: HubUrl, timeout: float) -> None:
         if url.secure and self._tls is None:  # loading the system's certificates takes tens of milliseconds
             self._tls = await asyncio.to_thread(ssl.create_default_context)
+        wrong_paths: list[WSHandshakeError] = []
+        for endpoint in url.endpoints:
+            try:
+                return await self._upgrade(connection, url, endpoint, timeout)
+            except WSHandshakeError as error:
+                if error.response is None or error.response.status not in WRONG_PATH_STATUSES:
+                    raise
+                wrong_paths.append(error)
+        raise wrong_paths[0]
+
+    async def _upgrade(self, connection: _ClientConnection, url: HubUrl, endpoint: str, timeout: float) -> None:
         await ws_connect(
             lambda: connection,
-            url.websocket_url,
+            endpoint,
             ssl_context=self._tls,
             proxy=_proxy_for(url),
             extra_headers={"Sec-WebSocket-Protocol": SUBPROTOCOL},

@@ -6,6 +6,7 @@ import gc
 import shutil
 from dataclasses import replace
 
+import aiohttp.web
 import pytest
 
 from broker import _gossip_ext as ext
@@ -17,6 +18,7 @@ from broker.protocol.ticket import Ticket
 from broker.targets import CLOSE, Event, create_websocket_client_event_target
 from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, cut, details, serving, spokes, take, until
 from tests.targets.rig import EventRecorder
+from tests.transport.websocket.rig import a_port
 
 HTTP = "127.0.0.1:0"
 INVITE = "ab" * 32
@@ -242,3 +244,11 @@ async def test_a_host_that_the_hub_does_not_know_is_refused_with_advice_on_origi
     async with a_hub(http=HTTP) as hub:
         with pytest.raises(Refused, match=r"add the scheme, host and port of this URL to web\.origins"):
             await names(hub.url.replace("127.0.0.1", "127.1"))
+
+
+@pytest.mark.parametrize("path", ["/socket", "/socket/", "/"])
+async def test_a_proxy_may_rename_the_endpoint(path):
+    async with a_hub(http=HTTP) as hub:
+        (endpoint,) = (one for one in hub.web.routes(str) if (one.method, one.path) == ("GET", "/ws"))
+        async with a_port([aiohttp.web.get(path, endpoint.handler)]) as address:
+            assert await names(f"ws://{address}{path}") == ["me"]
