@@ -19,6 +19,8 @@ AT_ONCE ?= 4
 # Fuzz builds use different compiler flags from the extension, so they have their own directory.
 FUZZ_HOME := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/iroh-broker/fuzz
 CARGO_FUZZ := $(FUZZ_HOME)/bin/cargo-fuzz
+# So has the WebAssembly build, which may also need its own toolchain.
+WASM_HOME := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/iroh-broker/wasm
 
 export VIRTUAL_ENV := $(CURDIR)/.venv
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
@@ -116,6 +118,15 @@ test-python: setup
 .PHONY: test-system
 test-system: setup system-packages $(DOCS_STAMP) $(WHEELS_STAMP)  ## Run the tests that need Debian packages, Docker, namespaces or a browser
 	.venv/bin/python -m pytest -m system -n $(AT_ONCE) --dist loadscope --max-worker-restart 0 $(ARGS)
+
+.PHONY: wasm
+wasm:  ## Build iroh for web pages into build/wasm (docs/browser-iroh.md; minutes the first time)
+	@if command -v dpkg-query >/dev/null; then $(MAKE) system-packages SYSTEM_PACKAGES="clang llvm"; fi
+	MAKEFLAGS= scripts/build_wasm.sh build/wasm $(WASM_HOME)
+
+.PHONY: test-wasm
+test-wasm: setup system-packages wasm  ## Run the browser tests of that build, which is too slow for CI
+	.venv/bin/python -m pytest -m wasm tests/browser $(ARGS)
 
 .PHONY: prepare
 prepare: $(EXTENSION_STAMP) base-images more-tools  ## Build and install all that the tests need (faster with -j3)

@@ -26,7 +26,7 @@ def _without_network_changes() -> Iterator[dict[str, str | float | bool]]:
 
 
 @asynccontextmanager
-async def chromium() -> AsyncIterator[Browser]:
+async def chromium(*flags: str) -> AsyncIterator[Browser]:
     if (path := shutil.which("chromium")) is None:
         raise RuntimeError("chromium is not installed; run `make system-packages`")
     with _without_network_changes() as environment:
@@ -37,6 +37,7 @@ async def chromium() -> AsyncIterator[Browser]:
                 args=[
                     "--no-proxy-server",
                     "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE localhost",
+                    *flags,
                 ],
                 env=environment,
                 ignore_default_args=["--disable-back-forward-cache"],
