@@ -9,7 +9,7 @@ import re
 import socket
 import ssl
 import subprocess
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -17,6 +17,7 @@ import pytest
 import pytest_asyncio
 from aiohttp import web
 from aiohttp.test_utils import TestServer
+from playwright.async_api import Error
 
 from broker import _gossip_ext as ext
 from broker.protocol.access.login import secret_of
@@ -172,7 +173,7 @@ async def test_an_invited_page_calls_provides_subscribes_and_publishes(page, tru
         await shop.publish("t.a", "datagram", carrier="datagram")
         await wait_for_value(page, "got.at(-1)", "datagram")
 
-        events = await shop.subscribe("from.page")
+        events = shop.subscribe("from.page")
         await shop.call("hub.spokes")
         await run(page, "await hub.publish('from.page', 7)")
         assert [(event.detail, event.author) for event in await take(events, 1)] == [(7, node_id)]
@@ -230,6 +231,30 @@ async def test_two_tabs_share_the_key_and_one_outlives_the_other(page, trusted, 
             second, "hub.call('hub.spokes').then(all => all.map(one => one.name).sort())", ["second", "shop"]
         )
         assert await second.evaluate("states") == []
+
+
+async def test_the_hub_sees_a_crashed_tab_leave(page, trusted, tmp_path):
+    async with private_network(trusted, tmp_path) as (hub, _):
+        second = await page.context.new_page()
+        await second.goto(page.url)
+        await join(page, invite_ticket(hub))
+        await join(second, hub.ticket, name="crashed")
+        async with second.expect_event("crash"):
+            with suppress(Error):
+                await second.goto("chrome://crash")
+        names = "hub.call('hub.spokes').then(all => all.map(one => one.name).sort())"
+        await wait_for_value(page, names, ["page", "shop"])
+
+
+async def test_a_closed_page_leaves_the_relay_to_another_program_with_its_key(page, trusted):
+    async with a_relay(trusted, open=True) as relay, hub_at(relay, trusted) as hub:
+        await join(page, hub.ticket, token=TOKEN)
+        async with await page.context.browser.new_context() as context:
+            other = await context.new_page()
+            await other.goto(page.url)
+            assert (await attempt(other, hub.ticket, token=TOKEN))["details"]["reason"] == "key_in_use"
+            await run(page, "hub.close()")
+            await join(other, hub.ticket, token=TOKEN, retry=True)
 
 
 async def test_a_token_and_a_key_pair_have_the_same_node_id_as_over_websocket(page, trusted):

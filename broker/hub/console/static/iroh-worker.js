@@ -59,7 +59,7 @@ class Node {
 async function runConnection(request, port) {
   const name = String(request.key), node = nodes.get(name) ?? nodes.set(name, new Node(request.key)).get(name);
   const taken = {}, unlocked = new AbortController();
-  let link, nodeId, attempts, leave, hasLeft, writes = Promise.resolve();
+  let link, attempts, leave, hasLeft, writes = Promise.resolve();
   const left = new Promise(resolve => (leave = resolve)).then(() => void (hasLeft = true));
   port.onmessage = ({ data }) => {
     if (data.taken) taken[data.taken]();
@@ -81,18 +81,18 @@ async function runConnection(request, port) {
   };
   try {
     const endpoint = await node.acquire();
-    nodeId = endpoint.id();
+    port.postMessage({ nodeId: endpoint.id() });
     attempts = dial(node, endpoint, request, () => link || hasLeft);
     const winner = await Promise.race([left, Promise.any(attempts)]);
     if (!winner) return;
     link = winner.link;
     for (const attempt of attempts) attempt.then(one => one === winner || one.link.close(), () => {});
-    port.postMessage({ opened: { hub: winner.hub, id: nodeId } });
+    port.postMessage({ opened: { hub: winner.hub } });
     pump("datagram", () => link.datagram()).catch(() => {}); // read() fails too
     await Promise.race([left, pump("bytes", () => link.read())]);
   } catch (error) {
     hasLeft = true;
-    port.postMessage({ closed: { nodeId, ...(error.errors ? summarize(error.errors) : describeEnd(error)) } });
+    port.postMessage({ closed: error.errors ? summarize(error.errors) : describeEnd(error) });
   } finally {
     port.close();
     unlocked.abort();

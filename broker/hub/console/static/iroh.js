@@ -103,7 +103,7 @@ class Directory {
 }
 
 // One connection, with the members of a WebSocket that broker.js uses. Like a hub's WebSocket, it starts with
-// hub.challenge and hub.welcome, wraps datagrams in hub.datagram, and reports the close code n as 4000 + n.
+// hub.welcome and hub.challenge, wraps datagrams in hub.datagram, and reports the close code n as 4000 + n.
 class Socket {
   OPEN = 1; readyState = 0; bufferedAmount = 0;
   #port; #directory; #hubId; #unlock;
@@ -143,11 +143,11 @@ class Socket {
     this.#writing += bytes.length;
     this.#port.postMessage({ bytes }, [bytes.buffer]);
   }
-  #receive({ opened, written, bytes, datagram, closed }) {
+  #receive({ nodeId, opened, written, bytes, datagram, closed }) {
     if (this.readyState > this.OPEN) return;
-    if (opened) {
+    if (nodeId) this.#deliver(JSON.stringify({ type: "hub.welcome", detail: { id: nodeId } }));
+    else if (opened) {
       [this.readyState, this.#hubId] = [this.OPEN, opened.hub];
-      this.#deliver(JSON.stringify({ type: "hub.welcome", detail: { id: opened.id } }));
       this.#deliver(JSON.stringify({ type: "hub.challenge", detail: { hub: opened.hub } }));
     } else if (written) {
       this.bufferedAmount -= written;
@@ -187,8 +187,8 @@ class Socket {
       setTimeout(() => { throw error; });
     }
   }
-  #end({ code = 1006, reason, cause = "hub", nodeId }) {
+  #end({ code = 1006, reason, cause = "hub" }) {
     this.close();
-    this.onclose?.({ code, reason, error: failure("UNREACHABLE", reason, { reason: cause, nodeId }) });
+    this.onclose?.({ code, reason, error: failure("UNREACHABLE", reason, { reason: cause }) });
   }
 }
