@@ -177,6 +177,7 @@ lint-api: setup
 # Cargo locks its target directory. With its own, clippy does not hold up the tests that build a release or a wheel.
 lint-rust: setup
 	cargo fmt --manifest-path $(CRATE) --check
+	cargo fmt --manifest-path gossip_ext/wasm/Cargo.toml --all --check
 	$(CARGO) clippy $(CARGO_FLAGS) --target-dir $(CARGO_TARGET_DIR)/clippy --all-targets --quiet -- -D warnings
 
 .PHONY: format
@@ -184,6 +185,7 @@ format: setup  ## Format the code with ruff and rustfmt
 	.venv/bin/ruff check --fix $(CODE)
 	.venv/bin/ruff format $(CODE)
 	cargo fmt --manifest-path $(CRATE)
+	cargo fmt --manifest-path gossip_ext/wasm/Cargo.toml --all
 
 .PHONY: fuzz
 fuzz: setup $(FUZZ_STAMP) $(CARGO_FUZZ)  ## Fuzz each target for SECONDS=60 (ARGS="calls hub", --help; tests/fuzz/README.md)

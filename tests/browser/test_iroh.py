@@ -173,10 +173,9 @@ async def test_an_invited_page_calls_provides_subscribes_and_publishes(page, tru
         await shop.publish("t.a", "datagram", carrier="datagram")
         await wait_for_value(page, "got.at(-1)", "datagram")
 
-        events = shop.subscribe("from.page")
-        await shop.call("hub.spokes")
-        await run(page, "await hub.publish('from.page', 7)")
-        assert [(event.detail, event.author) for event in await take(events, 1)] == [(7, node_id)]
+        async with shop.subscribe("from.page") as events:
+            await run(page, "await hub.publish('from.page', 7)")
+            assert [(event.detail, event.author) for event in await take(events, 1)] == [(7, node_id)]
 
 
 async def test_the_example_in_the_manual(page, trusted, tmp_path):
