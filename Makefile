@@ -146,6 +146,10 @@ base-images: system-packages
 soak: setup  ## Check that the hub's memory stays flat under load while one of 100 subscribers does not read (8 min)
 	.venv/bin/python -m pytest -m soak -s $(ARGS)
 
+.PHONY: soak-churn
+soak-churn: setup  ## Check that memory levels off while clients, topics, groups and swarms come and go (32 min)
+	.venv/bin/python -m benchmarks.soak $(ARGS)
+
 # Tests start their own servers. policy-rc.d, if the machine has none, keeps the packages from starting theirs.
 .PHONY: system-packages
 system-packages:

@@ -1,10 +1,11 @@
-"""The ``python -m benchmarks`` command: runs benchmarks, and prints one JSON line per result and a summary table."""
+"""The ``python -m benchmarks`` command: runs benchmarks, and prints one JSON line per result and Markdown tables."""
 
 from __future__ import annotations
 
 import asyncio
 import importlib.util
 import os
+import sys
 import tempfile
 from datetime import UTC, datetime
 from functools import partial
@@ -13,46 +14,48 @@ from typing import Annotated, Any
 
 import orjson
 import typer
-from rich.console import Console
-from rich.table import Table
 
-from benchmarks import durable, fleet, fleet_plot, fleet_report, transports
+from benchmarks import durable, fleet, fleet_plot, selection, transports
 from benchmarks.console import measure as measure_console
+from benchmarks.delivery import describe_errors
 from benchmarks.gossip import PARTS, GossipBench, build_bare
+from benchmarks.hub_cost import Bench
 from benchmarks.instructions import count_instructions
-from benchmarks.measure import Bench
+from benchmarks.many import measure as many
+from benchmarks.ordinary import measure as ordinary
+from benchmarks.ordinary.rows import make_rows
 from benchmarks.processes import AGAINST_VARIABLE
-from benchmarks.report import machine, markdown, summary_rows
-from benchmarks.servers import OURS, certificates
-from benchmarks.table import COLUMNS
+from benchmarks.report import details, machine, markdown
+from benchmarks.selection import HEADLINE
+from benchmarks.servers import OURS, certificates, check_installed
 from broker.errors import UsageError
 
 RESULTS = Path(__file__).parent / "results"
-FIGURES = (
-    "calls",
-    "direct",
-    "fanout",
-    "native",
-    "cost",
-    "memory",
-    "scrape",
-    "kept",
-    "transports",
-    "console",
-    "instructions",
-    "fleet",
-)
-"""The benchmarks that run by default. ``kept`` measures durable topics."""
-GOSSIP = "gossip"
-"""This benchmark runs only on request, because it builds a Rust program."""
-SWEEP = "sweep"
-"""This benchmark runs only on request, because it overwrites a picture in the documentation."""
 FLEET_DEFAULTS = {
     "fleet": (",".join(fleet.ROWS), "100", ",".join(fleet.SYSTEMS)),
-    SWEEP: ("burst", "10,50,100,200", "ours,nats"),
+    "sweep": ("burst", "10,50,100,200", "ours,nats"),
 }
 """The default scenarios, subscriber counts and systems of the two fleet benchmarks."""
-console = Console(stderr=True)
+VERIFIED = ("ordinary", "many", "fleet", "sweep")
+"""The results whose delivery errors fail the run."""
+LOG_TAIL_CHARS = 6_000
+log = partial(print, file=sys.stderr, flush=True)
+
+
+class Results:
+    """Prints each result as it comes, and saves the whole run again if it has a name."""
+
+    def __init__(self, name: str) -> None:
+        self.lines: list[dict[str, Any]] = []
+        self.stem = RESULTS / f"{datetime.now(UTC):%Y-%m-%d}-{name}" if name else None
+
+    def emit(self, figure: dict[str, Any]) -> None:
+        self.lines.append(figure)
+        print(orjson.dumps(figure).decode(), flush=True)
+        if self.stem is not None:
+            RESULTS.mkdir(exist_ok=True)
+            Path(f"{self.stem}.json").write_bytes(b"".join(orjson.dumps(one) + b"\n" for one in self.lines))
+            Path(f"{self.stem}.md").write_text(f"{markdown(self.lines)}\n{details(self.lines)}")
 
 
 def main(
@@ -60,18 +63,36 @@ def main(
         list[str] | None,
         typer.Argument(
             metavar="[BENCHMARK]...",
-            help=f"Benchmarks to run. Default: {', '.join(FIGURES)}. Only on request: {GOSSIP}, {SWEEP}.",
+            help=f"Benchmarks to run. Default: {', '.join(selection.DEFAULT)}. Only on request: "
+            f"{', '.join(selection.ON_REQUEST)}. Parts of many: many-websocket, many-iroh. "
+            f"Rows of ordinary: {', '.join(make_rows())}.",
         ),
     ] = None,
-    systems: Annotated[str, typer.Option(help="Comma-separated systems to compare.")] = "driven,threaded,nats,redis",
-    rounds: Annotated[int, typer.Option(min=1, max=20, help="Rounds per system; the result is their median.")] = 5,
-    scale: Annotated[float, typer.Option(min=0.01, max=10, help="Factor for the number of calls and events.")] = 1.0,
-    subscribers: Annotated[str, typer.Option(help="Numbers of subscribers for fanout and native.")] = "10,100",
+    systems: Annotated[str, typer.Option(help="Comma-separated systems to compare.")] = "ours,nats,jetstream,redis",
+    loop: Annotated[
+        str, typer.Option(help="Event loop of all clients in the ordinary rows: asyncio or uvloop.")
+    ] = "asyncio",
+    rounds: Annotated[int, typer.Option(min=1, max=20, help="Rounds per system; the result is their median.")] = 3,
+    scale: Annotated[float, typer.Option(min=0.001, max=10, help="Factor for the number of calls and events.")] = 1.0,
+    subscribers: Annotated[
+        str, typer.Option(help="Numbers of subscribers for fanout (default: 100) and native (default: 10,100).")
+    ] = "",
     inflight: Annotated[str, typer.Option(help="Comma-separated numbers of concurrent calls.")] = "1,64",
-    processes: Annotated[int, typer.Option(min=1, max=8, help="Number of processes for the subscribers.")] = 1,
+    processes: Annotated[
+        int, typer.Option(min=1, max=8, help="Number of processes for the subscribers of fanout and native.")
+    ] = 1,
     spokes: Annotated[
-        int, typer.Option(min=10, max=5000, help="Number of spokes for memory, scrape and console.")
-    ] = 1000,
+        int | None,
+        typer.Option(
+            min=2,
+            max=19_000,
+            help="Number of spokes for many (default: 10,000 over WebSocket, 5,000 over iroh), and for memory, scrape "
+            "and console (default: 1,000).",
+        ),
+    ] = None,
+    many_rounds: Annotated[
+        int | None, typer.Option(min=1, max=20, help="Rounds of many (default: --rounds, and 1 in headline).")
+    ] = None,
     gossip_spokes: Annotated[
         str, typer.Option(help="Numbers of spokes for comparing gossip with bare iroh-gossip.")
     ] = "10,50",
@@ -95,128 +116,134 @@ def main(
     ] = "",
     keep: Annotated[str, typer.Option(help="Save the results under this name in benchmarks/results.")] = "",
 ) -> None:
-    """Compare the hub with NATS and Redis Streams in the same run. The benchmarks use loopback with TLS, except fleet
+    """Compare the hub with NATS, JetStream and Redis Streams in the same run. The benchmarks use loopback, except fleet
     and sweep, which use an emulated wide-area network and need root."""
-    chosen = figures or list(FIGURES)
-    if unknown := set(chosen) - {*FIGURES, GOSSIP, SWEEP}:
-        raise typer.BadParameter(
-            f"unknown benchmark {', '.join(unknown)}; choose from {', '.join(FIGURES)}, {GOSSIP}, {SWEEP}"
-        )
-    names = systems.split(",")
-    if against:
-        os.environ[AGAINST_VARIABLE] = against
-    parts = gossip_parts.split(",")
-    if wrong := set(parts) - set(PARTS):
-        raise typer.BadParameter(f"unknown gossip part {', '.join(wrong)}; choose from {', '.join(PARTS)}")
-    plans = []
-    for name, (rows, counts, peers) in FLEET_DEFAULTS.items():
-        if name not in chosen:
-            continue
-        rows = rows if name == SWEEP else fleet_rows or rows
-        try:
-            sizes, peers = _numbers(fleet_subscribers or counts), fleet_systems or peers
-            plan = fleet.Plan(name, rows.split(","), sizes, peers.split(","), rounds, scale, fleet_parallel)
-            fleet.check(plan)
-            plans.append(plan)
-        except ValueError as error:
-            raise typer.BadParameter(str(error)) from None
-        except UsageError as error:
-            if figures:
-                raise SystemExit(str(error)) from None
-            console.print(f"Skipping {name}: {error}", markup=False)
-    if SWEEP in chosen and importlib.util.find_spec("matplotlib") is None:
+    parts, names = gossip_parts.split(","), systems.split(",")
+    try:
+        rows = make_rows(_numbers(inflight), _numbers(subscribers or "100"), processes)
+        chosen = selection.select(figures or selection.DEFAULT, rows)
+        rows = {name: row for name, row in rows.items() if name in chosen}
+        plan = ordinary.Plan(rows, selection.ordinary_systems(names), rounds, scale, loop)
+        if loop not in ordinary.LOOPS:
+            raise ValueError(f"unknown loop {loop!r}; choose from {', '.join(ordinary.LOOPS)}")
+        if wrong := set(parts) - set(PARTS):
+            raise ValueError(f"unknown gossip part {', '.join(wrong)}; choose from {', '.join(PARTS)}")
+        if "before" in names and not (against and Path(against, "broker").is_dir()):
+            raise ValueError("the system `before` needs --against with the directory of another checkout")
+        default_clients = {"websocket": 10_000, "iroh": 1_000 if "memory" in (figures or ()) else 5_000}
+        cases = [
+            many.Case(name, spokes or count) for name, count in default_clients.items() if f"many-{name}" in chosen
+        ]
+        for case in cases:
+            many.check(case)
+        fleets = _plan_fleets(chosen, fleet_rows, fleet_subscribers, fleet_systems, rounds, scale, fleet_parallel)
+    except ValueError as error:
+        raise typer.BadParameter(str(error)) from None
+    try:
+        for one in fleets:
+            fleet.check(one)
+    except ValueError as error:
+        raise typer.BadParameter(str(error)) from None
+    except UsageError as error:
+        if figures:
+            raise SystemExit(str(error)) from None
+        log(f"Skipping fleet: {error}")
+        fleets = []
+    compared = {peer for row in rows.values() for peer in row.peers} | ({"nats"} if "native" in chosen else set())
+    check_installed(compared.intersection(plan.systems))
+    if "sweep" in chosen and importlib.util.find_spec("matplotlib") is None:
         raise SystemExit("sweep needs matplotlib: .venv/bin/python -m pip install --group pictures")
-    bare = build_bare() if GOSSIP in chosen else None
-    lines: list[dict[str, Any]] = [machine()]
-    console.print(f"load {lines[0]['load']}; other busy processes: {', '.join(lines[0]['others']) or 'none'}")
+    if against:
+        os.environ[AGAINST_VARIABLE] = str(Path(against).resolve())
+    bare = build_bare() if "gossip" in chosen else None
+    results = Results(keep or (HEADLINE if HEADLINE in chosen else ""))
+    emit = results.emit
+    emit(host := machine())
+    log(f"load {host['load']}; other busy processes: {', '.join(host['others']) or 'none'}")
 
-    def emit(figure: dict[str, Any]) -> None:
-        lines.append(figure)
-        print(orjson.dumps(figure).decode(), flush=True)
-
-    print(orjson.dumps(lines[0]).decode(), flush=True)
-    with tempfile.TemporaryDirectory(prefix="broker-bench-") as directory:
-        (Path(directory) / "log").touch()
-        files = certificates(Path(directory))
-        bench = Bench(files, Path(directory), rounds, scale, emit)
-        gossip = GossipBench(Path(directory) / "log", rounds, scale, emit)
+    with tempfile.TemporaryDirectory(prefix="broker-bench-") as name:
+        directory = Path(name)
+        (log_file := directory / "log").touch()
+        files = certificates(directory)
+        failed = ["an interrupted run"]
         try:
+            if rows:
+                asyncio.run(ordinary.measure(plan, files, directory, emit))
+            for case in cases:
+                count = many_rounds or (1 if HEADLINE in chosen else rounds)
+                asyncio.run(many.measure(case, count, scale, directory, emit))
             if bare is not None:
+                gossip = GossipBench(log_file, rounds, scale, emit)
                 asyncio.run(gossip.run(parts, _numbers(gossip_spokes), _numbers(gossip_cost), bare))
-            if "kept" in chosen:
-                asyncio.run(durable.measure(files, Path(directory), rounds, scale, emit))
+            if "store" in chosen:
+                asyncio.run(durable.measure(directory, rounds, scale, emit))
             if "console" in chosen:
-                asyncio.run(measure_console(spokes, rounds, emit))
+                asyncio.run(measure_console(spokes or 1_000, rounds, emit))
             if "transports" in chosen:
-                asyncio.run(transports.measure(files, Path(directory) / "log", rounds, emit))
-            asyncio.run(_measure(bench, chosen, names, _numbers(subscribers), _numbers(inflight), processes, spokes))
-            for figure in count_instructions(Path(directory)) if "instructions" in chosen else ():
+                asyncio.run(transports.measure(files, log_file, rounds, emit))
+            bench, counts = Bench(files, directory, rounds, scale, emit), _numbers(subscribers or "10,100")
+            asyncio.run(
+                _measure_hub(bench, chosen, selection.worker_systems(names), counts, processes, spokes or 1_000)
+            )
+            for figure in count_instructions(directory) if "instructions" in chosen else ():
                 emit(figure)
-            for plan in plans:
-                asyncio.run(fleet.measure(plan, Path(directory), emit, partial(console.out, highlight=False)))
-        except BaseException:
-            console.print((Path(directory) / "log").read_text()[-6000:], markup=False)
-            raise
+            for one in fleets:
+                asyncio.run(fleet.measure(one, directory, emit, log))
+            failed = [
+                f"{line.get('row', line['figure'])}, {line['system']}: {errors}"
+                for line in results.lines
+                if line["figure"] in VERIFIED and (errors := describe_errors(line))
+            ]
         finally:
-            if keep:  # an interrupted run also saves the results that it has so far
-                RESULTS.mkdir(exist_ok=True)
-                stem = RESULTS / f"{datetime.now(UTC):%Y-%m-%d}-{keep}"
-                stem.with_suffix(".json").write_bytes(b"".join(orjson.dumps(one) + b"\n" for one in lines))
-                stem.with_suffix(".md").write_text(markdown(lines))
-    table = Table(*COLUMNS)
-    for row in summary_rows(lines):
-        table.add_row(*row)
-    console.print(table)
-    if plans:
-        table = Table(*fleet_report.COLUMNS)
-        for cells in fleet_report.rows(lines):
-            table.add_row(*cells)
-        console.print(table)
-    if SWEEP in chosen:
-        fleet_plot.draw(lines, plot)
-    if not fleet_report.all_delivered(lines):
-        raise SystemExit("some events of a fleet were missing, duplicated or out of order")
+            if failed:
+                log(log_file.read_text()[-LOG_TAIL_CHARS:])
+            log(markdown(results.lines))
+            if results.stem is not None:
+                log(f"Saved as {results.stem}.md and .json")
+    if "sweep" in chosen:
+        fleet_plot.draw(results.lines, plot)
+    if failed:
+        raise SystemExit("\n".join(["Not every message arrived exactly once and in order:", *failed]))
 
 
-async def _measure(
-    bench: Bench,
-    chosen: list[str],
-    names: list[str],
-    subscribers: list[int],
-    inflight: list[int],
-    processes: int,
-    spokes: int,
+def _plan_fleets(
+    chosen: set[str], rows: str, subscribers: str, systems: str, rounds: int, scale: float, parallel: int
+) -> list[fleet.Plan]:
+    """Return the fleet benchmarks to run. An empty string stands for a benchmark's default."""
+    plans = []
+    if HEADLINE in chosen:
+        # The uplink alone decides the runs of NATS and of walled, and each takes minutes, so they have one round.
+        scenarios, counts = (rows or FLEET_DEFAULTS["fleet"][0]).split(","), _numbers(subscribers or "100")
+        plans.append(fleet.Plan("fleet", scenarios, counts, ["nats"], 1, scale, len(scenarios)))
+        plans += [
+            fleet.Plan("fleet", [row], counts, ["ours"], 1 if row == "walled" else rounds, scale) for row in scenarios
+        ]
+    for name, (all_rows, all_counts, all_systems) in FLEET_DEFAULTS.items():
+        if name in chosen:
+            scenarios = (all_rows if name == "sweep" else rows or all_rows).split(",")
+            counts, peers = _numbers(subscribers or all_counts), (systems or all_systems).split(",")
+            plans.append(fleet.Plan(name, scenarios, counts, peers, rounds, scale, parallel))
+    return plans
+
+
+async def _measure_hub(
+    bench: Bench, chosen: set[str], systems: list[str], subscribers: list[int], processes: int, spokes: int
 ) -> None:
-    ours = [name for name in names if name in OURS]
-    if "calls" in chosen:
-        for count in inflight:
-            await bench.calls(names, count, 1_500 if count == 1 else 15_000)
-    if "direct" in chosen:
-        for count in inflight:
-            await bench.calls(names, count, 1_500 if count == 1 else 15_000, direct=True)
-    if "fanout" in chosen:
-        for count in subscribers:
-            await bench.fanout(names, count, max(1_000, min(20_000, 800_000 // count)), processes=processes)
+    ours = [name for name in systems if name in OURS]
     if "native" in chosen:
         for count in subscribers:
-            await bench.fanout(
-                ["bare", *(name for name in names if not name.startswith("redis"))],
-                count,
-                max(2_000, min(40_000, 2_000_000 // count)),
-                native=True,
-                processes=processes,
-            )
+            await bench.native(["bare", *systems], count, max(2_000, min(40_000, 2_000_000 // count)), processes)
     if "cost" in chosen:
         for system in ours:
             # Thirty bursts per pass. Every pass counts the same work, and its duration is set by the pauses.
             await bench.event_cost(system, (10, 100, 1_000), events=480, burst=16, pause=0.1)
-    if "memory" in chosen:
-        await bench.memory(ours, spokes, processes=4)
     if "scrape" in chosen:
         await bench.scrape(ours, spokes, processes=4)
 
 
 def _numbers(text: str) -> list[int]:
+    if not all(one.strip().isdecimal() and int(one) > 0 for one in text.split(",")):
+        raise ValueError(f"{text!r} must be positive integers, separated by commas")
     return [int(one) for one in text.split(",")]
 
 

@@ -1,7 +1,6 @@
-"""The durable topic benchmarks (``kept`` on the command line).
+"""The benchmark ``store``: what the disk adds to delivery latency, event loop lag and start-up time.
 
-They measure acknowledged events against Redis Streams that syncs every write, the effect of the disk on delivery
-latency and event loop lag, and start-up with a full store. The files are in TMPDIR, so that disk is measured.
+The files are in TMPDIR, so that disk is measured.
 """
 
 from __future__ import annotations
@@ -11,16 +10,12 @@ import contextlib
 import os
 import sys
 import time
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from statistics import median, quantiles
 from typing import Any
 
-import orjson
-
 from benchmarks.processes import Process, Worker, WorkerIO
-from benchmarks.redis_peer import KEY, _client
-from benchmarks.servers import start_server
 from benchmarks.table import SummaryRow, format_ratio
 from broker import Hub, HubConfig, connect
 from broker.hub import store
@@ -31,7 +26,7 @@ __all__ = ["measure", "summary_rows"]
 
 DETAIL = "x" * 254
 """A payload whose JSON has 256 bytes."""
-IN_FLIGHT = (50, 500)
+IN_FLIGHT = 500
 SECONDS, PINGS, STORED_EVENTS = 1.5, 150, 10_000_000
 TOPICS, RUN_EVENTS = 100, 100
 """The number of topics in the full store, and the number of events in each stored run."""
@@ -56,23 +51,19 @@ async def hub(job: Message, io: WorkerIO) -> None:
         await io.serve(watch, ticket=running.ticket)
 
 
-async def _rate(request: Message, batch: Callable[[int], Awaitable[None]]) -> Message:
-    count, began = 0, time.perf_counter()
-    while (took := time.perf_counter() - began) < request["seconds"]:
-        await batch(request["in_flight"])
-        count += request["in_flight"]
-    return {"value": count / took}
-
-
 async def publisher(job: Message, io: WorkerIO) -> None:
+    """On request, load the hub with batches of events, each of which waits for its acknowledgement."""
     async with connect(job["ticket"]) as spoke:
 
-        async def batch(count: int) -> None:
-            for _ in range(count):
-                await spoke.publish(KEY, DETAIL)
-            await spoke.flush(60)
+        async def load(request: Message) -> Message:
+            end = time.perf_counter() + request["seconds"]
+            while time.perf_counter() < end:
+                for _ in range(IN_FLIGHT):
+                    await spoke.publish("bench.events", DETAIL)
+                await spoke.flush(60)
+            return {}
 
-        await io.serve(lambda request: _rate(request, batch))
+        await io.serve(load)
 
 
 async def pinger(job: Message, io: WorkerIO) -> None:
@@ -96,27 +87,10 @@ async def pinger(job: Message, io: WorkerIO) -> None:
         await io.serve(ping)
 
 
-async def redis_publisher(job: Message, io: WorkerIO) -> None:
-    client = _client(job)
-    await client.config_set("appendfsync", "always", "auto-aof-rewrite-percentage", "0", "appendonly", "yes")
-    while (await client.info("persistence"))["aof_rewrite_in_progress"]:  # noqa: ASYNC110 - there is no event for it
-        await asyncio.sleep(0.05)
-
-    async def batch(count: int) -> None:
-        async with client.pipeline(transaction=False) as pipe:
-            for _ in range(count):
-                pipe.xadd(KEY, {"d": orjson.dumps(DETAIL)})
-            await pipe.execute()
-
-    await io.serve(lambda request: _rate(request, batch))
-
-
 # The benchmark, which runs in the main process.
 
 
-async def measure(
-    files: dict[str, str], directory: Path, rounds: int, scale: float, emit: Callable[[Message], None]
-) -> None:
+async def measure(directory: Path, rounds: int, scale: float, emit: Callable[[Message], None]) -> None:
     def report(what: str, system: str, result: Message) -> None:
         emit(
             {
@@ -130,24 +104,19 @@ async def measure(
 
     async with contextlib.AsyncExitStack() as stack:
 
-        async def worker(role: str, system: str = "kept", **job: Any) -> Worker:
-            one = await Worker.launch({"system": system, "role": role, **job}, directory / "log")
+        async def worker(role: str, **job: Any) -> Worker:
+            one = await Worker.launch({"system": "kept", "role": role, **job}, directory / "log")
             stack.push_async_callback(one.stop)
             return one
 
         hubs = {"disk": await worker("hub", data=str(directory / "kept")), "memory": await worker("hub", data=None)}
         publishers = {name: await worker("publisher", ticket=one.ready["ticket"]) for name, one in hubs.items()}
         pings = await worker("pinger", tickets={name: one.ready["ticket"] for name, one in hubs.items()})
-        server = await start_server("redis", files, directory, stack)
-        publishers["redis"] = await worker("redis_publisher", "kept-redis", **server.client_settings)
-        requests = [{"in_flight": count, "seconds": SECONDS} for count in IN_FLIGHT]
+        request = {"seconds": SECONDS}
         for _ in range(rounds):
-            for request in requests:
-                for name in ("disk", "redis"):
-                    report(f"rate {request['in_flight']}", name, await publishers[name].request(request))
             for name, one in hubs.items():
-                one.send(requests[-1])
-                await publishers[name].request(requests[-1])
+                one.send(request)
+                await publishers[name].request(request)
                 report("late", name, await one.receive())
             for name, result in (await pings.request({})).items():
                 report("latency", name, result)
@@ -204,9 +173,6 @@ def summary_rows(lines: Sequence[Message]) -> Iterator[SummaryRow]:
             name, format(ours, spec), f"{baseline:{spec}} ({baseline_name})", format_ratio(ours, baseline)
         )
 
-    for count in IN_FLIGHT:
-        name = f"acknowledged events/s on disk, {count} in flight"
-        yield compare(name, f"rate {count}", ("disk", "redis"), "Redis Streams", ",.0f")
     yield compare("delivery p50, us, durable topic", "latency", ("disk", "memory"), "in memory", ".0f")
     yield compare("event loop lag p99, ms, durable topic", "late", ("disk", "memory"), "in memory", ".1f")
     name = f"seconds until ready with {turns[-1]['events']:,} stored events"

@@ -19,12 +19,13 @@ from typing import Any, NamedTuple
 
 import psutil
 
+from benchmarks.delivery import ERRORS
 from broker.errors import UsageError
 from broker.lab.deployment import Deployment
 from broker.lab.fleet import Fleet, FleetError, FleetSubscriberReport
 from broker.lab.wan import HUB, PUBLISHER, Firewall, address, check_requirements, spoke_hosts
 
-__all__ = ["ERRORS", "ROWS", "SYSTEMS", "Case", "Plan", "check", "count_errors", "measure", "summarise"]
+__all__ = ["ROWS", "SYSTEMS", "Case", "Plan", "check", "count_errors", "measure", "summarise"]
 
 TOPIC = "fleet.news"
 HUB_UP_MBIT, SUBSCRIBER_UP_MBIT, SUBSCRIBER_DOWN_MBIT = 20, 20, 100
@@ -37,7 +38,6 @@ PROCESS_SUBSCRIBERS = 100
 """The most subscribers per process. With more, the process's one core would limit the result instead of the network."""
 NATS_PORT = 4222
 SYSTEMS = ("ours", "stream", "nats")
-ERRORS = ("missing", "doubled", "faults")
 
 Figure = dict[str, Any]
 

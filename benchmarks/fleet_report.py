@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
-from benchmarks.fleet import ERRORS
+from benchmarks.delivery import ERRORS, describe_errors
+from benchmarks.table import Table
 
-__all__ = ["COLUMNS", "FIGURES", "all_delivered", "label", "rows"]
+__all__ = ["COLUMNS", "FIGURES", "all_delivered", "label", "rows", "tables"]
 
 FIGURES = ("fleet", "sweep")
 COLUMNS = ("row", "subscribers", "system", "seconds", "× NATS", "hub MB", "copies", "× NATS", "delivery")
@@ -26,6 +27,44 @@ def rows(figures: Sequence[Figure]) -> list[tuple[str, ...]]:
     results = [one for one in figures if one["figure"] in FIGURES]
     nats = {_case(one): one for one in results if one["system"] == "nats"}
     return [_row(one, nats.get(_case(one), {})) for one in results]
+
+
+def tables(figures: Sequence[Figure]) -> Iterator[Table]:
+    """Yield the comparison of each scenario with NATS, and the table of all results, if a fleet has run."""
+    results = [one for one in figures if one["figure"] in FIGURES]
+    if ours := [one for one in results if (one["system"], one["burst"]) == ("ours", "first")]:
+        columns = ("Scenario", "Subscribers", "Ours, s", "Ours, second burst, s", "Core NATS, fastest run, s")
+        more = ("Speed relative to NATS", "MB sent by our hub", "MB sent by NATS", "Delivery")
+        yield Table("Broadcast to a fleet", columns + more, [_comparison(one, results) for one in ours])
+    if results:
+        yield Table("All results of the fleet", COLUMNS, rows(figures))
+
+
+def _comparison(first: Figure, results: Sequence[Figure]) -> tuple[str, ...]:
+    """Compare a median of ours with the fastest NATS run on the same events. Firewalls make no difference to NATS."""
+    second = next((one for one in results if _case(one) == _case(first) and one["burst"] == "second"), {})
+    work = ("figure", "subscribers", "events", "size")
+    nats_runs = [
+        (seconds, hub_bytes)
+        for one in results
+        if one["system"] == "nats" and all(one[key] == first[key] for key in work)
+        for seconds, hub_bytes in zip(one["seconds_turns"], one["hub_bytes_turns"], strict=True)
+        if seconds is not None
+    ]
+    nats_seconds, nats_bytes = min(nats_runs, default=(None, 0))
+    finished = [seconds for seconds in first["seconds_turns"] if seconds is not None]
+    spread = f" ({min(finished):.1f} to {max(finished):.1f})" if len(finished) > 1 else ""
+    return (
+        first["row"],
+        str(first["subscribers"]),
+        f"{first['seconds']:.1f}{spread}" if first["seconds"] else "unfinished",
+        f"{second['seconds']:.1f}" if second.get("seconds") else "",
+        f"{nats_seconds:.1f}" if nats_seconds else "",
+        f"{nats_seconds / first['seconds']:.2f} ×" if nats_seconds and first["seconds"] else "",
+        f"{first['hub_bytes'] / 1e6:.1f}",
+        f"{nats_bytes / 1e6:.1f}" if nats_seconds else "",
+        describe_errors(first) or describe_errors(second) or "ok",
+    )
 
 
 def all_delivered(figures: Sequence[Figure]) -> bool:

@@ -17,7 +17,7 @@ import orjson
 
 from benchmarks.gossip_peer import WARM_UP_PAUSE
 from benchmarks.gossip_report import NATIVE, SUBSCRIBER_KINDS
-from benchmarks.processes import CpuMeter, Worker
+from benchmarks.processes import KILL_WITH_PARENT, CpuMeter, Worker
 
 __all__ = ["PARTS", "GossipBench", "build_bare"]
 
@@ -173,7 +173,9 @@ class GossipBench:
     async def _bare(self, bare: Path, count: int, events: int, rate: float) -> dict[str, Any]:
         command = (str(bare), str(count), str(events), str(SIZE), str(rate))
         with self._log.open("ab") as log:
-            process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE, stderr=log)
+            process = await asyncio.create_subprocess_exec(
+                *KILL_WITH_PARENT, *command, stdout=asyncio.subprocess.PIPE, stderr=log
+            )
         try:
             async with asyncio.timeout(BARE_SECONDS):
                 out, _ = await process.communicate()

@@ -20,6 +20,7 @@ from typing import Any, Final
 
 import broker
 from benchmarks.load import call_value, event_value
+from benchmarks.processes import KILL_WITH_PARENT
 from benchmarks.table import SummaryRow, format_ratio
 from broker.config import HubConfig, LimitsConfig, TopicsConfig
 from broker.runtime.clock import SystemClock, Timer
@@ -68,7 +69,9 @@ def count_instructions(directory: Path) -> Iterator[dict[str, Any]]:
     out = directory / "callgrind"
     valgrind = ["valgrind", "--quiet", "--tool=callgrind", "--instr-atstart=no", f"--callgrind-out-file={out}"]
     environment = {**os.environ, "PYTHONHASHSEED": "0"}
-    subprocess.run([*valgrind, sys.executable, "-m", __name__], env=environment, check=True, timeout=3 * TIMEOUT)
+    subprocess.run(
+        [*KILL_WITH_PARENT, *valgrind, sys.executable, "-m", __name__], env=environment, check=True, timeout=3 * TIMEOUT
+    )
     for dump, (of, repetitions) in enumerate(REPETITIONS.items(), 1):
         (total,) = re.findall(r"^totals: (\d+)", Path(f"{out}.{dump}").read_text(), re.MULTILINE)
         count = int(total) // repetitions

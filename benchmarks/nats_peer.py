@@ -1,4 +1,4 @@
-"""The worker roles for NATS, with nats-py over TLS. The ``native`` role only counts bytes and parses nothing."""
+"""The NATS roles of the benchmark ``native``: a publisher on nats-py, and subscribers that only count bytes."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import nats
 import orjson
 from nats.aio.client import Client
 
-from benchmarks.load import COUNT_STEP, QUIET_SECONDS, Counter, event_value, measure_calls, publish_all
+from benchmarks.load import QUIET_SECONDS, event_value, publish_all
 from benchmarks.processes import WorkerIO
 
 
@@ -24,28 +24,6 @@ async def _connect(job: dict[str, Any]) -> Client:
 
 def _context(job: dict[str, Any]) -> ssl.SSLContext:
     return ssl.create_default_context(cafile=job["ca"])
-
-
-async def answer(job: dict[str, Any], io: WorkerIO) -> None:
-    client = await _connect(job)
-
-    async def echo(message: Any) -> None:
-        await message.respond(orjson.dumps(orjson.loads(message.data)))
-
-    await client.subscribe("bench.echo", cb=echo)
-    await client.flush()
-    await io.serve(_ignore_request)
-    await client.close()
-
-
-async def call(job: dict[str, Any], io: WorkerIO) -> None:
-    client = await _connect(job)
-
-    async def call_once(value: Any) -> Any:
-        return orjson.loads((await client.request("bench.echo", orjson.dumps(value), timeout=30)).data)
-
-    await io.serve(lambda request: measure_calls(call_once, request))
-    await client.close()
 
 
 async def publish(job: dict[str, Any], io: WorkerIO) -> None:
@@ -59,37 +37,6 @@ async def publish(job: dict[str, Any], io: WorkerIO) -> None:
 
     await io.serve(handle)
     await client.close()
-
-
-async def subscribe(job: dict[str, Any], io: WorkerIO) -> None:
-    counter, events = Counter(), job["events"]
-    clients = [await _connect(job) for _ in range(job["subscribers"])]
-
-    def reader() -> Any:
-        expected = 0
-
-        async def on_message(message: Any) -> None:
-            nonlocal expected
-            if orjson.loads(message.data)["n"] != expected:
-                counter.faults += 1
-            expected += 1
-            if expected % COUNT_STEP == 0:
-                counter.add(COUNT_STEP)
-                expected %= events
-
-        return on_message
-
-    for client in clients:
-        await client.subscribe("bench.events", cb=reader(), pending_msgs_limit=-1, pending_bytes_limit=-1)
-        await client.flush()
-
-    async def handle(request: dict[str, Any]) -> dict[str, Any]:
-        if request["do"] == "begin":
-            counter.begin(events * len(clients))
-            return {}
-        return await counter.result()
-
-    await io.serve(handle)
 
 
 async def native(job: dict[str, Any], io: WorkerIO) -> None:
@@ -158,7 +105,3 @@ class _ByteCounts:
                 except ssl.SSLWantReadError:
                     pass
             self.at = time.perf_counter()
-
-
-async def _ignore_request(request: dict[str, Any]) -> dict[str, Any]:
-    return {}

@@ -1,4 +1,4 @@
-"""The worker roles for our hub and spokes. The same code serves both loop modes; worker.py chooses the loop."""
+"""The worker roles of our hub and spokes in hub_cost.py, scrape.py and transports.py. worker.py chooses the loop."""
 
 from __future__ import annotations
 
@@ -18,7 +18,6 @@ from broker.monitoring.exposition import encode as encode_metrics
 from broker.protocol.codec import decode, encode
 from broker.protocol.ticket import Ticket
 from broker.runtime.ffi import attach
-from broker.spoke import SpokeOptions
 
 CONNECTING = asyncio.Semaphore(16)
 """Limits the number of concurrent handshakes. Measurements start after all handshakes have finished."""
@@ -101,16 +100,9 @@ async def answer(job: dict[str, Any], io: WorkerIO) -> None:
 
 
 async def call(job: dict[str, Any], io: WorkerIO) -> None:
-    """Run a caller. With ``direct`` in the job, calls may use an automatic direct connection, as by default."""
-    options = SpokeOptions() if job["direct"] else SpokeOptions(direct=False)
-    async with connect(job["ticket"], name="bench calls", options=options, timeout=CONNECT_SECONDS) as spoke:
-
-        async def handle(request: dict[str, Any]) -> dict[str, Any]:
-            before = spoke.direct_counts()["asked"]
-            result = await measure_calls(lambda value: spoke.call("bench.echo", value), request)
-            return {**result, "directly": spoke.direct_counts()["asked"] - before}
-
-        await io.serve(handle)
+    """Run a caller whose calls all pass through the hub."""
+    async with connect(job["ticket"], name="bench calls", direct=False, timeout=CONNECT_SECONDS) as spoke:
+        await io.serve(lambda request: measure_calls(lambda value: spoke.call("bench.echo", value), request))
 
 
 async def publish(job: dict[str, Any], io: WorkerIO) -> None:

@@ -7,20 +7,29 @@ import os
 import signal
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Self
 
 import orjson
 import psutil
 
-__all__ = ["AGAINST_VARIABLE", "CpuMeter", "Process", "Worker", "WorkerIO"]
+__all__ = ["AGAINST_VARIABLE", "KILL_WITH_PARENT", "CpuMeter", "Process", "Worker", "WorkerIO", "split_evenly"]
 
 AGAINST_VARIABLE = "BROKER_BENCH_AGAINST"
 """The environment variable with the directory of the checkout that runs the system ``before`` (``--against``)."""
 
+KILL_WITH_PARENT = ("setpriv", "--pdeathsig", "KILL", "--")
+"""The prefix of every command. With it, Linux kills the process when its parent dies, even if that is by SIGKILL."""
+
 READY_TIMEOUT = 120.0
 STOP_TIMEOUT = 5.0
 MAX_LINE_BYTES = 16 << 20
+
+
+def split_evenly(count: int, processes: int) -> list[int]:
+    """Return how many of ``count`` clients each process runs. Processes that would have none are left out."""
+    return [len(range(n, count, processes)) for n in range(min(count, processes))]
 
 
 class CpuMeter:
@@ -59,7 +68,7 @@ class Process:
     async def start(cls, *command: str, log: Path, **options: Any) -> Self:
         with log.open("ab") as errors:
             process = await asyncio.create_subprocess_exec(
-                *command, stderr=errors, limit=MAX_LINE_BYTES, start_new_session=True, **options
+                *KILL_WITH_PARENT, *command, stderr=errors, limit=MAX_LINE_BYTES, start_new_session=True, **options
             )
         return cls(process)
 
@@ -79,12 +88,18 @@ class Process:
             except TimeoutError:
                 continue
 
+    async def kill(self) -> None:
+        """Send SIGKILL, for a process whose graceful shutdown would take longer than the measurement."""
+        with suppress(ProcessLookupError):
+            self.process.kill()
+        await self.process.wait()
+
 
 class Worker(Process):
     """A process that runs benchmarks.worker. It reads requests from stdin and writes responses to stdout."""
 
     @classmethod
-    async def launch(cls, job: dict[str, Any], log: Path) -> Self:
+    async def launch(cls, job: dict[str, Any], log: Path, timeout: float = READY_TIMEOUT) -> Self:
         """Start a worker for ``job`` and wait until it is ready. Its first message is stored in ``ready``."""
         pipe = asyncio.subprocess.PIPE
         # `python -m` imports from the working directory first, which lets one run compare two checkouts.
@@ -93,7 +108,7 @@ class Worker(Process):
         command = (*namespace_prefix, sys.executable, "-m", "benchmarks.worker")
         worker = await cls.start(*command, log=log, stdin=pipe, stdout=pipe, cwd=directory)
         try:
-            worker.ready = await worker.request(job, READY_TIMEOUT)
+            worker.ready = await worker.request(job, timeout)
         except BaseException:
             await worker.stop()
             raise
@@ -141,7 +156,8 @@ class WorkerIO:
         return orjson.loads(line) if line else None
 
     def send(self, value: dict[str, Any]) -> None:
-        os.write(1, orjson.dumps(value) + b"\n")
+        sys.stdout.buffer.write(orjson.dumps(value) + b"\n")
+        sys.stdout.buffer.flush()
 
     async def serve(self, handle: Callable[[dict[str, Any]], Any], **ready: Any) -> None:
         """Report that the worker is ready, then answer each request with ``handle`` until stdin is closed."""

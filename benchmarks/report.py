@@ -1,4 +1,4 @@
-"""Describes the machine of a benchmark run, and formats the results as a summary table and as Markdown."""
+"""Describes the machine of a benchmark run, and formats the results as Markdown tables."""
 
 from __future__ import annotations
 
@@ -15,9 +15,11 @@ from typing import Any
 import psutil
 
 from benchmarks import console, durable, fleet_report, gossip_report, instructions, transports
-from benchmarks.table import COLUMNS, SummaryRow, format_ratio
+from benchmarks.many import report as many_report
+from benchmarks.ordinary import report as ordinary_report
+from benchmarks.table import COLUMNS, SummaryRow, Table, format_ratio
 
-__all__ = ["machine", "markdown", "summary_rows"]
+__all__ = ["details", "machine", "markdown", "summary_rows"]
 
 Figures = list[dict[str, Any]]
 GOSSIP_SYSTEMS = (*gossip_report.SUBSCRIBER_KINDS, "stream", "auto")
@@ -97,7 +99,6 @@ NAMES = {
     "driven": "ours, one thread",
     "threaded": "ours, uvloop + thread",
     "nats": "NATS + TLS",
-    "redis": "Redis Streams + TLS",
     "before": "ours, the other checkout",
     "nats-asyncio": "NATS + TLS (asyncio loop)",
     "bare": "the extension alone",
@@ -117,24 +118,13 @@ def summary_rows(figures: Figures) -> list[SummaryRow]:
             result, baseline = f"{ours[key]:,.0f} ({NAMES[system]})", f"{theirs[key]:,.0f} ({NAMES[peer]})"
             rows.append(SummaryRow(name, result, baseline, format_ratio(ours[key], theirs[key])))
 
-    compare("calls/s through the hub, 64 in flight", "per_second", "nats", "calls", inflight=64)
-    compare("calls/s with defaults, 64 in flight", "per_second", "nats", "direct", inflight=64)
-    compare("call p50, us, with defaults", "p50_us", "nats", "direct", inflight=1)
-    compare("call p50, us, through the hub", "p50_us", "nats", "calls", inflight=1)
-    compare("call p99, us, through the hub", "p99_us", "nats", "calls", inflight=1)
     for count in (10, 100, 1000):
-        for peer in ("nats", "redis"):
-            compare(f"deliveries/s, {count} Python subscribers", "per_second", peer, "fanout", subscribers=count)
         for peer in ("nats", "bare"):
             compare(f"deliveries/s, {count} native subscribers", "per_second", peer, "fanout-native", subscribers=count)
     rows += instructions.summary_rows(figures)
     rows += _cost_rows(figures)
     rows += gossip_report.summary_rows(figures)
     rows += transports.summary_rows(figures)
-    for system in OURS:
-        if (one := _find(figures, "memory", system)) is not None:
-            name = f"hub KiB per idle spoke, {one['spokes']:,} spokes"
-            rows.append(SummaryRow(name, f"{one['kib_per_spoke']:.0f} ({NAMES[system]})"))
     for one in figures:
         if one["figure"] == "scrape":
             name = f"ms that a scrape blocks the hub, {one['spokes']:,} spokes, {one['labels']} labels in use"
@@ -184,7 +174,7 @@ def _cost_rows(figures: Figures) -> Iterable[SummaryRow]:
 
 
 def markdown(figures: Figures) -> str:
-    """Format a run as a Markdown page: the machine, the summary table, and every result with its load average."""
+    """Format a run as a Markdown page: the machine, and the tables of the benchmarks that have run."""
     head = figures[0]
     lines = [
         f"# Run of {head['date']}",
@@ -194,16 +184,17 @@ def markdown(figures: Figures) -> str:
         f"other processes: {', '.join(head['others']) or 'none'}.",
         f"{head['nats-server']}, nats-py {head['nats-py']}; {head['redis-server'].split(' sha')[0]}, "
         f"redis-py {head['redis']} with "
-        f"hiredis {head['hiredis']}; uvloop {head['uvloop']}. Over loopback with TLS 1.3, except fleet and sweep.",
+        f"hiredis {head['hiredis']}; uvloop {head['uvloop']}.",
         "",
-        "| " + " | ".join(COLUMNS) + " |",
-        "|---|---|---|---|",
-        *("| " + " | ".join(row) + " |" for row in summary_rows(figures)),
-        "",
-        *_fleet_table(figures),
-        "| figure | system | result | load |",
-        "|---|---|---|---|",
     ]
+    tables = [*ordinary_report.tables(figures), *many_report.tables(figures), *fleet_report.tables(figures)]
+    tables.append(Table("Summary", COLUMNS, summary_rows(figures)))
+    return "\n".join([*lines, *(table.markdown() for table in tables)])
+
+
+def details(figures: Figures) -> str:
+    """Format every result with its load average, as a Markdown table."""
+    rows = []
     for one in figures[1:]:
         hidden = ("figure", "system", "load")
         shown = [
@@ -215,15 +206,8 @@ def markdown(figures: Figures) -> str:
         name = "bare iroh-gossip" if bare else NAMES.get(one["system"], one["system"])
         if one["figure"] in fleet_report.FIGURES:
             name = fleet_report.label(one)
-        lines.append(f"| {one['figure']} | {name} | {', '.join(shown)} | {one['load'][0]} |")
-    return "\n".join(lines) + "\n"
-
-
-def _fleet_table(figures: Figures) -> list[str]:
-    if not (rows := fleet_report.rows(figures)):
-        return []
-    header = [fleet_report.COLUMNS, ["---"] * len(fleet_report.COLUMNS)]
-    return [*("| " + " | ".join(row) + " |" for row in (*header, *rows)), ""]
+        rows.append((one["figure"], str(name), ", ".join(shown), str(one["load"][0])))
+    return Table("All results", ("figure", "system", "result", "load"), rows).markdown()
 
 
 def _format_value(value: Any) -> str:

@@ -15,7 +15,7 @@ from typing import Any
 
 import aiohttp
 
-from benchmarks.processes import CpuMeter, Worker
+from benchmarks.processes import CpuMeter, Worker, split_evenly
 
 __all__ = ["measure_scrapes"]
 
@@ -37,8 +37,7 @@ async def measure_scrapes(
         async with AsyncExitStack() as stack:
             hub = await Worker.launch({"system": system, "role": "hub", "http": "127.0.0.1:0"}, log)
             stack.push_async_callback(hub.stop)
-            for n in range(processes):
-                share = spokes // processes + (n < spokes % processes)
+            for share in split_evenly(spokes, processes):
                 job = {"system": system, "role": "idle", "ticket": hub.ready["ticket"], "subscribers": share}
                 stack.push_async_callback((await Worker.launch(job, log)).stop)
             session = await stack.enter_async_context(aiohttp.ClientSession(headers=PROMETHEUS_HEADERS))

@@ -6,15 +6,26 @@ import asyncio
 import shutil
 import socket
 import subprocess
+from collections.abc import Iterable
 from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
 
 from benchmarks.processes import Process, Worker
 
-__all__ = ["OURS", "Server", "certificates", "start_server"]
+__all__ = [
+    "OURS",
+    "Server",
+    "certificates",
+    "check_installed",
+    "free_port",
+    "nats_command",
+    "redis_command",
+    "start_server",
+]
 
 OURS = ("driven", "threaded", "threaded-asyncio", "before")
+PROGRAMS = {"nats": "nats-server", "jetstream": "nats-server", "redis": "redis-server"}
 
 
 class Server:
@@ -55,34 +66,45 @@ def certificates(directory: Path) -> dict[str, str]:
     return files
 
 
-def _free_port() -> int:
+def free_port() -> int:
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         return int(probe.getsockname()[1])
 
 
-def _program(name: str) -> str:
-    if (path := shutil.which(name)) is None:
-        raise SystemExit(f"{name} is needed for this comparison; install it, or leave it out with --systems")
-    return path
+def check_installed(systems: Iterable[str]) -> None:
+    """Exit with a message if the server of one of ``systems`` is not installed."""
+    for system in systems:
+        if (name := PROGRAMS.get(system)) and shutil.which(name) is None:
+            raise SystemExit(f"{name} is needed for this comparison; install it, or leave out {system} with --systems")
+
+
+def nats_command(port: int, files: dict[str, str], data: Path | None = None) -> list[str]:
+    """Return the command of a NATS server with TLS. With ``data``, it runs JetStream and stores streams there."""
+    command = ["nats-server", "-a", "127.0.0.1", "-p", str(port), "--tls"]
+    command += ["--tlscert", files["cert"], "--tlskey", files["key"]]
+    return command + (["--jetstream", "--store_dir", str(data)] if data else [])
+
+
+def redis_command(port: int, files: dict[str, str], data: Path | None = None) -> list[str]:
+    """Return the command of a Redis server with TLS. With ``data``, which is created, it syncs every write there."""
+    command = ["redis-server", "--bind", "127.0.0.1", "--port", "0", "--tls-port", str(port), "--save", ""]
+    command += ["--tls-cert-file", files["cert"], "--tls-key-file", files["key"], "--tls-auth-clients", "no"]
+    if data is None:
+        return command
+    data.mkdir(exist_ok=True)
+    return [*command, "--dir", str(data), "--appendonly", "yes", "--appendfsync", "always"]
 
 
 async def start_server(system: str, files: dict[str, str], directory: Path, stack: AsyncExitStack) -> Server:
-    """Start the broker of ``system`` and wait until it accepts clients. ``stack`` stops it."""
+    """Start our hub as a worker, or core NATS, and wait until it accepts clients. ``stack`` stops it."""
     log = directory / "log"
     if system in (*OURS, "bare"):
         worker = await Worker.launch({"system": system, "role": "hub"}, log)
         stack.push_async_callback(worker.stop)
         return Server(worker, {"ticket": worker.ready["ticket"]})
-    port = _free_port()
-    if system.startswith("nats"):
-        command = [_program("nats-server"), "-a", "127.0.0.1", "-p", str(port), "--tls"]
-        command += ["--tlscert", files["cert"], "--tlskey", files["key"]]
-    else:
-        command = [_program("redis-server"), "--bind", "127.0.0.1", "--port", "0", "--tls-port", str(port)]
-        command += ["--tls-cert-file", files["cert"], "--tls-key-file", files["key"], "--tls-ca-cert-file", files["ca"]]
-        command += ["--tls-auth-clients", "no", "--save", "", "--appendonly", "no", "--dir", str(directory)]
-    process = await Process.start(*command, log=log, stdout=asyncio.subprocess.DEVNULL)
+    port = free_port()
+    process = await Process.start(*nats_command(port, files), log=log, stdout=asyncio.subprocess.DEVNULL)
     stack.push_async_callback(process.stop)
     await _wait_listening(port)
     return Server(process, {"port": port, "ca": files["ca"]})

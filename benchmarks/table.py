@@ -1,12 +1,27 @@
-"""The row type of the summary table, shared by report.py and the benchmarks that contribute rows."""
+"""The types of tables and rows, shared by report.py and the benchmarks that contribute them."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
-__all__ = ["COLUMNS", "SummaryRow", "format_ratio"]
+__all__ = ["COLUMNS", "SummaryRow", "Table", "format_ratio"]
 
 COLUMNS = ("measurement", "result", "baseline", "ratio")
+
+
+class Table(NamedTuple):
+    title: str
+    columns: Sequence[str]
+    rows: Sequence[Sequence[str]]
+
+    def markdown(self) -> str:
+        header, *rows = (f"| {' | '.join(_escape(cell) for cell in row)} |" for row in (self.columns, *self.rows))
+        return "\n".join([f"### {self.title}", "", header, "|" + "---|" * len(self.columns), *rows, ""])
+
+
+def _escape(cell: str) -> str:
+    return " ".join(cell.split()).replace("|", "\\|")
 
 
 class SummaryRow(NamedTuple):

@@ -9,14 +9,14 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from functools import partial
 from pathlib import Path
 from statistics import median
 from typing import Any
 
+from benchmarks.hub_cost import fan_out
 from benchmarks.load import WARM_UP_CALLS
-from benchmarks.measure import fan_out
 from benchmarks.processes import CpuMeter, Worker
 from benchmarks.servers import Server
 from benchmarks.table import SummaryRow, format_ratio
@@ -40,13 +40,6 @@ def _hub(name: str) -> tuple[str, str]:
     return ("websocket", "hub") if name in TRANSPORTS else ("websocket-peer", name)
 
 
-async def _kill(worker: Worker) -> None:
-    """Kill a worker, because closing hundreds of connections gracefully would take longer than the measurement."""
-    with suppress(ProcessLookupError):
-        worker.process.kill()
-    await worker.process.wait()
-
-
 class _TransportBench:
     def __init__(self, job: dict[str, str], log: Path, rounds: int, emit: Callable[[dict[str, Any]], None]) -> None:
         self._job, self._log, self._rounds, self._emit = job, log, rounds, emit
@@ -58,7 +51,7 @@ class _TransportBench:
 
             async def start(system: str, role: str, **job: Any) -> Worker:
                 worker = await Worker.launch({"system": system, "role": role, **self._job, **job}, self._log)
-                stack.push_async_callback(_kill, worker)
+                stack.push_async_callback(worker.kill)
                 return worker
 
             yield start
@@ -88,9 +81,7 @@ class _TransportBench:
             for name in (*TRANSPORTS, *bare):
                 hub = await start(*_hub(name))
                 ticket = hub.ready["websocket" if name in bare else name]
-                _, caller = await asyncio.gather(
-                    *(start("driven", role, ticket=ticket, direct=False) for role in ("answer", "call"))
-                )
+                _, caller = await asyncio.gather(*(start("driven", role, ticket=ticket) for role in ("answer", "call")))
                 turns[name], firsts[name] = partial(turn, hub, caller), partial(first.request, {"ticket": ticket})
             alone = {name: partial(one, count, 1) for name, one in turns.items()}
             await self._run_rounds(alone, p50_us=P50, p99_us="call p99, us", cpu="hub CPU per call, us")

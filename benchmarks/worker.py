@@ -24,18 +24,17 @@ SYSTEMS = {
     "threaded-asyncio": ("ours", "asyncio"),
     "before": ("ours", "driven"),
     "bare": ("bare", "driven"),
+    "many": ("many.roles", "driven"),
+    "soak": ("soak.roles", "asyncio"),
     "gossip": ("gossip_peer", "driven"),
     "websocket": ("websocket_peer", "driven"),
     "websocket-peer": ("websocket_peer", "uvloop"),
     "kept": ("durable", "driven"),
-    "kept-redis": ("durable", "uvloop"),
     "nats": ("nats_peer", "uvloop"),
     "nats-asyncio": ("nats_peer", "asyncio"),
-    "redis": ("redis_peer", "uvloop"),
-    "redis-asyncio": ("redis_peer", "asyncio"),
 }
-"""The module and the event loop of each system. ``before`` is ``driven`` in another checkout (``--against``). Other
-brokers' clients run on uvloop, where they are faster, unless their name ends in ``-asyncio``."""
+"""The module and the event loop of each system. ``before`` is ``driven`` in another checkout (``--against``). The
+ordinary rows do not use these workers: their clients all get the loop of ``--loop``."""
 
 
 async def _main(job: dict[str, Any]) -> None:

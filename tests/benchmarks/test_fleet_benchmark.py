@@ -47,6 +47,11 @@ def test_the_table_has_medians_and_ratios_to_nats():
     assert fleet_report.all_delivered(figures)
 
 
+def test_a_scenario_is_compared_with_the_fastest_run_of_nats():
+    comparison, _ = fleet_report.tables([result("ours", 4, 30, 10, hub_bytes=5_000_000), result("nats", 70, 40, None)])
+    assert comparison.rows == [("burst", "100", "10.0 (4.0 to 30.0)", "", "40.0", "4.00 ×", "5.0", "100.0", "ok")]
+
+
 def test_an_unfinished_run_counts_as_the_slowest_and_fails_the_benchmark():
     figures = [result("ours", 4, None, 10), result("stream", 4, None, None), result("nats", 40)]
     assert [(*row[3:5], row[-1]) for row in fleet_report.rows(figures)[:2]] == [
@@ -56,7 +61,7 @@ def test_an_unfinished_run_counts_as_the_slowest_and_fails_the_benchmark():
     assert not fleet_report.all_delivered(figures)
 
 
-@pytest.mark.parametrize("system", ["driven", "threaded", "nats", "redis", "redis-asyncio", "websocket-peer"])
+@pytest.mark.parametrize("system", ["driven", "threaded", "nats", "websocket-peer"])
 def test_every_worker_has_the_same_garbage_collector_threshold(system):
     program = """
 import gc

@@ -1,4 +1,4 @@
-"""The loopback benchmarks: calls, fan-out, the hub's cost per event, memory and metrics scrapes.
+"""The benchmarks of the hub alone: fan-out to native subscribers, its cost per event, and metrics scrapes.
 
 The systems run at the same time and are measured in turn (A B C A B C ...), so that background load affects all of them
 alike. A result is the median of its rounds.
@@ -15,9 +15,9 @@ from statistics import median
 from typing import Any
 
 from benchmarks.load import COUNT_STEP
-from benchmarks.processes import CpuMeter, Worker
+from benchmarks.processes import CpuMeter, Worker, split_evenly
 from benchmarks.scrape import measure_scrapes
-from benchmarks.servers import OURS, Server, start_server
+from benchmarks.servers import Server, start_server
 
 __all__ = ["Bench", "fan_out"]
 
@@ -26,7 +26,7 @@ EVENT_BYTES = 256
 
 
 class Bench:
-    """Runs the loopback benchmarks and passes each result to ``emit``. ``files`` has the paths of the TLS files."""
+    """Runs these benchmarks and passes each result to ``emit``. ``files`` has the paths of the TLS files."""
 
     def __init__(
         self, files: dict[str, str], directory: Path, rounds: int, scale: float, emit: Callable[[dict[str, Any]], None]
@@ -43,47 +43,16 @@ class Bench:
         stack.push_async_callback(worker.stop)
         return worker
 
-    # Calls.
-
-    async def calls(self, systems: Sequence[str], inflight: int, calls: int, *, direct: bool = False) -> None:
-        """Measure round trips from a caller through the broker to a provider, with JSON handled at both ends.
-
-        With ``direct``, our spokes use their defaults, so they switch to a direct connection after some calls.
-        """
-        async with AsyncExitStack() as stack:
-            callers: dict[str, tuple[Worker, Server]] = {}
-            for system in systems:
-                server = await self._server(system, stack)
-                await self._worker(system, "answer", server, stack)
-                callers[system] = (await self._worker(system, "call", server, stack, direct=direct), server)
-            await asyncio.sleep(SETTLE_SECONDS)
-            request = {"calls": max(200, int(calls * self._scale)), "inflight": inflight}
-            turns: dict[str, list[dict[str, Any]]] = {system: [] for system in systems}
-            for _ in range(self._rounds):
-                for system, (caller, server) in callers.items():
-                    cpu = CpuMeter(server.process.pid)
-                    result = await caller.request(request)
-                    turns[system].append({**result, "server_cpu_us": cpu.lap()["all"] / request["calls"] * 1e6})
-        for system, results in turns.items():
-            names = ("p50_us", "p99_us", "per_second", "server_cpu_us")
-            self._report("direct" if direct else "calls", system, results, names, **request)
-
-    # Fan-out.
-
-    async def fanout(
-        self, systems: Sequence[str], subscribers: int, events: int, *, native: bool = False, processes: int = 1
-    ) -> None:
-        """Measure deliveries per second from one publisher at full speed, from first event to last delivery."""
+    async def native(self, systems: Sequence[str], subscribers: int, events: int, processes: int) -> None:
+        """Measure deliveries per second from one publisher at full speed to subscribers that decode nothing."""
         events = max(1, round(events * self._scale / COUNT_STEP)) * COUNT_STEP
         async with AsyncExitStack() as stack:
             parts = {}
             for system in systems:
                 server = await self._server(system, stack)
-                shares = [subscribers // processes + (n < subscribers % processes) for n in range(processes)]
-                role = "native" if native else "subscribe"
                 readers = [
-                    await self._worker(system, role, server, stack, subscribers=share, events=events)
-                    for share in shares
+                    await self._worker(system, "native", server, stack, subscribers=share, events=events)
+                    for share in split_evenly(subscribers, processes)
                 ]
                 publisher = server.worker if system == "bare" else await self._worker(system, "publish", server, stack)
                 parts[system] = (server, publisher, readers)
@@ -93,17 +62,9 @@ class Bench:
                 for system, (server, publisher, readers) in parts.items():
                     turns[system].append(await fan_out(server, publisher, readers, events))
         for system, results in turns.items():
-            self._report(
-                "fanout-native" if native else "fanout",
-                system,
-                results,
-                ("per_second", "server_cpu_us_per_delivery"),
-                subscribers=subscribers,
-                processes=processes,
-                events=events,
-            )
-
-    # The hub's cost.
+            names = ("per_second", "server_cpu_us_per_delivery")
+            context = {"subscribers": subscribers, "processes": processes, "events": events}
+            self._report("fanout-native", system, results, names, **context)
 
     async def event_cost(self, system: str, subscribers: Sequence[int], events: int, burst: int, pause: float) -> None:
         """Measure what one published event costs the hub, with native subscribers and a paced publisher.
@@ -116,7 +77,7 @@ class Bench:
         for count in subscribers:
             async with AsyncExitStack() as stack:
                 server = await self._server(system, stack)
-                shares = [count // 4 + (n < count % 4) for n in range(4)] if count > 100 else [count]
+                shares = split_evenly(count, 4 if count > 100 else 1)
                 readers = [
                     await self._worker(system, "native", server, stack, subscribers=n, events=events) for n in shares
                 ]
@@ -164,22 +125,6 @@ class Bench:
                     ],
                 )
 
-    async def memory(self, systems: Sequence[str], spokes: int, processes: int) -> None:
-        """Measure the hub's memory per connected, registered and idle spoke."""
-        for system in systems:
-            async with AsyncExitStack() as stack:
-                server = await self._server(system, stack)
-                await self._worker(system, "idle", server, stack, subscribers=20)  # exclude one-time allocations
-                await asyncio.sleep(SETTLE_SECONDS)
-                before = server.process.rss
-                shares = [spokes // processes + (n < spokes % processes) for n in range(processes)]
-                for share in shares:
-                    await self._worker(system, "idle", server, stack, subscribers=share)
-                await asyncio.sleep(3 * SETTLE_SECONDS)
-                kib = (server.process.rss - before) / spokes / 1024
-                seen = await server.worker.request({"do": "look"}) if system in OURS else {}
-                self._report("memory", system, [{"kib_per_spoke": kib}], ("kib_per_spoke",), spokes=spokes, **seen)
-
     async def scrape(self, systems: Sequence[str], spokes: int, processes: int) -> None:
         """Measure the cost of a metrics scrape for a hub with ``spokes`` idle spokes."""
 
@@ -198,7 +143,7 @@ class Bench:
         spread = {f"{name}_turns": [round(result[name], 2) for result in results] for name in names}
         sums = {
             name: sum(result[name] for result in results)
-            for name in ("missing", "doubled", "faults", "directly")
+            for name in ("missing", "doubled", "faults")
             if any(name in result for result in results)
         }
         disconnections = [reason for result in results for reason in result.get("disconnected", ())]

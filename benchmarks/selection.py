@@ -1,0 +1,63 @@
+"""Resolves the names of benchmarks and systems on the command line, including their older names."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+
+from benchmarks.ordinary.measure import SYSTEMS
+
+__all__ = ["DEFAULT", "HEADLINE", "ON_REQUEST", "ordinary_systems", "select", "worker_systems"]
+
+HEADLINE = "headline"
+"""The run that gives the figures of the README: the ordinary rows, many and a shortened fleet."""
+MANY = ("many-websocket", "many-iroh")
+DEFAULT = ("ordinary", "many", "native", "cost", "scrape", "store", "transports", "console", "instructions", "fleet")
+ON_REQUEST = (HEADLINE, "gossip", "sweep")
+"""gossip builds a Rust program, and sweep overwrites a picture in the documentation."""
+SYSTEM_ALIASES = {
+    "driven": "ours",
+    "threaded": "ours",
+    "threaded-asyncio": "ours",
+    "nats-asyncio": "nats",
+    "redis-asyncio": "redis",
+}
+"""Names that also choose an event loop. That applies only to native, cost and scrape."""
+
+
+def select(names: Iterable[str], rows: Collection[str]) -> set[str]:
+    """Return the benchmarks and ordinary ``rows`` that ``names`` stand for. Raise ValueError for an unknown name."""
+
+    def starting(prefix: str) -> list[str]:
+        return [row for row in rows if row.startswith(prefix)]
+
+    groups: dict[str, Iterable[str]] = {
+        HEADLINE: (HEADLINE, *rows, *MANY),
+        "ordinary": rows,
+        "many": MANY,
+        "calls": starting("routed"),
+        "direct": starting("call"),
+        "fanout": starting("fanout"),
+        "memory": ("many-iroh",),
+        "kept": ("store", *starting("ack")),
+    }
+    known = dict.fromkeys([*DEFAULT, *ON_REQUEST, *rows, *MANY, *groups])
+    chosen: set[str] = set()
+    for name in names:
+        if name not in known:
+            raise ValueError(f"unknown benchmark {name!r}; choose from {', '.join(known)}")
+        chosen.update(groups.get(name, (name,)))
+    return chosen
+
+
+def ordinary_systems(names: Sequence[str]) -> list[str]:
+    """Return the systems of the ordinary rows. Raise ValueError for an unknown name."""
+    systems = list(dict.fromkeys(SYSTEM_ALIASES.get(name, name) for name in names))
+    if unknown := [name for name in systems if name not in SYSTEMS]:
+        raise ValueError(f"unknown system {unknown[0]!r}; choose from {', '.join([*SYSTEMS, *SYSTEM_ALIASES])}")
+    return systems
+
+
+def worker_systems(names: Sequence[str]) -> list[str]:
+    """Return the systems of native, cost and scrape, by their names in worker.py."""
+    kept = (name for name in names if name != "jetstream" and not name.startswith("redis"))
+    return list(dict.fromkeys("driven" if name == "ours" else name for name in kept))

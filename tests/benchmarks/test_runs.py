@@ -1,0 +1,65 @@
+"""The benchmark command with real servers, at a tiny size."""
+
+import json
+import os
+import subprocess
+import sys
+import time
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+import pytest
+
+pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
+ROOT = Path(__file__).resolve().parents[2]
+COMMAND = [sys.executable, "-m", "benchmarks", "--rounds", "1"]
+
+
+def run(*arguments):
+    done = subprocess.run([*COMMAND, *arguments], cwd=ROOT, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    return [json.loads(line) for line in done.stdout.splitlines()[1:]], done.stderr
+
+
+def test_every_system_calls_and_works_off_a_backlog():
+    figures, tables = run("call1", "group", "--scale", "0.002", "--loop", "uvloop")
+    assert [(one["row"], one["system"], sorted(one["cpu_us"])) for one in figures] == [
+        *(("call1", system, ["caller", "server", "service"]) for system in ("ours", "nats", "redis")),
+        *(("group", system, ["server", "worker"]) for system in ("ours", "jetstream", "redis")),
+    ]
+    assert "### Ordinary use on uvloop" in tables
+
+
+def test_many_clients_come_back_and_miss_nothing():
+    (figure,), tables = run("many-websocket", "--spokes", "6", "--scale", "0.05")
+    assert figure["deliveries"] >= 6 * 10
+    assert figure["missing"] == 0
+    assert "| Measurement | 6 over WebSocket |" in tables
+
+
+def is_alive(process):
+    with suppress(psutil.NoSuchProcess):
+        return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
+    return False
+
+
+@pytest.mark.parametrize(("system", "server"), [("ours", "hub"), ("redis", "redis-server")])
+def test_a_killed_benchmark_leaves_no_process(system, server, tmp_path):
+    command = [*COMMAND, "one-paced", "--scale", "10", "--systems", system]
+    environment = os.environ | {"TMPDIR": str(tmp_path)}
+    with subprocess.Popen(command, cwd=ROOT, env=environment, stdout=subprocess.DEVNULL) as benchmark:
+        try:
+            # The runner, the server, a publisher and a subscriber.
+            while len(children := psutil.Process(benchmark.pid).children(recursive=True)) < 4:
+                assert benchmark.poll() is None
+                time.sleep(0.05)
+            assert any(server in " ".join(child.cmdline()) for child in children)
+        finally:
+            benchmark.kill()
+    deadline = time.monotonic() + 15  # an orphaned runner would end its turn after 20 s
+    while (left := list(filter(is_alive, children))) and time.monotonic() < deadline:
+        time.sleep(0.05)
+    for process in left:
+        process.kill()
+    assert left == []
