@@ -22,6 +22,7 @@ from broker.config import ENVIRONMENT_PREFIX, HubConfig
 from broker.errors import ConfigError, ExecutionFailed
 from broker.runtime.binding import join_flags
 from broker.runtime.container import no_health_endpoint
+from broker.runtime.descriptors import raise_open_file_limit
 
 if TYPE_CHECKING:
     from broker import Hub
@@ -164,6 +165,7 @@ def hub(
     loaded = settings.start(context)
     for warning in image.warnings:
         log.warning("%s", warning)
+    raise_open_file_limit()
     return run(_serve(loaded, settings, json))
 
 

@@ -9,8 +9,9 @@ from __future__ import annotations
 import asyncio
 import errno
 import logging
+import socket
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any, Final
 
@@ -23,6 +24,7 @@ from broker.errors import BindError
 from broker.monitoring.certificates import Certificate
 from broker.monitoring.exposition import content_type, encode
 from broker.runtime.container import health_endpoint
+from broker.runtime.descriptors import open_file_limit
 
 __all__ = ["serve_http"]
 
@@ -32,8 +34,14 @@ SHUTDOWN_SECONDS: Final = 1.0
 """Seconds that a running request gets to finish when the HTTP server stops."""
 IDLE_SECONDS: Final = 30.0
 """Seconds after which an idle HTTP connection is closed. A scraper with an interval of 15 s keeps its connection."""
-MAX_CONNECTIONS: Final = 64
-"""The number of HTTP connections above which the oldest is closed. Each uses a file descriptor that peers may need."""
+MAX_CONNECTIONS: Final = 256
+"""The number of HTTP connections above which the oldest is closed. Each uses a file descriptor that peers may need, so
+they never get more than a quarter of those."""
+ACCEPT_QUEUE: Final = 16_384
+"""The number of connections that may wait in the kernel to be accepted, as far as the system allows. This is where the
+clients of a restarted hub queue."""
+FIRST_BYTE_SECONDS: Final = 10
+"""Seconds for which Linux holds back a connection that has sent nothing, so that it displaces no other."""
 TLS_OPTIONS: Final = {
     "ssl_handshake_timeout": 5.0,
     "ssl_shutdown_timeout": SHUTDOWN_SECONDS,
@@ -122,8 +130,10 @@ async def _bind(runner: web.AppRunner, address: str, tls: Certificate | None, ad
     requests = runner.server
     assert requests is not None
 
+    limit = min(MAX_CONNECTIONS, open_file_limit() // 4)
+
     def connection() -> web.RequestHandler:
-        if len(others := requests.connections) >= MAX_CONNECTIONS:
+        if len(others := requests.connections) >= limit:
             others[0].force_close()
         if tls is not None:
             tls.reload_if_changed()
@@ -132,7 +142,9 @@ async def _bind(runner: web.AppRunner, address: str, tls: Certificate | None, ad
     host, port = split_address(address)
     secure: dict[str, Any] = {} if tls is None else {"ssl": tls.context, **TLS_OPTIONS}
     try:
-        return await aiofastnet.create_server(asyncio.get_running_loop(), connection, host, port, **secure)
+        # ``backlog`` is also how many are accepted in one turn of the loop, and a WebSocket leaves after three turns.
+        loop = asyncio.get_running_loop()
+        server = await aiofastnet.create_server(loop, connection, host, port, backlog=limit // 4, **secure)
     except OSError as error:
         if error.errno == errno.EADDRINUSE:
             problem = "is in use by another program"
@@ -141,6 +153,12 @@ async def _bind(runner: web.AppRunner, address: str, tls: Certificate | None, ad
         else:
             problem = f"cannot be bound: {error.strerror or error}"
         raise BindError(f"the HTTP address {address} {problem}\n{advice}") from None
+    for listener in server.sockets:
+        with listener.dup() as tcp:
+            tcp.listen(ACCEPT_QUEUE)
+            with suppress(AttributeError, OSError):
+                tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, FIRST_BYTE_SECONDS)
+    return server
 
 
 def _application(

@@ -88,7 +88,10 @@ async def test_idle_connections_are_closed(server: Server, monkeypatch: pytest.M
 
 async def test_the_oldest_connection_is_closed_at_the_limit(server: Server) -> None:
     host, port = server.address.split(":")
-    silent = [await asyncio.open_connection(host, int(port)) for _ in range(http.MAX_CONNECTIONS + 1)]
+    silent = []
+    for _ in range(2 * http.MAX_CONNECTIONS):
+        silent.append(await asyncio.open_connection(host, int(port)))
+        silent[-1][1].write(b"GET")
     async with asyncio.timeout(TIMEOUT):
         assert await silent[0][0].read() == b""
     assert (await server.get("/healthz"))[0] == 200

@@ -3,12 +3,13 @@ connection once the client has proven its NodeId. hub/web.py checks origins, pro
 
 from __future__ import annotations
 
+import asyncio
 import ipaddress
 import secrets
 import socket
 from collections import Counter
 from collections.abc import Callable, Container, Sequence
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from aiohttp import web
 from picows import WSAutoPingStrategy, WSTransport, WSUpgradeResponse, WSUpgradeResponseWithListener
@@ -20,19 +21,24 @@ from broker.protocol.access.login import authenticate
 from broker.protocol.codec import Message, encode
 from broker.protocol.wire import CloseCode
 from broker.runtime.clock import Clock
+from broker.runtime.descriptors import open_file_limit
 from broker.transport.base import ConnectionLimits
 from broker.transport.websocket.connection import SUBPROTOCOL, WebSocketConnection, WebSocketTransport
 from broker.transport.websocket.framing import PICOWS_LOGGER, FramedSocket, server_frames
+from broker.transport.websocket.logins import CountingProtocol, PendingLogins
 
 __all__ = ["Address", "WebSocketServer", "hand_over"]
 
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 
-LOGIN_SECONDS: Final = 5.0
+LOGIN_SECONDS: Final = 30.0
 """Seconds within which a new WebSocket client must log in."""
-MAX_PENDING_LOGINS, MAX_PENDING_LOGINS_PER_ADDRESS = 64, 16
-"""Maximum numbers of connections that have not logged in yet, in total and from one address. Each can occupy the memory
-of one frame."""
+MAX_LOGIN_BYTES: Final = 64 * 1_048_576
+"""The memory budget of all connections that have not logged in yet (logins.py). It is at least two frames."""
+SOCKET_BYTES, TLS_SOCKET_BYTES = 16_384, 131_072
+"""The bytes that a connection is charged for itself until it has logged in, without and with TLS."""
+LOGIN_FILE_SHARE: Final = 4
+"""Connections that have not logged in yet may use one in this many of the files that the process may open."""
 MAX_REFUSED: Final = 64
 """Maximum number of refused NodeIds that are remembered until the hub collects them. Further refusals are
 only counted."""
@@ -101,11 +107,20 @@ class _ServerConnection(WebSocketConnection):
 
     def on_ws_connected(self, transport: WSTransport) -> None:
         owner, timeout_reason = self.owner, f"no login within {LOGIN_SECONDS:g} s"
-        owner.pending_logins.add(self)
         owner.connections_by_address[self.address_key] += 1
         self._deadline = owner.clock.call_later(LOGIN_SECONDS, self.close, CloseCode.NO_STREAM, timeout_reason)
         super().on_ws_connected(transport)
         self._send_message("hub.challenge", {"nonce": self._nonce, "hub": owner.node_id})
+        wire = transport.underlying_transport
+        wire.set_protocol(CountingProtocol(cast(asyncio.BufferedProtocol, wire.get_protocol()), self._charge))
+        self._charge(owner.socket_bytes(tls=wire.get_extra_info("sslcontext") is not None))
+
+    def _charge(self, size: int) -> None:
+        """Charge bytes to the budget of pending logins, and end the connections that no longer fit into it."""
+        if not self.logged_in:
+            for evicted in self.owner.pending_logins.charge(self.address_key, self, size):
+                evicted.close(CloseCode.LIMIT, "busy: too many connections have not logged in yet; try again")
+                evicted.abort()  # until the peer answered, it could send more
 
     def on_login_message(self, message: Message) -> None:
         owner, detail = self.owner, message.detail
@@ -121,7 +136,9 @@ class _ServerConnection(WebSocketConnection):
             return
         self.logged_in, self._hosts = True, ()
         self._deadline.cancel()
-        owner.pending_logins.remove(self)
+        owner.pending_logins.discard(self.address_key, self)
+        wire = self.ws.underlying_transport
+        wire.set_protocol(cast(CountingProtocol, wire.get_protocol()).inner)
         self._send_message("hub.welcome", {"id": node_id})
         self.ping()
         owner.register(self, node_id, None)
@@ -133,7 +150,7 @@ class _ServerConnection(WebSocketConnection):
     def on_closed(self, code: int | None, reason: str, remote: bool) -> None:
         owner = self.owner
         self._deadline.cancel()
-        owner.pending_logins.discard(self)
+        owner.pending_logins.discard(self.address_key, self)
         owner.connections_by_address[self.address_key] -= 1
         if not owner.connections_by_address[self.address_key]:
             del owner.connections_by_address[self.address_key]
@@ -163,7 +180,8 @@ class WebSocketServer(WebSocketTransport):
     ) -> None:
         super().__init__(node_id, clock, bounds)
         self._per_address, self.on_refused = per_address, on_refused
-        self.pending_logins: set[_ServerConnection] = set()
+        self._login_bytes = max(MAX_LOGIN_BYTES, 2 * bounds.max_frame_bytes)
+        self.pending_logins = PendingLogins[_ServerConnection](self._login_bytes)
         self.connections_by_address: Counter[bytes] = Counter()
         self._refused: dict[str, int] = {}
 
@@ -176,26 +194,24 @@ class WebSocketServer(WebSocketTransport):
         refused, self._refused = self._refused, {}
         return list(refused.items())
 
-    def accept(self, request: web.Request, address: Address, hosts: Container[str]) -> web.Response:
-        """Upgrade an aiohttp request from the client at ``address`` to a WebSocket, or raise HTTP 429 if a connection
-        limit is reached. ``hosts`` are the host names that the client's login may be signed for."""
-        if (problem := self._check_capacity(_address_key(address))) is not None:
-            self.on_refused(CloseCode.LIMIT)
-            raise web.HTTPTooManyRequests(text=f"{problem}\n", headers={"Retry-After": "1"})
-        return hand_over(request, _ServerConnection(self, address, hosts), self.max_frame_bytes)
+    def socket_bytes(self, *, tls: bool) -> int:
+        """Return the charge for a socket that has not logged in. It is higher where open files are scarcer than
+        memory."""
+        by_files = self._login_bytes * LOGIN_FILE_SHARE // open_file_limit()
+        return max(TLS_SOCKET_BYTES if tls else SOCKET_BYTES, by_files)
 
     def is_full_for(self, address: Address) -> bool:
         """Return whether `accept` would now refuse a client at ``address`` because of a limit."""
-        return self._check_capacity(_address_key(address)) is not None
+        return self.connections_by_address[_address_key(address)] >= self._per_address
 
-    def _check_capacity(self, address_key: bytes) -> str | None:
-        """Return the reason why another connection from this address would exceed a limit, or None if it would not."""
-        if self.connections_by_address[address_key] >= self._per_address:
-            return f"this address has {self._per_address} connections, which is the limit (web.connections_per_address)"
-        pending = sum(one.address_key == address_key for one in self.pending_logins)
-        if pending >= MAX_PENDING_LOGINS_PER_ADDRESS or len(self.pending_logins) >= MAX_PENDING_LOGINS:
-            return "busy: too many connections have not logged in yet; try again"
-        return None
+    def accept(self, request: web.Request, address: Address, hosts: Container[str]) -> web.Response:
+        """Upgrade an aiohttp request from the client at ``address`` to a WebSocket, or raise HTTP 429 if that address
+        is at its limit of connections. ``hosts`` are the host names that the client's login may be signed for."""
+        if self.is_full_for(address):
+            self.on_refused(CloseCode.LIMIT)
+            text = f"this address has {self._per_address} connections, which is the limit (web.connections_per_address)"
+            raise web.HTTPTooManyRequests(text=f"{text}\n", headers={"Retry-After": "1"})
+        return hand_over(request, _ServerConnection(self, address, hosts), self.max_frame_bytes)
 
     def encode_frames(self, frames: Sequence[bytes]) -> bytes:
         return server_frames(frames)

@@ -27,7 +27,7 @@ async def a_web_hub(**web):
     async with a_hub(http="127.0.0.1:0", web=web, limits={"max_frame_bytes": LIMIT}) as hub:
         yield hub
         await until(lambda: not hub.web.transport.sockets and not hub.router.sessions)
-        assert (hub.web.transport.connections_by_address, hub.web.transport.pending_logins) == ({}, set())
+        assert (hub.web.transport.connections_by_address, len(hub.web.transport.pending_logins)) == ({}, 0)
         async with spokes(hub.url, "good") as (good,):
             assert [row["name"] for row in await good.call("hub.spokes")] == ["good"]
 
@@ -200,15 +200,41 @@ async def test_a_forged_forwarded_header_does_not_evade_the_limit_per_address():
         assert await status(hub, "192.0.2.3", origin=f"http://{hub.http_address}") == 403
 
 
-async def test_pending_logins_are_limited(monkeypatch):
-    monkeypatch.setattr(server, "LOGIN_SECONDS", TIMEOUT)
+async def test_many_clients_of_one_address_log_in_together(hub):
+    async with AsyncExitStack() as stack:
+        clients = await asyncio.gather(*(stack.enter_async_context(dial(hub)) for _ in range(300)))
+        assert MetricValues(hub)("websocket_logins_pending") == 300
+        await asyncio.gather(*(log_in(one, {"token": f"tok_{n:064x}"}) for n, one in enumerate(clients)))
+        assert len(hub.router.sessions) == 300
+
+
+@pytest.mark.parametrize("scarce", ["memory", "files"])
+async def test_pending_logins_are_limited(monkeypatch, scarce):
+    if scarce == "memory":
+        monkeypatch.setattr(server, "MAX_LOGIN_BYTES", 8 * server.SOCKET_BYTES)
+    else:
+        monkeypatch.setattr(server, "open_file_limit", lambda: 8 * server.LOGIN_FILE_SHARE)
     async with a_web_hub(proxies=["127.0.0.1"]) as hub, AsyncExitStack() as stack:
-        for address in range(4):
-            clients = [await stack.enter_async_context(dial(hub, f"192.0.2.{address}")) for _ in range(16)]
-            assert await status(hub, f"192.0.2.{address}") == 429
-        assert (await status(hub, "192.0.2.9"), MetricValues(hub)("websocket_logins_pending")) == (429, 64)
-        await log_in(clients[0])
-        assert await status(hub, "192.0.2.9") == 101
+        slow = await stack.enter_async_context(dial(hub, "192.0.2.1"))
+        silent = [await stack.enter_async_context(dial(hub, "192.0.2.2")) for _ in range(20)]
+        assert [await wait_closed(one) for one in silent[:13]] == [4040] * 13
+        assert MetricValues(hub)("websocket_logins_pending") == 8
+        await until(lambda: MetricValues(hub)("refused_total", reason="limit") == 13)
+        await log_in(await stack.enter_async_context(dial(hub, "192.0.2.2")))
+        await log_in(slow)
+
+
+async def test_unfinished_frames_count_towards_the_limit_of_pending_logins(monkeypatch):
+    monkeypatch.setattr(server, "MAX_LOGIN_BYTES", 3 * LIMIT)
+    async with a_web_hub(proxies=["127.0.0.1"]) as hub, AsyncExitStack() as stack:
+        slow = await stack.enter_async_context(dial(hub, "192.0.2.1"))
+        for client in [await stack.enter_async_context(dial(hub, f"192.0.2.{n}")) for n in range(2, 6)]:
+            client.transport.write(struct.pack("!BBHI", 0x81, 0xFE, 65_000, 0) + bytes(60_000))
+        await until(lambda: MetricValues(hub)("refused_total", reason="limit") >= 2)
+        await log_in(slow)
+        for _ in range(8):  # what it sends after its login is not charged
+            await send(slow, "hub.ping", {"n": "x" * 60_000})
+            await receive(slow, "hub.pong")
 
 
 async def test_a_client_that_does_not_log_in_is_closed(hub, monkeypatch):
