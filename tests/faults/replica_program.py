@@ -15,7 +15,7 @@ from contextlib import suppress
 from itertools import count
 
 import broker
-from broker.errors import CallError
+from broker.errors import CallError, OperationNotFound
 
 CONCURRENCY = 8
 PAUSE = 0.002
@@ -38,6 +38,12 @@ async def serve(ticket, name, options, ledger):
     await app.run(ticket)
 
 
+async def is_offered(spoke):
+    with suppress(OperationNotFound):
+        return bool((await spoke.roll_call("ledger.add", {})).answers)  # invalid input, so nothing runs
+    return False
+
+
 async def call(ticket, name, options, ledger):
     stopping, numbers, failed = asyncio.Event(), count(), {}
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopping.set)
@@ -47,13 +53,15 @@ async def call(ticket, name, options, ledger):
             id = f"{name}-{next(numbers)}"
             direct = spoke.direct_counts()["shortcuts"]
             try:
-                assert await spoke.call("ledger.add", {"id": id}, timeout=15) == id
+                assert await spoke.call("ledger.add", {"id": id}, timeout=10) == id
                 os.write(ledger, f"{id} {direct}\n".encode())
             except CallError as error:
                 failed[id] = f"{error.code}: {error}"
             await asyncio.sleep(PAUSE)
 
     async with broker.connect(ticket, name=name, options=options) as spoke:
+        while not await is_offered(spoke):  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
         await asyncio.gather(*(work() for _ in range(CONCURRENCY)))
         sys.stdout.write(json.dumps({"failed": failed, **spoke.direct_counts()}) + "\n")
 

@@ -12,8 +12,6 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Self
 
-from broker import connect
-from broker.errors import OperationNotFound
 from tests.rig import until
 
 PROGRAM = Path(__file__).with_name("replica_program.py")
@@ -45,11 +43,6 @@ class ReplicatedService:
         if role == "serve":
             self._replicas.append(name)
 
-    async def wait_for_replicas(self, count: int) -> None:
-        async with connect(self.ticket) as spoke, asyncio.timeout(TIMEOUT):
-            while len(await _ask_all(spoke)) < count:  # noqa: ASYNC110
-                await asyncio.sleep(0.05)
-
     def ledger(self, name: str) -> list[str]:
         return (self.directory / f"{name}.ledger").read_text().split("\n")[:-1]
 
@@ -75,11 +68,3 @@ class ReplicatedService:
         assert max(ran.values()) == 1
         assert ran.keys() - failed.keys() == {row.split()[0] for name in callers for row in self.ledger(name)}
         return failed
-
-
-async def _ask_all(spoke: Any) -> list[Any]:
-    """Return an answer of each replica to an invalid call, which does not run."""
-    try:
-        return (await spoke.roll_call("ledger.add", {})).answers
-    except OperationNotFound:
-        return []

@@ -9,7 +9,6 @@ async def test_no_call_fails_or_runs_twice_in_a_rolling_deploy(tmp_path):
         with ReplicatedService(tmp_path, hub.ticket) as service:
             for name in ("old-0", "old-1"):
                 service.start("serve", name)
-            await service.wait_for_replicas(2)
             service.start("call", "caller")
             await service.wait_for_shortcuts("caller", 2)
             for number in range(2):
