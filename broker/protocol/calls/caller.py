@@ -279,6 +279,14 @@ class OutgoingCalls:
                 self.stray += 1
                 return []
 
+    def resolve(self, request_id: str) -> bool:
+        """End a call whose single response has arrived. Return False, and change nothing, for any other request."""
+        call = self._calls.get(request_id)
+        if call is None or call.multi_response:
+            return False
+        self._end(call)
+        return True
+
     def on_consumed(self, request_id: str, n: int = 1) -> list[Effect]:
         """Record that the program has consumed ``n`` items of a streaming call.
 

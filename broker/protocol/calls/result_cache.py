@@ -175,8 +175,10 @@ class ResultCache:
     def drop(self, results: ConnectionResults, request_id: str) -> None:
         """Remove a call's cached responses, because its caller has aborted or fully received it, and so will not resume
         it."""
-        if (call := results.calls.pop(request_id, None)) is not None:
-            self._evict(call, len(call.frames))
+        if (call := results.calls.pop(request_id, None)) is not None and call.frames:
+            self.bytes -= call.bytes
+            call.last_evicted, call.frames, call.bytes = call.frames[-1][0], [], 0
+            del self._eviction_order[call]
 
     def end_call(self, results: ConnectionResults, request_id: str, answer: bytes) -> bool:
         """Cache the final response of a call, whether or not it can be sent. Return False if the call is unknown or has

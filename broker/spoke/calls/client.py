@@ -375,7 +375,13 @@ class CallClient(Component):
     def on_direct_response(self, route: DirectRoute, type: str, detail: Any) -> None:
         """Handle an RPC response that arrived on a direct connection, ignoring it unless its call was sent on that
         connection."""
-        if self._routes.get(request_id_of(detail, type)) is route:
+        if self._routes.get(request_id := request_id_of(detail, type)) is not route:
+            return
+        if type == "call.responded" and self._outgoing.resolve(request_id):  # the usual case, without effect objects
+            self._burst = 0
+            if (future := self._results.get(request_id)) is not None and not future.done():
+                future.set_result(detail.get("output"))
+        else:
             self.on_response(type, detail)
 
     def on_route_lost(self, route: DirectRoute, again: dict[str, Any] | None) -> None:

@@ -162,6 +162,9 @@ def typed_offer(
     async def answer(input: Any, call: Call) -> Any:
         return write(await handler_function.result(**arguments.read(input, call)))
 
+    async def answer_async(input: Any, call: Call) -> Any:
+        return write(await function(**arguments.read(input, call)))
+
     def run_inline(input: Any, call: Call) -> Any:
         result = function(**arguments.read(input, call))
         if handler_function.is_async:
@@ -178,4 +181,5 @@ def typed_offer(
 
     if streams:
         return Offer(operation, items)
-    return Offer(operation, answer, run_inline if handler_function.runs_inline else None)
+    handler = answer_async if inspect.iscoroutinefunction(function) else answer
+    return Offer(operation, handler, run_inline if handler_function.runs_inline else None)

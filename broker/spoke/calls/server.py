@@ -424,7 +424,8 @@ class CallServer(Component):
         output = await answer
         if self._incoming.end(call.request_id):
             try:
-                return await self._deliver(call.request_id, output)
+                if not self._send("call.responded", {"requestId": call.request_id, "output": output}):
+                    await self._deliver(call.request_id, output)
             except (ValueError, EventTooLarge) as error:
                 return self._report_unsendable(call, error)
         return "OK"

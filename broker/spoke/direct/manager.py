@@ -331,7 +331,10 @@ class DirectManager(Component):
 
     @property
     def running(self) -> int:
-        return sum(link.server.running for link in list(self._links.values()))
+        total = 0
+        for link in list(self._links.values()):  # not `sum`: this runs for each call, and a generator costs more
+            total += link.server.running
+        return total
 
     def close(self) -> None:
         self.peers.stopping = True
