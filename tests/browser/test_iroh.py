@@ -3,6 +3,7 @@
 These tests need the files of `make wasm`, and `make test-wasm` runs them.
 """
 
+import asyncio
 import base64
 import hashlib
 import re
@@ -189,6 +190,16 @@ async def test_the_example_in_the_manual(page, trusted, tmp_path):
         code = re.sub(r"import (.*) from (.*);", r"const \1 = await import(\2);", block.text)
         await run(page, f"(async () => {{ {code} }})()")
         await wait_for_value(page, "shown", ["a1"])
+
+
+async def test_a_bundle_leaves_iroh_out_and_loads_it_from_the_given_url(page, trusted, tmp_path):
+    command = ["esbuild", BUILD / "broker.js", "--bundle", "--format=iife", "--global-name=client", "--log-level=error"]
+    bundle = (await asyncio.to_thread(subprocess.check_output, command)).decode()
+    assert "SharedWorker" not in bundle
+    await page.evaluate(f"() => {{ {bundle}; window.client = client; }}")
+    async with private_network(trusted, tmp_path) as (hub, _):
+        code = "return (await client.connect(given, { iroh: '/lib/iroh.js' })).call('echo', { value: 1 })"
+        assert await run(page, code, invite_ticket(hub).encode()) == 1
 
 
 async def test_messages_near_the_frame_limit_pass_in_both_directions(page, trusted, tmp_path):
