@@ -33,11 +33,13 @@ class Soak:
     def __init__(self, workers: dict[str, Worker]) -> None:
         self._workers = workers
         self.ledger = Ledger()
+        self.failed_steps: list[str] = []
         self.history: dict[str, list[Sample]] = {role: [] for role in workers}
 
     async def _ask(self, role: str, *, stop: bool = False, types: bool = False) -> Sample:
         sample = await self._workers[role].request({"stop": stop, "types": types})
         self.ledger.add(sample.pop("acknowledged", ()), sample.pop("received", ()))
+        self.failed_steps += sample.pop("failures", ())
         return sample
 
     async def run(self, seconds: float, metrics_url: str) -> None:
@@ -88,6 +90,8 @@ class Soak:
         for fault, ids in (("lost", lost), ("duplicated", duplicated)):
             if ids:
                 failures.append(f"{len(ids)} acknowledged events were {fault}, such as: {', '.join(ids[:5])}")
+        if self.failed_steps:
+            failures.append(f"{len(self.failed_steps)} steps failed, such as: {'; '.join(self.failed_steps[:5])}")
         return failures
 
 

@@ -45,6 +45,7 @@ class Activity:
         self._tasks = tasks
         self._loops: list[asyncio.Task[None]] = []
         self._stopping = False
+        self._failures: list[str] = []
         self.steps = Counter[str]()
         self.acknowledged: list[str] = []
         self.received: list[str] = []
@@ -57,9 +58,12 @@ class Activity:
                 if self._stopping:
                     return
                 due = time.monotonic() + interval
-                async with asyncio.timeout(STEP_TIMEOUT):
-                    await step(number)
-                self.steps[name] += 1
+                try:
+                    async with asyncio.timeout(STEP_TIMEOUT):
+                        await step(number)
+                    self.steps[name] += 1
+                except Exception as error:  # it fails the run at the end, which still gives a result for memory
+                    self._failures.append(f"{name}, step {number}: {error!r}")
                 await asyncio.sleep(due - time.monotonic())
 
         self._loops.append(self._tasks.create_task(loop()))
@@ -76,7 +80,8 @@ class Activity:
             self._stopping = True
             await asyncio.gather(*self._loops)
         report = {"steps": dict(self.steps), "acknowledged": self.acknowledged, "received": self.received}
-        self.acknowledged, self.received = [], []
+        report["failures"] = self._failures
+        self.acknowledged, self.received, self._failures = [], [], []
         return report | measure_memory(request["types"])
 
 
