@@ -182,7 +182,7 @@ def _evaluate(
         "back_p50_seconds": percentile(back, 50),
         "back_seconds": max(back, default=0),
         "deliveries": clients * len(sent),
-        "complete_verdicts": verdicts["complete"],
+        **{status: verdicts[status] for status in ("complete", "repaired", "pending", "unknown", "lost")},
         **errors,
         "failures": [f"{count:,} clients ended with {name}" for name, count in failed.items()],
     }

@@ -23,7 +23,9 @@ LINES = {
     "Hub CPU time per delivery": "{delivery_cpu_us:.0f} µs",
     "Delivery delay: p50; p99": "{delivery_p50_ms:.0f} ms; {delivery_p99_ms:.0f} ms",
     "Missed events": "{missing:,}",
-    "Subscribers whose verdict is `complete`": "{complete_verdicts:,.0f}",
+    "Verdicts: complete; repaired; pending; unknown; lost": (
+        "{complete:g}; {repaired:g}; {pending:g}; {unknown:g}; {lost:g}"
+    ),
 }
 
 
