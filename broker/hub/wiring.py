@@ -226,8 +226,9 @@ class HubRouter(Router):
         metrics.registry.register(holding)
         forwarding = None
         if isinstance(topics, SharedTopics):
-            forwarding = EventForwarding(transport, sessions, topics, scheduler, clock, swarm_messages.relayed)
-            metrics.registry.register(forwarding)
+            counts = swarms.linked.counts
+            forwarding = EventForwarding(transport, sessions, topics, scheduler, clock, counts, swarm_messages.relayed)
+        metrics.registry.register(swarms.linked.counts)
         topic_messages = TopicMessages(
             sessions, topics, limits, swarm_messages, self.throttle, holding, rng,
             default_max_block=config.topics.max_block,
@@ -330,6 +331,7 @@ class HubRouter(Router):
             savings,
             swarms,
             swarms.members,
+            swarms.linked,
             swarms.unshared,
             swarm_messages,
             *filter(None, [forwarding]),

@@ -50,6 +50,8 @@ GROUPS_CAPABILITY: Final = "lasting/1"
 """The capability of a hub that supports consumer groups, presence, ``ttl`` and ``since="last"``."""
 SHARED_PRESENCE: Final = "presence/1"
 """The capability of a hub that exchanges presence records with the other hubs of its cluster."""
+LINKED_TOPICS: Final = "cluster.topics/1"
+"""The capability of a hub that exchanges a topic's events over its link to another hub where no swarm joins them."""
 GROUP_POLICY: Final = "group.policy/1"
 """The capability of a hub that stores a retry policy with each consumer group, and lets members reject and postpone
 events."""

@@ -66,8 +66,8 @@ async def test_a_program_that_restarts_at_another_hub_replaces_its_past_run(tmp_
 
 
 async def test_a_spoke_that_moved_to_a_hub_without_shared_presence_leaves_no_will(tmp_path, monkeypatch):
-    capabilities = tuple(set(registrations.GOSSIP_CAPABILITIES) - {SHARED_PRESENCE})
-    monkeypatch.setattr(registrations, "GOSSIP_CAPABILITIES", capabilities)
+    capabilities = tuple(set(registrations.CLUSTER_CAPABILITIES) - {SHARED_PRESENCE})
+    monkeypatch.setattr(registrations, "CLUSTER_CAPABILITIES", capabilities)
     secret = ext.generate_secret()
     async with two_hubs(tmp_path) as (one, two), watching(one) as events, crashing_peer(two, secret=secret):
         async with crashing_peer(one, secret=secret):

@@ -1,27 +1,21 @@
-"""On Redis, a hub without gossip cannot reach the hub that coordinates consumer groups, and says so."""
-
-import asyncio
+"""On Redis, consumer groups work across hubs that have gossip disabled."""
 
 import pytest
 
-from broker import connect, keys
-from broker.errors import ExecutionFailed
-from tests.hub.gossip.test_unshared import NO_GOSSIP, joined
-from tests.rig import a_hub, until
+from broker import connect
+from tests.hub.gossip.test_unshared import NO_GOSSIP, joined, publish
+from tests.rig import a_hub, details, take
 
 pytestmark = pytest.mark.system
 
 
-async def test_the_hub_names_the_reason_why_members_wait(server, tmp_path, caplog):
+async def test_a_member_at_a_hub_without_gossip_gets_its_jobs(server, tmp_path):
     store = {"engine": server.url}
     async with (
         a_hub(data=tmp_path / "first", store=store) as first,
         joined(first, tmp_path, store=store, **NO_GOSSIP) as second,
-        connect(second.ticket, secret=keys.load(keys.admin_key_path(tmp_path / "second"))) as admin,
+        connect(second.ticket) as spoke,
+        spoke.subscribe("jobs", group="workers") as jobs,
     ):
-        joining = asyncio.create_task(admin.subscribe("jobs", group="workers").__aenter__())
-        await until(lambda: "members of consumer groups wait" in caplog.text)
-        with pytest.raises(ExecutionFailed, match=r"gossip\.enabled"):
-            await admin.call("hub.name", {"acceptLoss": True})
-        joining.cancel()
-        await asyncio.wait([joining])
+        await publish(first, "jobs")
+        assert details(await take(jobs, 1)) == ["jobs"]

@@ -1,4 +1,4 @@
-"""Hubs on one Redis: stored topics cross without a swarm and stay `complete`; the others become `unknown`."""
+"""Hubs on one Redis: stored topics cross without a swarm and stay `complete`; so do the others, over the links."""
 
 import pytest
 
@@ -10,7 +10,7 @@ pytestmark = pytest.mark.system
 
 
 @pytest.mark.parametrize("config", [NO_GOSSIP, {}], ids=["no-gossip", "no-swarm"])
-async def test_only_topics_that_are_not_stored_are_unknown(server, tmp_path, monkeypatch, config):
+async def test_topics_cross_whether_or_not_they_are_stored(server, tmp_path, monkeypatch, config):
     monkeypatch.setattr("broker.hub.gossip.swarms.MAX_SWARMS", 0)
     config = config | {"store": {"engine": server.url}, "topics": {"retention": {"volatile.>": False}}}
     async with (
@@ -23,7 +23,8 @@ async def test_only_topics_that_are_not_stored_are_unknown(server, tmp_path, mon
         assert await stored.settle(TIMEOUT) == "complete"
         await publish(first, "volatile.1", "stored.1")
         assert details(await take(stored, 1)) == ["stored.1"]
-        await until(lambda: volatile.verdict == "unknown")
+        assert details(await take(volatile, 1)) == ["volatile.1"]
+        assert await volatile.settle(TIMEOUT) == "complete"
         assert await stored.settle(TIMEOUT) == await verdict(second, "stored.>") == "complete"
 
 

@@ -5,22 +5,21 @@ interested hub, without waiting for the store. That only makes delivery quick, a
 away: whatever a link drops is read from the log. A hub takes a sequence's events only in order, and asks for any that
 it has missed (``hub.resend``).
 
-A topic that has a gossip swarm, or is not stored, reaches the other hubs through that swarm instead.
+A topic that has a gossip swarm, or is not stored, reaches the other hubs as in a cluster without Redis.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Annotated, Any, Final
 
-from prometheus_client.core import CounterMetricFamily, Metric
-from prometheus_client.registry import Collector
 from pydantic import FailFast
 
 from broker.errors import FrameError, TopicError
 from broker.hub.component import Component, Scheduler
+from broker.hub.metrics.forwarding import ForwardedEvents
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
 from broker.hub.topics.shared_topics import SharedTopics
@@ -67,7 +66,7 @@ class _Resend(Schema):
     first: Seq
 
 
-class EventForwarding(Component, Collector):
+class EventForwarding(Component):
     """Exchanges interests and events with the other hubs of a shared log.
 
     ``relayed`` takes an event from another hub that is not for this component.
@@ -80,6 +79,7 @@ class EventForwarding(Component, Collector):
         topics: SharedTopics,
         scheduler: Scheduler,
         clock: Clock,
+        counts: ForwardedEvents,
         relayed: Callable[[Session, Message, bytes], None],
     ) -> None:
         self._transport, self._sessions, self._topics, self._store = transport, sessions, topics, topics.store
@@ -92,7 +92,7 @@ class EventForwarding(Component, Collector):
         self._changes: dict[str, bool] = {}
         self._asked: set[tuple[str, str, str]] = set()
         self._asked_until = 0.0
-        self._sent = self._dropped = 0
+        self._counts = counts
         self.controls = {_Interest.TYPE: self._on_interest, _Resend.TYPE: self._on_resend}
         self._store.on_interest, topics.fan_out.on_published = self._on_own_interest, self._forward
 
@@ -154,9 +154,9 @@ class EventForwarding(Component, Collector):
     def _send(self, peer: int, frames: list[bytes]) -> bool:
         fits = max(map(len, frames)) <= self._links.get(peer, 0)
         if is_sent := fits and self._transport.send(peer, frames, TOPICS):
-            self._sent += len(frames)
+            self._counts.sent += len(frames)
         else:
-            self._dropped += len(frames)
+            self._counts.dropped += len(frames)
         return is_sent
 
     def _on_resend(self, session: Session, detail: Any) -> None:
@@ -203,9 +203,3 @@ class EventForwarding(Component, Collector):
             self._store.poll_soon()
             if not self._sessions.is_congested(peer, 0):
                 self._sessions.queue(peer, request.frame())
-
-    def collect(self) -> Iterator[Metric]:
-        text = "Events of stored topics that were sent to other hubs which subscribe to them, once for each hub."
-        yield CounterMetricFamily("broker_cluster_events_forwarded", text, value=self._sent)
-        text = "Such events that a full link to another hub did not take. That hub reads them from Redis."
-        yield CounterMetricFamily("broker_cluster_events_not_forwarded", text, value=self._dropped)

@@ -64,7 +64,7 @@ class HistoryExchange:
     def on_hub_connected(self, hub: Session) -> None:
         """Start the ``hub.history`` exchange about missing past events with a newly connected hub. That hub must
         already have been invited to all gossip swarms."""
-        if not self._swarms.members.can_gossip(hub.peer):
+        if not self._swarms.exchanges_events(hub.peer):
             return
         if HISTORY in hub.registration.capabilities:
             frame = _HistoryMessage("invited").frame()
@@ -94,7 +94,8 @@ class HistoryExchange:
         if message.step == "invited":
             self._sessions.queue(session.peer, _HistoryMessage("joined").frame())
         elif message.step == "joined":
-            self._topics.lagging.send_in_order(session.peer, [self._report(session)])
+            peer, send = session.peer, self._topics.lagging.send_in_order
+            self._swarms.linked.on_hub_ready(peer, lambda: send(peer, [self._report(session)]))
         else:
             _check(message.own)
             _check(message.inherited)

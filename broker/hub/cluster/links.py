@@ -5,7 +5,8 @@ Each hub holds a connection to every other one. Of two connections between the s
 at the smaller NodeId stays. A hub sends ``hub.realm`` when another connects and whenever its state changes, and a
 receiver passes it on only if it learned something, so the exchange ends.
 
-Events travel by gossip: every hub is a member of every swarm. Calls cross these connections (calls.py).
+Calls cross these connections (calls.py), and so do the events that no gossip swarm carries (forwarding.py,
+gossip/linked.py).
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ MAX_STATE_ENTRIES: Final = MAX_OVERRIDES + 6 * MAX_ENTRIES
 chunk arrives."""
 HUB_CAPABILITY: Final = "call.all"
 """The capability string by which a registering peer is recognised as a hub: every hub announces it and no spoke does. A
-hub announces ``realm/1`` only if gossip is enabled."""
+hub of an earlier release announces ``realm/1`` only if gossip is enabled."""
 
 
 @dataclass(frozen=True)
@@ -165,9 +166,9 @@ class ClusterLinks(Component):
         self._dial_others()
 
     def _expected_hubs(self) -> list[str]:
-        """Return the other hubs that should be connected. Those without gossip never are, and a hub in
-        ``admission.deny`` has been retired."""
-        others = self._cluster.others if self._swarms.enabled else ()
+        """Return the other hubs that should be connected. Those of an earlier release without gossip never are, and
+        a hub in ``admission.deny`` has been retired."""
+        others = self._cluster.others
         return [one for one in others if one not in self._without_gossip and one not in self._admission.policy.deny]
 
     # Recognising other hubs.
@@ -192,7 +193,7 @@ class ClusterLinks(Component):
             if session.node_id in self._cluster.others and HUB_CAPABILITY in registration.capabilities:
                 self._swarms.topics.missing.add_hub(session.node_id, "no_gossip")
                 self._without_gossip.add(session.node_id)
-                reason = "hubs of a cluster connect to each other only if both have gossip.enabled = true"
+                reason = "a hub of an earlier release connects to other hubs only with gossip.enabled = true"
                 self._dialling.slow_down(session.node_id, True)
                 self._sessions.close(session.peer, CloseCode.NORMAL, reason)  # add_hub has warned, once
                 return True
@@ -203,7 +204,7 @@ class ClusterLinks(Component):
             raise FrameError(reason, close_code=CloseCode.NOT_ADMITTED)
         session.registration, session.registered, session.is_hub = registration, True, True
         self._dialling.on_registered(session)
-        self._dialling.slow_down(session.node_id, not self._swarms.enabled)
+        self._dialling.slow_down(session.node_id, False)
         if (address := parse_address(detail.get("join"))) is not None:
             self._learn(address)
             self._send_state(session, secret=True)
@@ -214,8 +215,8 @@ class ClusterLinks(Component):
     def _welcome(self, session: Session) -> None:
         self._registrations.send_registration_once(session)
         registration = session.registration
-        if (gossip := registration.gossip) is not None:
-            self._learn(Ticket(session.node_id, gossip.addrs, gossip.relays, hosts=registration.hosts))
+        own = registration.gossip or registration
+        self._learn(Ticket(session.node_id, own.addrs, own.relays, hosts=registration.hosts))
         self._cluster.set_name(session.node_id, None if registration.name == UNNAMED else registration.name)
         self._without_gossip.discard(session.node_id)
         self._note_call_forwarding(session)
@@ -255,9 +256,6 @@ class ClusterLinks(Component):
                 if self._dialled.pop(node_id, None) is not None:
                     self._dialling.remove_target(node_id)
                 continue
-            if not self._swarms.enabled:
-                self._swarms.topics.missing.add_hub(node_id, "no_gossip")
-                self._dialling.slow_down(node_id, True)
             address = combine(Ticket(node_id), self._from_join.get(node_id), stored, self._from_others.get(node_id))
             if self._dialled.get(node_id) != address:
                 self._dialled[node_id] = address
@@ -288,7 +286,7 @@ class ClusterLinks(Component):
     def do_all_forward_calls(self) -> bool:
         """Whether a call reaches its provider at any hub, as far as this hub knows."""
         apart = self._without_calls | self._without_gossip
-        return self._swarms.enabled and apart.isdisjoint(self._cluster.others)
+        return apart.isdisjoint(self._cluster.others)
 
     def _note_call_forwarding(self, hub: Session) -> None:
         """Record whether a hub forwards calls, and tell the spokes if that is news. Unless all hubs do, callers and

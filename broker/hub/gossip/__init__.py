@@ -12,9 +12,11 @@ metrics      the Prometheus counters of all swarms
 context      the services that all swarms share
 membership   one swarm's members and generations
 feed         what the hub sends into one swarm, and the members' progress
-swarm        one swarm's lifecycle, and the ordering and repair of its incoming events
+ordering     the ordering and repair of one topic's incoming events
+swarm        one swarm's lifecycle and incoming events
+linked       the events that cross the links between hubs, because no swarm carries them
 members      connection, subscription and access changes, applied to all swarms
-unshared     topics without a swarm, whose events other hubs do not get
+unshared     the reports between hubs of topics without a swarm
 swarms       which topics have a swarm, and the timer that serves them
 messages     the control messages about swarms
 throttle     the ingress throttle, which holds a burst until its delivery mode is chosen

@@ -59,10 +59,6 @@ class SwarmMembers(Component):
         must leave it."""
         self._denied, self._rules = admission.policy.deny, admission.rules
 
-    def can_gossip(self, peer: int) -> bool:
-        """Return whether a connection has registered with gossip settings that match the hub's."""
-        return self._directory.can_gossip(peer)
-
     def after_invitations(self, callback: Callable[[], None]) -> None:
         """Call a function once all queued invitations to gossip swarms have been sent."""
         self._invitations.when_sent(callback)

@@ -16,6 +16,7 @@ from typing import Any, Final
 from broker.errors import FrameError, TopicError
 from broker.hub.cluster_state import parse_address
 from broker.hub.component import Component
+from broker.hub.gossip.ordering import OrderedIngress
 from broker.hub.gossip.peers import MAX_REMOTE_PEERS
 from broker.hub.gossip.repairs import DENIALS_UNTIL_LOST
 from broker.hub.gossip.swarm import TopicSwarm
@@ -183,8 +184,9 @@ class SwarmMessages(Component):
         the other hubs must say so too.
         """
         topic, publisher, epoch, first, last = LostMessage.read(detail).range
-        swarm, key, now = self._swarms.by_topic.get(topic), (publisher, epoch), self._clock.monotonic()
-        if swarm is None or not swarm.repairs.was_requested(key):
+        state, key, now = self._swarms.topics.by_name.get(topic), (publisher, epoch), self._clock.monotonic()
+        swarm = None if state is None else state.ingress
+        if not isinstance(swarm, OrderedIngress) or not swarm.repairs.was_requested(key):
             return
         shared = self._swarms.cluster.has_other_hubs
         owner = swarm.state.publishers.get(key)
@@ -193,7 +195,7 @@ class SwarmMessages(Component):
             # The range has left that hub's ring or the publisher's buffer. It is lost once no hub of the cluster has
             # it. A disconnected hub may still have it, so then the gap stays open until it times out.
             hubs = [one.peer for one in self._sessions.hubs()]
-            asked = {*hubs, *([owner] if owner in self._sessions else [])}
+            asked = {*hubs, *([owner] if owner is not None and self._swarms.directory.can_gossip(owner) else [])}
             all_connected = len(hubs) >= len(self._swarms.cluster.others)
             lost = swarm.repairs.on_denial(
                 key, session.peer, first, last, lambda peers: all_connected and asked.issubset(peers)
@@ -203,7 +205,12 @@ class SwarmMessages(Component):
                 swarm.repairs.request(key, first, last, None, (), hubs)
         elif from_publisher:
             lost = first, last
-        elif session.peer in swarm.overlay and not shared and self._swarms.directory.is_presumed_gone(publisher, now):
+        elif (
+            isinstance(swarm, TopicSwarm)
+            and session.peer in swarm.overlay
+            and not shared
+            and self._swarms.directory.is_presumed_gone(publisher, now)
+        ):
             # Not in a cluster, where the publisher may be connected to another hub.
             needed = min(DENIALS_UNTIL_LOST, len(swarm.overlay.joined()))
             lost = swarm.repairs.on_denial(key, session.peer, first, last, lambda peers: len(peers) >= needed)
@@ -219,6 +226,10 @@ class SwarmMessages(Component):
         from a publisher."""
         swarms = self._swarms
         swarm, key = swarms.by_topic.get(topic), (publisher, epoch)
+        if swarms.linked.crosses_link(session.peer, topic):
+            if swarms.directory.may_publish(publisher, topic) and (ingress := swarms.ingress_for(session.peer, topic)):
+                ingress.on_head(publisher, epoch, seq)
+            return
         if swarm is None or session.peer not in swarm.overlay:
             return
         swarm.on_progress_report(session.peer, key, seq)
@@ -260,11 +271,14 @@ class SwarmMessages(Component):
                 swarms.endpoint.learn(address.node_id, list(address.addrs), list(address.relays))
                 known.append(address.node_id)
         try:
-            swarm = swarms.open(swarms.topics.get_or_open(topic), shared=True)
+            swarm = swarms.share(swarms.topics.get_or_open(topic))
         except TopicError as error:
             self._sessions.send_error(session.peer, error.code, str(error), topic)
             return
         if swarm is None or (handle := swarm.membership.handle) is None:
+            if session.peer in swarms.linked:
+                swarms.unshared.decline(session, topic)
+                return
             self._sessions.send_error(
                 session.peer,
                 "NO_SWARM",
@@ -274,6 +288,7 @@ class SwarmMessages(Component):
             swarms.mark_unshared(session.node_id, topic)
             return
         swarms.topics.missing.discard(session.node_id, topic)
+        swarms.linked.on_inside(session.peer, topic)
         handle.join_peers(known)
         swarm.membership.add_remote_publishers(invitation.authors, self._clock.monotonic())
         swarms.invite_hub(session, swarm)
@@ -282,9 +297,11 @@ class SwarmMessages(Component):
         )
 
     def relayed(self, session: Session, message: Message, frame: bytes) -> None:
-        """Accept a missing event that another hub resends at this hub's request."""
-        origin = parse_origin(message.meta)
-        swarm = self._swarms.by_topic.get(message.type)
-        if swarm is None or origin is None or not self._swarms.directory.may_publish(origin.publisher, message.type):
+        """Accept an event from another hub, which has no swarm in common with this one or resends it on request."""
+        swarms, topic, origin = self._swarms, message.type, parse_origin(message.meta)
+        if origin is None or not swarms.directory.may_publish(origin.publisher, topic):
             return
-        swarm.on_gossip(origin.publisher, origin.epoch, origin.seq, [frame])
+        if (ingress := swarms.ingress_for(session.peer, topic)) is None:
+            return
+        is_forwarded = swarms.linked.crosses_link(session.peer, topic) and ingress.state.ingress is ingress
+        (ingress.on_relayed if is_forwarded else ingress.on_repaired)(*origin, [frame])

@@ -8,6 +8,7 @@ forming one takes seconds. One timer serves all swarms.
 
 from __future__ import annotations
 
+import contextlib
 import logging
 from collections.abc import Callable, Iterator
 from random import Random
@@ -16,6 +17,7 @@ from typing import Any, Final
 from broker import _gossip_ext as ext
 from broker.config import HubConfig
 from broker.config.values import relay_url
+from broker.errors import TopicError
 from broker.hub.access.admission import Admission
 from broker.hub.access.limits import NodeLimits
 from broker.hub.cluster_state import Cluster
@@ -23,9 +25,11 @@ from broker.hub.component import Component, Scheduler, earliest
 from broker.hub.gossip.context import SwarmContext
 from broker.hub.gossip.directory import GossipDirectory
 from broker.hub.gossip.invitations import Invitations
+from broker.hub.gossip.linked import LinkedTopics
 from broker.hub.gossip.members import SwarmMembers
 from broker.hub.gossip.membership import too_many_publishers
 from broker.hub.gossip.metrics import SwarmTotals
+from broker.hub.gossip.ordering import OrderedIngress
 from broker.hub.gossip.peers import GossipPeers
 from broker.hub.gossip.swarm import TopicSwarm
 from broker.hub.gossip.unshared import UnsharedTopics
@@ -144,9 +148,9 @@ class SwarmManager(Component):
             touch_swarm=self.touch_swarm,
             wake_at=self.wake_at,
         )
-        self.unshared = UnsharedTopics(sessions, topics.missing, scheduler, clock)
-        self._sharing = False
-        """Whether another hub that can gossip has connected since this hub started."""
+        self.linked = LinkedTopics(self._context, scheduler, self._carries)
+        self.forward_to_hubs = self.linked.forward
+        self.unshared = UnsharedTopics(sessions, topics.missing, self.linked, scheduler, clock)
         self._budget = StreamBudget(uplink_bytes=config.topics.uplink_bytes, deliveries=config.topics.cpu_deliveries)
         self._by_id: dict[int, TopicSwarm] = {}
         self._touched: dict[TopicSwarm, None] = {}
@@ -192,9 +196,40 @@ class SwarmManager(Component):
 
     def on_topic_opened(self, state: TopicState) -> None:
         if self.cluster.has_other_hubs and not self._crosses_by_log(state):
-            self.open(state, shared=True)
+            self.share(state)
         elif self.setting_for(state.topic) == "gossip":
             self.open(state)
+
+    def share(self, state: TopicState) -> TopicSwarm | None:
+        """Make a topic's events reach the cluster's other hubs. Return its gossip swarm, or None if it cannot have one,
+        so that the links between the hubs carry the events."""
+        if (swarm := self.open(state, shared=True)) is None and not self._crosses_by_log(state):
+            self._share_by_link(state)
+        return swarm
+
+    def _share_by_link(self, state: TopicState) -> None:
+        if not state.topic.startswith(HUB_TOPIC_PREFIXES):
+            self.linked.open(state)
+            self.unshared.add(state.topic)
+
+    def _carries(self, topic: str) -> bool:
+        """Return whether a gossip swarm carries a topic's events at this hub."""
+        return (swarm := self.by_topic.get(topic)) is not None and swarm.membership.active
+
+    def exchanges_events(self, hub: int) -> bool:
+        """Return whether events pass between this hub and the one with the given connection."""
+        return hub in self.linked or self.directory.can_gossip(hub)
+
+    def ingress_for(self, hub: int, topic: str) -> OrderedIngress | None:
+        """Return the handler for what another hub sends about a topic's events, or None if there is none. The topic is
+        opened if that hub may have no swarm to invite this one to."""
+        if (swarm := self.by_topic.get(topic)) is not None and swarm.state.ingress.is_direct:
+            return swarm
+        state = self.topics.by_name.get(topic)
+        if state is None and hub in self.linked:
+            with contextlib.suppress(TopicError):
+                state = self.topics.open(topic)
+        return state.ingress if state is not None and isinstance(state.ingress, OrderedIngress) else None
 
     def _crosses_by_log(self, state: TopicState) -> bool:
         """Return whether a topic needs no swarm to reach the other hubs (cluster/forwarding.py)."""
@@ -203,16 +238,8 @@ class SwarmManager(Component):
     def on_topic_closed(self, state: TopicState) -> None:
         if (swarm := self.by_topic.get(state.topic)) is not None:
             swarm.close()
+        self.linked.on_topic_closed(state)
         self.unshared.discard(state.topic)
-
-    def on_events(self, state: TopicState) -> None:
-        """Handle new events on a topic: if neither gossip nor a shared Redis carries them to the cluster's other hubs,
-        tell those hubs that they are missing them."""
-        if not self._sharing or state.topic.startswith(HUB_TOPIC_PREFIXES):
-            return
-        swarm = self.by_topic.get(state.topic)
-        if (swarm is None or not swarm.selector.gossip) and not self._crosses_by_log(state):
-            self.unshared.add(state.topic)
 
     def mark_unshared(self, hub: str, topic: str) -> None:
         """Record that this hub misses another hub's events on a topic, because it is not in that topic's
@@ -233,13 +260,15 @@ class SwarmManager(Component):
         if state.topic.startswith(HUB_TOPIC_PREFIXES):
             return None
         swarm, setting = self.by_topic.get(state.topic), self.setting_for(state.topic)
+        if swarm is not None and shared and state.topic in self._stream_only and not swarm.membership.active:
+            return None
         if swarm is not None and shared and swarm.membership.handle is None:
             swarm.begin(self._clock.monotonic())  # it ended a moment ago
         if swarm is not None or not self.enabled or (setting == "stream" and not shared):
             return swarm
         if len(self.by_topic) >= MAX_SWARMS:
             self._metrics.record_limit("swarms")
-            if not shared:  # in a cluster the warning is about the events that do not cross
+            if not shared:  # a cluster wants a swarm for every topic, and does as well without
                 log.warning(
                     "%s is delivered by stream: %d topics already have a swarm, which is the limit",
                     state.topic,
@@ -278,8 +307,12 @@ class SwarmManager(Component):
         self._mark_stream_only(swarm.topic, reason)
         swarm.selector.disable_gossip()
         swarm.end(now)
-        for hub in self.cluster.others:
-            self.mark_unshared(hub, swarm.topic)
+        if self.cluster.has_other_hubs and not self._crosses_by_log(swarm.state):
+            self.unshared.add(swarm.topic)
+            self.linked.announce(swarm.topic)
+        for hub in self._sessions.hubs():
+            if hub.peer not in self.linked:
+                self.mark_unshared(hub.node_id, swarm.topic)
 
     def _mark_stream_only(self, topic: str, reason: str) -> None:
         log.warning("%s is delivered by stream from now on: %s", topic, reason)
@@ -429,8 +462,8 @@ class SwarmManager(Component):
         """Share every topic with a newly connected hub of the cluster, by inviting that hub to the topic's gossip
         swarm."""
         self.topics.on_hub_connected(hub)
-        if self.directory.can_gossip(hub.peer):
-            self._sharing = True
+        self.linked.on_hub_connected(hub)
+        if self.exchanges_events(hub.peer):
             self.topics.missing.discard_hub(hub.node_id)
         elif not hub.closing:
             self.topics.missing.add_hub(hub.node_id, "no_gossip")
@@ -439,10 +472,9 @@ class SwarmManager(Component):
         for state in list(self.topics.by_name.values()):
             if self._crosses_by_log(state) and state.topic not in self.by_topic:
                 continue
-            if (swarm := self.open(state, shared=True)) is not None:
+            if (swarm := self.share(state)) is not None:
                 self.invite_hub(hub, swarm)
-            elif state.ring.next_index:
-                self.on_events(state)
+        self.linked.announce_all(hub.peer)
         self.unshared.on_hub_connected(hub)
 
     def invite_hub(self, hub: Session, swarm: TopicSwarm) -> None:
@@ -544,3 +576,5 @@ class SwarmManager(Component):
             self._invite_hubs(swarm)
         else:
             swarm.close()
+            if self.cluster.has_other_hubs and not self._crosses_by_log(swarm.state):
+                self._share_by_link(swarm.state)

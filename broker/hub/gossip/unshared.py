@@ -1,8 +1,7 @@
-"""Tracks the topics that have events at this hub but no gossip swarm, so that their events do not reach the cluster's
-other hubs.
+"""Lets the hubs of a cluster tell each other which of their topics have no gossip swarm (``hub.unshared``).
 
-The other hubs are sent ``hub.unshared``, since they might otherwise never learn of such a topic. They then warn their
-subscribers (topics/missing.py).
+A hub that has a swarm for such a topic then sends the events over the link (linked.py). A hub of an earlier release
+cannot do that, so subscribers are warned of the topics that it reports (topics/missing.py).
 """
 
 from __future__ import annotations
@@ -15,6 +14,7 @@ from pydantic import FailFast
 
 from broker.errors import FrameError, TopicError
 from broker.hub.component import Component, Scheduler
+from broker.hub.gossip.linked import LinkedTopics
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
 from broker.hub.topics.missing import LOG_INTERVAL, MissingTopics
@@ -31,8 +31,8 @@ log = logging.getLogger("broker.hub")
 
 @dataclass(frozen=True)
 class _Unshared(Schema):
-    """The ``hub.unshared`` message, in which a hub lists the topics whose events it cannot pass on to the cluster's
-    other hubs. ``all`` means that there are more such topics than the connection can take."""
+    """The ``hub.unshared`` message, in which a hub lists topics for which it has no gossip swarm.
+    ``all`` means that there are more such topics than the connection can take."""
 
     TYPE = "hub.unshared"
     topics: Annotated[list[str], FailFast()]
@@ -40,32 +40,44 @@ class _Unshared(Schema):
 
 
 class UnsharedTopics(Component):
-    """Tells other hubs which of this hub's topics do not reach them, and receives their reports of the same."""
+    """Tells other hubs which of this hub's topics have no gossip swarm, and receives their reports of the same."""
 
-    def __init__(self, sessions: Sessions, missing: MissingTopics, scheduler: Scheduler, clock: Clock) -> None:
+    def __init__(
+        self,
+        sessions: Sessions,
+        missing: MissingTopics,
+        linked: LinkedTopics,
+        scheduler: Scheduler,
+        clock: Clock,
+    ) -> None:
+        self._linked = linked
         self._sessions, self._missing, self._scheduler, self._clock = sessions, missing, scheduler, clock
         self._topics: set[str] = set()
-        """The topics whose events do not reach the cluster's other hubs, because they have no gossip swarm.
-        ``topics.max_topics`` bounds the set."""
+        """The shared topics that have no gossip swarm. ``topics.max_topics`` bounds the set."""
         self._unreported: list[str] = []
         self._log_after = clock.monotonic()
         self.controls = {_Unshared.TYPE: self._on_report}
 
     def add(self, topic: str) -> None:
-        """Record that a topic's events do not reach the other hubs because it has no gossip swarm, and schedule a
-        report to them."""
+        """Record that a topic has no gossip swarm, and schedule a report to the other hubs."""
         if topic not in self._topics:
             self._topics.add(topic)
             self._unreported.append(topic)
             self._scheduler.schedule_flush(self)
 
     def discard(self, topic: str) -> None:
-        """Stop listing a topic as not reaching the other hubs, because it has a gossip swarm now or was evicted."""
+        """Stop listing a topic, because it has a gossip swarm now or was evicted."""
         self._topics.discard(topic)
 
     def on_hub_connected(self, hub: Session) -> None:
-        """Tell a newly connected hub which of this hub's topics do not reach it."""
-        self._report(hub, sorted(self._topics.difference(self._unreported)))
+        """Tell a newly connected hub of an earlier release which topics do not reach it. Other hubs learn what they
+        need from the replies to their invitations."""
+        if hub.peer not in self._linked:
+            self._report(hub, sorted(self._topics.difference(self._unreported)))
+
+    def decline(self, hub: Session, topic: str) -> None:
+        """Tell a hub that this one does not join the gossip swarm to which it was invited."""
+        self._sessions.queue(hub.peer, _Unshared([topic]).frame())
 
     def flush(self, now: float) -> None:
         topics, self._unreported = self._unreported, []
@@ -75,12 +87,12 @@ class UnsharedTopics(Component):
     def _report(self, hub: Session, topics: list[str]) -> None:
         if not topics:
             return
-        if (now := self._clock.monotonic()) >= self._log_after:
+        if hub.peer not in self._linked and (now := self._clock.monotonic()) >= self._log_after:
             self._log_after = now + LOG_INTERVAL
             log.warning(
-                "events of %s do not reach the other hubs: it has no swarm (too many topics have one, or it has too "
-                "many publishers). Subscribers there get the verdict unknown (%d such topics so far)",
-                *(topics[0], len(self._topics)),
+                "events of %s do not reach hub %s until it is upgraded: the topic has no swarm (too many topics have "
+                "one, or it has too many publishers; %d such topics so far)",
+                *(topics[0], hub.node_id[:10], len(self._topics)),
             )
         max_bytes = min(self._sessions.max_frame_bytes, hub.registration.max_frame_bytes or 65_536, 65_536)
         for frame in split_message(_Unshared.TYPE, {"topics": topics}, max_bytes, cut=("topics",)):
@@ -99,6 +111,9 @@ class UnsharedTopics(Component):
                 check_topic(topic)
         except TopicError as error:
             raise FrameError(f"hub.unshared: {error}", close_code=CloseCode.BAD_MESSAGE) from None
+        if session.peer in self._linked:
+            self._linked.on_outside(session.peer, None if report.all else report.topics)
+            return
         self._missing.add(session.node_id, report.topics, "no_swarm")
         if report.all:
             self._missing.add_hub(session.node_id, "no_swarm")

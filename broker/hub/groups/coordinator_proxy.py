@@ -38,8 +38,8 @@ log = logging.getLogger("broker.hub")
 
 TYPE: Final = "hub.dealer"
 NO_GOSSIP: Final = (
-    "this hub cannot connect to the hub that coordinates consumer groups, because one of the two has "
-    "gossip.enabled = false; enable gossip at all hubs, or use the other hub"
+    "this hub cannot connect to the hub that coordinates consumer groups, because that hub runs an earlier "
+    "release and one of the two has gossip.enabled = false; upgrade it, or enable gossip"
 )
 WINDOW_BYTES: Final = 1_048_576
 """Maximum bytes of consumer group messages in flight to one spoke that is connected to another hub.

@@ -48,6 +48,7 @@ from broker.protocol.wire import (
     GROUP_POLICY,
     GROUPS_CAPABILITY,
     LEAVING,
+    LINKED_TOPICS,
     MANAGED_GOSSIP,
     PROTOCOL_VERSION,
     QUERIES,
@@ -83,7 +84,8 @@ CAPABILITIES = (
     REPORTS,
     LEAVING,
 )
-GOSSIP_CAPABILITIES = (GOSSIP, MANAGED_GOSSIP, CLUSTER_CAPABILITY, CLUSTER_CALLS, HISTORY, QUERIES, SHARED_PRESENCE)
+GOSSIP_CAPABILITIES = (GOSSIP, MANAGED_GOSSIP)
+CLUSTER_CAPABILITIES = (CLUSTER_CAPABILITY, CLUSTER_CALLS, HISTORY, QUERIES, SHARED_PRESENCE, LINKED_TOPICS)
 
 
 class Registrations(Component):
@@ -182,12 +184,12 @@ class Registrations(Component):
         # The home relay comes first. The others are where the hub goes if that fails, and a ticket may lack them.
         home = self._endpoint.relay_urls()
         others = [url for url in self._relays if url not in map(relay_url, home)]
-        for_hubs = *GOSSIP_CAPABILITIES, *filter(None, [self._swarms.topics.store.capability])
+        for_hubs = *CLUSTER_CAPABILITIES, *filter(None, [self._swarms.topics.store.capability])
         registration = Registration(
             operations=self._calls.operations_of(HUB),
             name=self._name,
             protocol=PROTOCOL_VERSION,
-            capabilities=(*CAPABILITIES, *for_hubs) if self._swarms.enabled else CAPABILITIES,
+            capabilities=(*CAPABILITIES, *(GOSSIP_CAPABILITIES if self._swarms.enabled else ()), *for_hubs),
             max_frame_bytes=self._sessions.max_frame_bytes,
             max_block=self._max_block,
             addrs=tuple(self._addrs())[:MAX_ADDRS],

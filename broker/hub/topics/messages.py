@@ -258,7 +258,7 @@ class TopicMessages(Component):
         request = ProgressMessage.read(detail)
         topic, epoch, seq = request.topic, request.epoch, request.seq
         receives_own_events = session.registration.supports_gossip and "first" not in detail
-        if request.author is not None and (request.author != session.node_id or receives_own_events):
+        if request.author is not None and (request.author != session.node_id or receives_own_events or session.is_hub):
             self._gossip.reported(session, topic, request.author, epoch, seq)
         elif not session.permissions.may("publish", topic):
             self._sessions.deny(session, "publish", topic)

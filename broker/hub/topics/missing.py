@@ -31,8 +31,8 @@ Reason = Literal["no_gossip", "no_swarm", "not_copied"]
 of the ``topic.begin`` message."""
 
 REASONS: Final[dict[Reason, str]] = {
-    "no_gossip": "one of the two hubs has gossip.enabled = false, or their gossip.message_bytes differ",
-    "no_swarm": "one of the two hubs has no swarm for it (too many topics have one, or it has too many publishers)",
+    "no_gossip": "that hub needs an upgrade, or both need gossip.enabled = true and the same gossip.message_bytes",
+    "no_swarm": "that hub needs an upgrade to share topics without a swarm (too many topics, or publishers)",
     "not_copied": "topics.retention excludes it here, but not at the hub that stores it in Redis",
 }
 """The log text for each reason why another hub's events do not reach this hub."""

@@ -191,7 +191,9 @@ class TopicRegistry:
         if (name := self._surplus_protected()) is not None:
             return self.by_name[name]
         quietest = islice(self.by_name.values(), MAX_EVICTION_CANDIDATES)
-        unused = (one for one in quietest if not len(one.fan_out_set) and not one.lagging and one.ingress.is_direct)
+        unused = (
+            one for one in quietest if not len(one.fan_out_set) and not one.lagging and one.ingress.name == "stream"
+        )
         victim = next(unused, None) or next(iter(self.by_name.values()))
         return self._lowest_ranked() if victim.stored else victim
 

@@ -60,16 +60,13 @@ NO_OPTIONS = SubscribeOptions()
 
 
 class TopicListener(Protocol):
-    """Receives notice of topics that open, close or get events. The hub's gossip swarms implement it."""
+    """Receives notice of topics that open or close. The hub's gossip swarms implement it."""
 
     def on_topic_opened(self, state: TopicState, /) -> None:
         """Handle a topic that has just been created."""
 
     def on_topic_closed(self, state: TopicState, /) -> None:
         """Handle a topic that is about to be evicted."""
-
-    def on_events(self, state: TopicState, /) -> None:
-        """Handle a topic that has received events in this batch."""
 
 
 class Topics(Component, StoreListener):
@@ -150,7 +147,7 @@ class Topics(Component, StoreListener):
         """Handle another hub that has connected, before any topic is shared with it."""
 
     def set_listener(self, listener: TopicListener) -> None:
-        """Set the object that is told of topics that open, close or get events. Call it before `restore`."""
+        """Set the object that is told of topics that open or close. Call it before `restore`."""
         self._listener = listener
 
     def _on_label_removed(self, label: str) -> None:
@@ -335,8 +332,6 @@ class Topics(Component, StoreListener):
         """Delete a topic and its stored events. Its lagging and gossip subscribers are told each publisher's newest
         sequence number, so that they notice the events they lack."""
         members = set(victim.gossip_subscribers)
-        if victim.ring.next_index:  # its first events may have come in this batch
-            self._listener.on_events(victim)
         self._listener.on_topic_closed(victim)
         self.lagging.flush_topic(victim)
         if victim.stored:
@@ -478,7 +473,6 @@ class Topics(Component, StoreListener):
             for state in self._ingress.take_dirty():
                 if self.by_name.get(state.topic) is not state:
                     continue  # evicted later in the batch, which has already sent its events
-                self._listener.on_events(state)
                 lagging.flush_topic(state)
                 if state in lagging.topics:
                     self.fan_out.check_lagging(state)

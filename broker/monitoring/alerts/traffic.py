@@ -149,7 +149,8 @@ RULES: Final = (
         summary="events from other hubs do not reach {hub}: {reason}",
         runbook="""
             Some events that are published at another hub of the cluster do not reach this one, so its subscribers get
-            the verdict `unknown`. The hub's log names the topics. The label `reason` gives the cause:
+            the verdict `unknown`. The hub's log names the topics. The label `reason` gives the cause.
+            The first two apply only while a hub runs an earlier release:
 
             - `no_gossip`: one of the hubs has `gossip.enabled = false`, or their `gossip.message_bytes` differ.
             - `no_swarm`: too many topics have a swarm, or the topic has too many publishers.

@@ -233,8 +233,8 @@ async def test_a_hub_that_hangs_or_disconnects_is_named(tmp_path, monkeypatch):
 
 
 async def test_a_hub_without_the_capability_is_named_and_not_waited_for(tmp_path, monkeypatch):
-    older = tuple(one for one in registrations.GOSSIP_CAPABILITIES if one != QUERIES)
-    monkeypatch.setattr(registrations, "GOSSIP_CAPABILITIES", older)
+    older = tuple(one for one in registrations.CLUSTER_CAPABILITIES if one != QUERIES)
+    monkeypatch.setattr(registrations, "CLUSTER_CAPABILITIES", older)
     async with east_and_west(tmp_path) as (east, _), connect(only(east)) as spoke, spoke.subscribe("news") as events:
         assert reasons(await spoke.call("hub.operations", {})) == {"west": "unsupported"}
         await events.settle()

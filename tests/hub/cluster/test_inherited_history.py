@@ -7,7 +7,7 @@ from broker.errors import Refused
 from broker.hub.gossip.invitations import Invitations
 from broker.hub.spokes import registrations
 from tests.groups.test_store_loss import replace_store, store_command
-from tests.hub.cluster.rig import before_history_report, has_history_report
+from tests.hub.cluster.rig import before_history_report, has_history_report, invite_ticket
 from tests.hub.gossip.test_unshared import NO_GOSSIP, joined, publish, verdict
 from tests.rig import TIMEOUT, a_hub, a_peer, until
 
@@ -94,7 +94,9 @@ async def test_a_running_hub_takes_over_a_loss_but_not_a_restart(tmp_path, caplo
 
 async def test_a_hub_of_an_earlier_release_does_not_vouch(tmp_path, monkeypatch):
     monkeypatch.setattr(
-        registrations, "GOSSIP_CAPABILITIES", tuple(set(registrations.GOSSIP_CAPABILITIES) - {"hub.history"})
+        registrations,
+        "CLUSTER_CAPABILITIES",
+        tuple(set(registrations.CLUSTER_CAPABILITIES) - {"hub.history", "cluster.topics/1"}),
     )
     async with a_hub(data=tmp_path / "first") as first, joined(first, tmp_path) as second:
         assert [await verdict(hub, "jobs.*", since="start") for hub in (first, second)] == ["complete", "unknown"]
@@ -107,10 +109,14 @@ async def test_a_spoke_cannot_report_history():
         assert await verdict(hub, ">", since="start") == "complete"
 
 
-async def test_a_hub_without_gossip_is_warned_of_once(tmp_path, caplog):
+async def test_an_earlier_hub_without_gossip_is_warned_of_once(tmp_path, caplog, monkeypatch):
     caplog.set_level("INFO", "broker.hub")
-    async with a_hub(data=tmp_path / "first") as first, joined(first, tmp_path, **NO_GOSSIP):
-        await until(lambda: "again in 30.0 s: hubs of a cluster connect" in caplog.text)
+    monkeypatch.setattr("broker.hub.spokes.registrations.CLUSTER_CAPABILITIES", ())
+    async with (
+        a_hub(data=tmp_path / "first") as first,
+        a_hub(data=tmp_path / "second", join=invite_ticket(first, "realm").encode(), **NO_GOSSIP),
+    ):
+        await until(lambda: "again in 30.0 s: a hub of an earlier release connects" in caplog.text)
         assert "closing" not in caplog.text
 
 

@@ -310,8 +310,8 @@ async def test_spokes_fail_over_to_different_hubs_only_if_all_forward_calls(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, forwards_calls: bool, hubs_used: int
 ) -> None:
     if not forwards_calls:
-        released = tuple(one for one in registrations.GOSSIP_CAPABILITIES if one != CLUSTER_CALLS)
-        monkeypatch.setattr(registrations, "GOSSIP_CAPABILITIES", released)
+        released = tuple(one for one in registrations.CLUSTER_CAPABILITIES if one != CLUSTER_CALLS)
+        monkeypatch.setattr(registrations, "CLUSTER_CAPABILITIES", released)
     async with a_cluster(tmp_path, 3) as cluster, AsyncExitStack() as stack:
         first = cluster.hubs[0]
         spokes = [Spoke(chance=Random(seed)) for seed in range(16)]

@@ -1,4 +1,5 @@
-"""A subscriber's verdict is never ``complete`` while events of its topics stay at another hub."""
+"""A subscriber's verdict is never ``complete`` while events of its topics stay at a hub that shares topics only by
+gossip, as earlier releases do."""
 
 from contextlib import asynccontextmanager
 
@@ -6,6 +7,8 @@ import pytest
 
 from broker import connect, keys
 from tests.rig import TIMEOUT, a_hub, a_peer, details, take, until
+
+pytestmark = pytest.mark.usefixtures("only_by_gossip")
 
 NO_GOSSIP = {"gossip": {"enabled": False}}
 
@@ -16,10 +19,9 @@ async def joined(first, tmp_path, **config):
     async with connect(first.ticket, secret=keys.load(keys.admin_key_path(tmp_path / "first"))) as admin:
         invite = await admin.call("hub.invite", {"scopes": ["realm"]})
     async with a_hub(data=tmp_path / "second", join=invite["ticket"], **config) as second:
-        if first.config.gossip.enabled and second.config.gossip.enabled:
-            await until(
-                lambda: all(any(one.registration_sent for one in h.router.sessions.hubs()) for h in (first, second))
-            )
+        await until(
+            lambda: all(any(one.registration_sent for one in h.router.sessions.hubs()) for h in (first, second))
+        )
         yield second
 
 
@@ -78,7 +80,7 @@ async def test_a_topic_beyond_the_swarm_limit_is_unknown_at_the_other_hub_only(t
         assert (await shared.settle(TIMEOUT) != "unknown", shared.why) == (True, "")
         assert [await verdict(second, one) for one in ("late.1", ">", "late.2")] == ["unknown", "unknown", "complete"]
         assert await verdict(first, "late.>", since="start") == "complete"
-        assert "events of late.1 do not reach the other hubs" in caplog.text
+        assert f"events of late.1 do not reach hub {second.node_id[:10]}" in caplog.text
         assert "is delivered by stream" not in caplog.text
 
 
@@ -101,7 +103,6 @@ async def test_a_hub_that_cannot_join_a_swarm_says_unknown_until_it_has_joined(t
                 assert await events.settle(TIMEOUT) == "complete"
                 await publish(first, "late.1")
                 await until(lambda: events.verdict == "unknown")
-            assert await verdict(first, "late.*") == "complete"
         (link, *_) = first.router.sessions.hubs()
         first.router.close(link.peer, 2, "cut by a test")
         async with connect(second.ticket) as spoke, spoke.subscribe("late.*", since="start") as events:

@@ -1,0 +1,293 @@
+"""Restores the order of a topic's events that reach the hub over several paths, and repairs the gaps among them.
+
+Every such event passes through one `Sequences`, which also drops duplicates. From there on it is handled like any other
+event (topics/topics.py). The paths are a gossip swarm (swarm.py) or the links between hubs (linked.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from broker.hub.gossip.context import SwarmContext
+from broker.hub.gossip.feed import Item
+from broker.hub.gossip.repairs import Key, RepairRequests
+from broker.hub.store.early import EarlyEvents
+from broker.hub.topics.state import IngressHandler, RangeResult, TopicState
+from broker.protocol.topics.positions import check_seq
+from broker.protocol.topics.sequence import Sequences
+
+__all__ = ["REPAIR_DELAY", "OrderedIngress"]
+
+REPAIR_DELAY: Final = 0.25
+"""Seconds that the hub waits before it requests events that are missing from a topic. Events have several paths, so
+most gaps close by themselves."""
+MAX_HELD_EVENTS_PER_REPAIR: Final = 64
+"""The most out-of-order events, held while the hub waits for earlier ones, that it includes in one response to a
+subscriber's request for missing events."""
+
+
+class OrderedIngress(IngressHandler):
+    """Orders one topic's incoming events, requests the missing ones, and reports those that are lost.
+
+    ``touch`` schedules a `flush`, after which the owner must call `repair_gaps` when ``sequences`` is next due.
+    """
+
+    def __init__(self, context: SwarmContext, state: TopicState, touch: Callable[[], None]) -> None:
+        self._context, self.state, self._touch = context, state, touch
+        self._topics, self._cluster, self._clock = context.topics, context.cluster, context.clock
+        self.topic = state.topic
+        self._max_sequences = state.ring.sequences.limits.current
+        self.sequences = self._new_sequences()
+        self.repairs = RepairRequests(self.topic, context.send_repair_request, self._max_sequences)
+        self._acked_early: dict[Key, int] = {}
+        """The sequence number up to which the hub acknowledges each publisher's events even though some of them are
+        still missing, by (publisher, epoch).
+
+        The publisher has sent all that it has up to that number, so it need not wait for the missing ones.
+        """
+        self._early = EarlyEvents(context.topics.store, self.topic)
+        self._reack: dict[Key, None] = {}
+        """Each (publisher, epoch) that sent a duplicate event, and so is sent its acknowledgement and send window again
+        at the next flush."""
+
+    def _new_sequences(self) -> Sequences[Item]:
+        sequences = self._context.make_sequences(since="start", repair_delays={self.topic: REPAIR_DELAY})
+        for publisher, epoch, seq in self.state.ring.heads():
+            sequences.begin(self.topic, publisher, epoch, seq + 1, self._clock.monotonic())
+        return sequences
+
+    def install(self) -> None:
+        """Become the handler of the topic's incoming events, and continue any repairs of the previous one."""
+        if isinstance(previous := self.state.ingress, OrderedIngress):
+            self.sequences, self.repairs = previous.sequences, previous.repairs
+            self._acked_early, self._early, self._reack = previous._acked_early, previous._early, previous._reack
+        else:
+            self.sequences = self._new_sequences()
+        self._topics.set_ingress(self.state, self)
+        self._touch()
+
+    # -- incoming events
+
+    def _drop_duplicate(self, key: Key, seq: int, frame: bytes) -> bool:
+        """Return whether an event from its publisher is a duplicate. If so, count it and acknowledge it again."""
+        if seq > self.state.ring.newest(*key):
+            return False
+        self._topics.accept(self.state, *key, seq, [frame])
+        self._reack[key] = None
+        self._touch()
+        return True
+
+    def _order(self, key: Key, seq: int, frame: bytes, now: float) -> None:
+        """Accept an event from its publisher, or hold it until the earlier ones have come."""
+        item = (key, seq, frame)
+        items = self.sequences.on_event(self.topic, *key, seq, item, now)
+        if not items and self._tail_is_lost(key):
+            items = [item]  # it was marked as lost, but no later event has been delivered, so it is still in order
+        self._accept_ordered(key, items, now)
+        self._ack_waiting(key)
+        self._touch()
+
+    def on_relayed(self, publisher: str, epoch: str, first: int, frames: list[bytes]) -> None:
+        """Accept consecutive events that another hub has sent over its link."""
+        key, now = (publisher, epoch), self._clock.monotonic()
+        check_seq(first + len(frames) - 1, 1)
+        items = [(key, seq, frame) for seq, frame in enumerate(frames, first)]
+        self._accept_ordered(key, list(self.sequences.on_run(self.topic, *key, first, items, now)), now)
+        self._ack_waiting(key)
+        self._touch()
+
+    def on_logged(self, publisher: str, epoch: str, first: int, frames: list[bytes]) -> None:
+        if first > 1:
+            self.mark_lost((publisher, epoch), 1, first - 1)
+        if frames:
+            self.on_repaired(publisher, epoch, first, frames)
+
+    def on_repaired(self, publisher: str, epoch: str, first: int, frames: list[bytes]) -> None:
+        """Accept consecutive events that this hub had missed, from another hub or from a shared log."""
+        self.on_relayed(publisher, epoch, first, frames)
+
+    def on_head(self, publisher: str, epoch: str, seq: int) -> None:
+        """Record a trusted announcement of a publisher's newest sequence number, which may reveal a gap."""
+        check_seq(seq, 0)
+        if seq and self.state.ingress is self:
+            self.sequences.on_head(self.topic, publisher, epoch, seq, self._clock.monotonic())
+            self._touch()
+
+    def on_publisher_announced(self, peer: int, publisher: str, epoch: str, first: int, gossiped: int) -> None:
+        now, key = self._clock.monotonic(), (publisher, epoch)
+        self.sequences.begin(self.topic, publisher, epoch, 1 if self._cluster.shares_store else first, now)
+        if first > self.newest_known(key):
+            self.ack_lost_tail(key, peer)
+
+    def _accept_ordered(self, key: Key, items: list[Item], now: float) -> None:
+        """Append events that are now in order to the topic's ring buffer."""
+        if not items:
+            return
+        self._announce_lost_start(key, items[0][1])
+        self._before_append(key, items, now)
+        for first, frames in _consecutive_runs(items):
+            self._topics.accept(self.state, *key, first, frames)
+        self._early.discard_through(key, items[-1][1])
+
+    def _before_append(self, key: Key, items: list[Item], now: float) -> None:
+        """Handle events that are in order and about to be appended."""
+
+    def newest_known(self, key: Key) -> int:
+        """Return the newest sequence number that the hub knows to exist for a publisher and epoch."""
+        verdict = self.sequences.verdict(self.topic, *key)
+        return max(0 if verdict is None else verdict.known, self.state.ring.newest(*key))
+
+    def heads_beyond_ring(self) -> dict[Key, int]:
+        """Return the newest known sequence number of each (publisher, epoch) from which the hub is still missing
+        events.
+
+        The events after a missing one cannot enter the topic's ring buffer yet, so the ring does not know these
+        numbers.
+        """
+        return {(publisher, epoch): known for publisher, epoch, known in self.sequences.heads_with_gaps()}
+
+    def read_beyond_ring(self, publisher: str, epoch: str, first: int, last: int) -> RangeResult:
+        """Read a publisher's out-of-order events between ``first`` and ``last``, for a subscriber that requests them.
+
+        Such events wait outside the topic's ring buffer until the missing earlier ones arrive. The hub may go on
+        requesting those earlier events for as long as the subscriber goes on requesting this range.
+        """
+        items, lost, following = self.sequences.held_and_lost(
+            self.topic, publisher, epoch, first, last, MAX_HELD_EVENTS_PER_REPAIR
+        )
+        return [frame for _, _, frame in items], lost, following
+
+    def on_events_expected(self, key: Key, seq: int) -> None:
+        """Send a publisher's newest sequence number to the other hubs, which may have missed its events."""
+        self._context.send_head_to_hubs(self.topic, *key, seq)
+
+    # -- missing and lost events
+
+    def on_hub_connected(self, now: float) -> None:
+        """Request the topic's missing events again, since another hub that may have them has connected."""
+        self.sequences.on_resubscribe(now)
+        self._touch()
+
+    def repair_gaps(self, now: float) -> None:
+        """Send the requests for missing events that are due, and give up on events that have been missing
+        for too long."""
+        sequences = self.sequences
+        for repair in sequences.due_repairs(now):
+            self._request((repair.publisher, repair.epoch), repair.first, repair.last)
+        for item in sequences.expire(now):
+            self._accept_ordered(item[0], [item], now)
+        for key in [(verdict.author, verdict.epoch) for verdict in sequences.take_changed()]:
+            self._announce_lost_tail(key)
+
+    def _request(self, key: Key, first: int, last: int) -> None:
+        """Ask whoever may have them for the missing events ``first`` to ``last``."""
+        raise NotImplementedError
+
+    def mark_lost(self, key: Key, first: int, last: int) -> None:
+        """Give up on a range of events that nobody has any more, and deliver the events that waited behind it."""
+        now = self._clock.monotonic()
+        self._accept_ordered(key, self.sequences.on_lost(self.topic, *key, first, last, now), now)
+        self._announce_lost_tail(key)
+        self._touch()
+
+    def close_gaps(self) -> None:
+        """Mark the open gaps as lost, so that the events behind them are delivered: their publishers are waiting for an
+        acknowledgement."""
+        for verdict in self.sequences.verdicts():
+            for first, last in verdict.missing:
+                if last < verdict.known:
+                    self.mark_lost((verdict.author, verdict.epoch), first, last)
+
+    def _tail_is_lost(self, key: Key) -> bool:
+        """Return whether the newest known events of a publisher and epoch have been marked as lost."""
+        verdict = self.sequences.verdict(self.topic, *key)
+        return verdict is not None and not verdict.missing and verdict.known > self.state.ring.newest(*key)
+
+    def ack_lost_tail(self, key: Key, peer: int) -> None:
+        """Acknowledge a publisher's newest events if they are marked as lost, so that its connection ``peer`` stops
+        waiting."""
+        if self._tail_is_lost(key):
+            self._context.send_ack(peer, self.topic, key[1], self.newest_known(key))
+
+    def _announce_lost_tail(self, key: Key) -> None:
+        """Tell stream subscribers and other hubs if a publisher's newest events are lost, since no later event will
+        reveal that."""
+        if self._tail_is_lost(key):
+            self._announce_lost_start(key, self.newest_known(key) + 1)
+            self._topics.skip_to(self.state, *key, self.newest_known(key))
+            self.on_events_expected(key, self.newest_known(key))
+
+    def _announce_lost_start(self, key: Key, first: int) -> None:
+        """If a publisher's earliest events are lost, tell stream subscribers its true first sequence number, so that
+        they notice the loss.
+
+        ``first`` is the first event that is not lost. Subscribers would otherwise take it for the beginning.
+        """
+        if self.state.ring.newest(*key):
+            return
+        verdict = self.sequences.verdict(self.topic, *key)
+        if verdict is not None and verdict.start < first:
+            self._topics.begin_sequence(self.state, *key, verdict.start)
+
+    def on_repair_requested(self) -> None:
+        self._context.totals.repairs_served += 1
+
+    def on_repair_cache_hit(self) -> None:
+        self._context.totals.repairs_merged += 1
+
+    # -- acknowledgements
+
+    def ack_past_gap(self, key: Key, first: int, last: int) -> None:
+        """Acknowledge a publisher's later events although its events ``first`` to ``last`` are missing, because it
+        cannot resend those.
+
+        Another hub may still have the missing events, so this hub does not deliver the later ones yet. The
+        acknowledgement spares the publisher that wait, unless a shared log is about to supply them.
+        """
+        if self.state.stored and self._topics.store.is_shared:
+            return
+        _, acked_elsewhere, _ = self.state.announced.get(key, (0, 0, 0))  # by another hub
+        seq = max(self.state.ring.newest(*key), acked_elsewhere, self._acked_early.get(key, 0))
+        if len(self._acked_early) >= self._max_sequences:
+            del self._acked_early[next(iter(self._acked_early))]
+        self._acked_early[key] = max(seq, last) if first <= seq + 1 else seq
+        self._ack_waiting(key, force=True)
+
+    def _ack_waiting(self, key: Key, *, force: bool = False) -> None:
+        """Acknowledge a publisher's events that cannot be delivered yet because earlier ones, which it cannot resend,
+        are missing.
+
+        A durable topic stores them first. This does nothing unless `ack_past_gap` was called for the publisher.
+        """
+        if (seq := self._acked_early.get(key)) is None:
+            return
+        if seq <= self.state.ring.newest(*key):
+            del self._acked_early[key]
+            return
+        waiting = self.sequences.held_run(self.topic, *key, seq + 1, self.newest_known(key))
+        self._acked_early[key] = seq = seq + len(waiting)
+        if not self.state.stored:
+            self._acknowledge(key, seq)
+        elif waiting or force:
+            self._early.put(waiting)
+            self._topics.store.when_stored(lambda: self._acknowledge(key, seq))
+
+    def _acknowledge(self, key: Key, seq: int) -> None:
+        if (peer := self.state.publishers.get(key)) is not None:
+            self._context.send_ack(peer, self.topic, key[1], seq)
+
+    def flush(self) -> None:
+        """Acknowledge again to publishers that sent duplicates."""
+        for key in self._reack:
+            self._topics.send_window_update(self.state, *key)
+        self._reack.clear()
+
+
+def _consecutive_runs(items: list[Item]) -> Iterator[tuple[int, list[bytes]]]:
+    """Split ordered events into runs of consecutive sequence numbers; yield each run's first number and its frames."""
+    start = 0
+    for end in range(1, len(items) + 1):
+        if end == len(items) or items[end][1] != items[end - 1][1] + 1:
+            yield items[start][1], [frame for _, _, frame in items[start:end]]
+            start = end
