@@ -10,6 +10,7 @@ import asyncio
 import errno
 import logging
 import socket
+import sys
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
@@ -156,8 +157,9 @@ async def _bind(runner: web.AppRunner, address: str, tls: Certificate | None, ad
     for listener in server.sockets:
         with listener.dup() as tcp:
             tcp.listen(ACCEPT_QUEUE)
-            with suppress(AttributeError, OSError):
-                tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, FIRST_BYTE_SECONDS)
+            if sys.platform == "linux":
+                with suppress(OSError):
+                    tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, FIRST_BYTE_SECONDS)
     return server
 
 

@@ -271,7 +271,7 @@ class SwarmMessages(Component):
                 swarms.endpoint.learn(address.node_id, list(address.addrs), list(address.relays))
                 known.append(address.node_id)
         try:
-            swarm = swarms.share(swarms.topics.get_or_open(topic))
+            swarm = swarms.share(swarms.topics.get_or_open(topic), invited=True)
         except TopicError as error:
             self._sessions.send_error(session.peer, error.code, str(error), topic)
             return

@@ -62,6 +62,9 @@ log = logging.getLogger("broker.hub")
 MAX_SWARMS: Final = 1_000
 """The most topics that have a gossip swarm at one time. Each costs some tasks in the extension, and heartbeats while
 its members change."""
+MAX_CLUSTER_SWARMS: Final = 64
+"""The number of gossip swarms from which a hub opens no more just to reach other hubs. Their links carry further topics
+at much less cost."""
 MAX_STREAM_ONLY_TOPICS: Final = 10_000
 """The most topics that are remembered as unsuitable for gossip."""
 STANDBY_SUBSCRIBERS: Final = 16
@@ -200,12 +203,21 @@ class SwarmManager(Component):
         elif self.setting_for(state.topic) == "gossip":
             self.open(state)
 
-    def share(self, state: TopicState) -> TopicSwarm | None:
-        """Make a topic's events reach the cluster's other hubs. Return its gossip swarm, or None if it cannot have one,
-        so that the links between the hubs carry the events."""
-        if (swarm := self.open(state, shared=True)) is None and not self._crosses_by_log(state):
+    def share(self, state: TopicState, *, invited: bool = False) -> TopicSwarm | None:
+        """Make a topic's events reach the cluster's other hubs. Return its gossip swarm, or None if the links between
+        the hubs carry the events. ``invited`` means that another hub has a swarm for the topic."""
+        swarm = self.open(state, shared=True) if invited or self._wants_swarm(state.topic) else None
+        if swarm is None and not self._crosses_by_log(state):
             self._share_by_link(state)
         return swarm
+
+    def _wants_swarm(self, topic: str) -> bool:
+        return (
+            len(self.by_topic) < MAX_CLUSTER_SWARMS
+            or topic in self.by_topic
+            or self.setting_for(topic) == "gossip"
+            or any(hub.peer not in self.linked for hub in self._sessions.hubs())  # earlier releases need a swarm
+        )
 
     def _share_by_link(self, state: TopicState) -> None:
         if not state.topic.startswith(HUB_TOPIC_PREFIXES):

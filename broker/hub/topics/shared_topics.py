@@ -189,7 +189,7 @@ class SharedTopics(Topics):
         """Bring a topic's ring up to its row in the log. Return None if this hub does not store the topic."""
         state = self.by_name.get(name) or self._open(name, self._new_ring())
         if not isinstance(topic := state.stored, SharedTopic):
-            if state.ingress.is_direct:  # otherwise a swarm of hubs carries it
+            if state.ingress.name != "gossip":  # otherwise a swarm of hubs carries it
                 self.missing.add("(any)", [name], "not_copied")
             return None
         ring, begin = topic.ring, topic.stored

@@ -48,8 +48,9 @@ async def test_hubs_that_cannot_gossip_with_each_other_exchange_events(tmp_path,
                 assert (await events.settle(TIMEOUT)).startswith(("complete", "repaired"))
 
 
-async def test_topics_beyond_the_swarm_limit_cross_in_order(tmp_path, monkeypatch):
-    monkeypatch.setattr("broker.hub.gossip.swarms.MAX_SWARMS", 1)
+@pytest.mark.parametrize("limit", ["MAX_SWARMS", "MAX_CLUSTER_SWARMS"])
+async def test_topics_beyond_the_swarm_limit_cross_in_order(tmp_path, monkeypatch, limit):
+    monkeypatch.setattr(f"broker.hub.gossip.swarms.{limit}", 1)
     async with (
         a_hub(data=tmp_path / "first") as first,
         joined(first, tmp_path) as second,
@@ -65,6 +66,7 @@ async def test_topics_beyond_the_swarm_limit_cross_in_order(tmp_path, monkeypatc
             assert [one.detail for one in got if one.type == f"user.{user}"] == list(range(user, 200, 20))
         assert (await events.settle(TIMEOUT)).startswith(("complete", "repaired"))
         assert await verdict(second, "user.*", since="start") == "complete"
+        assert len(first.router.swarms.by_topic) == 1
 
 
 async def test_a_hub_with_a_swarm_and_one_without_exchange_events(tmp_path, monkeypatch):
