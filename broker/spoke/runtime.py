@@ -148,6 +148,7 @@ class SpokeRuntime:
             link.send_topic_control,
             clock,
             swarm=lambda topic: self.swarms.join(topic),
+            withdraw=lambda topic: self.swarms.withdraw(topic),
             ask_members=lambda gap: self.members.request(gap),
             arriving=lambda: self.swarms.arriving(),
         )

@@ -102,6 +102,8 @@ class SwarmMessages(Component):
         if wants_gossip and not swarm.selector.pin(session.peer):
             self._refuse_no_swarm(session, topic)
             return
+        if not (wants_gossip or session.is_hub) and swarms.directory.is_managed(session.peer):
+            swarm.selector.unpin(session.peer)
         swarm.apply_mode(now)
         subscribes = session.peer in swarms.topics.subscriptions.match(topic)
         swarm.membership.admit(session.peer, subscribes=subscribes, now=now, requested=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import heapq
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
-from itertools import islice
+from itertools import filterfalse, islice
 from operator import itemgetter
 from typing import Final, NamedTuple
 
@@ -36,6 +36,11 @@ class _Rank(NamedTuple):
     has_no_group: bool = False
     events: int = 0
     has_subscribers: bool = False
+
+
+def _is_in_use(state: TopicState) -> bool:
+    """Return whether a topic has subscribers, or a gossip swarm that carries it."""
+    return bool(len(state.fan_out_set) or state.lagging) or state.ingress.name != "stream"
 
 
 class TopicRegistry:
@@ -191,10 +196,7 @@ class TopicRegistry:
         if (name := self._surplus_protected()) is not None:
             return self.by_name[name]
         quietest = islice(self.by_name.values(), MAX_EVICTION_CANDIDATES)
-        unused = (
-            one for one in quietest if not len(one.fan_out_set) and not one.lagging and one.ingress.name == "stream"
-        )
-        victim = next(unused, None) or next(iter(self.by_name.values()))
+        victim = next(filterfalse(_is_in_use, quietest), None) or next(iter(self.by_name.values()))
         return self._lowest_ranked() if victim.stored else victim
 
     def _lowest_ranked(self) -> TopicState | None:
@@ -220,7 +222,7 @@ class TopicRegistry:
                 return state
 
     def _rank(self, state: TopicState) -> _Rank:
-        stored, has_subscribers = state.stored, bool(len(state.fan_out_set) or state.lagging)
+        stored, has_subscribers = state.stored, _is_in_use(state)
         if stored is None or stored.first == stored.next:
             return _Rank(has_subscribers=has_subscribers)
         is_awaited = self._consumption.first_needed(stored) < stored.next

@@ -35,6 +35,7 @@ __all__ = [
     "Effect",
     "Event",
     "GossipRequested",
+    "GossipWithdrawn",
     "HeartbeatReceived",
     "HubDown",
     "HubUp",
@@ -120,6 +121,12 @@ class GossipRequested:
 
 
 @dataclass(frozen=True, slots=True)
+class GossipWithdrawn:
+    """An input to `Membership`: the program no longer asks for gossip delivery of this topic. The spoke stays in the
+    swarm until the hub dismisses it."""
+
+
+@dataclass(frozen=True, slots=True)
 class SwarmRefused:
     """An input to `Membership`: the hub refuses to open a gossip swarm for this topic."""
 
@@ -175,6 +182,7 @@ Event = (
     Invited
     | Dismissed
     | GossipRequested
+    | GossipWithdrawn
     | SwarmRefused
     | NeighbourChanged
     | MessageReceived
@@ -425,6 +433,8 @@ class Membership:
                 return self._on_dismissed()
             case GossipRequested():
                 return self._on_gossip_requested(now)
+            case GossipWithdrawn():
+                return self._set_wanted(False)
             case SwarmRefused():
                 self.wanted = False
                 return []
@@ -557,7 +567,14 @@ class Membership:
         self.mode = self._reserve = None
         return [state, *self._drop_swarms()] if self._hub_connected else self._drop_swarms()
 
+    def _set_wanted(self, wanted: bool) -> list[Effect]:
+        """Record whether the program asks for gossip, and report a change to a hub that has the spoke in a swarm."""
+        changed, self.wanted = wanted != self.wanted, wanted
+        return [self._state_message()] if changed and self._hub_connected and self.mode is not None else []
+
     def _on_gossip_requested(self, now: float) -> list[Effect]:
+        if self.joined and self.mode == "gossip":
+            return self._set_wanted(True)
         self.wanted = True
         if self._hub_connected and self.mode in ("hub", "standby"):
             return [self._state_message(want=not self.joined)]

@@ -134,8 +134,8 @@ class Publishing(Sending):
             if not self._link.up:
                 self._link.hurry(min(limit, CONNECT_TIMEOUT))
             await self._runtime.deferred.wait(limit)
-            if carrier == "gossip" and not self._swarms.join_finished(topic):
-                await self._swarms.join(topic, min(left(), JOIN_TIMEOUT))
+            if carrier == "gossip" and not self._swarms.renew_request(topic):
+                await self._swarms.join(topic, min(left(), JOIN_TIMEOUT), to_publish=True)
             publisher, outcome = self._publisher, asyncio.get_running_loop().create_future()
             published = await publisher.publish(
                 topic,
@@ -170,8 +170,9 @@ class Publishing(Sending):
     ) -> Published:
         if carrier == "datagram":
             return self._datagrams.publish(topic, detail, extra_meta)
-        if carrier == "gossip" and not self._swarms.join_finished(topic):
-            await self._swarms.join(topic, JOIN_TIMEOUT if timeout is None else min(timeout, JOIN_TIMEOUT))
+        if carrier == "gossip" and not self._swarms.renew_request(topic):
+            limit = JOIN_TIMEOUT if timeout is None else min(timeout, JOIN_TIMEOUT)
+            await self._swarms.join(topic, limit, to_publish=True)
         return await self._publisher.publish(
             topic, detail, timeout=timeout, carrier=carrier, id=id, extra_meta=extra_meta
         )

@@ -45,6 +45,10 @@ class SwarmTopic:
         self.join_finished = False
         """Whether the attempt to join the topic's gossip swarm is over: this spoke has joined it, or the hub sends it
         the events instead."""
+        self.hub_answered = False
+        """Whether the hub has sent an invitation or a dismissal since the program last began to wait for the swarm."""
+        self.published_at: float | None = None
+        """When the program last published with ``carrier="gossip"``, or None if that no longer asks for the swarm."""
         self.unreported: dict[tuple[str, str], GossipedSequence] = {}
         """The progress that this spoke has yet to report to the hub for a gossip topic. It holds the newest sequence
         number seen from each publisher, keyed by NodeId and epoch (the id of one run of its numbering)."""

@@ -68,6 +68,11 @@ ACTIVITY_INTERVAL: Final = 0.25
 Its timeouts are whole seconds, so it need not see every event."""
 JOIN_TIMEOUT: Final = 10.0
 """Seconds that a program which asks for gossip waits to join the topic's swarm."""
+MAX_IDLE_REQUESTS: Final = 64
+"""The number of topics, most recently published on, for which a publisher keeps asking for gossip however long they are
+idle. Without a limit, a publisher of short-lived topics would use up the hub's swarms."""
+REQUEST_IDLE_TIME: Final = 60.0
+"""Seconds without an event after which a topic counts as idle for `MAX_IDLE_REQUESTS`."""
 Batch = list[Frame] | Parts | int
 """The events of one gossip message whose signature has been verified. They come as encoded frames, in a compact form
 without their shared fields (`Parts`), or only as a count."""
@@ -113,9 +118,9 @@ class SpokeSwarms(Component):
 
     # Requests from the program.
 
-    async def join(self, topic: str, timeout: float = JOIN_TIMEOUT) -> None:
+    async def join(self, topic: str, timeout: float = JOIN_TIMEOUT, *, to_publish: bool = False) -> None:
         """Ask for gossip delivery of a topic, and wait until this spoke has joined its swarm or keeps using its
-        connection to the hub instead.
+        connection to the hub instead. The request lasts until `withdraw` finds that nothing needs it.
 
         Raises:
             TopicError: Gossip is turned off for this spoke, or the hub refuses a swarm for the topic.
@@ -125,17 +130,22 @@ class SpokeSwarms(Component):
         if not self._link.options.gossip:
             raise TopicError(f"{topic}: gossip was requested, but SpokeOptions.gossip is off", code="NO_SWARM")
         entry = self._get_or_create(topic)
+        if to_publish:
+            entry.published_at = self._clock.monotonic()
+            self._withdraw_idle(entry.published_at - REQUEST_IDLE_TIME)
         if self._is_join_finished(entry):
             entry.join_finished = True
+            self._step(entry, m.GossipRequested())
             return
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         entry.waiters.append(waiter)
+        entry.hub_answered = False
         try:
             async with asyncio.timeout(timeout):
                 self._step(entry, m.GossipRequested())
                 await waiter
         except TimeoutError:
-            if entry.swarms and self._link.up:
+            if (entry.swarms or entry.hub_answered) and self._link.up:  # a full hub may keep evicting the topic
                 entry.join_finished = True
                 log.info("%s: reached no swarm member within %g s; using the stream instead", topic, timeout)
                 return
@@ -145,8 +155,25 @@ class SpokeSwarms(Component):
             ) from None
         finally:
             entry.waiters.remove(waiter)
-            if entry.membership.idle:
-                self._forget(entry)
+            self.withdraw(topic)
+
+    def withdraw(self, topic: str) -> None:
+        """Stop asking for gossip delivery of a topic, unless a subscription or the publisher still asks for it."""
+        entry = self._topics.get(topic)
+        if entry is None or entry.waiters:
+            return
+        if entry.published_at is None and not any(one.gossip for one in self._subscriptions.matching(topic)):
+            self._step(entry, m.GossipWithdrawn())
+        elif entry.membership.idle:
+            self._forget(entry)
+
+    def _withdraw_idle(self, before: float) -> None:
+        """End the publisher's requests beyond `MAX_IDLE_REQUESTS` that have had no event since the time ``before``."""
+        used = sorted((one.published_at, name) for name, one in self._topics.items() if one.published_at is not None)
+        for published_at, topic in used[:-MAX_IDLE_REQUESTS]:
+            if published_at < before:
+                self._topics[topic].published_at = None
+                self.withdraw(topic)
 
     @staticmethod
     def _is_join_finished(entry: SwarmTopic) -> bool:
@@ -171,10 +198,12 @@ class SpokeSwarms(Component):
             for swarm in entry.swarms.values():
                 yield from ((entry.name, *event) for event in swarm.arriving(CHUNK_TIMEOUT))
 
-    def join_finished(self, topic: str) -> bool:
-        """Return whether the attempt to join a topic's gossip swarm is over, so that a publisher need not wait for it.
-        This spoke has then either joined, or sends its events to the hub instead."""
-        return topic in self._denied or ((entry := self._topics.get(topic)) is not None and entry.join_finished)
+    def renew_request(self, topic: str) -> bool:
+        """Renew the publisher's request for gossip on a topic. Return False if it must first wait for `join`."""
+        if (entry := self._topics.get(topic)) is None or entry.published_at is None or not entry.join_finished:
+            return topic in self._denied
+        entry.published_at = self._clock.monotonic()
+        return True
 
     def use_stream_only(self, pattern: str) -> None:
         """Leave the gossip swarms of the topics that match a pattern, and decline the hub's invitations to them from
@@ -191,8 +220,13 @@ class SpokeSwarms(Component):
         instruction to leave."""
         message = InvitationMessage.read(detail)
         topic, entry = message.topic, self._topics.get(message.topic)
+        if entry is not None:
+            entry.hub_answered = True
         if message.id is None and entry is not None:
             self._step(entry, m.Dismissed())
+            if not entry.waiters:  # a publisher asks again with its next event, so an evicted topic stays closed
+                entry.published_at = None
+                self.withdraw(topic)
         elif message.id is None or not self._may_join(topic):
             self._send_state(topic, m.SendState(message.generation, False, 0))
         else:

@@ -83,6 +83,7 @@ class SubscriptionManager(Component):
     Args:
         send: Sends a control message, which the hub receives unless the connection ends.
         swarm: Joins the gossip swarm of a topic, and returns once this spoke receives from it.
+        withdraw: Called with each topic of a subscription that asked for gossip and has ended.
         ask_members: Requests a repair from other swarm members while there is no hub; returns whether it did.
         arriving: Returns the topic, publisher, epoch and number of the events whose chunks are still arriving.
     """
@@ -93,10 +94,11 @@ class SubscriptionManager(Component):
         clock: Clock = SystemClock(),  # noqa: B008 - it has no state
         *,
         swarm: Callable[[str], Awaitable[None]] = _no_swarm,
+        withdraw: Callable[[str], None] = lambda _topic: None,
         ask_members: Callable[[Repair], bool] = lambda _repair: False,
         arriving: Callable[[], Iterable[tuple[str, str, str, int]]] = tuple,
     ) -> None:
-        self._arriving = arriving
+        self._arriving, self._withdraw = arriving, withdraw
         self._send, self.clock, self.swarm, self.ask_members = send, clock, swarm, ask_members
         self._all: dict[Subscription, None] = {}
         self._count = 0
@@ -196,6 +198,8 @@ class SubscriptionManager(Component):
             if not self._by_pattern[pattern]:
                 del self._by_pattern[pattern]
                 self._patterns.remove(pattern)
+        for topic in subscription.patterns if subscription.gossip else ():
+            self._withdraw(topic)  # before the unsubscribe: a later message would make the hub admit the spoke again
         last = [pattern for pattern in subscription.patterns if self._references.remove(pattern)]
         self._paused.difference_update(last)
         if last and self._connected:

@@ -193,7 +193,7 @@ class Subscription(Readable):
         self.observer = Observer()
         """The object that is notified when this subscription drops or loses events, or learns of new ones, so that it
         can report that to the hub."""
-        self._owner, self._gossip = owner, gossip
+        self._owner, self.gossip = owner, gossip
 
         self._bound, self._hard_bound = bound, bound + (under_way or MAX_IN_TRANSIT_EVENTS)
         self._max_bytes = max(DEFAULT_QUEUE_BYTES, bound * DEFAULT_BYTES_PER_EVENT) if max_bytes is None else max_bytes
@@ -312,7 +312,7 @@ class Subscription(Readable):
     async def __aenter__(self) -> Self:
         self._owner.begin(self)
         self._entered = True
-        if self._gossip:
+        if self.gossip:
             try:
                 for topic in self.patterns:
                     await self._owner.swarm(topic)

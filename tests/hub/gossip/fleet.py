@@ -103,10 +103,11 @@ class Fleet:
 
     # -- what members do
 
-    def join(self) -> None:
+    def join(self, *, pin: bool = False) -> None:
         for conn in MEMBERS:
             generation = self.invitation(conn)["generation"]
-            self.send_message(conn, "topic.swarm", topic="a", generation=generation, joined=True, linked=True)
+            flags = {"joined": True, "linked": True, "pin": pin and conn == MEMBERS[0]}
+            self.send_message(conn, "topic.swarm", topic="a", generation=generation, **flags)
 
     def leave(self) -> None:
         for conn in MEMBERS:
@@ -138,5 +139,5 @@ class Fleet:
         """Have one member request gossip delivery, and all members join."""
         self.send_message(MEMBERS[0], "topic.swarm", topic="a", generation=0, joined=False, want=True, pin=True)
         self.run_until(lambda: self.invitation().get("mode") == "gossip")
-        self.join()
+        self.join(pin=True)
         self.run(1.0)

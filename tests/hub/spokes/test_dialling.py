@@ -57,7 +57,9 @@ async def test_a_dialled_spoke_serves_calls_publishes_and_subscribes() -> None:
         assert hub.dial(ticket.encode()) == app.node_id
         await registered(app)
         await caller.call("hub.topics")
-        gossips = {one.node_id: hub.router.swarms.directory.can_gossip(one.peer) for one in hub.router.sessions.values()}
+        gossips = {
+            one.node_id: hub.router.swarms.directory.can_gossip(one.peer) for one in hub.router.sessions.values()
+        }
         assert gossips == {app.node_id: True, caller.node_id: True}, "without a ticket it takes the usual message size"
         assert await caller.call("t.echo", {"text": "x"}) == "x"
         await caller.publish("to.it", 1)

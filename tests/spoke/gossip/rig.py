@@ -100,6 +100,11 @@ def swarms_of(spoke: Spoke) -> SpokeSwarms:
     return spoke._swarms
 
 
+def known_topics(spoke: Spoke) -> set[str]:
+    """Return the topics whose swarms a spoke is in or asks for."""
+    return set(spoke._swarms._topics)
+
+
 def responder_of(spoke: Spoke) -> RepairResponder:
     return spoke._repairs
 
