@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable
 from typing import Any, Protocol
 
-__all__ = ["Alarm", "Clock", "SystemClock", "Timer"]
+__all__ = ["Alarm", "Clock", "SystemClock", "Timer", "TimerGroup"]
 
 
 def _suspended() -> float:
@@ -53,6 +53,31 @@ class SystemClock:
 
     def call_soon(self, action: Callable[..., object], /, *args: Any) -> Timer:
         return asyncio.get_running_loop().call_soon(action, *args)
+
+
+class TimerGroup:
+    """Timers that are cancelled together when their owner closes, because a pending timer would keep it in memory."""
+
+    __slots__ = ("_clock", "_closed", "_pending")
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock, self._closed = clock, False
+        self._pending: dict[object, Timer] = {}
+
+    def call_later(self, delay: float, action: Callable[..., object], /, *args: Any) -> None:
+        """Call ``action`` after ``delay`` seconds, unless the group is closed by then."""
+        if not self._closed:
+            key = object()
+            self._pending[key] = self._clock.call_later(delay, self._on_timer, key, action, args)
+
+    def close(self) -> None:
+        self._closed = True
+        while self._pending:
+            self._pending.popitem()[1].cancel()
+
+    def _on_timer(self, key: object, action: Callable[..., object], args: tuple[Any, ...]) -> None:
+        del self._pending[key]
+        action(*args)
 
 
 class Alarm:

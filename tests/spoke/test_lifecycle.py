@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import gc
+import weakref
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Literal
@@ -16,6 +18,7 @@ from broker.errors import Closed
 from tests.hub.access.rig import config_with, identity
 from tests.rig import FAST, TIMEOUT, a_hub, serving, spokes, until
 from tests.spoke.lifecycle_rig import secret_key
+from tests.spoke.link.rig import hub_link
 
 
 class Recorder:
@@ -232,3 +235,20 @@ async def test_a_listener_that_is_too_slow_is_named_by_both_logs(caplog: pytest.
         await app.close()
         await serving
     assert any(one.startswith(f"late ({ext.node_id(secret_key(app))[:10]}) is ") for one in caplog.messages)
+
+
+async def test_no_timer_keeps_a_closed_spoke_in_memory() -> None:
+    async def echo(value: int) -> int:
+        await asyncio.sleep(0)
+        return value
+
+    async with a_hub() as hub:
+        async with serving(hub.ticket, "callee", echo=echo) as callee, connect(hub.ticket) as caller:
+            assert await caller.call("echo", {"value": 1}) == 1
+            await caller.direct("callee")
+            assert await caller.call("echo", {"value": 1}) == 1
+            links = [weakref.ref(hub_link(spoke)) for spoke in (caller, callee)]
+        del caller, callee
+        await until(lambda: not hub.router.sessions)
+        gc.collect()
+        assert [link() for link in links] == [None, None]

@@ -353,6 +353,8 @@ class CallClient(Component):
         for lost in self._outgoing.on_connection_lost(reason, keep={*self._routes, *self._link.moved_calls}):
             self._fail(lost.request_id, HubAway(lost.message, retryable=retryable))
         self._release_round_trips(None)
+        self._alarm.cancel()  # the deadline of a finished call would keep a closed spoke in memory
+        self._alarm.set(self._outgoing.next_deadline())
 
     def open_requests(self) -> list[str]:
         """Return the request ids of the calls and probes that need the connection to the hub.

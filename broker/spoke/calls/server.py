@@ -222,6 +222,8 @@ class CallServer(Component):
         for task in self._other_tasks():
             self._cancel(task)
         self._incoming.on_connection_lost()
+        if not self._tasks:
+            self._alarm.cancel()  # the deadline of a finished call would keep a closed spoke in memory
 
     def open_requests(self) -> Iterable[str]:
         """Return the request ids of the calls whose handlers are running."""

@@ -64,7 +64,7 @@ class DirectManager(Component):
         self.hub, self.calls, self.offers, self.name, self.listeners = link, calls, offers, name, listeners
         self.clock = link.clock
         self.connections = link.peer_connections
-        self.resumer = CallResumer(offers, link.clock)
+        self.resumer = CallResumer(offers, link.clock, link.timers)
         self.peers = DirectPeers(link, calls, dial=self._dial, on_change=self.update_routes)
         self.counts = self.peers.counts
         """The counters for direct connections, shared with `DirectPeers`. Each connection adds the calls that it
@@ -233,7 +233,7 @@ class DirectManager(Component):
         if older is not None:
             older.close(CloseCode.NORMAL, DUPLICATE_REASON)
         link.send_registration()
-        self.clock.call_later(REGISTER_TIMEOUT, self._check_registered, link)
+        self.hub.timers.call_later(REGISTER_TIMEOUT, self._check_registered, link)
 
     def _check_registered(self, link: DirectLink) -> None:
         if not link.registered and not link.ended:

@@ -216,7 +216,7 @@ class DirectPeers:
         self._update_allow_list()
         self._link.control("hub.introduced", {"ref": introduction.ref, **self.own_addresses()})
         self.check_grants(peer)
-        self._link.clock.call_later(HEAD_START, self._dial, peer)
+        self._link.timers.call_later(HEAD_START, self._dial, peer)
 
     def _check_introduction(self, introduction: Introduction) -> int:
         """Check whether to accept direct calls from a spoke that the hub introduces. Return when that spoke's
@@ -333,7 +333,7 @@ class DirectPeers:
         if peer.link is not None:
             peer.link.close(code, reason)
         # Removing the peer from the allow list now would cut the connection before the close reason has arrived.
-        self._link.clock.call_later(CLOSE_LINGER, self._update_allow_list)
+        self._link.timers.call_later(CLOSE_LINGER, self._update_allow_list)
         peer.signal()
 
     def revoke(self, node_id: str, reason: str) -> None:

@@ -23,7 +23,7 @@ from broker.protocol.calls.result_cache import (
 from broker.protocol.codec import decode
 from broker.protocol.registration import Operation
 from broker.protocol.wire import CloseCode
-from broker.runtime.clock import Clock
+from broker.runtime.clock import Clock, TimerGroup
 from broker.spoke.calls.operations import Call, Offer, raw_offer
 from broker.spoke.calls.server import CallServer, unknown_result_error, unknown_result_offer
 
@@ -51,8 +51,8 @@ class CallResumer:
     """Serves the calls that their callers resume through the hub after losing a direct connection. It owns the spoke's
     result cache, and answers from that and from the handlers that are still running."""
 
-    def __init__(self, offers: Mapping[str, Offer], clock: Clock) -> None:
-        self._offers, self._clock = offers, clock
+    def __init__(self, offers: Mapping[str, Offer], clock: Clock, timers: TimerGroup) -> None:
+        self._offers, self._clock, self._timers = offers, clock, timers
         self.cache = ResultCache()
         self.counts = {"resumed": 0, "forgotten": 0}
         """Counters of the calls of lost direct connections that were ``resumed`` here through the hub, and of those
@@ -75,7 +75,7 @@ class CallResumer:
             self._forget(results)
             return
         self.cache.on_closed(results, self._clock.monotonic())
-        self._clock.call_later(RETENTION_SECONDS, self._tick)
+        self._timers.call_later(RETENTION_SECONDS, self._tick)
 
     def on_caller_gone(self, caller: str) -> None:
         """Cancel the calls left over from a caller's ended automatic direct connections, because it has left the hub

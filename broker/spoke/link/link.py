@@ -37,7 +37,7 @@ from broker.protocol.messages import MAX_PATTERNS_PER_MESSAGE, ClusterHubsMessag
 from broker.protocol.registration import check_registration, parse
 from broker.protocol.ticket import Ticket
 from broker.protocol.wire import HUB_TOPIC_PREFIXES, MAX_HUB_FRAME_BYTES, RESERVED_PREFIXES, CloseCode
-from broker.runtime.clock import Clock
+from broker.runtime.clock import Clock, TimerGroup
 from broker.runtime.ffi import Handler, SwarmHandler
 from broker.spoke.component import Acceptor, ConnectedHub, Control
 from broker.spoke.link.connections import PeerConnections
@@ -108,6 +108,8 @@ class Link:
         rng: Random,
     ) -> None:
         self._listener, self._network, self.clock, self.rng = listener, network, clock, rng
+        self.timers = TimerGroup(clock)
+        """The timers of the link and the components that need no other cancelling than by `close`."""
         self.configure(secret, options)
         self.controls: Mapping[str, Control] = {"hub.register": self.on_register, "hub.realm": self._on_cluster_update}
         self.peer_connections = PeerConnections(lambda: self.transport, PendingConnections(self._admit), clock, rng)
@@ -277,6 +279,7 @@ class Link:
 
     async def close(self) -> None:
         self._closing = True
+        self.timers.close()
         self.hubs.save()
         self._signal()
         await self._dialler.stop()
@@ -459,7 +462,7 @@ class Link:
         if (invite := self.hubs.invite_for(node_id)) is not None:
             registration["invite"] = invite  # on every connect, because the reply to the first may have been lost
         self.control("hub.register", registration)
-        self.clock.call_later(REGISTER_TIMEOUT, self._check_registered, conn, 0, REGISTER_TIMEOUT)
+        self.timers.call_later(REGISTER_TIMEOUT, self._check_registered, conn, 0, REGISTER_TIMEOUT)
         self._signal()
 
     def _check_registered(self, conn: int, bytes_before: int, waited: float) -> None:
@@ -470,7 +473,7 @@ class Link:
         stats = self.stats()
         carried = 0 if stats is None else stats.bytes_sent + stats.bytes_received
         if carried - bytes_before >= MIN_REGISTER_BYTES and waited < MAX_REGISTER_TIME:
-            self.clock.call_later(REGISTER_TIMEOUT, self._check_registered, conn, carried, waited + REGISTER_TIMEOUT)
+            self.timers.call_later(REGISTER_TIMEOUT, self._check_registered, conn, carried, waited + REGISTER_TIMEOUT)
             return
         self.disconnect("no hub.register in time")
         self.set_failure(Unreachable("the hub accepted the connection but sent no hub.register"))
