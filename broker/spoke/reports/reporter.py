@@ -236,7 +236,7 @@ class Reporter(Component, Observer):
 
     def _prune(self) -> None:
         """Free the memory used for delivery reports about event sequences that no subscription tracks any more. This
-        does nothing until the number of stored sequences has doubled since the last cleanup."""
+        does nothing until the number of stored sequences has grown by an eighth since the last cleanup."""
         if len(self._tallies) > self._prune_at:
             matching = self._subscriptions.matching
             self._tallies = {
@@ -244,7 +244,7 @@ class Reporter(Component, Observer):
                 for key, tally in self._tallies.items()
                 if any(subscription.verdict_of(key) for subscription in matching(key[0]))
             }
-            self._prune_at = max(MAX_PENDING, 2 * len(self._tallies))
+            self._prune_at = max(MAX_PENDING, len(self._tallies) * 9 // 8)
 
     def _send_in_chunks(self, rows: list[bytes]) -> None:
         limit = min(MAX_REPORT_BYTES, self._link.max_frame_bytes) - ENVELOPE_BYTES
