@@ -9,7 +9,7 @@ import math
 import re
 import ssl
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
@@ -40,13 +40,19 @@ class Certificate:
 
     def __init__(self, cert: Path, key: Path) -> None:
         self.context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        self.on_new_context: Callable[[ssl.SSLContext], None] = lambda _context: None
+        """Called when `context` is replaced. A context keeps one certificate for each type of key and cannot forget
+        one, so each certificate gets a new context."""
         self.load(cert, key)
 
     def load(self, cert: Path, key: Path) -> None:
         """Use and watch these files from now on. Raise ConfigError, and change nothing, if they cannot be used."""
         files = FileWatcher(cert, key)
-        check_certificate(cert, key)  # a mismatch would break the live context
-        pem = _load_into(self.context, cert, key, "web.cert")
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        pem = _load_into(context, cert, key, "web.cert")
+        _load_into(self.context, cert, key, "web.cert")  # for a connection that is being accepted with it
+        self.context = context
+        self.on_new_context(context)
         self._cert, self._key, self._files, self.expiry = cert, key, files, CertificateExpiry(cert, log)
         self.expiry.on_loaded(pem)
 

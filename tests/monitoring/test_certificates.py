@@ -1,5 +1,6 @@
 """The expiry of a hub's or relay's TLS certificate, as a metric and in the log."""
 
+import asyncio
 import logging
 import ssl
 import subprocess
@@ -11,6 +12,7 @@ import aiohttp
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from broker.config.values import split_address
 from broker.lab.authority import Authority
 from broker.monitoring.certificates import CertificateExpiry, earliest_expiry
 from broker.relay_server import RelayConfig, RelayServer
@@ -67,6 +69,21 @@ async def test_the_metric_and_the_log_follow_the_certificate_in_use(server, tmp_
 async def test_without_tls_there_is_no_expiry(server):
     async with server() as url:
         assert await days_left(url) is None
+
+
+async def test_a_renewed_certificate_may_have_another_type_of_key(tmp_path):
+    cert, key = tmp_path / "cert.pem", tmp_path / "key.pem"
+
+    def renew(*new_key):
+        command = ["openssl", "req", "-x509", "-nodes", "-subj", "/CN=hub", "-keyout", key, "-out", cert, "-newkey"]
+        subprocess.run([*command, *new_key], check=True, capture_output=True)
+        return cert.read_text()
+
+    renew("ec", "-pkeyopt", "ec_paramgen_curve:P-256")
+    async with a_hub(http="127.0.0.1:0", web={"cert": cert, "key": key}) as running:
+        renewed, address = renew("rsa:2048"), split_address(running.http_address)
+        await asyncio.to_thread(ssl.get_server_certificate, address)  # a connection makes the hub check the files
+        assert await asyncio.to_thread(ssl.get_server_certificate, address) == renewed
 
 
 def test_the_log_warns_daily_and_at_the_moment_of_expiry(tmp_path, caplog):
