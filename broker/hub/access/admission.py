@@ -367,7 +367,9 @@ class Admission(Component):
         """Return whether ``secret`` belongs to a usable invite that another hub could also accept. Such an invite must
         go to `claim` instead of `redeem`."""
         shared = self.shared_invites
-        return shared is not None and shared.is_contested and self._find_invite(node_id, secret) is not None
+        if shared is None or not shared.is_contested or self._is_full_for(node_id):
+            return False
+        return self._find_invite(node_id, secret) is not None
 
     def claim(self, node_id: str, secret: object, on_done: Callable[[bool], None] = lambda _decided: None) -> bool:
         """Start to redeem an invite for which `needs_claim` is true, and return False if too many are waiting.
@@ -395,9 +397,20 @@ class Admission(Component):
         spent."""
         return (found := self._find_invite(node_id, secret)) is not None and self._spend(found, node_id)
 
+    def explain_unredeemed(self, node_id: str, secret: object) -> str | None:
+        """Return why `redeem` failed although the invite is usable, or None if it is not usable."""
+        if self._find_invite(node_id, secret) is None:
+            return None
+        if self._is_full_for(node_id):
+            return f"the invite is valid, but the hub has admitted {MAX_ENTRIES:,} NodeIds, which is its limit"
+        return "the invite is valid, but the hub cannot save the admission; see its log"
+
+    def _is_full_for(self, node_id: str) -> bool:
+        return node_id not in self._state.admitted and len(self.policy.allow) >= MAX_ENTRIES
+
     def _spend(self, found: Invite, node_id: str) -> bool:
         state = self._state
-        if node_id not in state.admitted and len(self.policy.allow) >= MAX_ENTRIES:
+        if self._is_full_for(node_id):
             log.error("an invite cannot be used: %d NodeIds are admitted, which is the limit", MAX_ENTRIES)
             return False
         version, scopes = state.admitted.get(node_id, (0, ()))

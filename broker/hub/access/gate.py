@@ -151,6 +151,8 @@ class Gate(Component):
             return self._admit(conn, node_id, True, 0)
         if invite is None:
             self._refuse(conn, node_id, NOT_ADMITTED)
+        elif reason := self._admission.explain_unredeemed(node_id, invite):
+            self._refuse(conn, node_id, f"not admitted: {reason}", logged=reason)
         else:
             spent = "not admitted: the invite of this ticket is spent, expired or not of this hub"
             self._refuse(conn, node_id, spent, logged="its invite is spent, expired or for another hub")

@@ -58,6 +58,17 @@ async def test_an_invite_admits_one_node_id_once_and_for_good(tmp_path: Path) ->
         assert await refusal_code(Ticket.decode(ticket).encode()) == CloseCode.NOT_ADMITTED
 
 
+async def test_a_full_allow_list_is_named_and_spends_no_invite(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with closed_hub(tmp_path) as hub:
+        await join(await invited(hub))
+        ticket = await invited(hub)
+        with monkeypatch.context() as patch:
+            patch.setattr("broker.hub.access.admission.MAX_ENTRIES", 1)
+            with pytest.raises(Refused, match="the invite is valid, but the hub has admitted 1 NodeIds"):
+                await join(ticket)
+        await join(ticket)
+
+
 async def test_the_file_holds_no_secret(tmp_path: Path) -> None:
     async with closed_hub(tmp_path) as hub:
         secret = Ticket.decode(await invited(hub, ttl=60)).secret
