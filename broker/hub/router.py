@@ -16,7 +16,7 @@ from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.sessions import Sessions
 from broker.hub.spokes.silence import SilenceWatch
 from broker.hub.topics.messages import TopicMessages
-from broker.protocol.codec import decode
+from broker.protocol.codec import OTHER_ENVELOPE, decode, has_other_envelope
 
 __all__ = ["Router"]
 
@@ -72,6 +72,7 @@ class Router:
         if session.silent_since is not None:
             self._silence.on_heard(session)
         routes, dirty, events = self._routes, self.scheduler.dirty, self._events
+        frame = b""
         try:
             for frame in frames:
                 message = decode(frame)
@@ -86,7 +87,7 @@ class Router:
             if session.batch_events:
                 events.charge_rate_limit(session)
         except FrameError as error:
-            self.sessions.close(conn, error.close_code, str(error))
+            self.sessions.close(conn, error.close_code, OTHER_ENVELOPE if has_other_envelope(frame) else str(error))
 
     def _resume(self, conn: int, frames: list[bytes]) -> None:
         self.frames(conn, frames)

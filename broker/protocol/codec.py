@@ -26,6 +26,7 @@ __all__ = [
     "MAX_FRAME_BYTES",
     "MAX_NESTING",
     "MAX_REQUEST_ID",
+    "OTHER_ENVELOPE",
     "FrameReader",
     "Message",
     "Parts",
@@ -39,6 +40,7 @@ __all__ = [
     "encode",
     "encode_again",
     "frame",
+    "has_other_envelope",
     "new_tuple",
     "request_id_of",
 ]
@@ -50,6 +52,9 @@ MAX_REQUEST_ID = 128
 """The maximum length of a call's ``requestId``, in characters. A prefixed UUID fits three times."""
 
 HEADER_BYTES = 4
+
+OTHER_ENVELOPE = 'the message has "payload", which is ignored, and no "detail"; send {"type", "detail"}'
+"""The error message for a frame of which `has_other_envelope` is true."""
 
 new_tuple = tuple.__new__
 """Builds a NamedTuple in half the time of its own constructor, which is written in Python. Every message needs one."""
@@ -105,6 +110,16 @@ def decode(frame: bytes, into: type[Message] = Message) -> Message:
         _check_nesting(value)
     meta = value.get("meta")
     return new_tuple(into, (kind, value.get("detail"), meta if type(meta) is dict else None))
+
+
+def has_other_envelope(frame: bytes) -> bool:
+    """Return whether a frame has ``payload`` and no ``detail``, as in later versions of the base specification's
+    package. It then decodes as a message without a payload, which a receiver should report with `OTHER_ENVELOPE`."""
+    try:
+        value = orjson.loads(frame) if b'"payload"' in frame else None
+    except orjson.JSONDecodeError:
+        return False
+    return type(value) is dict and "payload" in value and "detail" not in value
 
 
 def decode_batch(frames: list[bytes], into: type[M]) -> list[M]:

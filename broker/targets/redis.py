@@ -15,7 +15,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Final, Literal, Self
 
 from broker.errors import BrokerError, ConnectionLost, FrameError
-from broker.protocol.codec import MAX_FRAME_BYTES, decode, encode
+from broker.protocol.codec import MAX_FRAME_BYTES, OTHER_ENVELOPE, decode, encode, has_other_envelope
 from broker.protocol.wire import CloseCode
 from broker.redis.channels import RedisChannels, check_channel_prefix
 from broker.redis.server import RedisFails, Server, pauses, unwrap_group
@@ -84,7 +84,7 @@ class RedisEventTarget:
         self._batch: list[tuple[str, bytes]] = []
         """The topics and payloads that are currently being sent to Redis."""
         self._queued = 0
-        self._refused = False
+        self._refused = self._has_reported_envelope = False
         self._work = asyncio.Event()
         self._ending: Close | None = None
         self._close: Close | None = None
@@ -244,6 +244,9 @@ class RedisEventTarget:
         except FrameError as error:
             self._listeners.emit(Event(ERROR, error))
         else:
+            if event.detail is None and not self._has_reported_envelope and has_other_envelope(data):
+                self._has_reported_envelope = True
+                log.warning("an event of type %r from Redis is delivered empty: %s", event.type[:80], OTHER_ENVELOPE)
             self._listeners.emit(event)
 
     def _report_error(self, error: BrokerError) -> None:

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import orjson
 
 from broker.errors import CallTimeout, Closed, EventTooLarge, FrameError, NotJson, TopicError
-from broker.protocol.codec import encode
+from broker.protocol.codec import OTHER_ENVELOPE, encode, has_other_envelope
 from broker.protocol.headers import check_headers
 from broker.protocol.topics.patterns import matches
 from broker.redis.channels import RedisChannels
@@ -319,6 +319,8 @@ class RedisBridge:
         try:
             event = event_of(data, channel)
             if self._matches_inbound(event.type) and "author" not in (event.meta or ()):
+                if event.detail is None and has_other_envelope(data):
+                    self._warn("envelope", f"an event of type {event.type[:80]!r} is published empty: {OTHER_ENVELOPE}")
                 await self._spoke.publish(
                     event.type, event.detail, id=self._id_prefix + id, headers=self._headers_of(event)
                 )

@@ -133,6 +133,17 @@ class TestTargetsOfOneServer:
             assert (await recorder.wait_for())[0].detail == 1
             assert [type(error) for error in errors.details] == [FrameError]
 
+    async def test_a_payload_without_detail_is_logged_once(
+        self, server: Path, caplog: pytest.LogCaptureFixture
+    ) -> None:
+        async with a_client(server) as client, create_redis_event_target(client) as target:
+            recorder = EventRecorder(target, "t")
+            await until(lambda: redis_subscriptions(target))
+            for _ in range(2):
+                await client.publish("t", b'{"type": "t", "id": "1", "payload": 7}')
+            await until(lambda: recorder.details == [None, None])
+            assert caplog.text.count('has "payload"') == 1
+
     async def test_local_types_published_by_other_clients_are_not_emitted(self, server: Path) -> None:
         async with a_client(server) as client, create_redis_event_target(client) as target:
             every, closes, errors = (

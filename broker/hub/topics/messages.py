@@ -14,7 +14,7 @@ from broker.hub.session import Session
 from broker.hub.sessions import MAX_ABOUT_CHARS, Sessions
 from broker.hub.topics.holding import HeldEvent, Holding, Throttle
 from broker.hub.topics.topics import Topics
-from broker.protocol.codec import Message, encode
+from broker.protocol.codec import OTHER_ENVELOPE, Message, encode, has_other_envelope
 from broker.protocol.messages import (
     PauseMessage,
     ProgressMessage,
@@ -132,6 +132,8 @@ class TopicMessages(Component):
                 ingress = self._throttle if throttled else state.ingress
                 ingress.ingest(state, session.peer, session.node_id, meta["epoch"], meta["seq"], frame)
             elif self._holding.admit_unsequenced(session, topic, len(frame)):
+                if message.detail is None and has_other_envelope(frame):
+                    self._sessions.send_error(session.peer, "VALIDATION_ERROR", OTHER_ENVELOPE, topic)
                 self._publish_unsequenced(session, message)
         except TopicError as error:
             self._sessions.send_error(session.peer, error.code, str(error), topic)
