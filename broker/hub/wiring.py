@@ -30,6 +30,7 @@ from broker.hub.cluster_queries import ClusterQueries
 from broker.hub.cluster_state import Cluster
 from broker.hub.component import Component, Scheduler
 from broker.hub.console.health import Health
+from broker.hub.console.history import TopicHistory
 from broker.hub.console.watch import ConsoleWatch
 from broker.hub.data_dir import HubState
 from broker.hub.gossip.messages import OpenBatch, SwarmMessages
@@ -304,6 +305,7 @@ class HubRouter(Router):
         )  # fmt: skip
         savings = GossipSavings(sessions, topics, swarms, cluster, metrics, clock)
         metrics.registry.register(savings)
+        TopicHistory(topics, admission, operations)
         health = Health(metrics.registry.collect, not_ready)
         self.watch = ConsoleWatch(
             config.name or "hub", sessions, topics, listings, operations, queries, health, scheduler, clock
