@@ -1,12 +1,14 @@
 """The console sends and shows numbers exactly, and says what an invite grants."""
 
+import re
 from typing import Literal
 
 from playwright.async_api import expect
+from pydantic import BaseModel
 
 from tests.browser.pages import IN_A_BROWSER
 from tests.browser.test_console import console, go, press, rows, shows
-from tests.rig import serving
+from tests.rig import serving, until
 
 pytestmark = IN_A_BROWSER
 
@@ -63,6 +65,38 @@ async def test_a_browser_that_rounds_refuses_large_integers_and_marks_them(page)
         await shows(page, "complete")
         await shop.publish("t", ID)
         await shows(page, "rounded by this browser")
+
+
+class Address(BaseModel):
+    street: str
+    floor: int | None = None
+    forward: "Address | None" = None
+
+
+async def test_optional_values_and_models_have_fields(page):
+    received = []
+
+    async def ship(to: Address, carrier: str | None, bill: Address | None = None, note: str | None = "none"):
+        received.append([to, carrier, bill, note])
+
+    async with console(page) as hub, serving(hub.ticket, "shop", ship=ship):
+        await go(page, "operations/ship")
+        to, bill = (page.get_by_role("group", name=re.compile(f"^{name}")) for name in ("to", "bill"))
+        await to.get_by_label("street").fill("High Street")
+        await press(page, "Call")
+        await until(lambda: received)
+        await shows(page, "Answered in")
+        await page.get_by_label("note").fill("leave at the door")
+        await to.get_by_label("floor").fill("3")
+        await to.get_by_label("forward").fill('{"street": "Mill Lane"}')
+        await bill.get_by_label("street").fill("Bank Street")
+        await press(page, "Call")
+        await until(lambda: len(received) == 2)
+    moved = Address(street="High Street", floor=3, forward=Address(street="Mill Lane"))
+    assert received == [
+        [Address(street="High Street"), None, None, "none"],
+        [moved, None, Address(street="Bank Street"), "leave at the door"],
+    ]
 
 
 async def test_an_invite_warns_when_the_hub_defines_no_scopes(page):

@@ -3,6 +3,7 @@ import { count, duration, explain, form, h, heading, labelled, link, numbers, pr
 import { parseInput, parseNumber } from "./json.js";
 
 const ITEMS = 100; // stream items that stay on the page
+const MAX_DEPTH = 8, MAX_FIELDS = 200; // beyond these, a nested object is typed as JSON
 
 export function operations({ hub, signal, about, watch }) {
   const search = searchField("Search operations");
@@ -59,16 +60,59 @@ function callPanel(hub, leaving, { operation, kind, description, input_schema })
 }
 
 /** Build form fields for the properties of a JSON Schema. The schema comes from a peer and may be malformed. */
-function fields(schema) {
-  const required = name => Array.isArray(schema.required) && schema.required.includes(name);
-  const all = Object.entries(schema?.properties ?? {}).map(([name, one]) => field(name, one ?? {}, required(name)));
-  if (all.length) return { elements: all, read: () => Object.fromEntries(all.map(one => [one.key, one.read()])) };
-  const whole = field("input", schema ?? {}, false);
+function fields(root) {
+  const form = { root, fieldsLeft: MAX_FIELDS }, schema = simplify(root, root);
+  if (hasProperties(schema)) return properties(form, schema, [], true);
+  const whole = field("input", schema, false);
   return { elements: [whole], read: whole.read };
 }
 
-function field(key, schema, required) {
-  const { type, description } = schema, placeholder = JSON.stringify(schema.default) ?? "";
+const isObject = value => value?.constructor === Object;
+const hasProperties = schema => isObject(schema.properties) && Object.keys(schema.properties).length > 0;
+
+/** Follow a schema's local `$ref`, and reduce "X or null" to X with `nullable`. Other unions stay, and are typed as JSON. */
+function simplify(schema, root, depth = 0) {
+  if (!isObject(schema) || depth > MAX_DEPTH) return {};
+  const { $ref, anyOf, oneOf, allOf, ...own } = schema, options = anyOf ?? oneOf ?? allOf;
+  if (typeof $ref === "string" && /^#(\/|$)/.test($ref)) {
+    const target = $ref.split("/").slice(1).reduce((at, key) => at?.[key.replaceAll("~1", "/").replaceAll("~0", "~")], root);
+    return { ...simplify(target, root, depth + 1), ...own };
+  }
+  const all = Array.isArray(options) ? options : Array.isArray(own.type) ? own.type.map(type => ({ type })) : [];
+  const others = all.filter(one => one?.type !== "null");
+  if (others.length !== 1) return own;
+  const only = simplify(others[0], root, depth + 1);
+  return { ...only, ...own, type: only.type ?? own.type, nullable: only.nullable || all.length > 1 };
+}
+
+/** Build the fields of an object, with a fieldset for each object in it. `isNeeded` is false within one that may stay empty. */
+function properties(form, schema, parents, isNeeded) {
+  form.fieldsLeft -= Object.keys(schema.properties).length;
+  const all = Object.entries(schema.properties).map(([key, given]) => {
+    const one = simplify(given, form.root), isRequired = Array.isArray(schema.required) && schema.required.includes(key);
+    const required = isRequired && !one.nullable, empty = isRequired && one.nullable ? null : undefined;
+    const isRecursive = one.properties === schema.properties || parents.includes(one.properties);
+    if (!hasProperties(one) || isRecursive || parents.length >= MAX_DEPTH || form.fieldsLeft <= 0) {
+      const element = field(key, one, required, required && isNeeded);
+      return { key, element, read: element.read, empty };
+    }
+    const inner = properties(form, one, [...parents, schema.properties], required && isNeeded);
+    const element = h("fieldset.stack", h("legend", key, " ", h("small", hint(!required && "optional", one.description))), inner.elements);
+    const isFilled = () => [...element.elements].some(input => input.value);
+    return { key, element, read: () => (required || isFilled() ? inner.read() : undefined), empty };
+  });
+  const read = () => Object.fromEntries(all.map(({ key, read, empty }) => {
+    const value = read();
+    return [key, value === undefined ? empty : value];
+  }));
+  return { elements: all.map(one => one.element), read };
+}
+
+const hint = (...parts) => parts.filter(one => typeof one === "string").join(" · ");
+
+/** Build one input. `required` makes the browser insist on a value, and `isMandatory` only omits the hint "optional". */
+function field(key, schema, isMandatory, required = isMandatory) {
+  const { type, description } = schema, placeholder = schema.default == null ? "" : JSON.stringify(schema.default);
   const choices = Array.isArray(schema.enum) ? schema.enum : type === "boolean" && [true, false];
   const numeric = type === "number" || type === "integer", plain = !choices && type === "string";
   let input;
@@ -85,6 +129,6 @@ function field(key, schema, required) {
       throw new Error(`${key} ${error instanceof RangeError ? "cannot be sent exactly" : "is not JSON"}: ${error.message}`);
     }
   }
-  const hints = [!choices && (numeric || plain ? type : "JSON"), !required && "optional", description];
-  return Object.assign(labelled(key, hints.filter(one => typeof one === "string").join(" · "), input), { key, read });
+  const hints = hint(!choices && (numeric || plain ? type : "JSON"), !isMandatory && "optional", description);
+  return Object.assign(labelled(key, hints, input), { read });
 }
