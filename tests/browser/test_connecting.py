@@ -2,6 +2,7 @@
 
 import pytest
 
+from broker.transport.websocket.server import LOGIN_SECONDS
 from tests.browser.pages import IN_A_BROWSER, run, wait_for_value
 from tests.browser.test_broker_js import hub_for, join, joined, publish, subscribe
 from tests.rig import TIMEOUT, details, take, until
@@ -51,6 +52,26 @@ async def test_a_hub_at_its_limit_is_tried_again(page, site):
         await run(page, CONNECT + "window.second = connect(given).then(hub => hub.state);", hub.url)
         await wait_for_value(page, "sockets.length > 2")
         assert await run(page, "hub.close(); return second;") == "open"
+
+
+async def test_a_page_waits_for_its_login_as_long_as_the_hub_queues_it(page, site):
+    await page.clock.install()
+    await page.goto(f"{site}/app")
+    await page.clock.pause_at(await page.evaluate("Date.now() / 1000 + 5"))
+    async with hub_for(site) as hub:
+        code = """window.sockets = []; window.held = [];
+            window.WebSocket = class extends WebSocket { // the test decides when the hub's messages arrive
+                constructor(...given) { super(...given); sockets.push(this); }
+                set onmessage(handler) { super.onmessage = handler && (message => held.push(() => handler(message))); }
+            };
+            window.state = connect(given).then(hub => hub.state);"""
+        await run(page, CONNECT + code, hub.url)
+        for messages in (1, 2):  # the challenge, and then the answers to the login
+            await wait_for_value(page, "held.length", messages)
+            await page.clock.run_for(int(LOGIN_SECONDS - 1) * 1000)
+            assert await page.evaluate("sockets.map(one => one.readyState === one.OPEN)") == [True]
+            await run(page, "for (const deliver of held.splice(0)) deliver();")
+        assert await page.evaluate("state") == "open"
 
 
 async def test_the_time_allowed_for_a_message_grows_until_it_arrives(page, site):

@@ -123,6 +123,7 @@ async def test_html_in_every_string_stays_text_and_within_the_screen(page, width
     async with console(page, name=HTML) as hub, a_peer(hub.ticket) as peer:
         await expect(page.locator("#name")).to_have_text(HTML)
         odd = {"a": None, "b": {"enum": 1, "description": {"innerHTML": HTML}}, "c": {"enum": [{"innerHTML": 1}]}}
+        odd |= {"d": {"$ref": "#/properties/d"}, "e": {"$ref": "#"}, "f": {"anyOf": [None, 1]}, "g": {"$ref": "#/x/y"}}
         schema = {"properties": {HTML: {"enum": [HTML], "description": HTML}, **odd}, "required": 7}
         offer = {"id": "odd", "kind": "subscription", "description": HTML, "inputSchema": schema}
         peer.send("hub.register", {"name": HTML + "w" * 80, "operations": [offer]})
@@ -238,7 +239,10 @@ async def test_a_newcomer_follows_the_link_and_the_hub_is_killed(page, tmp_path)
         await expect(rows(page, "Admissions").filter(has_text="(you)")).to_contain_text("admin")
         await go(page, "tail/t")
         await shows(page, "complete")
-        await run(page, "window.author = await (await import('/broker.js')).connect(); await author.publish('t', 1);")
+        await run(page, """
+            const keyPair = await (await import("/key.js")).consoleKeyPair();
+            window.author = await (await import("/broker.js")).connect(undefined, { keyPair });
+            await author.publish("t", 1);""")  # fmt: skip
     await shows(page, "pending")
     with in_a_terminal("--http", link.split("/")[2], "--data", tmp_path):
         await run(page, "await author.publish('t', 2);")

@@ -40,6 +40,8 @@ from broker.runtime.clock import Clock
 
 __all__ = ["RESTART_GRACE", "ReceiptService"]
 
+OBSERVER: Final = "observer"
+"""The capability by which a client that only watches, such as the console, asks to be left out of receipts."""
 RESTART_GRACE: Final = 45.0
 """Seconds after a hub crash for which ``hub.receipts`` marks its answers as partial, because subscribers that were not
 saved may still be reconnecting. It covers a spoke's longest backoff and one attempt."""
@@ -131,13 +133,15 @@ class ReceiptService(Component):
     def on_unsubscribe(self, session: Session, patterns: Iterable[str]) -> None:
         """Remember the patterns from which a connection has just unsubscribed, so that delivery receipts can still list
         it."""
+        if not _is_listed(session):
+            return
         self._count_evictions(
             self._departures.on_unsubscribe(session.node_id, session.name, patterns, self._clock.monotonic())
         )
         self._note_change()
 
     def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
-        if not session.is_hub:
+        if _is_listed(session):
             patterns = self._subscriptions.patterns(session.peer)
             self._count_evictions(
                 self._departures.on_disconnect(session.node_id, session.name, patterns, self._clock.monotonic())
@@ -185,7 +189,7 @@ class ReceiptService(Component):
         capacity = MAX_DEPARTURES
         for session in self._sessions.values():
             patterns = self._subscriptions.patterns(session.peer)
-            if patterns and not session.is_hub:
+            if patterns and _is_listed(session):
                 saved = tuple(islice(patterns, min(capacity, MAX_PATTERNS)))
                 capacity -= len(saved)
                 final &= len(saved) == len(patterns)
@@ -244,7 +248,7 @@ class ReceiptService(Component):
             if query.max_offline is None or now - departure.at < query.max_offline:
                 rows[node_id] = _row(node_id, departure.name, "offline", round(now - departure.at, 3))
         for peer in self._subscriptions.match(query.topic):
-            if (session := self._sessions.get(peer)) is None or session.is_hub:
+            if (session := self._sessions.get(peer)) is None or not _is_listed(session):
                 continue
             if session.liveness is not Liveness.ABSENT:
                 status = "behind" if REPORTS in session.registration.capabilities else "unreported"
@@ -257,6 +261,11 @@ class ReceiptService(Component):
             if (position := self._positions.get(node_id, key)) is not None:
                 row["status"] = position.outcome(query.seq, query.last or query.seq) or row["status"]
         return rows
+
+
+def _is_listed(session: Session) -> bool:
+    """Return whether receipts list a connection's subscriptions."""
+    return not session.is_hub and OBSERVER not in session.registration.capabilities
 
 
 def _row(node_id: str, name: str, status: str, offline_for: float | None) -> Row:

@@ -222,7 +222,7 @@ RULES: Final = (
             `--discard-dead`. Both apply to all open dead letters, unless you choose some with `--id N`.
             """,
         console=Console(
-            "They failed their last attempt. Fix the handler, then redeliver them with “broker group --retry-dead”.",
+            "They failed their last attempt. Open the group to see why, and to retry or discard them.",
             "topics",
         ),
     ),

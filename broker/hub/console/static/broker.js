@@ -19,6 +19,7 @@ const PING_TIMEOUT = 10e3; // idle milliseconds before a ping, and the time allo
 // Milliseconds without a message after which a connection counts as dead. A page cannot see part of a message arrive,
 // and 1 MiB takes 33 s at 256 kbit/s. On a slower link the limit doubles until the message gets through.
 const MIN_SILENCE = 40e3, MAX_SILENCE = 640e3;
+const LOGIN_TIMEOUT = 30e3; // milliseconds for a WebSocket to open, and again for its login, which a busy hub queues
 const EXPLAIN_TIMEOUT = 3e3; // milliseconds in which the hub must say why it refused a WebSocket
 const UNEXPLAINED_ATTEMPTS = 4; // how often a first connection may fail although the hub says that it would accept it
 const HEAD_TIMEOUT = 10e3; // milliseconds for which events wait for the hub to say where each topic continues
@@ -135,8 +136,8 @@ async function storedKeyPair() {
     request.onerror = () => reject(request.error);
   });
   const fresh = await crypto.subtle.generateKey("Ed25519", false, ["sign"]), db = indexedDB.open("broker");
-  // The console takes over only a key without `created`, which it may have shared with pages of an earlier release.
-  db.onupgradeneeded = () => db.result.createObjectStore("keys").add({ ...fresh, created: Date.now() }, 0);
+  // The console takes over only a key without `forPages`, which it shared with pages in an earlier release (key.js).
+  db.onupgradeneeded = () => db.result.createObjectStore("keys").add({ ...fresh, forPages: true }, 0);
   const keys = await result((await result(db)).transaction("keys").objectStore("keys").get(0));
   db.result.close();
   return keys;
@@ -790,7 +791,8 @@ class Hub extends EventTarget {
   }
   #tick() {
     const now = Date.now(), isOpen = this.state === "open", silence = now - this.#lastReceivedAt;
-    if (this.#waitingSince && now - this.#waitingSince > PING_TIMEOUT && (!isOpen || silence > this.#maxSilence)) {
+    const allowed = !isOpen && this.#route.host ? LOGIN_TIMEOUT : PING_TIMEOUT;
+    if (this.#waitingSince && now - this.#waitingSince > allowed && (!isOpen || silence > this.#maxSilence)) {
       if (isOpen) this.#maxSilence = Math.min(2 * this.#maxSilence, MAX_SILENCE);
       return this.#onDisconnect("the hub is not responding");
     }
@@ -812,7 +814,7 @@ class Hub extends EventTarget {
     this.#send("topic.sync", {});
   }
   #registration() {
-    const capabilities = ["topic.begin", "topic.pending", "hub.leaving"];
+    const capabilities = ["topic.begin", "topic.pending", "hub.leaving", ...(this.#options.observer ? ["observer"] : [])];
     return { name: this.#options.name, operations: [...this.#operations.values()], capabilities };
   }
   async #login({ nonce }, socket) {
@@ -839,6 +841,7 @@ class Hub extends EventTarget {
     const { type, detail } = message, id = detail?.requestId, all = this.#subscriptions;
     if (type === "hub.challenge") {
       this.hubId = detail.hub;
+      if (this.#route.host) this.#waitingSince = Date.now(); // the hub's time limit for the login starts here
       return this.#login(detail, this.#socket);
     }
     if (type === "hub.welcome") return (this.nodeId = detail.id);

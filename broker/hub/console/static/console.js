@@ -2,7 +2,9 @@
 import { connect } from "./broker.js";
 import { explain, form, h, labelled, moment, set, short } from "./dom.js";
 import { access } from "./access.js";
+import { group } from "./group.js";
 import { parseMessage } from "./json.js";
+import { consoleKeyPair } from "./key.js";
 import { now } from "./now.js";
 import { operations } from "./operations.js";
 import { spokes } from "./spokes.js";
@@ -10,6 +12,7 @@ import { tail } from "./tail.js";
 import { topics } from "./topics.js";
 
 const PAGES = new Map(Object.entries({ now, spokes, topics, operations, tail, access }));
+const SUBPAGES = new Map([["group", { page: group, under: "topics" }]]); // these have no link in the header
 const NOT_ADMITTED = 4032;
 const $ = selector => document.querySelector(selector), main = $("main");
 const capital = word => word[0].toUpperCase() + word.slice(1);
@@ -42,26 +45,28 @@ function watch(signal, list, view) {
 }
 
 /** Call one of the hub's listing operations and return the rows of all its pages. */
-async function listing(signal, operation) {
+async function listing(signal, operation, input) {
   const rows = [];
-  for (let after; ; ) {
-    const page = await hub.call(operation, { after }, { signal });
+  for (let after, incomplete; ; ) {
+    const page = await hub.call(operation, { ...input, after }, { signal });
     rows.push(...page.rows);
-    if (!(after = page.next)) return { ...page, rows };
+    if (page.unanswered?.length || page.partial) incomplete = page;
+    if (!(after = page.next)) return { ...(incomplete ?? page), rows };
   }
 }
 
 function show() {
   const [, wanted, rest] = location.hash.match(/^#?([^/]*)\/?(.*)/), name = PAGES.has(wanted) ? wanted : "now";
+  const { page, under } = SUBPAGES.get(wanted) ?? { page: PAGES.get(name), under: name };
   visit?.abort();
   const { signal } = (visit = new AbortController());
-  for (const a of $("nav").children) a.ariaCurrent = a.hash === `#${name}` ? "page" : null;
-  main.replaceChildren(...PAGES.get(name)({
+  for (const a of $("nav").children) a.ariaCurrent = a.hash === `#${under}` ? "page" : null;
+  main.replaceChildren(...page({
     hub,
     signal,
     about: new URLSearchParams(`about=${rest}`).get("about"), // decodes, and never throws
     watch: (list, view) => watch(signal, list, view),
-    listing: operation => listing(signal, operation),
+    listing: (operation, input) => listing(signal, operation, input),
     whileOpen: work => whileOpen(signal, work),
   }));
   main.focus({ preventScroll: true });
@@ -106,7 +111,8 @@ function showLogin(error) {
 async function enter(token) {
   main.replaceChildren(h("p.dim", "Connecting…"));
   try {
-    hub = await connect(undefined, { name: "console", invite, token, parse: parseMessage });
+    const keyPair = token ? undefined : await consoleKeyPair();
+    hub = await connect(undefined, { name: "console", observer: true, invite, token, keyPair, parse: parseMessage });
   } catch (error) {
     return showLogin(error);
   }

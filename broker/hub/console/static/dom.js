@@ -100,7 +100,7 @@ export function table(ariaLabel, columns, { search, empty, rank = () => 0 }) {
     const hubs = entries.unanswered?.map(({ name, reason }) => `${name} (${reason})`).join(", ");
     set(Object.assign(missing, { hidden: !hubs }), hubs ? `This list lacks the hubs that did not answer: ${hubs}.` : "");
     const cut = entries.cut ? `Only the first ${count(entries.size)} rows are shown; “broker ls” lists all.` : "";
-    set(note, cut || (found.length ? "" : wanted ? "Nothing matches." : empty));
+    set(note, cut || (found.length ? "" : wanted ? "Nothing matches." : empty), "");
   }
   search?.addEventListener("input", draw);
   return Object.assign(element, {
@@ -108,7 +108,7 @@ export function table(ariaLabel, columns, { search, empty, rank = () => 0 }) {
       entries = next;
       draw();
     },
-    fail: error => set(note, explain(error)),
+    fail: error => set(note, explain(error), "bad"),
   });
 }
 

@@ -15,18 +15,20 @@ export function topics({ watch, about }) {
     numbers("Behind", "behind", count, "warn"),
     { title: "Slowest", value: row => row.slowest, width: 1.6 },
   ], { search, empty: "No topic has events or subscribers yet.", rank: row => 2 * !!row.behind + !!row.lost });
-  const groups = table("Groups", [
-    { title: "Group", value: row => row.name, width: 1.6 },
-    { title: "Topics", value: row => row.patterns.join(", "), width: 1.8 },
-    { title: "Members", value: row => row.members.join(", ") || "none", tone: row => (row.connected ? "" : "warn"), width: 2 },
-    numbers("Waiting", "waiting"),
-    numbers("In progress", "out"),
-    numbers("Oldest", "oldest", seconds => (seconds ? duration(seconds) : "")),
-    numbers("Failing", "failed", count, "warn"),
-    numbers("Dead letters", "dead", count, "bad"),
-    numbers("Lost", "lost", count, "bad"),
-  ], { search, empty: "There are no consumer groups.", rank: row => !!(row.dead || row.lost) + !row.connected });
+  const groups = groupTable({ search, empty: "There are no consumer groups." });
   watch("topics", all);
   watch("names", groups);
   return [heading("Topics", search), all, h("h2", "Consumer groups"), groups];
 }
+
+export const groupTable = options => table("Groups", [
+  { title: "Group", value: row => row.name, href: row => link("group", row.name), width: 1.6 },
+  { title: "Topics", value: row => row.patterns.join(", "), width: 1.8 },
+  { title: "Members", value: row => row.members.join(", ") || "none", tone: row => (row.connected ? "" : "warn"), width: 2 },
+  numbers("Waiting", "waiting"),
+  numbers("In progress", "out"),
+  numbers("Oldest", "oldest", seconds => (seconds ? duration(seconds) : "")),
+  numbers("Failing", "failed", count, "warn"),
+  numbers("Dead letters", "unhandled", count, "bad"),
+  numbers("Lost", "lost", count, "bad"),
+], { ...options, rank: row => !!(row.unhandled || row.lost) + !row.connected });
