@@ -6,16 +6,18 @@ peer, or waking from sleep. Losses and unrelated interfaces, such as those of co
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import fcntl
 import socket
 import struct
 from collections.abc import Callable, Iterator, Sequence
-from typing import Final, NamedTuple
+from typing import ClassVar, Final, NamedTuple
+from weakref import WeakValueDictionary
 
 from broker.runtime.clock import Clock, SystemClock, Timer
 
-__all__ = ["POLL_INTERVAL", "NetworkState", "NetworkWatch", "read_network_state"]
+__all__ = ["POLL_INTERVAL", "NetworkReader", "NetworkState", "NetworkWatch", "read_network_state"]
 
 POLL_INTERVAL: Final = 0.25
 """Seconds between two readings of the network's state."""
@@ -43,23 +45,62 @@ def read_network_state(addrs: Sequence[str]) -> NetworkState:
     return NetworkState(frozenset((*sources, *_default_routes())), SystemClock.suspended())
 
 
-class NetworkWatch:
-    """Polls ``read`` until `stop`, and calls ``on_change`` after each gain, with whether the machine has slept."""
+class NetworkReader(NamedTuple):
+    """Reads the machine's routes to ``addrs`` when it is called. Equal readers give equal results."""
 
-    def __init__(self, read: Callable[[], NetworkState], clock: Clock, on_change: Callable[[bool], None]) -> None:
-        self._read, self._clock, self._on_change = read, clock, on_change
-        self._state = read()
-        self._timer: Timer = clock.call_later(POLL_INTERVAL, self._poll)
+    read: Callable[[Sequence[str]], NetworkState]
+    addrs: tuple[str, ...]
+
+    def __call__(self) -> NetworkState:
+        return self.read(self.addrs)
+
+
+class NetworkWatch:
+    """Polls ``read`` until `stop`, and calls ``on_change`` after each gain, with whether the machine has slept.
+
+    The watches of one event loop that have equal readers share their readings. Otherwise a process with thousands of
+    spokes would have no time left to reconnect them.
+    """
+
+    def __init__(self, read: NetworkReader, clock: Clock, on_change: Callable[[bool], None]) -> None:
+        self._poller = _Poller.shared(read, clock)
+        self._poller.listeners[self] = on_change
 
     def stop(self) -> None:
-        self._timer.cancel()
+        self._poller.remove(self)
+
+
+class _Poller:
+    """Reads the network's state for as long as it has listeners."""
+
+    _running: ClassVar[WeakValueDictionary[tuple[int, NetworkReader], _Poller]] = WeakValueDictionary()
+
+    def __init__(self, key: tuple[int, NetworkReader], clock: Clock) -> None:
+        self._key, self._read, self._clock = key, key[1], clock
+        self._loop = asyncio.get_running_loop()  # held so that no other loop gets its id
+        self.listeners: dict[NetworkWatch, Callable[[bool], None]] = {}
+        self._state = self._read()
+        self._timer: Timer = clock.call_later(POLL_INTERVAL, self._poll)
+
+    @classmethod
+    def shared(cls, read: NetworkReader, clock: Clock) -> _Poller:
+        key = id(asyncio.get_running_loop()), read
+        if (poller := cls._running.get(key)) is None:
+            poller = cls._running[key] = cls(key, clock)
+        return poller
+
+    def remove(self, watch: NetworkWatch) -> None:
+        if self.listeners.pop(watch, None) is not None and not self.listeners:
+            self._timer.cancel()
+            del self._running[self._key]
 
     def _poll(self) -> None:
         self._timer = self._clock.call_later(POLL_INTERVAL, self._poll)
         before, self._state = self._state, self._read()
         slept = self._state.suspended - before.suspended >= MIN_SLEEP
         if slept or self._state.routes - before.routes:
-            self._on_change(slept)
+            for on_change in list(self.listeners.values()):
+                on_change(slept)
 
 
 def _source_address(address: str) -> str | None:

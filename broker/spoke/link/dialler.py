@@ -18,7 +18,7 @@ from random import Random
 from typing import Final, NamedTuple, Protocol
 
 from broker.discovery.connector import Connector
-from broker.discovery.routes import NetworkState, NetworkWatch
+from broker.discovery.routes import NetworkReader, NetworkWatch
 from broker.errors import Closed, ConnectError, ConnectionLost, Refused, Unreachable
 from broker.protocol.backoff import backoff_delay
 from broker.protocol.dial_failure import is_turned_away
@@ -82,7 +82,7 @@ class _Link(Protocol):
     def failure(self) -> ConnectError | Closed | None: ...
     def set_failure(self, failure: ConnectError) -> None: ...
     def dial_findings(self, node_id: str) -> str: ...
-    def network_reader(self) -> Callable[[], NetworkState] | None: ...
+    def network_reader(self) -> NetworkReader | None: ...
 
 
 class _Dial(NamedTuple):

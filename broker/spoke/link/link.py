@@ -18,7 +18,7 @@ from typing import Any, Protocol
 from broker import _gossip_ext as ext
 from broker.discovery.connector import Connector
 from broker.discovery.relays import leaves_loopback
-from broker.discovery.routes import NetworkState
+from broker.discovery.routes import NetworkReader
 from broker.discovery.ticket_file import TicketFile
 from broker.errors import (
     Closed,
@@ -187,12 +187,11 @@ class Link:
         self._bound.detach()
         self._bound.close(QUICK_CLOSE_TIMEOUT)
 
-    def network_reader(self) -> Callable[[], NetworkState] | None:
+    def network_reader(self) -> NetworkReader | None:
         """Return a function that reads the machine's routes to the hubs, or None if the transport does not use them."""
         if self._bound is None or (read := self._bound.read_network) is None:
             return None
-        addrs = self.hubs.likely_addresses()
-        return lambda: read(addrs)
+        return NetworkReader(read, tuple(self.hubs.likely_addresses()))
 
     def start(self, ticket: Ticket, file: TicketFile | None = None) -> None:
         """Start the task that connects to the ticket's hubs and reconnects whenever the connection is lost."""

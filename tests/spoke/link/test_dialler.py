@@ -119,6 +119,18 @@ async def test_only_a_new_route_or_sleep_ends_the_backoff():
     await link.close()
 
 
+async def test_spokes_of_one_process_share_their_readings_of_the_network():
+    network = FakeNetwork()
+    links = [network.start(ONE, backoff_first=1e9, backoff_most=1e9) for _ in range(20)]
+    await network.dial_number(20)
+    assert network.readings < 10
+    await links.pop(0).close()  # the one that began to read
+    await network.change("eth0", "wlan0")
+    await network.dial_number(20 + 19)
+    for link in links:
+        await link.close()
+
+
 async def test_a_registration_lasts_while_it_advances(monkeypatch):
     monkeypatch.setattr("broker.spoke.link.link.REGISTER_TIMEOUT", 0.01)
     network = FakeNetwork()
