@@ -85,7 +85,7 @@ class Reservations(Component):
         """
         topics: dict[str, float] = {}
         for state in self._registry.by_name.values() if self._subscriptions.patterns(peer) else ():
-            options = self._subscriptions.match(state.topic).get(peer)
+            options = self._subscriptions.options_of(peer, state.topic)
             if peer in state.gossip_subscribers:
                 continue  # it still receives the topic from the other members of the swarm
             if options is not None and options.policy == "block":

@@ -604,7 +604,7 @@ class Topics(Component, StoreListener):
             self._rewind_to(state, peer, after)
             return True
         if peer not in state.lagging:
-            ring.seek(peer, since, self.subscriptions.match(state.topic)[peer], self._clock.monotonic())
+            ring.seek(peer, since, self._options(state, peer), self._clock.monotonic())
             self._start_lagging(state, peer)
         else:
             self._rewind_to(state, peer, ring.index_after(ring.received_up_to(since)))
@@ -613,8 +613,13 @@ class Topics(Component, StoreListener):
         return True
 
     def _rewind_to(self, state: TopicState, peer: int, index: int) -> None:
-        state.ring.rewind(peer, index, self.subscriptions.match(state.topic)[peer], self._clock.monotonic())
+        state.ring.rewind(peer, index, self._options(state, peer), self._clock.monotonic())
         self._start_lagging(state, peer)
+
+    def _options(self, state: TopicState, peer: int) -> SubscribeOptions:
+        options = self.subscriptions.options_of(peer, state.topic)
+        assert options is not None, "only a subscriber is rewound"
+        return options
 
     def _start_lagging(self, state: TopicState, peer: int) -> None:
         self.lagging.send_replies()
@@ -683,7 +688,7 @@ class Topics(Component, StoreListener):
         self.lagging.on_unsubscribed(peer, removed)
         for state in self.matching(removed):
             self.lagging.flush_topic(state)
-            if peer not in self.subscriptions.match(state.topic):
+            if not self.subscriptions.count_matching(peer, state.topic):
                 self.lagging.leave(state, peer)
                 self.fan_out.release_acks(state)
             else:
@@ -710,7 +715,7 @@ class Topics(Component, StoreListener):
 
     def _update_pause_state(self, state: TopicState, peer: int) -> None:
         """Pause or resume the delivery of one topic to a subscriber whose patterns or pauses have changed."""
-        options = self.subscriptions.match(state.topic).get(peer)
+        options = self.subscriptions.options_of(peer, state.topic)
         if options is None:
             return
         paused = self._is_paused(peer, state.topic)

@@ -296,6 +296,17 @@ class SubscriptionTable:
             self._cache[topic] = found
         return found
 
+    def options_of(self, peer: Peer, topic: str) -> SubscribeOptions | None:
+        """Return the options with which a peer subscribes to ``topic``, or None if it does not. Unlike `match` after a
+        change of the table, this does not visit the other subscribers."""
+        if (cached := self._cache.get(topic)) is not None:
+            return cached.get(peer)
+        found = None
+        for subscribers in _walk(self._root, topic.split(".")):
+            if (options := subscribers.get(peer)) is not None:
+                found = options if found is None else found.stricter(options)
+        return found
+
     def count_matching(self, peer: Peer, topic: str) -> int:
         """Return how many of a peer's patterns match ``topic``."""
         return sum(peer in subscribers for subscribers in _walk(self._root, topic.split(".")))

@@ -110,7 +110,9 @@ def test_the_trie_finds_what_matches(steps: list[tuple[bool, int, str]], topic: 
         else:
             assert table.remove(peer, pattern) is ((peer, pattern) in model)
             model.discard((peer, pattern))
-        assert set(table.match(topic)) == {peer for peer, pattern in model if matches(pattern, topic)}
+        expected = {peer for peer, pattern in model if matches(pattern, topic)}
+        assert {peer for peer in range(1, 5) if table.options_of(peer, topic)} == expected
+        assert set(table.match(topic)) == expected
     assert len(table) == len(model)
     assert table.rows() == sorted((p, sum(q == p for _, q in model)) for p in {p for _, p in model})
     for peer in range(1, 5):
@@ -148,7 +150,9 @@ def test_the_strictest_options_of_several_patterns_apply() -> None:
         table.add(1, "a.*", one)
         table.add(1, "a.>", two)
         table.add(2, "a.b", OPTIONS)
+        assert table.options_of(1, "a.b") == policies[min(i, j)]
         assert table.match("a.b") == {1: policies[min(i, j)], 2: OPTIONS}
+        assert table.options_of(1, "a.b") == policies[min(i, j)]
     patient = SubscribeOptions(max_block=9.0)
     assert OPTIONS.stricter(patient) == patient.stricter(OPTIONS) == patient
 
