@@ -48,6 +48,9 @@ log = logging.getLogger("broker.hub")
 WATERMARK_INTERVAL: Final = 1.0
 """Seconds between the resume positions (watermarks) that the hub sends to subscribers. Up to this much of a stream is
 sent twice after a connection breaks."""
+MAX_WATERMARK_RATE: Final = 500
+"""The most periodic watermarks that the hub sends per second. With more subscribers their interval grows, or they would
+double the packets of a slow broadcast."""
 INTERVALS_PER_SWARM_WATERMARK: Final = 10
 """How many times less often gossip subscribers are sent a resume position (watermark) than stream subscribers, who get
 one every `WATERMARK_INTERVAL`.
@@ -158,7 +161,7 @@ class Watermarks:
         """The connections that wait to be told when they have caught up on past events, each with the tags that
         identify its requests."""
         self._sent_at = self._clock.monotonic()
-        self._intervals = 0
+        self._intervals = 0.0
         self._any_stale = False
         """Whether some subscriber has not yet been sent the hub's current resume position (watermark)."""
 
@@ -410,7 +413,7 @@ class Watermarks:
                 starts = [one for one in starts if not _may_have_returned(state, one)]
             rows += [[state.topic, *one] for one in self._lagging.rows_for(state, peer, starts)]
         for state, ends in self._evicting.items() if since is None else ():
-            if peer in self._subscriptions.match(state.topic):
+            if self._subscriptions.count_matching(peer, state.topic):
                 rows += [[state.topic, *one] for one in ends]
         # A resubscribing spoke may receive other topics by gossip, so it keeps its current watermark.
         detail: dict[str, Any] = {"at": rows, "mark": [self.incarnation, last_sent if resubscribe else number]}
@@ -459,7 +462,10 @@ class Watermarks:
             or any(
                 one.ring.sequences.newest_evicted_index >= one.ring.index_after_watermark(watermark) for one in states
             )
-            or any(at >= watermark and peer in self._subscriptions.match(topic) for topic, at in self._evicted.items())
+            or any(
+                at >= watermark and self._subscriptions.count_matching(peer, topic)
+                for topic, at in self._evicted.items()
+            )
         )
 
     def _unlisted_events(self, states: Sequence[TopicState], watermark: int) -> dict[TopicState, bool]:
@@ -502,14 +508,19 @@ class Watermarks:
     def next_deadline(self) -> float | None:
         """Return when subscribers are next due to be sent a resume position (watermark), or None if all hold the
         current one."""
-        return self._sent_at + WATERMARK_INTERVAL if self._registry.changed or self._any_stale else None
+        return self._sent_at + self._interval() if self._registry.changed or self._any_stale else None
+
+    def _interval(self) -> float:
+        return max(WATERMARK_INTERVAL, len(self._lagging.last_watermarks) / MAX_WATERMARK_RATE)
 
     def tick(self, now: float) -> None:
         """Send subscribers the hub's current resume position (watermark), if that is due. Gossip subscribers are
         included every `INTERVALS_PER_SWARM_WATERMARK` times."""
-        if (self._registry.changed or self._any_stale) and now >= self._sent_at + WATERMARK_INTERVAL:
-            self._intervals += 1
-            self.broadcast(swarms=self._intervals % INTERVALS_PER_SWARM_WATERMARK == 0)
+        if (self._registry.changed or self._any_stale) and now >= self._sent_at + (interval := self._interval()):
+            self._intervals += interval / WATERMARK_INTERVAL
+            if swarms := self._intervals >= INTERVALS_PER_SWARM_WATERMARK:
+                self._intervals = 0.0
+            self.broadcast(swarms=swarms)
             self._sent_at = now
 
     def broadcast(self, *, swarms: bool) -> tuple[str, int]:

@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import time
 from pathlib import Path
 
 from broker import SpokeOptions
@@ -128,6 +129,15 @@ async def test_watermarks_follow_events_and_skip_lagging_subscribers() -> None:
         assert len(await take(events, 9)) == 9
         await until(lambda: events.verdict == "complete")
         await until(lambda: events.marks[hub.node_id] == (incarnation, number + 2))
+
+
+async def test_many_subscribers_get_their_watermarks_less_often(monkeypatch) -> None:
+    monkeypatch.setattr("broker.hub.topics.watermarks.MAX_WATERMARK_RATE", 0.01)
+    async with a_hub() as hub, spokes(hub.ticket, "pub", "sub") as (pub, sub), sub.subscribe("a") as events:
+        await events.settle()
+        await pub.publish("a", 0)
+        await take(events, 1)
+        assert hub.router.topics.watermarks.next_deadline() > time.monotonic() + 50
 
 
 async def test_a_partly_refused_subscribe_reports_unknown_history() -> None:
