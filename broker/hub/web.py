@@ -10,7 +10,7 @@ import ipaddress
 import logging
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, Final, NamedTuple
 
 from aiohttp import web
@@ -131,13 +131,7 @@ class Web(Collector):
 
     def origins(self, bound: str) -> list[str]:
         """Return the allowed page origins: those in the config, followed by those of the bound ``HOST:PORT``."""
-        host, port = split_address(bound)
-        address = _parse_address(host)
-        if address.is_unspecified:
-            address = _parse_address("127.0.0.1" if address.version == 4 else "::1")
-        names = [str(address), "localhost"] if address.is_loopback else [str(address)]
-        scheme = "http" if self.tls is None else "https"
-        return [*self._config.origins, *(HubUrl.parse(f"{scheme}://{join_address(one, port)}").origin for one in names)]
+        return [*self._config.origins, *_own_origins("http" if self.tls is None else "https", bound)]
 
     def url(self, bound: str) -> str | None:
         """Return the WebSocket URL for clients on this machine, or None if ``web.enabled`` is false."""
@@ -217,6 +211,17 @@ class Web(Collector):
 
     def _is_proxy(self, address: Address) -> bool:
         return any(address in network for network in self._proxies)
+
+
+@lru_cache(maxsize=64)
+def _own_origins(scheme: str, bound: str) -> tuple[str, ...]:
+    """Return the origins of the pages that are served at the bound ``HOST:PORT``. Every login needs them."""
+    host, port = split_address(bound)
+    address = _parse_address(host)
+    if address.is_unspecified:
+        address = _parse_address("127.0.0.1" if address.version == 4 else "::1")
+    names = [str(address), "localhost"] if address.is_loopback else [str(address)]
+    return tuple(HubUrl.parse(f"{scheme}://{join_address(one, port)}").origin for one in names)
 
 
 def _is_forwarded(request: web.Request) -> bool:
