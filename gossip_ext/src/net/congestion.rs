@@ -1,4 +1,8 @@
-//! QUIC's default congestion controller, amended to recover immediately from an outage on a relay path.
+//! QUIC's default congestion controller, amended for round trips that a busy process or an outage has inflated.
+//!
+//! On a local network, a long round trip usually means that one end is short of CPU time. QUIC would spread each
+//! congestion window over it, and so send single packets, which cost both ends several times as much CPU time as
+//! bursts. So on such a path a window is sent as fast as when both ends are idle.
 //!
 //! A relay path runs over TCP, which delivers after an outage what UDP would have lost. QUIC then measures a round trip
 //! as long as the outage, and would send nothing for about as long again, for two reasons:
@@ -21,9 +25,12 @@ use iroh::endpoint::{Controller, ControllerFactory, ControllerMetrics, RttEstima
 use noq_proto::congestion::CubicConfig;
 
 /// A round trip counts as inflated if it takes this many times the path's shortest one, and at least
-/// `MIN_INFLATED_RTT`. Below that limit the default controller is unchanged.
+/// `MIN_INFLATED_RTT`.
 const INFLATED_RTT_FACTOR: u32 = 4;
 const MIN_INFLATED_RTT: Duration = Duration::from_secs(1);
+
+/// A path is local if its shortest round trip is below this. It is also the time for which noq sends in one burst.
+const LOCAL_RTT: Duration = Duration::from_millis(2);
 
 /// The times since a connection's last acknowledgement in which a new path is held back. Before them nothing is
 /// inflated by much, and after them the relay is presumed dead.
@@ -88,7 +95,7 @@ impl ControllerFactory for RecoveringCubic {
 #[derive(Debug)]
 struct Recovering {
     inner: Box<dyn Controller>,
-    /// The time in which a window is sent, while the measured round trip is longer than the limit.
+    /// The time in which a window is sent, while the measured round trip is longer than that.
     period: Option<Duration>,
     /// Whether the packet that was acknowledged last had an inflated round trip.
     is_ack_late: bool,
@@ -126,7 +133,11 @@ impl Controller for Recovering {
         let limit = (rtt.min() * INFLATED_RTT_FACTOR).max(MIN_INFLATED_RTT);
         // The estimate does not include this acknowledgement yet.
         self.is_ack_late = now.saturating_duration_since(sent) > limit;
-        self.period = (self.is_ack_late || rtt.get() > limit).then_some(limit);
+        let period = match rtt.min() < LOCAL_RTT {
+            true => LOCAL_RTT,
+            false => limit,
+        };
+        self.period = (self.is_ack_late || rtt.get() > period).then_some(period);
         self.inner.on_ack(now, sent, bytes, pn, app_limited, rtt);
     }
 
