@@ -101,6 +101,19 @@ def open_batch(
 def start_thread() -> None:
     """Run the extension's network (tokio) runtime on a dedicated thread. A second call does nothing."""
 
+def begin_batch() -> bool:
+    """Let the next outgoing messages share one wake-up of the network thread.
+
+    The first is sent at once, and the others at :func:`end_batch`, or after 1 to 2 ms if that is sooner.
+
+    Returns:
+        Whether the caller must call :func:`end_batch`. False if a batch has begun already, or if there is no such
+        thread.
+    """
+
+def end_batch() -> None:
+    """Send the messages that were queued since :func:`begin_batch`."""
+
 def drive(fd: int, timeout: float | None, keep: bool = False) -> bool:
     """Run the extension's network (tokio) runtime on this thread, without the GIL, until Python has something to do.
 

@@ -91,6 +91,10 @@ def explain(message: str) -> str:
     )
 
 
+def _has_several_messages(items: list[tuple[Any, ...]]) -> bool:
+    return len(items) > 1 or (len(items) == 1 and items[0][0] == ext.FRAMES and len(items[0][2]) > 1)
+
+
 def attach(endpoint: ext.Endpoint, handler: Handler, swarms: SwarmHandler | None = None) -> Callable[[], None]:
     """Start passing an endpoint's incoming items to handlers on the running event loop.
 
@@ -121,8 +125,11 @@ def attach(endpoint: ext.Endpoint, handler: Handler, swarms: SwarmHandler | None
         }
         methods |= swarm_methods
 
+    loop = asyncio.get_running_loop()
+
     def wake() -> None:
         items: list[tuple[Any, ...]] = endpoint.drain()
+        is_batching = _has_several_messages(items) and ext.begin_batch()
         for kind, *args in items:
             try:
                 methods[kind](*args)
@@ -136,5 +143,7 @@ def attach(endpoint: ext.Endpoint, handler: Handler, swarms: SwarmHandler | None
             handler.batch_done(len(items))
         except Exception:
             log.exception("finishing a batch of network items failed; the next batch tries again")
+        if is_batching:
+            loop.call_soon(ext.end_batch)  # after the tasks that this input has woken, so their messages are included
 
-    return watch(asyncio.get_running_loop(), endpoint, wake)
+    return watch(loop, endpoint, wake)

@@ -27,7 +27,7 @@ from broker.runtime.signals import exit_exception, install_handlers, listening, 
 if TYPE_CHECKING:
     from _typeshed import FileDescriptorLike
 
-__all__ = ["new_event_loop", "push", "run", "run_network", "watch"]
+__all__ = ["batch_writes", "new_event_loop", "push", "run", "run_network", "watch"]
 
 T = TypeVar("T")
 
@@ -158,14 +158,22 @@ def run_network(loop: asyncio.AbstractEventLoop) -> None:
         ext.start_thread()
 
 
+def batch_writes(loop: asyncio.AbstractEventLoop) -> None:
+    """Have the frames that the ready callbacks of ``loop`` queue sent together, as a `DrivingLoop` always does.
+
+    Call this before a burst. Otherwise each frame wakes the network thread, and travels in a packet of its own.
+    """
+    if ext.begin_batch():
+        loop.call_soon(ext.end_batch)
+
+
 def push() -> None:
     """Write the queued outgoing frames to the network now, without waiting for the event loop to finish its ready
-    callbacks.
-
-    Does nothing if the network runs on the Rust extension's own thread, which sends without being asked.
-    """
+    callbacks."""
     if isinstance(loop := asyncio.get_running_loop(), DrivingLoop):
         loop.driving.drive(0)
+    else:
+        ext.end_batch()
 
 
 def _unwatch(loop: asyncio.AbstractEventLoop, endpoint: ext.Endpoint) -> None:

@@ -35,7 +35,9 @@ mod _gossip_ext {
     #[pymodule_export]
     use crate::python::relay::Relay;
     #[pymodule_export]
-    use crate::python::runtime::{drive, forget, runtime_stats, start_thread};
+    use crate::python::runtime::{
+        begin_batch, drive, end_batch, forget, runtime_stats, start_thread,
+    };
     #[pymodule_export]
     use crate::python::stats::ConnectionStats;
     #[pymodule_export]

@@ -31,7 +31,7 @@ from broker.protocol.codec import request_id_of
 from broker.protocol.values import convert_to
 from broker.protocol.wire import CALL_HEADERS, PROBE_REQUEST
 from broker.runtime.clock import Alarm
-from broker.runtime.loop import push
+from broker.runtime.loop import batch_writes, push
 from broker.runtime.owner_loop import OwnerLoop
 from broker.spoke.calls.server import RunningHandler
 from broker.spoke.component import Component, ConnectedHub
@@ -501,7 +501,9 @@ class CallClient(Component):
         if self._outgoing.last_deadline < self._alarm.due:
             self._alarm.set(self._outgoing.next_deadline())
         self._burst += 1
-        if self._burst == MAX_BURST:
+        if self._burst == 2:
+            batch_writes(self._loop)
+        elif self._burst == MAX_BURST:
             self._burst = 0
             push()
 

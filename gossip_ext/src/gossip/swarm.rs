@@ -16,8 +16,8 @@ use crate::gossip::protocol::Protocol;
 use crate::gossip::repair_cache::RepairCache;
 use crate::net::core::Core;
 use crate::runtime::counters::SwarmCounters;
-use crate::runtime::executor::{self, Writer};
 use crate::runtime::inbox::{EventFormat, FRAME_COST, InboxShare, Item, SwarmInbox, SwarmItem};
+use crate::runtime::writers::{self, Writer};
 use crate::wire::batch;
 use crate::wire::chunk::Reassembly;
 use crate::wire::event;
@@ -315,7 +315,7 @@ impl SwarmState {
             }),
         }
         drop(queue);
-        executor::schedule_write(self);
+        writers::schedule(self);
         true
     }
 
@@ -332,7 +332,7 @@ impl SwarmState {
             seq,
         });
         drop(queue);
-        executor::schedule_write(self);
+        writers::schedule(self);
     }
 
     /// Counts an overrun. Returns true if `LAGGED` must be put into the inbox because none is waiting there.

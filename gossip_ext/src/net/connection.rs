@@ -17,8 +17,8 @@ use crate::net::flight::Flight;
 use crate::net::paths;
 use crate::net::quic::Profile;
 use crate::runtime::counters::{Counter, Counters};
-use crate::runtime::executor::{self, Writer};
 use crate::runtime::inbox::InboxShare;
+use crate::runtime::writers::{self, Writer};
 use crate::wire::close::{self, Close, CloseInfo};
 use crate::wire::outbox::{Outbox, Push, SharedFrames};
 
@@ -165,7 +165,7 @@ impl Link {
         };
         match pushed {
             Push::Queued => {
-                executor::schedule_write(self);
+                writers::schedule(self);
                 SendOutcome::Queued
             }
             Push::Full => SendOutcome::Full,

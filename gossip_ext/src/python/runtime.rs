@@ -9,7 +9,7 @@ use tokio::runtime::Runtime;
 
 use crate::python::signal;
 use crate::runtime::error::{Error, Result};
-use crate::runtime::executor;
+use crate::runtime::{executor, writers};
 
 /// Returns tokio's statistics for the runtime, which all endpoints share.
 #[pyfunction]
@@ -21,6 +21,18 @@ pub fn runtime_stats() -> Result<HashMap<&'static str, f64>> {
 #[pyfunction]
 pub fn start_thread() -> Result<()> {
     executor::start_thread()
+}
+
+/// Lets the next messages share one wake-up of the network thread. Returns whether the caller must end the batch.
+#[pyfunction]
+pub fn begin_batch() -> bool {
+    writers::begin_batch()
+}
+
+/// Sends the messages that were queued since `begin_batch`.
+#[pyfunction]
+pub fn end_batch() {
+    writers::end_batch();
 }
 
 /// Stops watching a descriptor that `drive` was asked to keep.

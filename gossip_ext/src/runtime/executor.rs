@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 use std::os::fd::{AsRawFd, RawFd};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -21,6 +21,7 @@ use crate::runtime::fd::{self, Watch};
 use crate::runtime::process::PerProcess;
 use crate::runtime::signal;
 use crate::runtime::spin;
+use crate::runtime::writers;
 
 /// The runtime and its process-wide state.
 #[derive(Default)]
@@ -37,22 +38,11 @@ struct State {
     /// edge-triggered so that an inbox that nobody drains cannot turn `drive` into a busy loop.
     inbox_ready: AtomicBool,
     arrived: Notify,
-    /// The connections and swarms with newly queued data. The dirty flag of each ensures that it is listed only once.
-    dirty: Mutex<Vec<Arc<dyn Writer>>>,
-    dirty_added: Notify,
     /// The descriptor that `drive` was asked to keep. Registering it for each wait would cost two system calls.
     retained_watch: Mutex<Option<Watch>>,
 }
 
 static STATE: PerProcess<State> = PerProcess::new(State::default);
-
-/// A connection or swarm that has a writer task on the runtime.
-pub trait Writer: Send + Sync {
-    /// Sets the dirty flag. Returns true if it was not set before.
-    fn mark_dirty(&self) -> bool;
-    /// Clears the dirty flag and wakes the writer task.
-    fn wake_writer(&self);
-}
 
 /// Returns the runtime, creating it on first use.
 pub fn runtime() -> Result<&'static Runtime> {
@@ -62,7 +52,7 @@ pub fn runtime() -> Result<&'static Runtime> {
             .thread_name("broker-blocking")
             .build()
             .map_err(|error| error.to_string())?;
-        runtime.spawn(wake_writers());
+        runtime.spawn(writers::run());
         Ok(runtime)
     });
     built
@@ -70,36 +60,11 @@ pub fn runtime() -> Result<&'static Runtime> {
         .map_err(|text| Error::Os(std::io::Error::other(text.clone())))
 }
 
-/// Wakes dirty writers from inside the runtime. Waking a task from another thread costs a system call, so senders only
-/// list their writer, and one wake-up serves all that were listed in the meantime.
-async fn wake_writers() {
-    loop {
-        STATE.dirty_added.notified().await;
-        wake_dirty();
-    }
-}
-
-fn wake_dirty() {
-    let writers = std::mem::take(&mut *STATE.dirty.lock().unwrap_or_else(PoisonError::into_inner));
-    for writer in writers {
-        writer.wake_writer();
-    }
-}
-
-/// Arranges for the writer task of this connection or swarm to be woken.
-pub fn schedule_write<W: Writer + 'static>(writer: &Arc<W>) {
-    if writer.mark_dirty() {
-        let mut dirty = STATE.dirty.lock().unwrap_or_else(PoisonError::into_inner);
-        let first = dirty.is_empty();
-        dirty.push(writer.clone());
-        drop(dirty);
-        // Between two `drive` calls the runtime does not run, and the next call checks the list first. Both sides use
-        // sequentially consistent ordering: either this code sees that `drive` is running, or `drive` sees the new
-        // entry.
-        if first && (!STATE.driven.load(Ordering::SeqCst) || STATE.driving.load(Ordering::SeqCst)) {
-            STATE.dirty_added.notify_one();
-        }
-    }
+/// Returns false between two `drive` calls, when the runtime does not run. The next call first wakes the writers that
+/// were listed meanwhile. Both sides use sequentially consistent ordering: either a sender sees that `drive` is running,
+/// or `drive` sees the sender's writer.
+pub fn is_running() -> bool {
+    !STATE.driven.load(Ordering::SeqCst) || STATE.driving.load(Ordering::SeqCst)
 }
 
 /// Makes `drive` return because an inbox has items for Python.
@@ -125,7 +90,7 @@ pub fn runtime_stats() -> Result<HashMap<&'static str, f64>> {
 
 /// Runs a future to completion on the calling thread.
 pub fn block_on<F: Future>(future: F) -> Result<F::Output> {
-    wake_dirty();
+    writers::wake_listed();
     Ok(runtime()?.block_on(future))
 }
 
@@ -175,7 +140,7 @@ pub fn forget(fd: RawFd) {
 /// Runs the runtime until an inbox has items, `fd` is readable, a signal arrives or the timeout expires. Returns
 /// whether `fd` is readable.
 pub async fn run_turn(fd: RawFd, timeout: Option<Duration>, keep: bool) -> Result<bool> {
-    wake_dirty();
+    writers::wake_listed();
     let before = retained_watch()
         .take()
         .filter(|watch| keep && watch.as_raw_fd() == fd);

@@ -8,3 +8,4 @@ pub mod inbox;
 pub mod process;
 pub mod signal;
 pub mod spin;
+pub mod writers;
