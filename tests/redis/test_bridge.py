@@ -116,6 +116,14 @@ async def test_one_topic_goes_both_ways_without_a_loop(scene, server, history):
     assert (row["in"], row["bad"], row["lost"]) == (3, 1, 0)
 
 
+async def test_a_payload_without_detail_is_logged(scene, server):
+    bridge = await scene.bridge("--in", "in.>")
+    server.client.publish("in.t", '{"type": "in.t", "id": "1", "payload": 7}')
+    assert details(await take(scene.events, 1)) == [None]
+    await stopped(bridge)
+    assert 'has "payload"' in bridge.errors
+
+
 async def test_a_channel_prefix_applies_in_both_directions(scene, server):
     await scene.bridge("--out", "out.>", "--in", "in.>", "--channel-prefix", "staging:")
     async with create_redis_event_target(server.url, channel_prefix="staging:") as target:
