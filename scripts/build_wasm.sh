@@ -11,9 +11,10 @@ max_gzipped_bytes=1000000
 
 has_target() { [ -d "$(rustc --print target-libdir --target $target 2>/dev/null)" ]; }
 
-# The standard library for WebAssembly comes from rustup. Where that has none, a whole toolchain comes from conda-forge.
-if ! has_target && [ ! -x "$cache/rust/bin/cargo" ] && ! rustup target add $target; then
-    command -v micromamba >/dev/null || { echo "rustup or micromamba is needed to install Rust's target $target." >&2; exit 1; }
+# If the machine's toolchain lacks the standard library for WebAssembly, a whole one from conda-forge goes into the cache.
+if ! has_target && [ ! -x "$cache/rust/bin/cargo" ]; then
+    command -v micromamba >/dev/null ||
+        { echo "Rust's target $target is needed: run 'rustup target add $target', or install micromamba." >&2; exit 1; }
     micromamba create --quiet --yes --prefix "$cache/rust" --override-channels --channel conda-forge \
         rust=$conda_rust rust-std-$target=$conda_rust
 fi
