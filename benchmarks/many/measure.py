@@ -29,14 +29,16 @@ PROCESS_CLIENTS = {"websocket": 2_500, "iroh": 250}
 """The most subscribers in one process, by transport."""
 FIRST_CONNECTS = 12
 """First connections under way in all processes together, but at least one in each. Reconnects are not paced."""
-TIMEOUT = 180.0
+TIMEOUT = 300.0
 """Seconds for all clients to connect, and again for all to come back."""
 LAST_EVENT_TIMEOUT = 30.0
 EXIT_TIMEOUT = 60.0
 POLL_SECONDS = 0.2
 WINDOW_SECONDS = 10.0
-"""How long the hub is watched while idle, and while it delivers. It is a multiple of the usual keep-alive periods."""
+"""How long the hub is watched while idle. It is a multiple of the usual keep-alive periods."""
 WINDOW_EVENTS = 10
+MAX_DELIVERY_RATE = {"websocket": 10_000, "iroh": 1_000}
+"""Deliveries per second above which events come less often, because the clients alone would use up two cores."""
 SPARE_FILES = 200
 
 Figure = dict[str, Any]
@@ -82,7 +84,8 @@ class _Round:
     async def run(self, window: float) -> Figure:
         clients = self._case.clients
         hub, ticket = await self._start_hub()
-        publisher = await self._launch("publisher", ticket=ticket, interval=window / WINDOW_EVENTS)
+        interval = window / WINDOW_EVENTS * max(1, clients / MAX_DELIVERY_RATE[self._case.transport])
+        publisher = await self._launch("publisher", ticket=ticket, interval=interval)
         await self._launch_subscribers(ticket)
 
         empty_rss, cpu, began = hub.rss, CpuMeter(hub.pid), time.monotonic()
@@ -97,7 +100,7 @@ class _Round:
         result["kib_per_client"] = (hub.rss - empty_rss) / clients / 1024
 
         await publisher.request({"do": "start"})
-        await asyncio.sleep(window)
+        await asyncio.sleep(interval * WINDOW_EVENTS)
         result["delivery_cpu_us"] = cpu.lap()["all"] / (WINDOW_EVENTS * clients) * 1e6
 
         hub.process.terminate()
@@ -109,7 +112,7 @@ class _Round:
         are_back = await self._wait_for_all({"do": "reached", "id": first_new}, TIMEOUT)
         result["back_cpu_ms"] = cpu.lap()["all"] / clients * 1e3
 
-        await asyncio.sleep(window / 4)
+        await asyncio.sleep(interval * WINDOW_EVENTS / 4)
         sent = (await publisher.request({"do": "stop"}))["sent"]
         await self._wait_for_all({"do": "reached", "id": len(sent) - 1}, LAST_EVENT_TIMEOUT)
         result["kib_per_client_after"] = (hub.rss - empty_rss) / clients / 1024
@@ -140,6 +143,7 @@ class _Round:
         address = ticket if transport == "iroh" else f"ws://127.0.0.1:{self._port}/ws"
         shares = split_evenly(clients, max(2, math.ceil(clients / PROCESS_CLIENTS[transport])))
         job = {"address": address, "concurrency": max(1, FIRST_CONNECTS // len(shares)), "timeout": TIMEOUT}
+        job["processes"] = len(shares)
         self._groups = await asyncio.gather(*(self._launch("subscribers", count=share, **job) for share in shares))
 
     async def _ask(self, request: Figure) -> list[Figure]:

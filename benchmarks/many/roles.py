@@ -6,9 +6,12 @@ import asyncio
 import gc
 import itertools
 import logging
+import math
+import os
 import time
 from collections import Counter
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
+from pathlib import Path
 from typing import Any
 
 from benchmarks.processes import WorkerIO
@@ -18,6 +21,8 @@ from broker.spoke import Subscription
 __all__ = ["publisher", "subscribers"]
 
 TOPIC = "news"
+NICE_STEP = 1.25
+"""The factor by which one step of niceness lowers a process's weight in Linux's scheduler."""
 
 
 async def publisher(job: dict[str, Any], io: WorkerIO) -> None:
@@ -43,9 +48,21 @@ async def publisher(job: dict[str, Any], io: WorkerIO) -> None:
         await io.serve(on_request)
 
 
+def _share_priority(processes: int) -> None:
+    """Lower this process's priority, so that ``processes`` of its kind together weigh as much as the hub.
+
+    Otherwise the scheduler would leave the hub a twentieth of the machine, while real clients take none of its time.
+    """
+    niceness = min(19, round(math.log(processes, NICE_STEP)))
+    os.nice(niceness)
+    with suppress(OSError):  # where Linux schedules by session, only the session's value counts
+        Path("/proc/self/autogroup").write_text(str(niceness))
+
+
 async def subscribers(job: dict[str, Any], io: WorkerIO) -> None:
     """Connect ``count`` subscribers on request, at most ``concurrency`` at a time, and record their events."""
     gc.disable()  # one collection over thousands of spokes would count as a delay of the hub
+    _share_priority(job["processes"])
     logging.getLogger("broker").setLevel(logging.ERROR)
     slots, failures = asyncio.Semaphore(job["concurrency"]), Counter[str]()
     subscriptions: list[Subscription] = []
