@@ -147,7 +147,7 @@ soak: setup  ## Check that the hub's memory stays flat under load while one of 1
 	.venv/bin/python -m pytest -m soak -s $(ARGS)
 
 .PHONY: soak-churn
-soak-churn: setup  ## Check that memory levels off while clients, topics, groups and swarms come and go (32 min)
+soak-churn: setup  ## Check that memory levels off while clients, topics, groups and swarms come and go (35 min)
 	.venv/bin/python -m benchmarks.soak $(ARGS)
 
 # Tests start their own servers. policy-rc.d, if the machine has none, keeps the packages from starting theirs.

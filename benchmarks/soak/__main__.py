@@ -6,8 +6,10 @@ import asyncio
 import tempfile
 import time
 from collections import Counter
+from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
+from statistics import median
 from typing import Annotated, Any
 
 import aiohttp
@@ -22,7 +24,11 @@ SAMPLE_INTERVAL = 15.0
 FILL_TIMEOUT = 600.0
 DRAIN_TIMEOUT = 60.0
 """Seconds for the last events to arrive. A job of a member that has left can take 17 s."""
-MEASURES = {"bytes": ("MiB", 2**20), "blocks": ("thousand Python blocks", 1000)}
+MEASURES: dict[str, tuple[str, int, Callable[[Sequence[float]], float]]] = {
+    "bytes": ("resident MiB", 2**20, median),
+    "blocks": ("thousand Python blocks", 1000, median),
+    "heap": ("MiB of heap, lowest", 2**20, min),  # a swarm's buffers come and go between the samples
+}
 
 Sample = dict[str, Any]
 
@@ -73,8 +79,10 @@ class Soak:
         failures = []
         print("\n| Process | Unit | Quarter 1 | 2 | 3 | 4 | 4 against 3 |\n|---|---|---|---|---|---|---|")
         for role, samples in self.history.items():
-            for measure, (unit, size) in MEASURES.items():
-                trend = Trend.of([sample[measure] / size for sample in samples])
+            for measure, (unit, size, statistic) in MEASURES.items():
+                if measure not in samples[0]:
+                    continue
+                trend = Trend.of([sample[measure] / size for sample in samples], statistic)
                 print(f"| {role} | {unit} | {' | '.join(f'{one:.1f}' for one in trend)} | {trend.growth:+.1%} |")
                 if not trend.is_level:
                     failures.append(
@@ -100,15 +108,21 @@ def _added_objects(samples: list[Sample]) -> str:
     return ", ".join(f"{count:,} {name}" for name, count in (end - middle).most_common(5)) or "none"
 
 
-async def _soak(seconds: float, fill_topics: int, directory: Path) -> list[str]:
+async def _soak(seconds: float, fill: float, directory: Path) -> list[str]:
     async with AsyncExitStack() as stack:
-        job: dict[str, Any] = {"system": "soak", "data": str(directory / "data"), "fill_topics": fill_topics}
+        job: dict[str, Any] = {"system": "soak", "data": str(directory / "data"), "fill": fill}
         workers: dict[str, Worker] = {}
-        for role in ("hub", "residents", "visitors"):
+        began = time.monotonic()
+        for role in ("hub", "residents", "fillers", "visitors"):
             workers[role] = worker = await Worker.launch(job | {"role": role}, directory / "log", FILL_TIMEOUT)
             stack.push_async_callback(worker.stop)
-            job |= worker.ready
+            if role == "hub":
+                job |= worker.ready
+        fillers = workers.pop("fillers")
+        await fillers.stop()
+        print(f"Filling the bounded tables took {time.monotonic() - began:.0f} s.", flush=True)
         soak, meters = Soak(workers), [CpuMeter(worker.pid) for worker in workers.values()]
+        soak.ledger.add(fillers.ready["acknowledged"], ())
         await soak.run(seconds, job["url"].replace("ws://", "http://").removesuffix("/ws") + "/metrics")
         cores = sum(meter.lap()["all"] for meter in meters) / seconds
         await soak.drain()
@@ -121,15 +135,14 @@ def main(
     minutes: Annotated[
         float, typer.Option(min=0.05, help="Length of the run. A much shorter one ends before memory has levelled off.")
     ] = 30,
-    fill_topics: Annotated[
-        int,
-        typer.Option(min=0, help="Topics that are used before the churn, to fill the tables that have fixed bounds."),
-    ] = 17_000,
+    fill: Annotated[
+        float, typer.Option(min=0, max=1, help="How far the tables with fixed bounds are filled before the churn.")
+    ] = 1,
 ) -> None:
     """Churn clients, topics, consumer groups and swarms. Fail if memory keeps growing or an event is lost."""
     with tempfile.TemporaryDirectory(prefix="broker-soak-") as directory:
         try:
-            failures = asyncio.run(_soak(minutes * 60, fill_topics, Path(directory)))
+            failures = asyncio.run(_soak(minutes * 60, fill, Path(directory)))
         except Exception:
             print((Path(directory) / "log").read_text()[-6000:])
             raise

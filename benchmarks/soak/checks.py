@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from statistics import median
 from typing import NamedTuple
 
@@ -14,7 +14,7 @@ MAX_GROWTH = 0.02
 
 
 class Trend(NamedTuple):
-    """The medians of one measure in the four quarters of a run. The first two are the warm-up."""
+    """One measure's median, or another statistic, in the four quarters of a run. The first two are the warm-up."""
 
     first: float
     second: float
@@ -22,9 +22,9 @@ class Trend(NamedTuple):
     last: float
 
     @classmethod
-    def of(cls, samples: Sequence[float]) -> Trend:
+    def of(cls, samples: Sequence[float], statistic: Callable[[Sequence[float]], float] = median) -> Trend:
         count = len(samples)
-        return cls(*(median(samples[count * n // 4 : count * (n + 1) // 4]) for n in range(4)))
+        return cls(*(statistic(samples[count * n // 4 : count * (n + 1) // 4]) for n in range(4)))
 
     @property
     def growth(self) -> float:

@@ -1,4 +1,4 @@
-"""The three processes of the soak. Each answers a request with a sample of its memory and what it did since the last.
+"""The processes of the soak. Each answers a request with a sample of its memory and what it did since the last.
 
 The clients keep no history, so that all growth in their memory is the package's.
 """
@@ -16,16 +16,16 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.processes import WorkerIO
+from benchmarks.soak.fill import fill_publishers, fill_receipts, fill_retained, fill_sequences
 from benchmarks.soak.memory import measure_memory
 from broker import Event, Spoke, connect, keys
 from broker.admin import Admin
 
-__all__ = ["hub", "residents", "visitors"]
+__all__ = ["fillers", "hub", "residents", "visitors"]
 
 STEP_TIMEOUT = 60.0
 BATCH_EVENTS = 10
 SWARM_RESIDENTS = 3
-FILL_SUBSCRIBERS, FILL_BATCH, FILL_PAUSE = 6, 100, 0.05
 DEVICES = 100
 """The identities with which visitors return. One visitor in NEW_IDENTITY has a NodeId that the hub has never seen."""
 NEW_IDENTITY = 8
@@ -102,27 +102,13 @@ async def _expect_batch(events: Any) -> None:
         raise RuntimeError(f"a subscriber received {numbers} instead of 0 to {BATCH_EVENTS - 1}")
 
 
-async def _fill_tables(ticket: str, publisher: Spoke, activity: Activity, topics: int) -> None:
-    """Publish on ``topics`` new topics to several subscribers.
-
-    Hub and spokes remember publishers, sequences and receipts in tables whose bounds are constants. The churn would
-    need hours to reach them, and until then their growth would look like a leak.
-    """
-
-    async def read(events: Any) -> None:
-        async for _ in events:
-            pass
-
-    async with AsyncExitStack() as stack:
-        for _ in range(FILL_SUBSCRIBERS):
-            spoke = await stack.enter_async_context(connect(ticket))
-            events = await stack.enter_async_context(spoke.subscribe("orders.>"))
-            await events.settle()
-            stack.callback(asyncio.create_task(read(events)).cancel)
-        for first in range(0, topics, FILL_BATCH):
-            numbers = range(first, min(first + FILL_BATCH, topics))
-            await asyncio.gather(*(activity.publish(publisher, f"orders.fill.{n}", f"order fill {n}") for n in numbers))
-            await asyncio.sleep(FILL_PAUSE)
+async def fillers(job: dict[str, Any], lines: WorkerIO) -> None:
+    """Fill the hub's tables that need many spokes. This process ends before the churn, so its memory does not count."""
+    async with asyncio.TaskGroup() as tasks:
+        activity = Activity(tasks)
+        await fill_receipts(job["url"], job["fill"])
+        await fill_publishers(job["url"], "jobs.resize", activity.publish, job["fill"])
+        lines.send({"acknowledged": activity.acknowledged})
 
 
 async def residents(job: dict[str, Any], lines: WorkerIO) -> None:
@@ -181,7 +167,8 @@ async def residents(job: dict[str, Any], lines: WorkerIO) -> None:
                 activity.steps["swarms that formed"] += guest.gossip_counts().get("neighbours", 0) > 0
             await Admin(publisher).purge(topic)
 
-        await _fill_tables(job["ticket"], publisher, activity, job["fill_topics"])
+        await fill_sequences(publisher, activity.publish, job["fill"])
+        await fill_retained(publisher, "news", PADDING, job["fill"])
         activity.repeat("topics", 0.2, use_topic)
         activity.repeat("groups", 1.0, use_group)
         activity.repeat("gossip topics", 3.0, use_swarm)

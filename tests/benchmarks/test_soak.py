@@ -29,7 +29,7 @@ if "benchmarks.worker" in sys.orig_argv:
 
     roles.measure_memory, roles.Activity.publish = leak, lose
 """
-SHORT_SOAK = "from benchmarks.soak import __main__ as soak; soak.DRAIN_TIMEOUT = 1; soak.main(0.05, 3)"
+SHORT_SOAK = "from benchmarks.soak import __main__ as soak; soak.DRAIN_TIMEOUT = 1; soak.main(0.05, 0.0001)"
 
 
 def test_growth_counts_only_after_the_warm_up_and_a_spike_is_no_growth():
