@@ -181,6 +181,7 @@ class HubRouter(Router):
             clock,
             on_local_call=lambda type, detail: operations.on_message(type, detail),
             on_forwarded=lambda session, request: cluster_calls.on_forwarded(session, request),
+            restarted_alone=saved_state.port is not None and not cluster.has_other_hubs,
         )
         cluster_calls: ClusterCalls = ClusterCalls(
             transport.node_id, sessions, call_messages, metrics, scheduler, clock,

@@ -37,7 +37,8 @@ link's queue and close it."""
 
 class CallRouter(Component):
     """The hub component that routes all calls. ``on_local_call`` receives the messages for the hub's own operations,
-    and ``on_forwarded`` the requests that other hubs address to this hub's providers."""
+    and ``on_forwarded`` the requests that other hubs address to this hub's providers. ``restarted_alone``
+    means that the hub has run before and is in no cluster."""
 
     def __init__(
         self,
@@ -49,13 +50,14 @@ class CallRouter(Component):
         *,
         on_local_call: Callable[[str, dict[str, Any]], None],
         on_forwarded: ControlHandler,
+        restarted_alone: bool,
     ) -> None:
         self._sessions, self.table, self._limits, self._metrics = sessions, table, limits, metrics
         self._clock = clock
         self._on_local_call, self._on_forwarded = on_local_call, on_forwarded
         self._link_limits: dict[int, int] = {}
         """The frame limit of each link that carries calls to and from another hub, by connection id."""
-        self._starting = StartingCalls(table, clock.monotonic())
+        self._starting = StartingCalls(table, clock.monotonic(), restarted_alone=restarted_alone)
         self._not_offered = LimitedLog(
             "more than %d operations were called that no spoke offers; no more are logged for %d s", logging.INFO
         )

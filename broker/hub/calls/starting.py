@@ -1,7 +1,8 @@
 """Holds back the calls that a hub of a cluster gets before it has learned the other hubs' providers.
 
 A hub accepts spokes as soon as it starts, which can be before it has connected to the other hubs. A call would then
-fail although its provider is running, and a scatter-gather call would miss providers.
+fail although its provider is running, and a scatter-gather call would miss providers. After the restart of a single
+hub, a caller can reconnect before its provider; that call fails at once, but as retryable.
 """
 
 from __future__ import annotations
@@ -33,8 +34,8 @@ class _Held(NamedTuple):
 class StartingCalls:
     """The calls that wait for the other hubs, at a hub that started at ``now``."""
 
-    def __init__(self, table: CallTable, now: float) -> None:
-        self._table, self._started = table, now
+    def __init__(self, table: CallTable, now: float, *, restarted_alone: bool) -> None:
+        self._table, self._started, self._restarted_alone = table, now, restarted_alone
         self.ends_at = now + RECENT_SECONDS
         """The monotonic time from which this object has no effect on new calls."""
         self._held: dict[tuple[int, str], _Held] = {}
@@ -76,16 +77,24 @@ class StartingCalls:
         return min(held.until for held in self._held.values()) if self._held else None
 
     def refusal(self, request: Any) -> CallRefused | None:
-        """Return a retryable refusal if the operation's providers may be at a hub that is not connected yet."""
-        if type(request) is not dict or request.get("all") or "again" in request or not self._needs_other_hubs(request):
+        """Return a retryable refusal if the operation's providers may be about to reconnect, or be at a hub that is not
+        connected yet."""
+        if type(request) is not dict or request.get("all") or "again" in request or not self._lacks_providers(request):
             return None
-        operation = request["operationId"][:MAX_QUOTED_LENGTH]
-        message = f"no connected spoke offers {operation}, but this hub has just started and not reached all other hubs"
+        if self._table.has_unreachable_hubs():
+            reason = "this hub has just started and not reached all other hubs"
+        elif self._restarted_alone:
+            reason = "this hub has just restarted, and its spokes may still be reconnecting"
+        else:
+            return None
+        message = f"no connected spoke offers {request['operationId'][:MAX_QUOTED_LENGTH]}, but {reason}"
         return CallRefused("OPERATION_NOT_FOUND", message, {"retryable": True})
 
     def _needs_other_hubs(self, request: dict[str, Any]) -> bool:
+        return self._lacks_providers(request) and self._table.has_unreachable_hubs()
+
+    def _lacks_providers(self, request: dict[str, Any]) -> bool:
         operation = request.get("operationId")
         if type(operation) is not str or operation.startswith("hub."):
             return False
-        lacks_providers = request.get("all") is True or not self._table.count_providers(operation)
-        return lacks_providers and self._table.has_unreachable_hubs()
+        return request.get("all") is True or not self._table.count_providers(operation)

@@ -387,3 +387,16 @@ async def test_when_the_hub_stops_calls_fail_at_once() -> None:
         with pytest.raises(ExecutionFailed, match="no connection") as refused:
             await caller.call("t.wait")
         assert refused.value.retryable
+
+
+async def test_a_call_that_comes_back_before_its_provider_after_a_restart_is_retryable(tmp_path, monkeypatch):
+    async def is_retryable():
+        async with a_hub(data=tmp_path) as hub, spokes(hub.ticket, "caller") as (caller,):
+            with pytest.raises(OperationNotFound) as caught:
+                await caller.call("t.echo")
+            return caught.value.retryable
+
+    monkeypatch.setattr("broker.hub.calls.starting.RECENT_SECONDS", 600)
+    assert [await is_retryable(), await is_retryable()] == [False, True]
+    monkeypatch.setattr("broker.hub.calls.starting.RECENT_SECONDS", 0)
+    assert not await is_retryable()
