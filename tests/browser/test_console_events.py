@@ -103,6 +103,9 @@ async def test_dead_letters_outlast_a_restart_and_are_retried_or_discarded(page,
 
         async with worker.subscribe("jobs", group="mail") as jobs:
             await letters(page).first.get_by_role("button", name="Retry").click()
+            await expect(letters(page)).to_have_count(2)
+            await page.mouse.down(click_count=2)  # the end of a double click, now on the next letter's button
+            await page.mouse.up(click_count=2)
             job = await anext(jobs)
             assert job.detail == {"order": ID}
             await job.ack()

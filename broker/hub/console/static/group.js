@@ -71,7 +71,8 @@ function letterLine(retry, discard) {
     const { id, at, meta } = letter, { topic, tries, why, cut } = meta.dead ?? {};
     const event = { ...letter, cut: letter.cut || cut };
     const button = (selector, text, action) => h(selector, {
-      async onclick({ target }) {
+      async onclick({ target, detail: clicks }) {
+        if (clicks > 1) return; // in a double click, the next letter may have moved under the pointer
         target.disabled = true;
         await action(id);
         target.disabled = false;
