@@ -48,6 +48,8 @@ async def test_a_ticket_that_a_page_cannot_use_is_rejected_with_the_cause(page):
         text[:-9]: "cut off or mistyped",
         text[:60] + "!" + text[61:]: '"!" at character 61',
         "hub2" + text[4:]: 'must start with "hub1"',
+        f"{text}.": f'"." at character {len(text) + 1}',
+        **dict.fromkeys([text[1:], f"<{text}>", f"%20{text}", f"invite={text}", f"#{text}"], 'must start with "hub1"'),
         "relay1" + text[4:]: "this is a relay ticket",
         f"{TICKET.node_id}@127.0.0.1:1": "without a relay",
         Ticket(TICKET.node_id, TICKET.addrs).encode(): "names no relay",

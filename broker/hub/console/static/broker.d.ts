@@ -77,6 +77,11 @@ export interface Subscription<Detail = any> extends AsyncIterable<HubEvent<Detai
   readonly lost: number;
   readonly repaired: number;
   readonly datagramsDropped: number;
+  /**
+   * Ask the hub which events exist now, wait until each has arrived or is known to be lost, and return the verdict.
+   * After `timeout` milliseconds (5,000 by default) it returns anyway, usually `pending`.
+   */
+  settle(options?: { timeout?: number }): Promise<Verdict>;
   /** Unsubscribe, discard the unread events and end the loop. */
   close(): void;
 }

@@ -26,9 +26,11 @@ const HEAD_TIMEOUT = 10e3; // milliseconds for which events wait for the hub to 
 const MOVE_ATTEMPTS = 5; // how often the URL is dialled in the hope that a load balancer picks another hub
 const MOVE_TIMEOUT = 4e3; // milliseconds that each of those attempts may take
 const HANDOVER_DELAY = 500; // milliseconds for which a page that has moved offers its operations at both hubs
+const SETTLE_TIMEOUT = 5e3; // milliseconds for which settle() waits by default
 const TIMEOUT = 30e3; // milliseconds; for calls and acknowledgements, and the longest reconnect delay
 const TOPIC = /^(?!call\.|hub\.|topic\.|__)[\w-]+(\.[\w-]+)*$/;
-const TICKET = /^\s*(hub\d|relay1)[^/:.]{40,}$|^\s*[0-9a-f]{64}(@|\s*$)/i;
+// This also matches a damaged ticket. Taken for a relative URL, its secret would be sent to the web server.
+const TICKET = /^\s*(hub\d|relay1)[^/:.]{40,}$|^\s*[0-9a-f]{64}(@|\s*$)|^(?=[^/?]*$).*[a-z2-7]{60}/is;
 const PATTERN = /^(([\w-]+|\*)\.)*([\w-]+|\*|>)$/;
 
 const utf8 = text => new TextEncoder().encode(text);
@@ -75,6 +77,7 @@ function withHeaders(event) {
 
 /** Connect to a hub, by default the one that served this file. broker.d.ts describes the whole API. */
 export async function connect(target = "ws", options = {}) {
+  if (target === "") throw failure("VALIDATION_ERROR", "the hub's URL or ticket is empty");
   const { signal } = options, isTicket = typeof target === "string" && TICKET.test(target);
   const route = isTicket ? await irohRoute(target, options) : webSocketRoute(target);
   const login = isTicket || options.token ? null : await identity(options.keyPair);
@@ -243,9 +246,19 @@ class Subscription {
       const ranges = [...this.#sequences.values()].flatMap(one => one.lost), more = this.lost - size(ranges);
       return `lost(${ranges.map(([a, b]) => `[${a}, ${b}]`).concat(more ? `${more} more` : []).join(", ")})`;
     }
-    if (!this.#link.live() || this.#pendingTags.size || this.paused || this.#withGaps.size) return "pending";
+    if (this.#isPending()) return "pending";
     if (this.why || this.#uncertain || this.#evicted) return "unknown";
     return this.repaired ? `repaired(${this.repaired})` : "complete";
+  }
+  #isPending() { return !this.#link.live() || this.#pendingTags.size || this.paused || this.#withGaps.size; }
+  async settle({ timeout = SETTLE_TIMEOUT } = {}) {
+    const deadline = Date.now() + timeout;
+    if (!this.#watermarks) await this.#link.until(() => this.#finalVerdict || this.#watermarks, deadline); // the hub must confirm the start first
+    if (this.#finalVerdict || !this.#watermarks) return this.verdict;
+    this.#subscribe({ settle: true });
+    this.#link.pause(); // the hub treats a subscribe as a resume
+    await this.#link.until(() => this.#finalVerdict || !this.#isPending(), deadline);
+    return this.verdict;
   }
   async *[Symbol.asyncIterator]() {
     try {
@@ -270,6 +283,7 @@ class Subscription {
     this.#finalVerdict ??= error && !this.lost ? "pending" : this.verdict;
     this.#queue.end(error);
     this.#link.leave(this);
+    this.#link.recheck();
   }
   #request(type, detail) {
     const tag = random();
@@ -279,8 +293,11 @@ class Subscription {
   _onConnect() {
     this.#pendingTags.clear();
     for (const one of this.#withGaps) one.waited = 0;
+    this.#subscribe();
+  }
+  #subscribe(more) {
     const again = !!this.#watermarks;
-    this.#request("__subscribe", { policy: "drop_oldest", again, since: again ? { "": this.#watermarks } : this.#since });
+    this.#request("__subscribe", { policy: "drop_oldest", again, since: again ? { "": this.#watermarks } : this.#since, ...more });
   }
   // Apply `change` to a sequence, creating it if necessary, and deliver the events that are then in order.
   #update({ topic, author, epoch }, firstSeen, change, start = 1) {
@@ -409,6 +426,7 @@ class LogSubscription {
   #queue = new Queue(); #id = random(); #text = "";
   #used = 0; #freed = 0; // bytes of credit that have not been given back, and those of them that the page has read
   #newest; #taken; // the last entry that was queued, and the last that the page took; each knows the position after it
+  #sync = 0; // the number of the latest request for the log's end on this connection
   #link; #token; #head; #finalVerdict;
   constructor(link, patterns, since) {
     const start = since?.log ?? since ?? "now";
@@ -422,9 +440,19 @@ class LogSubscription {
   get verdict() {
     if (this.#finalVerdict) return this.#finalVerdict;
     if (this.lost) return this.why ? "unknown" : `lost(${this.lost})`;
-    const hasReachedHead = this.#token?.get("offset") >= this.#head && !this.#token.get("values");
-    if (!this.#link.live() || !hasReachedHead || this.#used >= LOG_WINDOW) return "pending";
+    if (this.#isPending()) return "pending";
     return this.why ? "unknown" : "complete";
+  }
+  #isPending() {
+    const hasReachedHead = this.#token?.get("offset") >= this.#head && !this.#token.get("values");
+    return !this.#link.live() || !hasReachedHead || this.#used >= LOG_WINDOW;
+  }
+  async settle({ timeout = SETTLE_TIMEOUT } = {}) {
+    if (this.#finalVerdict) return this.verdict;
+    this.#head = undefined;
+    this.#link.send("topic.log.credit", { id: this.#id, credit: 0, sync: ++this.#sync });
+    await this.#link.until(() => this.#finalVerdict || !this.#isPending(), Date.now() + timeout);
+    return this.verdict;
   }
   positions() { return { log: this.#taken.position() }; }
   async *[Symbol.asyncIterator]() {
@@ -448,11 +476,12 @@ class LogSubscription {
     this.#finalVerdict ??= error && !this.lost ? "pending" : this.verdict;
     this.#queue.end(error);
     this.#link.leaveLog(this, this.#id);
+    this.#link.recheck();
   }
   _onConnect() {
     if (!this.#link.hubHas("log/1")) return this._end(failure("NOT_KEPT", 'this hub is too old for carrier "log"; upgrade it'));
     const log = this.#newest.position(), since = log === "now" ? null : ["start", "last"].includes(log) ? log : { log };
-    [this.#text, this.#head, this.#used, this.#freed] = ["", undefined, this.#used - this.#freed, 0];
+    [this.#text, this.#head, this.#sync, this.#used, this.#freed] = ["", undefined, 0, this.#used - this.#freed, 0];
     this.#link.send("topic.log.open", { id: this.#id, topics: this.patterns, credit: LOG_WINDOW - this.#used, since });
   }
   _onBatch({ id, token, text = "", more, size = 0, last, lost = 0, why, gap, sync, head = 0, code }) {
@@ -472,7 +501,7 @@ class LogSubscription {
     });
     this.#newest.position = () => token;
     [this.#text, this.#used, this.lost] = ["", this.#used + size, this.lost + lost];
-    if (sync != null) this.#head = head;
+    if (sync === this.#sync) this.#head = head;
     if (gap) this.why ||= unknownReason(gap);
     if (lost) this.#link.reportError(failure("LOST", `${lost} events of ${this.patterns.join(", ")} were lost`));
   }
@@ -485,6 +514,7 @@ class Hub extends EventTarget {
   #published = 0; #unsent = []; // the events of all topics, in publish order
   #resuming = new Set(); #resumeDeadline = 0; // the topics whose topic.head the hub has not answered
   #subscriptions = new Set(); #logSubscriptions = new Set(); #lifetime = new AbortController();
+  #conditions = new Set(); // a check for each wait of link.until
   #endMove; // gives up the attempt to move to another hub, if there is one
   #formerHubs = new Set(); #movedCalls = new Map(); // what ends each connection to a hub that was left; its socket by request id
   #endpoint = 0; #unexplained = 0; #startedAt = Date.now(); // of the search for the first connection
@@ -496,6 +526,13 @@ class Hub extends EventTarget {
     parse: text => (this.#options.parse ?? JSON.parse)(text),
     hubHas: capability => this.#capabilities?.includes(capability),
     reportError: error => this.#emit("__error", error),
+    until: (isDone, deadline) => new Promise(resolve => { // resolves at the deadline too
+      const finish = () => { clearTimeout(timer); this.#conditions.delete(check); resolve(); }, check = () => isDone() && finish();
+      const timer = setTimeout(finish, Math.min(deadline - Date.now(), 2 ** 31 - 1));
+      this.#conditions.add(check);
+      check();
+    }),
+    recheck: () => this.#conditions.forEach(check => check()),
     pause: () => {
       const all = [...this.#subscriptions];
       this.#sendUnwanted("topic.pause", all.flatMap(one => one.patterns), all.filter(one => !one.paused));
@@ -731,7 +768,7 @@ class Hub extends EventTarget {
   }
   #use(socket) {
     const onClose = ({ code, reason, error }) => this.#onDisconnect(reason || `no connection to ${this.#route.name}`, code, error);
-    this.#socket = this.#attach(socket, (message, text) => this.#receive(message, text), onClose);
+    this.#socket = this.#attach(socket, (message, text) => { this.#receive(message, text); this.#link.recheck(); }, onClose);
   }
   #attach(socket, onMessage, onclose) {
     const onerror = () => onclose({}); // in Node, no close event follows a refused connection
@@ -809,6 +846,7 @@ class Hub extends EventTarget {
   #ageGaps() {
     const round = { aged: 0, requests: 0 };
     for (const one of this.#subscriptions) one._tick(round);
+    this.#link.recheck();
     if (!round.aged || !this.#link.hubHas("topic.sync")) return;
     this.#syncDeadline = Date.now() + SYNC_TIMEOUT;
     this.#send("topic.sync", {});

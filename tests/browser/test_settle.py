@@ -1,0 +1,48 @@
+"""A page asks the hub whether it has all events."""
+
+import pytest
+
+from tests.browser.pages import IN_A_BROWSER, run, wait_for_value
+from tests.browser.test_broker_js import READ, joined, publish
+from tests.rig import cut
+
+pytestmark = [*IN_A_BROWSER, pytest.mark.parametrize("carrier", [None, "log"])]
+
+STALLING_SOCKET = """
+window.stall = () => (window.held = []);
+window.release = () => { for (const deliver of held.splice(0)) deliver(); held = null; };
+window.WebSocket = class extends WebSocket {
+  set onmessage(handle) {
+    super.onmessage = handle && (event => (window.held ? held.push(() => handle(event)) : handle(event)));
+  }
+};
+"""
+SUBSCRIBE = f"window.events = hub.subscribe('t.*', {{ carrier: given }}); {READ}"
+SETTLE = "return await events.settle({ timeout: 30e3 });"
+
+
+async def test_settle_waits_for_events_that_are_still_on_their_way(page, site, tmp_path, carrier):
+    await page.add_init_script(STALLING_SOCKET)
+    async with joined(page, site, data=tmp_path) as (_, python):
+        assert await run(page, SUBSCRIBE + SETTLE, carrier) == "complete"
+        await run(page, "stall()")
+        await publish(python, range(3))
+        assert await run(page, "return await events.settle({ timeout: 50 })") == "pending"
+        assert await run(page, f"setTimeout(release); {SETTLE}") == "complete"
+        await wait_for_value(page, "got", [0, 1, 2])
+
+
+async def test_settle_outlasts_a_reconnect_and_ends_with_the_subscription(page, site, tmp_path, carrier):
+    await page.add_init_script(STALLING_SOCKET)
+    async with joined(page, site, data=tmp_path) as (hub, python):
+        assert await run(page, SUBSCRIBE + SETTLE, carrier) == "complete"
+        await run(page, "stall()")
+        await publish(python, range(3))
+        await run(page, "window.settled = events.settle({ timeout: 30e3 })")
+        await run(page, "hub.addEventListener('__state', () => (held = null), { once: true })")  # drops the events
+        cut(hub, "page")
+        assert await run(page, "return await settled") in ("complete", "repaired(3)")
+        await wait_for_value(page, "got", [0, 1, 2])
+
+        closing = "stall(); const settled = events.settle({ timeout: Infinity }); events.close(); return await settled;"
+        assert await run(page, closing) == "pending"
