@@ -27,7 +27,7 @@ DRAIN_TIMEOUT = 60.0
 MEASURES: dict[str, tuple[str, int, Callable[[Sequence[float]], float]]] = {
     "bytes": ("resident MiB", 2**20, median),
     "blocks": ("thousand Python blocks", 1000, median),
-    "heap": ("MiB of heap, lowest", 2**20, min),  # a swarm's buffers come and go between the samples
+    "heap": ("MiB of heap, lowest", 2**20, min),  # closed endpoints and swarms free their buffers a little later
 }
 
 Sample = dict[str, Any]

@@ -44,6 +44,8 @@ class Activity:
     def __init__(self, tasks: asyncio.TaskGroup) -> None:
         self._tasks = tasks
         self._loops: list[asyncio.Task[None]] = []
+        self._running: list[asyncio.Lock] = []
+        """For each loop, a lock that is held during a step."""
         self._stopping = False
         self._failures: list[str] = []
         self.steps = Counter[str]()
@@ -52,6 +54,7 @@ class Activity:
 
     def repeat(self, name: str, interval: float, step: Callable[[int], Awaitable[None]]) -> None:
         """Call ``step`` with 0, 1, 2, ..., at most once in ``interval`` seconds, and count the calls as ``name``."""
+        self._running.append(running := asyncio.Lock())
 
         async def loop() -> None:
             for number in itertools.count():
@@ -59,7 +62,7 @@ class Activity:
                     return
                 due = time.monotonic() + interval
                 try:
-                    async with asyncio.timeout(STEP_TIMEOUT):
+                    async with running, asyncio.timeout(STEP_TIMEOUT):
                         await step(number)
                     self.steps[name] += 1
                 except Exception as error:  # it fails the run at the end, which still gives a result for memory
@@ -82,7 +85,10 @@ class Activity:
         report = {"steps": dict(self.steps), "acknowledged": self.acknowledged, "received": self.received}
         report["failures"] = self._failures
         self.acknowledged, self.received, self._failures = [], [], []
-        return report | measure_memory(request["types"])
+        async with AsyncExitStack() as paused:  # a visitor's endpoint alone has 3.5 MiB
+            for running in self._running:
+                await paused.enter_async_context(running)
+            return report | measure_memory(request["types"])
 
 
 async def hub(job: dict[str, Any], lines: WorkerIO) -> None:
