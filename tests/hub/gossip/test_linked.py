@@ -66,7 +66,7 @@ async def test_topics_beyond_the_swarm_limit_cross_in_order(tmp_path, monkeypatc
             assert [one.detail for one in got if one.type == f"user.{user}"] == list(range(user, 200, 20))
         assert (await events.settle(TIMEOUT)).startswith(("complete", "repaired"))
         assert await verdict(second, "user.*", since="start") == "complete"
-        assert len(first.router.swarms.by_topic) == 1
+        assert len(first.router.swarms.by_topic) <= 2  # each hub can begin one before it is invited to the other's
 
 
 async def test_a_hub_with_a_swarm_and_one_without_exchange_events(tmp_path, monkeypatch):

@@ -123,10 +123,15 @@ async def test_a_counting_subscriber_gets_sequence_numbers_and_detects_gaps() ->
         connect(hub.ticket, options=replace(FAST, counts_gossip=True), timeout=TIMEOUT) as b,
         reading(b) as rb,
     ):
-        await publish(a, range(500))
+        streamed = 0  # a new member gets events by stream too, until the hub knows that the swarm reaches it
+        while not hub.router.topics.by_name[TOPIC].gossip_subscribers and streamed < 400:
+            await publish(a, [streamed])
+            streamed += 1
+            await until(lambda streamed=streamed: len(rb.details) == streamed)
+        await publish(a, range(streamed, 500))
         await a.flush(TIMEOUT)
         await until(lambda: len(rb.details) == 500)
-        assert rb.details.count(None) > 400, "some come by stream before the swarm is heard"
+        assert set(rb.details[streamed:]) == {None}
         assert all(said in (None, number) for number, said in enumerate(rb.details))
         (verdict,) = rb.events.verdicts
         assert (verdict.known, verdict.received, verdict.missing, verdict.lost) == (500, 500, (), ())
