@@ -12,8 +12,9 @@ from typing import Any, Final, Literal, final
 __all__ = [
     "BATCH", "CALLS", "CLOSED", "DATAGRAM", "DIAL_FAILED", "DRAINED", "FRAMES", "HEAD", "LAGGED", "NEIGHBOUR",
     "OPENED", "SWARM_DRAINED", "TOPICS", "ConnectionStats", "Diagnostics", "Endpoint", "Frames", "Group", "Overview",
-    "Relay", "Swarm", "Voucher", "arrived", "drive", "event_hash", "forget", "generate_secret", "is_node_id", "node_id",
-    "open_batch", "run_parts", "runtime_stats", "set_relay_grounds", "sign", "start_thread", "topic_id", "verify",
+    "Relay", "Swarm", "Voucher", "arrived", "begin_batch", "drive", "end_batch", "event_hash", "forget",
+    "generate_secret", "is_node_id", "node_id", "open_batch", "run_parts", "runtime_stats", "set_relay_grounds", "sign",
+    "start_thread", "topic_id", "verify",
 ]  # fmt: skip
 
 # Inbox item kinds: the first member of each tuple that Endpoint.drain returns.
