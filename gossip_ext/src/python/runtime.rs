@@ -9,7 +9,7 @@ use tokio::runtime::Runtime;
 
 use crate::python::signal;
 use crate::runtime::error::{Error, Result};
-use crate::runtime::{executor, writers};
+use crate::runtime::{executor, mode, writers};
 
 /// Returns tokio's statistics for the runtime, which all endpoints share.
 #[pyfunction]
@@ -47,9 +47,9 @@ pub fn forget(fd: RawFd) {
 pub fn drive(py: Python<'_>, fd: RawFd, timeout: Option<f64>, keep: bool) -> PyResult<bool> {
     let timeout = timeout.map(parse_timeout).transpose()?;
     let runtime = executor::runtime()?;
-    executor::begin_drive()?;
+    mode::begin_drive()?;
     let result = drive_once(py, runtime, fd, timeout, keep);
-    executor::end_drive();
+    mode::end_drive();
     result
 }
 

@@ -18,6 +18,7 @@ use tokio::time::Instant;
 
 use crate::runtime::error::{Error, Result};
 use crate::runtime::fd::{self, Watch};
+use crate::runtime::mode;
 use crate::runtime::process::PerProcess;
 use crate::runtime::signal;
 use crate::runtime::spin;
@@ -27,12 +28,6 @@ use crate::runtime::writers;
 #[derive(Default)]
 struct State {
     runtime: OnceLock<std::result::Result<Runtime, String>>,
-    /// Whether a `drive` call is in progress.
-    driving: AtomicBool,
-    /// Whether this process runs the runtime only through `drive`.
-    driven: AtomicBool,
-    /// Whether `start_thread` was called.
-    threaded: AtomicBool,
     thread: OnceLock<()>,
     /// Set when an inbox becomes non-empty, or stays so after a drain; cleared when `drive` returns for it. It is
     /// edge-triggered so that an inbox that nobody drains cannot turn `drive` into a busy loop.
@@ -58,13 +53,6 @@ pub fn runtime() -> Result<&'static Runtime> {
     built
         .as_ref()
         .map_err(|text| Error::Os(std::io::Error::other(text.clone())))
-}
-
-/// Returns false between two `drive` calls, when the runtime does not run. The next call first wakes the writers that
-/// were listed meanwhile. Both sides use sequentially consistent ordering: either a sender sees that `drive` is running,
-/// or `drive` sees the sender's writer.
-pub fn is_running() -> bool {
-    !STATE.driven.load(Ordering::SeqCst) || STATE.driving.load(Ordering::SeqCst)
 }
 
 /// Makes `drive` return because an inbox has items for Python.
@@ -96,8 +84,7 @@ pub fn block_on<F: Future>(future: F) -> Result<F::Output> {
 
 /// Runs the runtime on a dedicated thread. A second call does nothing.
 pub fn start_thread() -> Result<()> {
-    STATE.threaded.store(true, Ordering::SeqCst);
-    STATE.driven.store(false, Ordering::SeqCst);
+    mode::set_threaded();
     let runtime = runtime()?;
     let mut failed = None;
     STATE.thread.get_or_init(|| {
@@ -107,22 +94,6 @@ pub fn start_thread() -> Result<()> {
         }
     });
     failed.map_or(Ok(()), |error| Err(error.into()))
-}
-
-/// Marks the start of a `drive` call. Fails if another thread is inside one.
-pub fn begin_drive() -> Result<()> {
-    if STATE.driving.swap(true, Ordering::SeqCst) {
-        return Err(Error::Busy);
-    }
-    STATE
-        .driven
-        .store(!STATE.threaded.load(Ordering::Relaxed), Ordering::SeqCst);
-    Ok(())
-}
-
-/// Marks the end of a `drive` call.
-pub fn end_drive() {
-    STATE.driving.store(false, Ordering::SeqCst);
 }
 
 fn retained_watch() -> MutexGuard<'static, Option<Watch>> {

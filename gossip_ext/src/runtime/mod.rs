@@ -5,6 +5,7 @@ pub mod error;
 pub mod executor;
 pub mod fd;
 pub mod inbox;
+pub mod mode;
 pub mod process;
 pub mod signal;
 pub mod spin;

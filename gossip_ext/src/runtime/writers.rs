@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use crate::runtime::executor;
+use crate::runtime::mode;
 use crate::runtime::process::PerProcess;
 
 /// How long the messages of a batch wait for its end. tokio's timer adds up to a millisecond.
@@ -89,7 +89,7 @@ pub fn schedule<W: Writer + 'static>(writer: &Arc<W>) {
         let first = dirty.is_empty();
         dirty.push(writer.clone());
         drop(dirty);
-        if first && STATE.batch.load(Ordering::SeqCst) != COLLECTING && executor::is_running() {
+        if first && STATE.batch.load(Ordering::SeqCst) != COLLECTING && mode::is_running() {
             STATE.added.notify_one();
         }
     }
@@ -97,7 +97,7 @@ pub fn schedule<W: Writer + 'static>(writer: &Arc<W>) {
 
 /// Begins a batch, unless one has begun already. If this returns true, the caller must call [`end_batch`] soon.
 pub fn begin_batch() -> bool {
-    executor::is_running() && advance_batch(NONE, BEGUN)
+    mode::is_running() && advance_batch(NONE, BEGUN)
 }
 
 /// Ends the batch, if there is one, and sends its messages.
