@@ -1,5 +1,7 @@
 """A page asks the hub whether it has all events."""
 
+from contextlib import asynccontextmanager
+
 import pytest
 
 from tests.browser.pages import IN_A_BROWSER, run, wait_for_value
@@ -21,23 +23,26 @@ SUBSCRIBE = f"window.events = hub.subscribe('t.*', {{ carrier: given }}); {READ}
 SETTLE = "return await events.settle({ timeout: 30e3 });"
 
 
-async def test_settle_waits_for_events_that_are_still_on_their_way(page, site, tmp_path, carrier):
+@asynccontextmanager
+async def three_events_held(page, site, tmp_path, carrier):
+    """Yield a hub that has sent three events to a subscribed page, whose socket holds them back."""
     await page.add_init_script(STALLING_SOCKET)
-    async with joined(page, site, data=tmp_path) as (_, python):
+    async with joined(page, site, data=tmp_path) as (hub, python):
         assert await run(page, SUBSCRIBE + SETTLE, carrier) == "complete"
         await run(page, "stall()")
         await publish(python, range(3))
+        yield hub
+
+
+async def test_settle_waits_for_events_that_are_still_on_their_way(page, site, tmp_path, carrier):
+    async with three_events_held(page, site, tmp_path, carrier):
         assert await run(page, "return await events.settle({ timeout: 50 })") == "pending"
         assert await run(page, f"setTimeout(release); {SETTLE}") == "complete"
         await wait_for_value(page, "got", [0, 1, 2])
 
 
 async def test_settle_outlasts_a_reconnect_and_ends_with_the_subscription(page, site, tmp_path, carrier):
-    await page.add_init_script(STALLING_SOCKET)
-    async with joined(page, site, data=tmp_path) as (hub, python):
-        assert await run(page, SUBSCRIBE + SETTLE, carrier) == "complete"
-        await run(page, "stall()")
-        await publish(python, range(3))
+    async with three_events_held(page, site, tmp_path, carrier) as hub:
         await run(page, "window.settled = events.settle({ timeout: 30e3 })")
         await run(page, "hub.addEventListener('__state', () => (held = null), { once: true })")  # drops the events
         cut(hub, "page")
