@@ -32,6 +32,7 @@ PUBLIC: Final = (
     "broker.events",
     "broker.keys",
     "broker.loop",
+    "broker.otel",
     "broker.protocol",
     "broker.protocol.codec",
     "broker.protocol.ticket",

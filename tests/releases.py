@@ -17,12 +17,22 @@ import sys
 from pathlib import Path
 from typing import Final
 
-__all__ = ["RELEASES", "environment", "extract"]
+__all__ = ["RELEASES", "before", "environment", "extract", "since"]
 
-RELEASES: Final = ("c1526ad", "b985b8f")
+RELEASES: Final = ("c1526ad", "b985b8f", "76e1512")
 """The released commits, oldest first."""
 ROOT: Final = Path(__file__).resolve().parent.parent
 EXTENSION: Final = "broker/_gossip_ext.abi3.so"
+
+
+def before(commit: str) -> tuple[str, ...]:
+    """Return the releases that are older than this one, and so lack what it added."""
+    return RELEASES[: RELEASES.index(commit)]
+
+
+def since(commit: str) -> tuple[str, ...]:
+    """Return this release and the later ones."""
+    return RELEASES[RELEASES.index(commit) :]
 
 
 def environment(commit: str) -> dict[str, str]:

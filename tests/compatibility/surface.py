@@ -77,9 +77,15 @@ EXAMPLES = {
     "access.scopes": {"s": {"call": ["a"], "offer": ["b"], "publish": ["c"], "subscribe": ["d"]}, "base": {}},
     "access.nodes": {NODE_ID: ["base"]},
     "access.default": ["base"],
-    "topics.retention": {"a.>": {"age": 1, "bytes": 2, "events": 3}, "b.>": False},
+    "topics.retention": {"a.>": {"age": 1, "bytes": 2, "events": 3, "until_acked": True}, "b.>": False},
     "topics.carriers": {"a.>": "stream", "b.>": "gossip", "c.>": "auto"},
+    "store.replicas": 2,
+    "cluster.secret": "5e" * 32,
+    "cluster.urls": ["http://127.0.0.1:1"],
 }
+ON_REDIS = {"store.engine": "redis://127.0.0.1:1"}
+PREREQUISITES = {"cluster.secret": ON_REDIS, "cluster.urls": ON_REDIS | {"cluster.secret": EXAMPLES["cluster.secret"]}}
+"""The other settings without which a key is refused."""
 CANDIDATES = ["x", "127.0.0.1:1", "http://127.0.0.1:1", "memory", "stream", "debug", "json", NODE_ID, "127.0.0.1"]
 
 
@@ -93,9 +99,9 @@ def from_file(program, settings, env=None):
         return load(*CONFIGS[program], path, env or {})
 
 
-def from_variable(program, variable, value):
+def from_variable(program, settings, variable, value):
     text = ",".join(value) if isinstance(value, list) else value if isinstance(value, str) else _json(value)
-    return from_file(program, {}, {variable: text})
+    return from_file(program, settings, {variable: text})
 
 
 def _json(value):

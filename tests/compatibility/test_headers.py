@@ -1,4 +1,4 @@
-"""Released hubs carry the headers of events but not those of calls, and released spokes ignore both."""
+"""Released hubs carry the headers of events, and since 0.3.0 those of calls. Released spokes tolerate both."""
 
 from __future__ import annotations
 
@@ -27,9 +27,12 @@ async def test_a_released_hub(commit, tmp_path):
     with ProcessLauncher(tmp_path) as processes:
         ticket = (await first_row(processes.start("hub", "hub", "--open", "--json", "--http", "off", **old)))["ticket"]
         async with serving(ticket, "provider", echo=echo) as provider, traced(ticket, Tracing()) as caller:
-            with pytest.raises(ExecutionFailed, match="cannot carry the headers of calls"):
-                await caller.call("echo", headers=HEADERS)
-            assert await caller.call("echo") == {}
+            if commit in releases.before("76e1512"):
+                with pytest.raises(ExecutionFailed, match="cannot carry the headers of calls"):
+                    await caller.call("echo", headers=HEADERS)
+                assert await caller.call("echo") == {}
+            else:
+                assert await caller.call("echo", headers=HEADERS) == {**HEADERS, "trace": "none"}
             for carrier in ("stream", "gossip"):
                 await caller.publish(carrier, carrier=carrier, headers=HEADERS)
                 await caller.flush()

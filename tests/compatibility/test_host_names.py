@@ -1,4 +1,4 @@
-"""Released spokes and hubs work with tickets, messages and files that contain host names."""
+"""Spokes and hubs from before host names work with tickets, messages and files that contain them."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ print(len(AddressBook(Path(sys.argv[1]))))
 """
 
 
-@pytest.mark.parametrize("commit", releases.RELEASES)
+@pytest.mark.parametrize("commit", releases.before("76e1512"))
 def test_a_release_ignores_host_names(commit, tmp_path):
     old = releases.environment(commit)
     with socket.socket(type=socket.SOCK_DGRAM) as free:

@@ -7,7 +7,15 @@ import aiohttp
 import orjson
 import pytest
 
-from tests.compatibility.surface import command_line, from_file, from_variable, metrics, released, servers
+from tests.compatibility.surface import (
+    PREREQUISITES,
+    command_line,
+    from_file,
+    from_variable,
+    metrics,
+    released,
+    servers,
+)
 
 SUCCESSORS = {"summary": ("summary", "histogram")}
 """The types that have all series of a released type. No released summary has quantiles."""
@@ -21,8 +29,8 @@ def test_released_commands_flags_and_variables_exist():
 def test_a_released_config_key_and_its_variable_are_read(line):
     """An unknown key is an error. An unknown variable is ignored, so its effect is compared with the key's."""
     program, key, variable, text = line.split(maxsplit=3)
-    value = orjson.loads(text)
-    assert from_variable(program, variable, value) == from_file(program, {key: value})
+    value, others = orjson.loads(text), PREREQUISITES.get(key, {})
+    assert from_variable(program, others, variable, value) == from_file(program, others | {key: value})
 
 
 async def test_released_routes_answer():

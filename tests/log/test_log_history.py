@@ -11,6 +11,7 @@ from tests.hub.store.test_released_stores import (  # noqa: F401 - fixtures
     expected,
     fixture,
     matching,
+    release,
     spoke,
     start_hub,
 )
@@ -22,7 +23,7 @@ def as_admin(hub, data):
     return connect(hub.ticket, secret=keys.load(keys.admin_key_path(data)), options=FAST)
 
 
-async def test_positions_of_a_release_continue_in_its_migrated_store(spoke, expected):  # noqa: F811
+async def test_positions_of_a_release_continue_in_the_log_of_its_store(spoke, expected):  # noqa: F811
     for saved in expected["positions"].values():
         rest = matching(expected, saved["pattern"], without=saved["read"])
         await assert_yields_exactly(spoke.subscribe(saved["pattern"], since=saved["positions"], carrier="log"), rest)

@@ -19,8 +19,9 @@ pytestmark = [pytest.mark.system, pytest.mark.timeout(1_800)]  # the first use o
 
 
 @pytest.mark.parametrize("old", ["relay", "hub", "spoke"])
-def test_listed_node_ids_are_admitted(old: str, rig: RelayRig, tmp_path: Path) -> None:
-    env = {"relay": {}, "hub": {}, "spoke": {}} | {old: releases.environment(releases.RELEASES[-1])}
+@pytest.mark.parametrize("commit", releases.since("b985b8f"))
+def test_listed_node_ids_are_admitted(commit: str, old: str, rig: RelayRig, tmp_path: Path) -> None:
+    env = {"relay": {}, "hub": {}, "spoke": {}} | {old: releases.environment(commit)}
     hub_key, spoke_key = tmp_path / "hub.key", tmp_path / "spoke.key"
     allow = [word for key in (hub_key, spoke_key) for word in ("--allow", ext.node_id(load_or_create(key)))]
     tls = ("--tls-cert", rig.issued.cert, "--tls-key", rig.issued.key)

@@ -25,9 +25,9 @@ def testbed() -> Iterator[Testbed]:
 
 
 def test_hubs_keep_their_sqlite_stores_and_find_each_other(testbed: Testbed, tmp_path: Path) -> None:
-    """The released file's hubs store in SQLite, and have no host names in their tickets and their invite."""
+    """The hubs of b985b8f's file store in SQLite, and have no host names in their tickets and their invite."""
     testbed.env |= built_images()
-    releases.extract(releases.RELEASES[-1], tmp_path)
+    releases.extract("b985b8f", tmp_path)
     released = "--file", str(tmp_path / "docker-compose.yml")
     testbed.compose(*released, "up", "-d", "--no-build", "hub2")
     until(lambda: testbed.is_healthy("hub2"), "hub2 is ready")

@@ -166,7 +166,7 @@ async def test_a_hub_that_drains_finishes_a_burst(lab):
     await assert_all_have(fleet, burst.numbers, timeout=60)
 
 
-@pytest.fixture(scope="module", params=["c1526ad", "b985b8f"])
+@pytest.fixture(scope="module", params=releases.RELEASES)
 def release(request):
     return os.environ | releases.environment(request.param)
 

@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import time
 from pathlib import Path
 
 import pytest
@@ -9,20 +10,31 @@ import pytest
 from broker import connect, keys
 from broker.protocol.ticket import Ticket
 from broker.protocol.topics.patterns import matches
+from tests import releases
 from tests.hub.store.write_fixtures import ADMIN, ANN, HUB, READER, REALM
 from tests.redis.servers import RedisServer
 from tests.rig import TIMEOUT, a_hub, take
 
-FIXTURES = Path(__file__).with_name("written_by_b985b8f")
 NO_AGE_LIMIT = {"retention": {">": {"age": 0}, "hub.dead.>": {"age": 0}}}
 """The default retention would remove the events a week after the fixture was written."""
 NOTHING_MISSING = ("complete", "repaired")
 """Events that a resumed subscription catches up on count as repaired, in the release too."""
 
+since_0_3 = pytest.mark.parametrize("release", releases.since("76e1512"))
+
+
+def written_by(release):
+    return Path(__file__).with_name(f"written_by_{release}")
+
+
+@pytest.fixture(params=releases.since("b985b8f"))
+def release(request):
+    return request.param
+
 
 @pytest.fixture(params=["sqlite", pytest.param("redis", marks=pytest.mark.system)])
-def fixture(request):
-    return FIXTURES / request.param
+def fixture(request, release):
+    return written_by(release) / request.param
 
 
 @pytest.fixture
@@ -85,6 +97,7 @@ async def assert_yields_exactly(subscription, wanted, verdicts=("complete",)):
     for topic in {event.type for event in got}:
         numbers = [number(event) for event in got if event.type == topic]
         assert numbers == sorted(numbers)
+    return got
 
 
 async def acknowledge(events, count):
@@ -108,6 +121,37 @@ async def test_saved_positions_resume_with_exactly_the_rest(spoke, expected):
     for saved in expected["positions"].values():
         rest = matching(expected, saved["pattern"], without=saved["read"])
         await assert_yields_exactly(spoke.subscribe(saved["pattern"], since=saved["positions"]), rest, NOTHING_MISSING)
+
+
+@since_0_3
+async def test_the_log_has_its_order_and_its_positions_resume_with_exactly_the_rest(spoke, expected):
+    for saved in ({"pattern": ">", "read": (), "positions": "start"}, *expected["log_positions"].values()):
+        rest = matching(expected, saved["pattern"], without=saved["read"])
+        subscription = spoke.subscribe(saved["pattern"], since=saved["positions"], carrier="log")
+        got = await assert_yields_exactly(subscription, rest)
+        assert got == sorted(got, key=number)
+
+
+@since_0_3
+async def test_receipts_list_the_saved_subscribers(start_hub, tmp_path):
+    file = tmp_path / "data/subscribers.json"
+    roster = json.loads(file.read_text())
+    for saved in roster["subscribers"]:  # a hub forgets those that have been offline for a day
+        saved["offline_since"] = saved["offline_since"] and time.time() - 3600
+    file.write_text(json.dumps(roster))
+    async with start_hub() as hub, connect(hub.ticket, secret=ANN, timeout=TIMEOUT) as publisher:
+        for topic, hours in (("state.door", {"reader": 1, "device": 0}), ("readings", {"reader": 1})):
+            receipts = await publisher.receipts(topic, await publisher.publish(topic, confirm=True), timeout=0)
+            assert {one.name: round(one.offline_for / 3600) for one in receipts.missing} == hours
+            assert receipts.partial is None
+
+
+@since_0_3
+async def test_a_group_has_its_retry_policy(spoke):
+    async with spoke.subscribe("orders.*", group="late") as events:
+        await take(events, 1)  # on Redis, the hub loads the groups once it is their coordinator
+        (late,) = (row for row in await spoke.call("hub.names") if row["name"] == "late")
+    assert late["policy"] == {"maxAttempts": 7, "backoff": [1, 30], "timeout": 600}
 
 
 async def test_groups_get_exactly_what_they_had_not_acknowledged(spoke, expected):
@@ -149,3 +193,6 @@ async def test_new_events_follow_the_old_ones_after_a_restart(start_hub, expecte
         await assert_yields_exactly(reader.subscribe(">", since="start"), [*expected["events"], new])
         saved = expected["positions"]["at the end"]["positions"]
         await assert_yields_exactly(reader.subscribe(">", since=saved), [new], NOTHING_MISSING)
+        if "log_positions" in expected:
+            saved = expected["log_positions"]["at the end"]["positions"]
+            await assert_yields_exactly(reader.subscribe(">", since=saved, carrier="log"), [new])

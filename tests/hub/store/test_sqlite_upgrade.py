@@ -23,7 +23,7 @@ from tests.hub.store.disk import failing_disk
 from tests.hub.store.format_1 import upgraded_runs, without_offsets
 from tests.hub.store.test_damaged_files import PAGE, zero_page
 from tests.hub.store.test_engines import count_sqlite_steps
-from tests.hub.store.test_released_stores import FIXTURES
+from tests.hub.store.test_released_stores import written_by
 
 
 @pytest.fixture
@@ -152,7 +152,7 @@ def test_a_damaged_page_costs_an_upgrade_at_most_its_own_events(path, runs, capl
 
 
 def test_the_store_command_leaves_a_file_of_format_1_as_it_is(tmp_path, capsys):
-    data, backup = shutil.copytree(FIXTURES / "sqlite/data", tmp_path / "data"), tmp_path / "backup.db"
+    data, backup = shutil.copytree(written_by("b985b8f") / "sqlite/data", tmp_path / "data"), tmp_path / "backup.db"
     before = (data / "topics.db").read_bytes()
     assert main(["store", str(data), "--json"]) == 0
     events = sum(json.loads(line)["events"] for line in capsys.readouterr().out.splitlines())
