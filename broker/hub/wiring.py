@@ -220,8 +220,8 @@ class HubRouter(Router):
         topics.restore(opened, saved_state)
         metrics.registry.register(StoreMetrics(topic_store, clock))
         self.datagrams = DatagramForwarder(transport, subscriptions, limits, metrics, sessions)
-        swarm_messages = SwarmMessages(sessions, swarms, metrics, clock, factories.open_batch)
         self.throttle = IngressThrottle(transport, sessions, swarms, metrics, scheduler, clock)
+        swarm_messages = SwarmMessages(sessions, swarms, self.throttle, metrics, clock, factories.open_batch)
         holding = Holding(
             topics, sessions, scheduler, clock, waiting_bytes=config.store.waiting_bytes, throttle=self.throttle
         )
@@ -229,7 +229,9 @@ class HubRouter(Router):
         forwarding = None
         if isinstance(topics, SharedTopics):
             counts = swarms.linked.counts
-            forwarding = EventForwarding(transport, sessions, topics, scheduler, clock, counts, swarm_messages.relayed)
+            forwarding = EventForwarding(
+                transport, sessions, topics, scheduler, clock, counts, swarm_messages, self.throttle
+            )
         metrics.registry.register(swarms.linked.counts)
         topic_messages = TopicMessages(
             sessions, topics, limits, swarm_messages, self.throttle, holding, rng,

@@ -279,7 +279,7 @@ class SimHub(Process):
         for topic, state in router.topics.by_name.items():
             if state.ring.lagging_count or state.pending or state.unacked:
                 return f"{self.name}: {topic} has {state.ring.lagging_count} lagging, {state.unacked} unacknowledged"
-            if (swarm := router.swarms.by_topic.get(topic)) is not None and swarm.sequences.next_due() is not None:
+            if not state.ingress.is_direct and state.ingress.sequences.next_due() is not None:
                 return f"{self.name}: {topic} has gaps"
         return None
 

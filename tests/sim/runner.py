@@ -510,7 +510,7 @@ class Run:
         for hub in self.hubs.values():
             for topic, state in hub.router.topics.by_name.items():
                 for publisher, epoch, _, seq in state.beginnings("start"):
-                    given_up = 0 if state.ingress.name == "stream" else state.ingress.newest_known((publisher, epoch))
+                    given_up = 0 if state.ingress.is_direct else state.ingress.newest_known((publisher, epoch))
                     newest_by_key.setdefault((topic, publisher, epoch), set()).add(max(seq, given_up))
         for key, newest in newest_by_key.items():
             if len(newest) > 1 and not self.spokes[self.names[key[1]]].banned:

@@ -5,20 +5,22 @@ interested hub, without waiting for the store. That only makes delivery quick, a
 away: whatever a link drops is read from the log. A hub takes a sequence's events only in order, and asks for any that
 it has missed (``hub.resend``).
 
-A topic that has a gossip swarm, or is not stored, reaches the other hubs as in a cluster without Redis.
+A topic that a gossip swarm carries here, or that is not stored, reaches the other hubs as in a cluster without Redis.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Annotated, Any, Final
 
 from pydantic import FailFast
 
 from broker.errors import FrameError, TopicError
 from broker.hub.component import Component, Scheduler
+from broker.hub.gossip.messages import SwarmMessages
+from broker.hub.gossip.throttle import IngressThrottle
 from broker.hub.metrics.forwarding import ForwardedEvents
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
@@ -29,7 +31,7 @@ from broker.protocol.chunks import split_message
 from broker.protocol.codec import Message
 from broker.protocol.messages import Name, Schema, Seq
 from broker.protocol.topics.patterns import MAX_PATTERNS_PER_PEER, SubscriptionTable, check_pattern
-from broker.protocol.topics.positions import parse_origin
+from broker.protocol.topics.positions import Origin, parse_origin
 from broker.protocol.wire import HUB_TOPIC_PREFIXES, CloseCode
 from broker.runtime.clock import Clock
 from broker.transport import TOPICS, Transport
@@ -69,7 +71,7 @@ class _Resend(Schema):
 class EventForwarding(Component):
     """Exchanges interests and events with the other hubs of a shared log.
 
-    ``relayed`` takes an event from another hub that is not for this component.
+    ``gossip`` takes an event from another hub that is not for this component.
     """
 
     def __init__(
@@ -80,10 +82,11 @@ class EventForwarding(Component):
         scheduler: Scheduler,
         clock: Clock,
         counts: ForwardedEvents,
-        relayed: Callable[[Session, Message, bytes], None],
+        gossip: SwarmMessages,
+        throttle: IngressThrottle,
     ) -> None:
         self._transport, self._sessions, self._topics, self._store = transport, sessions, topics, topics.store
-        self._scheduler, self._clock, self._relayed = scheduler, clock, relayed
+        self._scheduler, self._clock, self._gossip, self._throttle = scheduler, clock, gossip, throttle
         self._links: dict[int, int] = {}
         """The connections to the other hubs of the log, each with its frame limit."""
         self._interests = SubscriptionTable()
@@ -95,6 +98,7 @@ class EventForwarding(Component):
         self._counts = counts
         self.controls = {_Interest.TYPE: self._on_interest, _Resend.TYPE: self._on_resend}
         self._store.on_interest, topics.fan_out.on_published = self._on_own_interest, self._forward
+        topics.before_logged = throttle.before_logged
 
     # Interests.
 
@@ -182,10 +186,18 @@ class EventForwarding(Component):
         if (state := topics.by_name.get(topic)) is None and not self._store.full and self._store.policy_for(topic):
             with contextlib.suppress(TopicError):
                 state = topics.open_forwarded(topic)
-        if not (state and state.stored and state.ingress.is_direct):
-            self._relayed(session, message, frame)
+        if not (state and state.stored) or (self._store.has_outsiders and not state.ingress.is_direct):
+            self._gossip.relayed(session, message, frame)
+        elif (origin := parse_origin(message.meta)) is not None:
+            accept = partial(self._accept, session, state, origin, frame)
+            self._throttle.relay(state, session.peer, origin, frame, accept)
+
+    def _accept(self, session: Session, state: TopicState, origin: Origin, frame: bytes) -> None:
+        topics, topic = self._topics, state.topic
+        if self._store.full or topics.by_name.get(topic) is not state:
             return
-        if (origin := parse_origin(message.meta)) is None or self._store.full:
+        if not state.ingress.is_direct:
+            self._gossip.accept_relayed(session, topic, origin, frame)
             return
         publisher, epoch, seq = origin
         if seq == (following := state.ring.newest(publisher, epoch) + 1):

@@ -5,8 +5,7 @@ Each hub holds a connection to every other one. Of two connections between the s
 at the smaller NodeId stays. A hub sends ``hub.realm`` when another connects and whenever its state changes, and a
 receiver passes it on only if it learned something, so the exchange ends.
 
-Calls cross these connections (calls.py), and so do the events that no gossip swarm carries (forwarding.py,
-gossip/linked.py).
+Calls cross these connections (calls.py), and so do events (forwarding.py, gossip/linked.py).
 """
 
 from __future__ import annotations

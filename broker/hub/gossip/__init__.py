@@ -14,10 +14,10 @@ membership   one swarm's members and generations
 feed         what the hub sends into one swarm, and the members' progress
 ordering     the ordering and repair of one topic's incoming events
 swarm        one swarm's lifecycle and incoming events
-linked       the events that cross the links between hubs, because no swarm carries them
+linked       the events that cross the links between hubs
 members      connection, subscription and access changes, applied to all swarms
 unshared     the reports between hubs of topics without a swarm
 swarms       which topics have a swarm, and the timer that serves them
-messages     the control messages about swarms
 throttle     the ingress throttle, which holds a burst until its delivery mode is chosen
+messages     the control messages about swarms
 """

@@ -8,6 +8,7 @@ the hub, whose ring has them. Both classes are used by feed.py.
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Final
@@ -125,7 +126,7 @@ class HeadTimers:
         self._known: dict[Key, _Head] = {}
 
     def on_event(self, key: Key, seq: int, now: float, *, in_swarm: bool) -> list[tuple[Key, int]]:
-        """Restart the timer for announcing a publisher's newest sequence number, which is now ``seq``.
+        """Schedule the announcements of a publisher's newest sequence number, which is now ``seq``.
 
         Args:
             in_swarm: Whether the publisher is a gossip swarm member, and so also sends such announcements itself.
@@ -142,7 +143,7 @@ class HeadTimers:
                 evicted.append((oldest, self._known.pop(oldest).seq))
             head = self._known[key] = _Head()
         head.seq, head.sent, head.delays = seq, 0, GOSSIP_HEAD_DELAYS if in_swarm else STREAM_HEAD_DELAYS
-        head.due = now + head.delays[0]
+        head.due = min(head.due, now + head.delays[0])  # a member that receives nothing must not wait for a pause
         return evicted
 
     def pop_due(self, now: float) -> list[tuple[Key, int]]:
@@ -169,5 +170,5 @@ class _Head:
 
     def __init__(self) -> None:
         self.seq = self.sent = 0
-        self.due = 0.0
+        self.due = math.inf
         self.delays: tuple[float, ...] = ()

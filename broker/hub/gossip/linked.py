@@ -1,7 +1,8 @@
-"""Carries a topic's events over the links between hubs, where no gossip swarm joins two hubs on that topic.
+"""Carries the events of topics over the links between hubs.
 
-The publisher's hub sends each event once to each such hub. After a full or broken link, it sends the newest sequence
-numbers (*heads*) of the affected topics instead, and the other hub requests what it lacks. An idle topic costs no time.
+The publisher's hub sends each event once to each other hub. After a full or broken link, it sends the newest sequence
+numbers (*heads*) of the affected topics instead, and the other hub requests what it lacks. A hub that is cut off from
+the publisher's hub gets heads from the others in the same way. An idle topic costs no time.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from broker.hub.gossip.repairs import Key
 from broker.hub.metrics.forwarding import ForwardedEvents
 from broker.hub.session import Session
 from broker.hub.topics.state import TopicState
+from broker.protocol.messages import HeadMessage
 from broker.protocol.topics.positions import check_seq
 from broker.protocol.wire import LINKED_TOPICS
 
@@ -28,7 +30,7 @@ MIN_TICK_INTERVAL: Final = 0.05
 
 
 class LinkedTopic(OrderedIngress):
-    """Handles the incoming events of a topic that the cluster's hubs share, and that has no gossip swarm here."""
+    """Handles the incoming events of a topic that the cluster's hubs share, and that no gossip swarm carries here."""
 
     def __init__(self, context: SwarmContext, owner: LinkedTopics, state: TopicState) -> None:
         super().__init__(context, state, partial(owner.touch, self))
@@ -60,8 +62,10 @@ class _Link:
     max_frame_bytes: int
     is_ready: bool = False
     """Whether that hub has read this one's registration, which events and heads could otherwise overtake."""
-    outside: set[str] = field(default_factory=set)
-    """The topics that have a swarm here which that hub has not joined."""
+    connected: frozenset[str] = frozenset()
+    """The hubs from which that hub is known to get events directly."""
+    heads: dict[tuple[str, str, str], int] = field(default_factory=dict)
+    """What the other hubs have sent in the current batch of input, by topic, publisher and epoch."""
     frames: list[bytes] = field(default_factory=list)
     """The events of the current batch of input."""
     topics: dict[str, None] = field(default_factory=dict)
@@ -72,13 +76,10 @@ class _Link:
 
 
 class LinkedTopics(Component):
-    """Sends events and heads over the links to other hubs, and runs the repairs of topics without a swarm.
+    """Sends events and heads over the links to other hubs, and runs the repairs of topics without a swarm."""
 
-    ``has_swarm`` returns whether a gossip swarm carries a topic's events at this hub.
-    """
-
-    def __init__(self, context: SwarmContext, scheduler: Scheduler, has_swarm: Callable[[str], bool]) -> None:
-        self._context, self._topics, self._scheduler, self._has_swarm = context, context.topics, scheduler, has_swarm
+    def __init__(self, context: SwarmContext, scheduler: Scheduler) -> None:
+        self._context, self._topics, self._scheduler = context, context.topics, scheduler
         self.counts = ForwardedEvents()
         self._links: dict[int, _Link] = {}
         self._touched: dict[LinkedTopic, None] = {}
@@ -87,13 +88,6 @@ class LinkedTopics(Component):
     def __contains__(self, peer: int) -> bool:
         """Return whether a connection is that of a hub which takes events over it."""
         return peer in self._links
-
-    def crosses_link(self, peer: int, topic: str) -> bool:
-        """Return whether this hub and another exchange a topic's events over their link, and not in a swarm."""
-        link = self._links.get(peer)
-        return link is not None and (
-            topic in link.outside or not (self._has_swarm(topic) and self._context.directory.can_gossip(peer))
-        )
 
     # -- topics
 
@@ -110,7 +104,6 @@ class LinkedTopics(Component):
             self._repairing.pop(state.ingress, None)
         for peer, link in self._links.items():
             self._send_events(peer, link)
-            link.outside.discard(state.topic)
             if link.unannounced.pop(state.topic, False) is None and link.is_ready:
                 self._topics.lagging.send_heads(state, peer)
 
@@ -135,22 +128,12 @@ class LinkedTopics(Component):
             for peer in self._links:  # its last events may have reached only some hubs
                 self.announce_all(peer)
 
-    def on_outside(self, peer: int, topics: list[str] | None) -> None:
-        """Record that another hub has no gossip swarm for some topics, or perhaps for any if ``topics`` is None."""
+    def on_connections(self, peer: int, connected: frozenset[str]) -> None:
+        """Record the hubs to which another hub is connected, and send it all heads if it has lost one."""
         link = self._links[peer]
-        for topic in filter(self._has_swarm, self._topics.by_name if topics is None else topics):
-            link.outside.add(topic)
-            self._announce(link, topic)
-
-    def on_inside(self, peer: int, topic: str) -> None:
-        """Record that another hub has a gossip swarm for a topic."""
-        if (link := self._links.get(peer)) is not None:
-            link.outside.discard(topic)
-
-    def announce(self, topic: str) -> None:
-        """Send all hubs the heads of a topic whose swarm has stopped carrying its events."""
-        for link in self._links.values():
-            self._announce(link, topic)
+        if link.connected - connected:
+            self.announce_all(peer)
+        link.connected = connected
 
     def on_hub_ready(self, peer: int, on_announced: Callable[[], None]) -> None:
         """Start sending to a hub that has answered this one, and call a function once it has been sent all heads."""
@@ -163,7 +146,7 @@ class LinkedTopics(Component):
     def announce_all(self, peer: int) -> None:
         """Send another hub the heads of all topics whose events cross its link."""
         for topic, state in self._topics.by_name.items():
-            if not state.ingress.is_direct and self.crosses_link(peer, topic):
+            if not state.ingress.is_direct and peer in self._links:
                 self._announce(self._links[peer], topic)
 
     def _announce(self, link: _Link, topic: str) -> None:
@@ -173,10 +156,8 @@ class LinkedTopics(Component):
     # -- sending
 
     def forward(self, topic: str, frames: list[bytes]) -> None:
-        """Send events that were published at this hub to the hubs which no swarm brings them."""
-        for peer, link in self._links.items():
-            if not self.crosses_link(peer, topic):
-                continue
+        """Send events that were published at this hub to the other hubs."""
+        for link in self._links.values():
             if link.is_ready:
                 link.frames += frames
                 link.topics[topic] = None
@@ -184,7 +165,21 @@ class LinkedTopics(Component):
             else:
                 self._announce(link, topic)
 
+    def announce_relayed(self, source: Session, topic: str, publisher: str, epoch: str, seq: int) -> None:
+        """Announce an event from the hub ``source`` to the hubs that may be cut off from it."""
+        for peer, link in self._links.items():
+            if peer == source.peer or source.node_id in link.connected:
+                continue
+            if link.is_ready:
+                link.heads[topic, publisher, epoch] = max(seq, link.heads.get((topic, publisher, epoch), 0))
+                self._scheduler.schedule_flush(self)
+            else:
+                self._announce(link, topic)
+
     def _send_events(self, peer: int, link: _Link) -> None:
+        heads, link.heads = link.heads, {}
+        if not self._topics.lagging.try_send(peer, [HeadMessage(*key, seq).frame() for key, seq in heads.items()]):
+            link.unannounced |= {topic: None for topic, _, _ in heads}
         if not link.frames:
             return
         frames = [frame for frame in link.frames if len(frame) <= link.max_frame_bytes]

@@ -11,6 +11,7 @@ import base64
 import binascii
 import logging
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Final
 
 from broker.errors import FrameError, TopicError
@@ -21,6 +22,7 @@ from broker.hub.gossip.peers import MAX_REMOTE_PEERS
 from broker.hub.gossip.repairs import DENIALS_UNTIL_LOST
 from broker.hub.gossip.swarm import TopicSwarm
 from broker.hub.gossip.swarms import SwarmManager
+from broker.hub.gossip.throttle import IngressThrottle
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
@@ -28,7 +30,7 @@ from broker.protocol.codec import Message
 from broker.protocol.gossip import overlay
 from broker.protocol.gossip.references import Frame
 from broker.protocol.messages import InvitationMessage, LostMessage, PeerList, SignedBatch, SwarmStateMessage
-from broker.protocol.topics.positions import parse_origin
+from broker.protocol.topics.positions import Origin, parse_origin
 from broker.protocol.wire import CloseCode
 from broker.runtime.clock import Clock
 
@@ -51,10 +53,16 @@ class SwarmMessages(Component):
     """Handles the control messages about gossip swarms that the hub receives from spokes and from other hubs."""
 
     def __init__(
-        self, sessions: Sessions, swarms: SwarmManager, metrics: HubMetrics, clock: Clock, open_batch: OpenBatch
+        self,
+        sessions: Sessions,
+        swarms: SwarmManager,
+        throttle: IngressThrottle,
+        metrics: HubMetrics,
+        clock: Clock,
+        open_batch: OpenBatch,
     ) -> None:
         self._sessions, self._swarms, self._metrics, self._clock = sessions, swarms, metrics, clock
-        self._open_batch = open_batch
+        self._throttle, self._open_batch = throttle, open_batch
         self.controls = {
             "topic.swarm": self.on_swarm_state,
             "topic.batch": self.on_batch,
@@ -83,6 +91,8 @@ class SwarmMessages(Component):
         self._swarms.directory.peers.send_peer_list(session.peer)
         swarms, now = self._swarms, self._clock.monotonic()
         swarm = swarms.by_topic.get(topic)
+        if session.peer in swarms.linked and (swarm is None or session.peer not in swarm.overlay):
+            return  # a late reply to an invitation
         if not (joined or want or message.linked):
             if swarm is not None:
                 if not message.pin:
@@ -99,12 +109,15 @@ class SwarmMessages(Component):
         if not swarms.directory.may_join(session.peer, topic):
             self._refuse(session, topic)
             return
+        was_pinned = swarm.selector.is_pinned
         if wants_gossip and not swarm.selector.pin(session.peer):
             self._refuse_no_swarm(session, topic)
             return
         if not (wants_gossip or session.is_hub) and swarms.directory.is_managed(session.peer):
             swarm.selector.unpin(session.peer)
         swarm.apply_mode(now)
+        if wants_gossip and not was_pinned:
+            swarms.invite_hubs(swarm)
         subscribes = session.peer in swarms.topics.subscriptions.match(topic)
         swarm.membership.admit(session.peer, subscribes=subscribes, now=now, requested=True)
         if message.lagged and session.peer in swarm.overlay:
@@ -228,11 +241,11 @@ class SwarmMessages(Component):
         from a publisher."""
         swarms = self._swarms
         swarm, key = swarms.by_topic.get(topic), (publisher, epoch)
-        if swarms.linked.crosses_link(session.peer, topic):
+        if session.peer in swarms.linked and (swarm is None or session.peer not in swarm.hubs):
             if swarms.directory.may_publish(publisher, topic) and (ingress := swarms.ingress_for(session.peer, topic)):
                 ingress.on_head(publisher, epoch, seq)
             return
-        if swarm is None or session.peer not in swarm.overlay:
+        if swarm is None or not (session.peer in swarm.overlay or session.peer in swarm.hubs):
             return
         swarm.on_progress_report(session.peer, key, seq)
         if not swarms.directory.may_publish(publisher, topic):
@@ -240,7 +253,7 @@ class SwarmMessages(Component):
         if publisher == session.node_id and not session.is_hub:
             return  # these are its own events, which the hub forwarded into the swarm
         if session.is_hub:
-            swarm.on_head(publisher, epoch, seq)
+            swarm.on_gossiped_head(publisher, epoch, seq)
         elif swarms.directory.newest_connection(publisher) is not None:
             swarm.pace_for_member(session.peer, key, seq)
         elif seq > swarm.newest_known(key):  # a connected publisher would resend these itself
@@ -272,8 +285,11 @@ class SwarmMessages(Component):
             if address is not None and address.node_id != swarms.cluster.hub:
                 swarms.endpoint.learn(address.node_id, list(address.addrs), list(address.relays))
                 known.append(address.node_id)
+        # Each hub answers an invitation with its own. If that kept the swarm too, it would never end.
+        swarm = swarms.by_topic.get(topic)
+        is_reply = swarm is not None and swarm.membership.active and session.peer in swarm.overlay
         try:
-            swarm = swarms.share(swarms.topics.get_or_open(topic), invited=True)
+            swarm = swarms.open(swarms.topics.get_or_open(topic), shared=True)
         except TopicError as error:
             self._sessions.send_error(session.peer, error.code, str(error), topic)
             return
@@ -290,20 +306,25 @@ class SwarmMessages(Component):
             swarms.mark_unshared(session.node_id, topic)
             return
         swarms.topics.missing.discard(session.node_id, topic)
-        swarms.linked.on_inside(session.peer, topic)
+        swarm.hubs.add(session.peer)
         handle.join_peers(known)
         swarm.membership.add_remote_publishers(invitation.authors, self._clock.monotonic())
-        swarms.invite_hub(session, swarm)
+        swarms.invite_hub(session, swarm, is_needed=not is_reply)
         self._sessions.queue(
             session.peer, SwarmStateMessage(topic, invitation.generation, joined=True, neighbours=1).frame()
         )
 
     def relayed(self, session: Session, message: Message, frame: bytes) -> None:
-        """Accept an event from another hub, which has no swarm in common with this one or resends it on request."""
+        """Pass an event from another hub through the ingress throttle to its topic."""
         swarms, topic, origin = self._swarms, message.type, parse_origin(message.meta)
         if origin is None or not swarms.directory.may_publish(origin.publisher, topic):
             return
-        if (ingress := swarms.ingress_for(session.peer, topic)) is None:
-            return
-        is_forwarded = swarms.linked.crosses_link(session.peer, topic) and ingress.state.ingress is ingress
-        (ingress.on_relayed if is_forwarded else ingress.on_repaired)(*origin, [frame])
+        if (ingress := swarms.ingress_for(session.peer, topic)) is not None:
+            accept = partial(self.accept_relayed, session, topic, origin, frame)
+            self._throttle.relay(ingress.state, session.peer, origin, frame, accept)
+
+    def accept_relayed(self, session: Session, topic: str, origin: Origin, frame: bytes) -> None:
+        """Accept an event from another hub that has passed the ingress throttle."""
+        if (ingress := self._swarms.ingress_for(session.peer, topic)) is not None:
+            ingress.on_relayed(session.peer, *origin, [frame])
+            self._swarms.linked.announce_relayed(session, topic, *origin)

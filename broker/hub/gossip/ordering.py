@@ -88,8 +88,8 @@ class OrderedIngress(IngressHandler):
         self._ack_waiting(key)
         self._touch()
 
-    def on_relayed(self, publisher: str, epoch: str, first: int, frames: list[bytes]) -> None:
-        """Accept consecutive events that another hub has sent over its link."""
+    def on_relayed(self, hub: int | None, publisher: str, epoch: str, first: int, frames: list[bytes]) -> None:
+        """Accept consecutive events from another hub's connection or, if ``hub`` is None, from a shared log."""
         key, now = (publisher, epoch), self._clock.monotonic()
         check_seq(first + len(frames) - 1, 1)
         items = [(key, seq, frame) for seq, frame in enumerate(frames, first)]
@@ -101,11 +101,7 @@ class OrderedIngress(IngressHandler):
         if first > 1:
             self.mark_lost((publisher, epoch), 1, first - 1)
         if frames:
-            self.on_repaired(publisher, epoch, first, frames)
-
-    def on_repaired(self, publisher: str, epoch: str, first: int, frames: list[bytes]) -> None:
-        """Accept consecutive events that this hub had missed, from another hub or from a shared log."""
-        self.on_relayed(publisher, epoch, first, frames)
+            self.on_relayed(None, publisher, epoch, first, frames)
 
     def on_head(self, publisher: str, epoch: str, seq: int) -> None:
         """Record a trusted announcement of a publisher's newest sequence number, which may reveal a gap."""
@@ -174,7 +170,10 @@ class OrderedIngress(IngressHandler):
         for too long."""
         sequences = self.sequences
         for repair in sequences.due_repairs(now):
-            self._request((repair.publisher, repair.epoch), repair.first, repair.last)
+            if repair.first in self.state.throttled.get(key := (repair.publisher, repair.epoch), ()):
+                sequences.expect(*repair)
+            else:
+                self._request(key, repair.first, repair.last)
         for item in sequences.expire(now):
             self._accept_ordered(item[0], [item], now)
         for key in [(verdict.author, verdict.epoch) for verdict in sequences.take_changed()]:

@@ -51,6 +51,8 @@ class SwarmOwner(Protocol):
     def move_to_stream(self, swarm: TopicSwarm, rate: float, now: float) -> None: ...
     def on_handle_joined(self, swarm: TopicSwarm, handle: ext.Swarm) -> None: ...
     def on_handle_leaving(self, handle: ext.Swarm) -> None: ...
+    def restore_ingress(self, state: TopicState) -> None: ...
+    def on_swarm_ending(self, swarm: TopicSwarm) -> None: ...
     def on_swarm_closed(self, swarm: TopicSwarm) -> None: ...
 
 
@@ -97,6 +99,10 @@ class TopicSwarm(OrderedIngress):
         """The time of the topic's last event, accurate to about a second."""
         self._gossiped: dict[Key, int] = {}
         """The newest sequence number that the hub has seen in the gossip swarm, by publisher and epoch."""
+        self.hubs: set[int] = set()
+        """The connections of the other hubs that are in this swarm, and send their own events into it."""
+        self._foretold: dict[Key, range] = {}
+        """Each sequence's numbers from the first that the swarm carries to the last that members were told of early."""
 
     # -- status
 
@@ -175,21 +181,23 @@ class TopicSwarm(OrderedIngress):
         membership.invite_all(now)
 
     def _install(self, installed: bool) -> None:
-        """Route the topic's incoming events through this gossip swarm or, if ``installed`` is false, straight to the
-        topic's in-memory buffer again."""
+        """Route the topic's incoming events through this gossip swarm or, if ``installed`` is false, past it."""
         self.state.credit = 0  # the ingress throttle decides again
         if installed == (self.state.ingress is self):
             return
         if installed:
             self.install()
+            self._note_foretold()
         else:
             self.feed.stop()
-            self._topics.set_ingress(self.state, None)
+            self._owner.restore_ingress(self.state)
+            self.sequences = self._new_sequences()  # the next handler may have taken over the old ones
         self._context.totals.switches["gossip" if installed else "stream"] += 1
 
     def end(self, now: float) -> None:
         """Begin to move the topic from gossip back to direct streams from the hub: dismiss the swarm's members and stop
         forwarding."""
+        self._owner.on_swarm_ending(self)
         self._cluster.on_swarm_ended(self.overlay.generation)
         self.membership.step(overlay.EndSwarm(), now)
         self.feed.stop()
@@ -198,6 +206,7 @@ class TopicSwarm(OrderedIngress):
     def close(self) -> None:
         """Make the hub leave the topic's gossip swarm immediately, even if it still has members or open gaps."""
         self.close_gaps()
+        self._owner.on_swarm_ending(self)
         self.membership.close()
         self._install(False)
         self.state.gossip_subscribers.clear()
@@ -205,6 +214,7 @@ class TopicSwarm(OrderedIngress):
 
     def on_disconnect(self, peer: int, now: float) -> None:
         """Remove a closed connection from the gossip swarm, and stop asking it for missing events."""
+        self.hubs.discard(peer)
         self.repairs.on_disconnect(peer)
         self.membership.on_disconnect(peer, now)
 
@@ -228,8 +238,8 @@ class TopicSwarm(OrderedIngress):
             if membership.overlay.mode == "gossip" and is_new:
                 reason = f"epoch {epoch!r} must be 16 lower-case hex digits, because this topic is delivered by gossip"
                 raise TopicError(reason, code="VALIDATION_ERROR")
-            if membership.active and not self._cluster.has_other_hubs:
-                self._owner.disable_gossip(self, f"a publisher's epoch {epoch!r} is not 16 lower-case hex digits", now)
+            if not self.hubs:
+                self._on_unfit_epoch(epoch, now)
         listed = membership.publishers
         if is_new or (listed is not None and publisher not in listed and membership.active):
             self.state.remember_publisher(key, peer)
@@ -245,6 +255,10 @@ class TopicSwarm(OrderedIngress):
             raise TopicError(reason, code="VALIDATION_ERROR")
         self._owner.forward_to_hubs(self.topic, [frame])
         self._order(key, seq, frame, now)
+
+    def _on_unfit_epoch(self, epoch: str, now: float) -> None:
+        if self.membership.active:
+            self._owner.disable_gossip(self, f"a publisher's epoch {epoch!r} is not 16 lower-case hex digits", now)
 
     def on_gossip(self, publisher: str, epoch: str, first: int, frames: list[Frame], *, requested: bool = False) -> int:
         """Accept consecutive events from a gossip message that was signed by their publisher, or by a hub on its
@@ -307,16 +321,50 @@ class TopicSwarm(OrderedIngress):
         log.warning("%s: dropped event %d of %s: it does not match the hash in its signed batch", topic, seq, publisher)
         return False
 
-    def on_relayed(self, publisher: str, epoch: str, first: int, frames: list[bytes]) -> None:
-        """Accept consecutive events from a hub that is not in the gossip swarm, and forward them into it."""
-        self.membership.add_remote_publishers([publisher], self._clock.monotonic())
-        super().on_relayed(publisher, epoch, first, frames)
+    def on_relayed(self, hub: int | None, publisher: str, epoch: str, first: int, frames: list[bytes]) -> None:
+        """Accept consecutive events of another hub, and forward them into the swarm unless that hub does."""
+        if not self._is_valid_run(publisher, epoch, first, frames):
+            return
+        now = self._clock.monotonic()
+        if hub in self.hubs or (hub is None and self.hubs):
+            self._note_gossiped((publisher, epoch), first + len(frames) - 1)
+        elif HEX_EPOCH.fullmatch(epoch):
+            self.membership.add_remote_publishers([publisher], now)
+        else:
+            self._on_unfit_epoch(epoch, now)
+        super().on_relayed(hub, publisher, epoch, first, frames)
 
-    def on_repaired(self, publisher: str, epoch: str, first: int, frames: list[bytes]) -> None:
-        self.on_gossip(publisher, epoch, first, list(frames), requested=True)
+    def take_over(self, held: dict[Key, range], now: float) -> None:
+        """Send into the swarm the events that are in the ring already, and were held back from the members' streams."""
+        state, lagging = self.state, self._topics.lagging
+        runs = {key: state.ring.read_range(*key, seqs[0], seqs[-1], len(seqs))[0] for key, seqs in held.items()}
+        fits = all(len(runs[key]) == len(seqs) and HEX_EPOCH.fullmatch(key[1]) for key, seqs in held.items())
+        for peer in (state.held_back & state.gossip_subscribers) - state.paused if fits else ():
+            lagging.rejoin(state, peer)
+        lagging.end_hold_back(state)
+        for key, seqs in held.items() if fits else ():
+            self._foretold[key] = seqs
+            self._before_append(key, [(key, *event) for event in enumerate(runs[key], seqs[0])], now)
+        self._touch()
 
-    def on_head(self, publisher: str, epoch: str, seq: int) -> None:
-        super().on_head(publisher, epoch, seq)
+    def on_events_expected(self, key: Key, seq: int) -> None:
+        super().on_events_expected(key, seq)
+        if len(self._foretold) >= self._max_sequences:
+            del self._foretold[next(iter(self._foretold))]
+        self._foretold[key] = range(self._foretold[key].start if key in self._foretold else 1, seq + 1)
+
+    def _note_foretold(self) -> None:
+        rows, newest = self.state.beginnings(None), self.state.ring.newest
+        self._foretold = {row[:2]: range(newest(*row[:2]) + 1, row.newest + 1) for row in rows}
+
+    def is_under_way(self, key: Key, first: int, last: int) -> bool:
+        # A request that ends earlier comes from a member that has later events, and so has really missed these.
+        seqs = self._foretold.get(key, range(0))
+        return self.state.swarm_first or (first in seqs and last >= seqs[-1] and self.undelivered > 0)
+
+    def on_gossiped_head(self, publisher: str, epoch: str, seq: int) -> None:
+        """Record that a publisher's events up to ``seq`` have been sent into the swarm."""
+        self.on_head(publisher, epoch, seq)
         if seq and self.state.ingress is self:
             self._note_gossiped((publisher, epoch), seq)
 
@@ -345,7 +393,7 @@ class TopicSwarm(OrderedIngress):
             state.remember_publisher(key, peer)
         if not HEX_EPOCH.fullmatch(epoch):
             return
-        if membership.active and self.handles and (self._cluster.has_other_hubs or membership.overlay.has_receivers):
+        if membership.active and self.handles and (self.hubs or membership.overlay.has_receivers):
             self.feed.add(key, items, gossiped, now)
         if publisher != self._context.node_id:
             newest = items[-1][1]

@@ -4,6 +4,9 @@ from them.
 A topic gets a swarm when the configuration says so, when a spoke asks for one, or when streams would cost the hub too
 much (protocol/gossip/mode.py, throttle.py). A few topics with many distant subscribers keep a standby swarm, since
 forming one takes seconds. One timer serves all swarms.
+
+In a cluster each hub decides for its own spokes, and the links carry the events between hubs (linked.py). Hubs share a
+swarm only where gossip is requested or configured, or where a hub cannot get the events otherwise.
 """
 
 from __future__ import annotations
@@ -25,7 +28,7 @@ from broker.hub.component import Component, Scheduler, earliest
 from broker.hub.gossip.context import SwarmContext
 from broker.hub.gossip.directory import GossipDirectory
 from broker.hub.gossip.invitations import Invitations
-from broker.hub.gossip.linked import LinkedTopics
+from broker.hub.gossip.linked import LinkedTopic, LinkedTopics
 from broker.hub.gossip.members import SwarmMembers
 from broker.hub.gossip.membership import too_many_publishers
 from broker.hub.gossip.metrics import SwarmTotals
@@ -62,9 +65,6 @@ log = logging.getLogger("broker.hub")
 MAX_SWARMS: Final = 1_000
 """The most topics that have a gossip swarm at one time. Each costs some tasks in the extension, and heartbeats while
 its members change."""
-MAX_CLUSTER_SWARMS: Final = 64
-"""The number of gossip swarms from which a hub opens no more just to reach other hubs. Their links carry further topics
-at much less cost."""
 MAX_STREAM_ONLY_TOPICS: Final = 10_000
 """The most topics that are remembered as unsuitable for gossip."""
 STANDBY_SUBSCRIBERS: Final = 16
@@ -151,9 +151,9 @@ class SwarmManager(Component):
             touch_swarm=self.touch_swarm,
             wake_at=self.wake_at,
         )
-        self.linked = LinkedTopics(self._context, scheduler, self._carries)
+        self.linked = LinkedTopics(self._context, scheduler)
         self.forward_to_hubs = self.linked.forward
-        self.unshared = UnsharedTopics(sessions, topics.missing, self.linked, scheduler, clock)
+        self.unshared = UnsharedTopics(sessions, topics.missing, self.linked, scheduler, clock, self.on_hub_left)
         self._budget = StreamBudget(uplink_bytes=config.topics.uplink_bytes, deliveries=config.topics.cpu_deliveries)
         self._by_id: dict[int, TopicSwarm] = {}
         self._touched: dict[TopicSwarm, None] = {}
@@ -198,60 +198,45 @@ class SwarmManager(Component):
         return self._config.carriers[max(patterns, key=len)] if patterns else self._config.carrier
 
     def on_topic_opened(self, state: TopicState) -> None:
-        if self.cluster.has_other_hubs and not self._crosses_by_log(state):
-            self.share(state)
-        elif self.setting_for(state.topic) == "gossip":
+        if self._crosses_by_link(state):
+            self.linked.open(state)
+            if self._has_unlinked_hub() and self.open(state, shared=True) is None:
+                self.unshared.add(state.topic)
+        if self.setting_for(state.topic) == "gossip":
             self.open(state)
 
-    def share(self, state: TopicState, *, invited: bool = False) -> TopicSwarm | None:
-        """Make a topic's events reach the cluster's other hubs. Return its gossip swarm, or None if the links between
-        the hubs carry the events. ``invited`` means that another hub has a swarm for the topic."""
-        swarm = self.open(state, shared=True) if invited or self._wants_swarm(state.topic) else None
-        if swarm is None and not self._crosses_by_log(state):
-            self._share_by_link(state)
-        return swarm
+    def on_stored_elsewhere(self, state: TopicState) -> bool:
+        if (swarm := self.open(state, shared=True)) is not None:
+            for hub in self._sessions.hubs():
+                self.invite_hub(hub, swarm, is_needed=True)
+        return swarm is not None
 
-    def _wants_swarm(self, topic: str) -> bool:
-        return (
-            len(self.by_topic) < MAX_CLUSTER_SWARMS
-            or topic in self.by_topic
-            or self.setting_for(topic) == "gossip"
-            or any(hub.peer not in self.linked for hub in self._sessions.hubs())  # earlier releases need a swarm
-        )
-
-    def _share_by_link(self, state: TopicState) -> None:
-        if not state.topic.startswith(HUB_TOPIC_PREFIXES):
-            self.linked.open(state)
-            self.unshared.add(state.topic)
-
-    def _carries(self, topic: str) -> bool:
-        """Return whether a gossip swarm carries a topic's events at this hub."""
-        return (swarm := self.by_topic.get(topic)) is not None and swarm.membership.active
+    def _has_unlinked_hub(self) -> bool:
+        """Return whether a connected hub is of a release that exchanges events only by gossip."""
+        return any(hub.peer not in self.linked for hub in self._sessions.hubs())
 
     def exchanges_events(self, hub: int) -> bool:
         """Return whether events pass between this hub and the one with the given connection."""
         return hub in self.linked or self.directory.can_gossip(hub)
 
     def ingress_for(self, hub: int, topic: str) -> OrderedIngress | None:
-        """Return the handler for what another hub sends about a topic's events, or None if there is none. The topic is
-        opened if that hub may have no swarm to invite this one to."""
-        if (swarm := self.by_topic.get(topic)) is not None and swarm.state.ingress.is_direct:
-            return swarm
+        """Return the handler for what another hub sends about a topic's events, or None if there is none."""
         state = self.topics.by_name.get(topic)
         if state is None and hub in self.linked:
             with contextlib.suppress(TopicError):
                 state = self.topics.open(topic)
         return state.ingress if state is not None and isinstance(state.ingress, OrderedIngress) else None
 
-    def _crosses_by_log(self, state: TopicState) -> bool:
-        """Return whether a topic needs no swarm to reach the other hubs (cluster/forwarding.py)."""
-        return self.topics.store.is_shared and not self.topics.store.has_outsiders and state.stored is not None
+    def _crosses_by_link(self, state: TopicState) -> bool:
+        """Return whether other hubs need a topic's events, and no shared log has them (cluster/forwarding.py)."""
+        store = self.topics.store
+        is_logged = store.is_shared and not store.has_outsiders and state.stored is not None
+        return self.cluster.has_other_hubs and not (is_logged or state.topic.startswith(HUB_TOPIC_PREFIXES))
 
     def on_topic_closed(self, state: TopicState) -> None:
         if (swarm := self.by_topic.get(state.topic)) is not None:
             swarm.close()
         self.linked.on_topic_closed(state)
-        self.unshared.discard(state.topic)
 
     def mark_unshared(self, hub: str, topic: str) -> None:
         """Record that this hub misses another hub's events on a topic, because it is not in that topic's
@@ -280,7 +265,7 @@ class SwarmManager(Component):
             return swarm
         if len(self.by_topic) >= MAX_SWARMS:
             self._metrics.record_limit("swarms")
-            if not shared:  # a cluster wants a swarm for every topic, and does as well without
+            if not shared:  # unshared.py warns of those
                 log.warning(
                     "%s is delivered by stream: %d topics already have a swarm, which is the limit",
                     state.topic,
@@ -300,7 +285,7 @@ class SwarmManager(Component):
         swarm.begin(self._clock.monotonic())
         self.touch_swarm(swarm)
         self.wake_at(self._clock.monotonic())
-        self._invite_hubs(swarm)
+        self.invite_hubs(swarm)
         return swarm
 
     def open_on_request(self, topic: str) -> TopicSwarm | None:
@@ -319,9 +304,8 @@ class SwarmManager(Component):
         self._mark_stream_only(swarm.topic, reason)
         swarm.selector.disable_gossip()
         swarm.end(now)
-        if self.cluster.has_other_hubs and not self._crosses_by_log(swarm.state):
+        if self._crosses_by_link(swarm.state):
             self.unshared.add(swarm.topic)
-            self.linked.announce(swarm.topic)
         for hub in self._sessions.hubs():
             if hub.peer not in self.linked:
                 self.mark_unshared(hub.node_id, swarm.topic)
@@ -463,6 +447,20 @@ class SwarmManager(Component):
         self._by_id.pop(handle.id, None)
         self.totals.add(handle.counters())
 
+    def restore_ingress(self, state: TopicState) -> None:
+        """Give a topic whose swarm no longer carries its events the handler that it has without one."""
+        if self._crosses_by_link(state):
+            LinkedTopic(self._context, self.linked, state).install()
+        else:
+            self.topics.set_ingress(state, None)
+
+    def on_swarm_ending(self, swarm: TopicSwarm) -> None:
+        """Tell the hubs that share a gossip swarm that this hub leaves it."""
+        swarm.hubs.clear()
+        for hub in self._sessions.hubs():
+            if hub.peer in swarm.overlay and hub.peer in self.linked:
+                self.unshared.decline(hub, swarm.topic)
+
     def touch_swarm(self, swarm: TopicSwarm) -> None:
         """Schedule a ``flush`` of a gossip swarm that has something to send or a new deadline."""
         self._touched[swarm] = None
@@ -471,33 +469,43 @@ class SwarmManager(Component):
     # -- the cluster's other hubs
 
     def on_hub_connected(self, hub: Session) -> None:
-        """Share every topic with a newly connected hub of the cluster, by inviting that hub to the topic's gossip
-        swarm."""
+        """Start to exchange the events of all topics with a newly connected hub of the cluster."""
         self.topics.on_hub_connected(hub)
         self.linked.on_hub_connected(hub)
         if self.exchanges_events(hub.peer):
             self.topics.missing.discard_hub(hub.node_id)
         elif not hub.closing:
             self.topics.missing.add_hub(hub.node_id, "no_gossip")
-        for known in self.by_topic.values():
-            known.on_hub_connected(self._clock.monotonic())
-        for state in list(self.topics.by_name.values()):
-            if self._crosses_by_log(state) and state.topic not in self.by_topic:
-                continue
-            if (swarm := self.share(state)) is not None:
-                self.invite_hub(hub, swarm)
+        for state in filter(self._crosses_by_link, list(self.topics.by_name.values())):
+            self.linked.open(state)
+            if hub.peer not in self.linked and self.open(state, shared=True) is None:
+                self.unshared.add(state.topic)
+        for swarm in self.by_topic.values():
+            swarm.on_hub_connected(self._clock.monotonic())
+            self.invite_hubs(swarm)
         self.linked.announce_all(hub.peer)
-        self.unshared.on_hub_connected(hub)
+        self.unshared.report_connections()
 
-    def invite_hub(self, hub: Session, swarm: TopicSwarm) -> None:
-        self.unshared.discard(swarm.topic)
-        swarm.selector.share_with_hub(hub.peer)
+    def invite_hubs(self, swarm: TopicSwarm) -> None:
+        """Invite the other hubs to a gossip swarm, if gossip is asked for here or one of them has no other way."""
+        if not self.cluster.has_other_hubs or swarm.topic in self._stream_only:
+            return
+        is_for_all = swarm.selector.is_pinned or self._has_unlinked_hub()
+        for hub in self._sessions.hubs():
+            if is_for_all or hub.peer in swarm.hubs:
+                self.invite_hub(hub, swarm, is_needed=hub.peer not in self.linked)
+
+    def invite_hub(self, hub: Session, swarm: TopicSwarm, *, is_needed: bool) -> None:
+        """Invite one hub to a gossip swarm. With ``is_needed`` the swarm lasts until that hub leaves it."""
+        swarm.selector.share_with_hub(hub.peer if is_needed else None)
         swarm.apply_mode(self._clock.monotonic())
         swarm.membership.admit(hub.peer, subscribes=True, now=self._clock.monotonic())
 
-    def _invite_hubs(self, swarm: TopicSwarm) -> None:
-        for hub in self._sessions.hubs():
-            self.invite_hub(hub, swarm)
+    def on_hub_left(self, hub: int, topic: str) -> None:
+        """Remove from a topic's gossip swarm another hub that has left it or does not join."""
+        if (swarm := self.by_topic.get(topic)) is not None:
+            swarm.on_disconnect(hub, self._clock.monotonic())
+            self.touch_swarm(swarm)
 
     # -- broker.runtime.ffi.SwarmHandler
 
@@ -532,7 +540,7 @@ class SwarmManager(Component):
         topic_swarm = self._by_id.get(swarm)
         heartbeat = not seq and author in self.cluster.hubs
         if topic_swarm is not None and not heartbeat and self.directory.may_publish(author, topic_swarm.topic):
-            topic_swarm.on_head(author, epoch, seq)
+            topic_swarm.on_gossiped_head(author, epoch, seq)
 
     def lagged(self, swarm: int) -> None:
         if (topic_swarm := self._by_id.get(swarm)) is not None:
@@ -585,8 +593,6 @@ class SwarmManager(Component):
         if swarm.selector.gossip:
             swarm.begin(now)
             self.touch_swarm(swarm)
-            self._invite_hubs(swarm)
+            self.invite_hubs(swarm)
         else:
             swarm.close()
-            if self.cluster.has_other_hubs and not self._crosses_by_log(swarm.state):
-                self._share_by_link(swarm.state)

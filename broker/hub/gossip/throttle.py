@@ -8,6 +8,9 @@ burst shows that it will be. From then on the burst is released as fast as the s
 
 The store's log keeps each publisher's order across topics. So while events of a stored topic are held, the publisher's
 later events on other stored topics wait behind them.
+
+Events from other hubs wait here too. Those that a shared log already has cannot: while a swarm forms, they enter the
+ring and the streams are paused instead.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 
 from broker.errors import TopicError
 from broker.hub.component import Component, Scheduler
@@ -25,6 +28,8 @@ from broker.hub.gossip.swarms import SwarmManager
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
+from broker.hub.store import StoredRun
+from broker.hub.topics.resends import has_left
 from broker.hub.topics.state import IngressHandler, TopicState
 from broker.protocol.gossip.mode import MIN_SUBSCRIBERS
 from broker.protocol.gossip.uplink import (
@@ -34,6 +39,7 @@ from broker.protocol.gossip.uplink import (
     ConnectionReading,
     UplinkEstimator,
 )
+from broker.protocol.topics.positions import Origin
 from broker.runtime.clock import Clock
 from broker.transport import Transport
 
@@ -73,10 +79,20 @@ BURST_DETECTION_TIME: Final = 0.3
 the topic's standby gossip swarm should carry."""
 
 
+class _Event(NamedTuple):
+    """An incoming event. ``accept`` delivers one that another hub has sent."""
+
+    peer: int
+    publisher: str
+    epoch: str
+    seq: int
+    frame: bytes
+    accept: Callable[[], None] | None = None
+
+
 @dataclass(slots=True)
 class _Backlog:
-    """One topic's incoming events that the hub is delaying to fit its outgoing bandwidth, queued by publisher as (peer,
-    epoch, seq, frame).
+    """One topic's incoming events that the hub is delaying to fit its outgoing bandwidth, queued by publisher.
 
     The backlog waits for the streams or, from ``forming_since`` on, for subscribers to join the swarm; in both cases up
     to the time ``until``. ``sampled_peers`` are the connections used to measure the uplink, and ``distant`` is whether
@@ -87,18 +103,20 @@ class _Backlog:
     sampled_peers: list[int]
     distant: bool
     until: float
-    queues: dict[str, deque[tuple[int, str, int, bytes]]] = field(default_factory=dict)
+    queues: dict[str, deque[_Event]] = field(default_factory=dict)
     bytes: int = 0
     forming_since: float | None = None
+    logged: dict[tuple[str, str], range] = field(default_factory=dict)
+    """The sequence numbers that a shared log has put into the ring while the streams are paused."""
 
 
 @dataclass(slots=True)
 class _Waiting:
     """The stored topic on which a publisher's events are throttled, and its later events that must not overtake them,
-    as (deadline, topic, peer, epoch, seq, frame)."""
+    as (deadline, topic, event)."""
 
     topic: str
-    behind: deque[tuple[float, str, int, str, int, bytes]] = field(default_factory=deque)
+    behind: deque[tuple[float, str, _Event]] = field(default_factory=deque)
 
 
 class IngressThrottle(Component, IngressHandler):
@@ -126,11 +144,37 @@ class IngressThrottle(Component, IngressHandler):
         """The total size in bytes of the incoming events that are being throttled, over all topics."""
 
     def ingest(self, state: TopicState, peer: int, publisher: str, epoch: str, seq: int, frame: bytes) -> None:
-        waiting = self.waiting.get(publisher)
+        self._take(state, _Event(peer, publisher, epoch, seq, frame))
+
+    def relay(self, state: TopicState, hub: int, origin: Origin, frame: bytes, accept: Callable[[], None]) -> None:
+        """Call ``accept`` as soon as an event from another hub may enter its topic."""
+        state.credit -= len(frame)
+        if state.credit >= 0 and origin.publisher not in self.waiting:
+            accept()
+        elif origin.seq not in state.throttled.get(origin[:2], ()):
+            self._take(state, _Event(hub, *origin, frame, accept))
+
+    def before_logged(self, state: TopicState, runs: list[StoredRun]) -> None:
+        """Choose the delivery mode for events that a shared log is about to put into a topic's ring."""
+        size, backlog = sum(run.size for run in runs), self._backlogs.get(state.topic)
+        state.credit -= size
+        if backlog is None and state.credit < 0:
+            backlog = self._renew_credit(state, size)
+        elif backlog is not None and backlog.forming_since is None:
+            self._capacity(backlog, max(size, backlog.bytes), self._clock.monotonic())
+        if backlog is not None and backlog.forming_since is not None:
+            self._topics.lagging.hold_back(state)
+            for run in runs:
+                known = backlog.logged.get(key := (run.publisher, run.epoch))
+                first = known.start if known else max(run.first, state.ring.newest(*key) + 1)
+                backlog.logged[key] = range(first, run.last + 1)
+
+    def _take(self, state: TopicState, event: _Event) -> None:
+        waiting = self.waiting.get(publisher := event.publisher)
         if waiting is not None and state.stored and (waiting.behind or waiting.topic != state.topic):
-            waiting.behind.append((self._clock.monotonic() + MAX_ORDER_WAIT, state.topic, peer, epoch, seq, frame))
-            self.bytes += len(frame)
-        elif not self._admit(state, peer, publisher, epoch, seq, frame):
+            waiting.behind.append((self._clock.monotonic() + MAX_ORDER_WAIT, state.topic, event))
+            self.bytes += len(event.frame)
+        elif not self._admit(state, event):
             return
         if self.bytes > MAX_BACKLOG_BYTES:
             self._metrics.record_limit("line")
@@ -138,15 +182,16 @@ class IngressThrottle(Component, IngressHandler):
                 self._close_backlog(backlog, UNTHROTTLED_BYTES)
             self._advance(publisher, math.inf)
 
-    def _admit(self, state: TopicState, peer: int, publisher: str, epoch: str, seq: int, frame: bytes) -> bool:
+    def _admit(self, state: TopicState, event: _Event) -> bool:
         """Pass an event on to its topic, or add it to the topic's backlog. Return whether it is held."""
-        backlog = self._backlogs.get(state.topic)
+        backlog, publisher, frame = self._backlogs.get(state.topic), event.publisher, event.frame
         if backlog is None and state.credit < 0 and (backlog := self._renew_credit(state, len(frame))) is None:
             state.credit -= len(frame)
         if backlog is None:
-            state.ingress.ingest(state, peer, publisher, epoch, seq, frame)
+            self._deliver(state.topic, event)
             return False
-        backlog.queues.setdefault(publisher, deque()).append((peer, epoch, seq, frame))
+        backlog.queues.setdefault(publisher, deque()).append(event)
+        backlog.state.throttled.setdefault((publisher, event.epoch), set()).add(event.seq)
         backlog.bytes += len(frame)
         self.bytes += len(frame)
         if state.stored:
@@ -160,17 +205,14 @@ class IngressThrottle(Component, IngressHandler):
             return
         behind = waiting.behind
         while behind:
-            deadline, topic, peer, epoch, seq, frame = behind[0]
+            deadline, topic, event = behind[0]
             if topic != waiting.topic and (ahead := self._backlog_of(publisher, waiting.topic)) is not None:
                 if now < deadline:
                     return
                 self._release(ahead, publisher, math.inf)
             behind.popleft()
-            self.bytes -= len(frame)
-            try:
-                self._admit(self._topics.get_or_open(topic), peer, publisher, epoch, seq, frame)
-            except TopicError as error:
-                self._sessions.send_error(peer, error.code, str(error), topic)
+            self.bytes -= len(event.frame)
+            self._admit(self._topics.get_or_open_internal(topic), event)
             self._topics.schedule_flush()
         if self._backlog_of(publisher, waiting.topic) is None:
             del self.waiting[publisher]
@@ -186,10 +228,25 @@ class IngressThrottle(Component, IngressHandler):
         self._release_matching(lambda publisher, _topic: publisher == session.node_id)
 
     def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
-        self.on_connected(session)
+        # Subscribers expect what a closing spoke has announced, so that can go on waiting.
+        is_orderly, node_id = has_left(code, reason), session.node_id
+        self._release_matching(
+            lambda publisher, topic: publisher == node_id and not (is_orderly and self._is_announced(session, topic))
+        )
+
+    def _is_announced(self, session: Session, topic: str) -> bool:
+        """Return whether a connection has announced its events on a topic, including all that are held."""
+        if (state := self._topics.by_name.get(topic)) is None:
+            return False
+        ends = {key: resend.last for key, resend in state.resends.items() if resend.peer == session.peer}
+        held = [key for key in state.throttled if key[0] == session.node_id]
+        return bool(ends) and all(max(state.throttled[key]) <= ends.get(key, 0) for key in held)
 
     def on_access_changed(self, sessions: Sequence[Session]) -> None:
         self._release_matching(lambda publisher, topic: not self._swarms.directory.may_publish(publisher, topic))
+
+    def stop(self) -> None:
+        self._release_matching(lambda publisher, _topic: publisher not in self._sessions.by_node)  # nobody resends them
 
     def flush(self, now: float) -> float | None:
         backlogs = self._backlogs.values()
@@ -202,8 +259,10 @@ class IngressThrottle(Component, IngressHandler):
                 self._close_backlog(backlog, 0)
                 continue
             capacity = self._capacity(backlog, backlog.bytes, now)
+            if backlog.forming_since is None or capacity > 0:
+                self._release_logged(backlog)
             capacity -= self._release_fairly(backlog, list(backlog.queues), capacity)
-            if not backlog.queues:
+            if not (backlog.queues or backlog.logged):
                 self._close_backlog(backlog, capacity)
         for publisher in list(self.waiting):
             self._advance(publisher, now)
@@ -322,18 +381,39 @@ class IngressThrottle(Component, IngressHandler):
         of the queue, and return the bytes released."""
         queue, topic, released = backlog.queues.pop(publisher), backlog.state.topic, 0
         while queue and released < capacity:
-            peer, epoch, seq, frame = queue.popleft()
-            released += len(frame)
-            try:
-                self._topics.publish(peer, topic, publisher, epoch, seq, frame)
-            except TopicError as error:
-                self._sessions.send_error(peer, error.code, str(error), topic)
+            event = queue.popleft()
+            released += len(event.frame)
+            seqs = backlog.state.throttled.get(key := (publisher, event.epoch), set())
+            seqs.discard(event.seq)
+            if not seqs:
+                backlog.state.throttled.pop(key, None)
+            self._deliver(topic, event)
         if queue:
             backlog.queues[publisher] = queue
         backlog.bytes -= released
         self.bytes -= released
         self._topics.schedule_flush()
         return released
+
+    def _deliver(self, topic: str, event: _Event) -> None:
+        peer, publisher, epoch, seq, frame, accept = event
+        try:
+            if accept is None:
+                self._topics.publish(peer, topic, publisher, epoch, seq, frame)
+            else:
+                accept()
+        except TopicError as error:
+            self._sessions.send_error(peer, error.code, str(error), topic)
+
+    def _release_logged(self, backlog: _Backlog) -> None:
+        state, logged, backlog.logged = backlog.state, backlog.logged, {}
+        if not logged or self._topics.by_name.get(state.topic) is not state:
+            return
+        if isinstance(swarm := state.ingress, TopicSwarm) and swarm.membership.active:
+            swarm.take_over(logged, self._clock.monotonic())
+        else:
+            self._topics.lagging.end_hold_back(state)
+        self._topics.schedule_flush()
 
     def _release_matching(self, matches: Callable[[str, str], bool]) -> None:
         for publisher, waiting in list(self.waiting.items()):
@@ -346,5 +426,6 @@ class IngressThrottle(Component, IngressHandler):
 
     def _close_backlog(self, backlog: _Backlog, credit: int) -> None:
         del self._backlogs[backlog.state.topic]
+        self._release_logged(backlog)
         self._release_fairly(backlog, list(backlog.queues), math.inf)
         backlog.state.credit = credit

@@ -1,13 +1,16 @@
 """Lets the hubs of a cluster tell each other which of their topics have no gossip swarm (``hub.unshared``).
 
-A hub that has a swarm for such a topic then sends the events over the link (linked.py). A hub of an earlier release
-cannot do that, so subscribers are warned of the topics that it reports (topics/missing.py).
+A hub with ``cluster.topics/1`` is told only of the swarms that this one declines or leaves: 0.3.0 sends a topic over
+the link only then. An earlier release cannot use the link at all, so subscribers are warned (topics/missing.py).
+
+The message also lists the hubs to which the sender is connected, so that linked.py can route around a cut.
 """
 
 from __future__ import annotations
 
 import logging
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, field
 from typing import Annotated, Any
 
 from pydantic import FailFast
@@ -37,6 +40,7 @@ class _Unshared(Schema):
     TYPE = "hub.unshared"
     topics: Annotated[list[str], FailFast()]
     all: Flag = False
+    connected: Annotated[list[str], FailFast()] = field(default_factory=list)
 
 
 class UnsharedTopics(Component):
@@ -49,50 +53,46 @@ class UnsharedTopics(Component):
         linked: LinkedTopics,
         scheduler: Scheduler,
         clock: Clock,
+        on_hub_left: Callable[[int, str], None],
     ) -> None:
-        self._linked = linked
+        self._linked, self._on_hub_left = linked, on_hub_left
         self._sessions, self._missing, self._scheduler, self._clock = sessions, missing, scheduler, clock
-        self._topics: set[str] = set()
-        """The shared topics that have no gossip swarm. ``topics.max_topics`` bounds the set."""
         self._unreported: list[str] = []
         self._log_after = clock.monotonic()
         self.controls = {_Unshared.TYPE: self._on_report}
 
     def add(self, topic: str) -> None:
-        """Record that a topic has no gossip swarm, and schedule a report to the other hubs."""
-        if topic not in self._topics:
-            self._topics.add(topic)
-            self._unreported.append(topic)
-            self._scheduler.schedule_flush(self)
+        """Schedule a report that a topic has no gossip swarm, to the hubs that need one."""
+        self._unreported.append(topic)
+        self._scheduler.schedule_flush(self)
 
-    def discard(self, topic: str) -> None:
-        """Stop listing a topic, because it has a gossip swarm now or was evicted."""
-        self._topics.discard(topic)
+    def report_connections(self) -> None:
+        """Tell the other hubs which of them this one is connected to."""
+        hubs = [hub for hub in self._sessions.hubs() if hub.peer in self._linked]
+        for hub in hubs:
+            self._sessions.queue(hub.peer, _Unshared([], connected=[one.node_id for one in hubs]).frame())
 
-    def on_hub_connected(self, hub: Session) -> None:
-        """Tell a newly connected hub of an earlier release which topics do not reach it. Other hubs learn what they
-        need from the replies to their invitations."""
-        if hub.peer not in self._linked:
-            self._report(hub, sorted(self._topics.difference(self._unreported)))
+    def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
+        if session.is_hub:
+            self.report_connections()
 
     def decline(self, hub: Session, topic: str) -> None:
-        """Tell a hub that this one does not join the gossip swarm to which it was invited."""
+        """Tell a hub that this one leaves a topic's gossip swarm, or does not join it."""
         self._sessions.queue(hub.peer, _Unshared([topic]).frame())
 
     def flush(self, now: float) -> None:
         topics, self._unreported = self._unreported, []
         for hub in self._sessions.hubs() if topics else ():
-            self._report(hub, topics)
+            if hub.peer not in self._linked:
+                self._report(hub, topics)
 
     def _report(self, hub: Session, topics: list[str]) -> None:
-        if not topics:
-            return
-        if hub.peer not in self._linked and (now := self._clock.monotonic()) >= self._log_after:
+        if (now := self._clock.monotonic()) >= self._log_after:
             self._log_after = now + LOG_INTERVAL
             log.warning(
                 "events of %s do not reach hub %s until it is upgraded: the topic has no swarm (too many topics have "
-                "one, or it has too many publishers; %d such topics so far)",
-                *(topics[0], hub.node_id[:10], len(self._topics)),
+                "one, or it has too many publishers)",
+                *(topics[0], hub.node_id[:10]),
             )
         max_bytes = min(self._sessions.max_frame_bytes, hub.registration.max_frame_bytes or 65_536, 65_536)
         for frame in split_message(_Unshared.TYPE, {"topics": topics}, max_bytes, cut=("topics",)):
@@ -112,7 +112,10 @@ class UnsharedTopics(Component):
         except TopicError as error:
             raise FrameError(f"hub.unshared: {error}", close_code=CloseCode.BAD_MESSAGE) from None
         if session.peer in self._linked:
-            self._linked.on_outside(session.peer, None if report.all else report.topics)
+            for topic in report.topics:
+                self._on_hub_left(session.peer, topic)
+            if report.connected:
+                self._linked.on_connections(session.peer, frozenset(report.connected))
             return
         self._missing.add(session.node_id, report.topics, "no_swarm")
         if report.all:

@@ -17,7 +17,7 @@ class ForwardedEvents(Collector):
         self.sent = self.dropped = 0
 
     def collect(self) -> Iterator[Metric]:
-        text = "Events that were sent over links to other hubs, and not by gossip, once for each hub."
+        text = "Events that were sent over links to other hubs, once for each hub."
         yield CounterMetricFamily("broker_cluster_events_forwarded", text, value=self.sent)
         text = "Such events that a full link did not take. The other hub reads them from Redis, or requests them."
         yield CounterMetricFamily("broker_cluster_events_not_forwarded", text, value=self.dropped)

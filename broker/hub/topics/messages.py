@@ -244,11 +244,11 @@ class TopicMessages(Component):
 
     def on_repair(self, session: Session, detail: Any) -> None:
         gap = RepairMessage.read(detail).range
-        if session.permissions.may("subscribe", gap.topic):
+        if not session.permissions.may("subscribe", gap.topic):
+            self._sessions.deny(session, "subscribe", gap.topic)
+        elif not self.topics.resends.defer(session.peer, gap):
             self.topics.lagging.repair(session.peer, *gap)
             self.topics.resends.answer(session.peer, gap)
-        else:
-            self._sessions.deny(session, "subscribe", gap.topic)
 
     def on_sync(self, session: Session, detail: Any) -> None:
         SyncMessage.read(detail)

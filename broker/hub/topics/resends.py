@@ -20,7 +20,7 @@ from broker.protocol.topics.verdict import Repair
 from broker.protocol.wire import CloseCode
 from broker.runtime.clock import Clock
 
-__all__ = ["RESEND_TIMEOUT", "RETURN_TIMEOUT", "Resends"]
+__all__ = ["RESEND_TIMEOUT", "RETURN_TIMEOUT", "Resends", "has_left"]
 
 RESEND_TIMEOUT: Final = 3_600.0
 """Seconds for which the hub waits for the next event that a reconnected publisher has announced it will resend: enough
@@ -34,6 +34,11 @@ LEAVING_REASONS: Final = ("closed by the spoke", "the spoke is stopping")
 """The reasons with which a spoke closes its connection for good. With any other, it is about to reconnect."""
 
 
+def has_left(code: int | None, reason: str) -> bool:
+    """Return whether a spoke has closed its connection for good."""
+    return code == CloseCode.NORMAL and reason in LEAVING_REASONS
+
+
 class Resends:
     """Records the events that reconnected publishers announce they will resend, and answers subscribers' requests for
     those that have not arrived."""
@@ -45,7 +50,7 @@ class Resends:
 
     def on_disconnected(self, peer: int, code: int | None, reason: str) -> None:
         """Remember a connection whose spoke is likely to return."""
-        if code in (None, CloseCode.FRAME_TOO_SLOW) or (code == CloseCode.NORMAL and reason not in LEAVING_REASONS):
+        if code in (None, CloseCode.FRAME_TOO_SLOW, CloseCode.NORMAL) and not has_left(code, reason):
             if len(self._interrupted) >= MAX_INTERRUPTED:
                 del self._interrupted[next(iter(self._interrupted))]
             self._interrupted[peer] = self._clock.monotonic()
@@ -77,6 +82,17 @@ class Resends:
             received=received,
             deadline=self._clock.monotonic() + RESEND_TIMEOUT,
         )
+
+    def defer(self, peer: int, gap: Repair) -> bool:
+        """Answer ``topic.pending`` and return True if requested events are throttled, or on their way by gossip."""
+        state, key = self._registry.by_name.get(gap.topic), (gap.publisher, gap.epoch)
+        if state is None or peer not in self._lagging.supports_pending:
+            return False
+        is_throttled = gap.first > state.ring.newest(*key) and gap.first in state.throttled.get(key, ())
+        if is_throttled or (peer in state.gossip_subscribers and state.ingress.is_under_way(key, gap.first, gap.last)):
+            self._lagging.send_now(peer, [PendingMessage(*gap).frame()])
+            return True
+        return False
 
     def answer(self, peer: int, gap: Repair) -> None:
         """Answer a subscriber's request for missing events that the hub has not received either: report them as still

@@ -7,7 +7,7 @@ of the others skip ahead. New events are delivered at once, and are *tentative* 
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Final
 
@@ -51,6 +51,8 @@ class SharedTopics(Topics):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self.store.apply = self._apply
+        self.before_logged: Callable[[TopicState, list[StoredRun]], None] = lambda state, runs: None
+        """Called before a topic is given events from the log that it lacks."""
         self.subscriptions.on_pattern_changed = self.store.add_interest
         self._waiting: list[tuple[int, SubscribeRequest]] = []
         """The requests that wait for the log's end, each with the number of the look at the log that answers it."""
@@ -70,7 +72,7 @@ class SharedTopics(Topics):
 
     def on_hub_connected(self, hub: Session) -> None:
         if self.store.capability not in hub.registration.capabilities and not self.store.has_outsiders:
-            log.warning("hub %s has another store, so all events pass to it by gossip and are stored twice", hub.label)
+            log.warning("hub %s has another store, so all events pass to it and are stored twice", hub.label)
             self.store.has_outsiders = True
             self.watermarks.on_outsider()
 
@@ -189,7 +191,7 @@ class SharedTopics(Topics):
         """Bring a topic's ring up to its row in the log. Return None if this hub does not store the topic."""
         state = self.by_name.get(name) or self._open(name, self._new_ring())
         if not isinstance(topic := state.stored, SharedTopic):
-            if state.ingress.name != "gossip":  # otherwise a swarm of hubs carries it
+            if not self._listener.on_stored_elsewhere(state):
                 self.missing.add("(any)", [name], "not_copied")
             return None
         ring, begin = topic.ring, topic.stored
@@ -224,6 +226,8 @@ class SharedTopics(Topics):
         lacking = [run for run in runs if run.last > newest(run.publisher, run.epoch)]
         if any(run.loss_reason(now()) or (run.size > limit and max(map(len, run.frames)) > limit) for run in lacking):
             return False
+        if lacking:
+            self.before_logged(state, lacking)
         for run in lacking:
             state.ingress.on_logged(run.publisher, run.epoch, run.first, run.frames)
             if (known := max(0, newest(run.publisher, run.epoch) + 1 - run.first)) < run.events:

@@ -106,6 +106,10 @@ class IngressHandler:
         to the topic's ring buffer."""
         return [], [], first
 
+    def is_under_way(self, key: tuple[str, str], first: int, last: int) -> bool:
+        """Return whether gossip is probably about to bring a swarm member the events that it requests."""
+        return False
+
     def on_acknowledged(self, events: int) -> None:
         """Take note, for flow control, that the hub is about to acknowledge this number of the topic's events to their
         publishers."""
@@ -155,6 +159,7 @@ class TopicState:
         "ring",
         "stored",
         "swarm_first",
+        "throttled",
         "topic",
         "unacked",
         "uplink",
@@ -201,6 +206,8 @@ class TopicState:
         self.credit = 0
         """Bytes of incoming events that the topic may still accept before the hub checks whether to throttle it for
         lack of outgoing bandwidth (gossip/throttle.py)."""
+        self.throttled: dict[tuple[str, str], set[int]] = {}
+        """The sequence numbers of the events that wait in the ingress throttle, by (publisher, epoch)."""
         self.uplink: UplinkEstimator | None = None
         self.gossip_subscribers: set[int] = set()
         """The subscribers that receive the topic by gossip, so that the hub does not send them each event directly."""

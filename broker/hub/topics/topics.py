@@ -68,6 +68,9 @@ class TopicListener(Protocol):
     def on_topic_closed(self, state: TopicState, /) -> None:
         """Handle a topic that is about to be evicted."""
 
+    def on_stored_elsewhere(self, state: TopicState, /) -> bool:
+        """Arrange for the events of a topic that only other hubs store to reach this hub; return whether they will."""
+
 
 class Topics(Component, StoreListener):
     """Manages all topics and subscriptions of a hub.

@@ -119,6 +119,11 @@ class ModeSelector:
         """Whether the topic moved to gossip because the hub's outgoing bandwidth was saturated (see `limit_uplink`)."""
         return self._budget is not self._configured_budget
 
+    @property
+    def is_pinned(self) -> bool:
+        """Whether this hub's configuration or one of its spokes asks for gossip."""
+        return self.setting == "gossip" or bool(self._pins)
+
     def pin(self, peer: int) -> bool:
         """Keep the topic on gossip because a spoke asks for it. Return False if the topic is configured for streams."""
         if self.setting == "stream":
@@ -138,7 +143,7 @@ class ModeSelector:
         """Switch the topic to gossip because another hub of the cluster shares it, whatever is configured for spokes.
 
         Args:
-            peer: The other hub's connection, or None if no other hub is connected at the moment.
+            peer: The connection of a hub that needs the swarm, which then lasts until `unpin`; or None.
         """
         if peer is not None:
             self._sharing_hubs.add(peer)

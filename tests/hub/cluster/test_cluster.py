@@ -143,7 +143,7 @@ async def test_a_ticket_names_the_other_hubs(tmp_path: Path) -> None:
 
 async def test_a_ban_holds_in_the_whole_cluster(tmp_path: Path) -> None:
     async with (
-        two_hubs(tmp_path) as (one, two),
+        two_hubs(tmp_path, topics={"carrier": "gossip"}) as (one, two),
         connect(two.ticket, name="good") as good,
         connect(two.ticket, name="bad") as bad,
         good.subscribe("x.y") as events,
@@ -180,7 +180,7 @@ def same_generation(one: Hub, two: Hub, topic: str) -> bool:
 async def test_a_ban_at_either_hub_moves_both_to_a_new_swarm(tmp_path: Path, banning: int) -> None:
     """Only the hub that told a NodeId of a swarm knows that it did."""
     async with (
-        two_hubs(tmp_path) as hubs,
+        two_hubs(tmp_path, topics={"carrier": "gossip"}) as hubs,
         connect(hubs[0].ticket, name="bad") as bad,
         connect(hubs[0].ticket, name="one") as one,
         connect(hubs[1].ticket, name="two") as two,
@@ -193,6 +193,7 @@ async def test_a_ban_at_either_hub_moves_both_to_a_new_swarm(tmp_path: Path, ban
         await one.publish("x.y", 1)
         await take(at_two, 1)
         await take(at_one, 1)
+        await until(lambda: same_generation(*hubs, "x.y"))
         swarms = [hub.router.swarms.by_topic["x.y"] for hub in hubs]
         await until(lambda: swarms[0].overlay.may_know_id(bad.node_id))
         assert not swarms[1].overlay.may_know_id(bad.node_id)

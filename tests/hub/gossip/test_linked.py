@@ -1,4 +1,4 @@
-"""Events cross between hubs over their link where no gossip swarm joins them."""
+"""Events cross between hubs over their link."""
 
 from contextlib import AsyncExitStack
 
@@ -6,13 +6,9 @@ import pytest
 
 from broker import SpokeOptions, connect
 from tests.hub.cluster.rig import invite_ticket
+from tests.hub.cluster.test_cluster_calls import only
 from tests.hub.gossip.test_unshared import NO_GOSSIP, joined, publish, verdict
 from tests.rig import TIMEOUT, a_hub, details, take, until
-
-
-@pytest.fixture
-def no_swarms(monkeypatch):
-    monkeypatch.setattr("broker.hub.gossip.swarms.MAX_SWARMS", 0)
 
 
 def drop_events(patch, hub, to):
@@ -48,9 +44,7 @@ async def test_hubs_that_cannot_gossip_with_each_other_exchange_events(tmp_path,
                 assert (await events.settle(TIMEOUT)).startswith(("complete", "repaired"))
 
 
-@pytest.mark.parametrize("limit", ["MAX_SWARMS", "MAX_CLUSTER_SWARMS"])
-async def test_topics_beyond_the_swarm_limit_cross_in_order(tmp_path, monkeypatch, limit):
-    monkeypatch.setattr(f"broker.hub.gossip.swarms.{limit}", 1)
+async def test_light_topics_cross_in_order_without_a_swarm(tmp_path):
     async with (
         a_hub(data=tmp_path / "first") as first,
         joined(first, tmp_path) as second,
@@ -66,7 +60,7 @@ async def test_topics_beyond_the_swarm_limit_cross_in_order(tmp_path, monkeypatc
             assert [one.detail for one in got if one.type == f"user.{user}"] == list(range(user, 200, 20))
         assert (await events.settle(TIMEOUT)).startswith(("complete", "repaired"))
         assert await verdict(second, "user.*", since="start") == "complete"
-        assert len(first.router.swarms.by_topic) <= 2  # each hub can begin one before it is invited to the other's
+        assert first.router.swarms.by_topic == second.router.swarms.by_topic == {}
 
 
 async def test_a_hub_with_a_swarm_and_one_without_exchange_events(tmp_path, monkeypatch):
@@ -88,7 +82,7 @@ async def test_a_hub_with_a_swarm_and_one_without_exchange_events(tmp_path, monk
                 await until(lambda: first.router.topics.by_name["news"].gossip_subscribers)
 
 
-async def test_the_last_event_that_a_full_link_dropped_is_fetched(tmp_path, monkeypatch, no_swarms):
+async def test_the_last_event_that_a_full_link_dropped_is_fetched(tmp_path, monkeypatch):
     async with (
         a_hub(data=tmp_path / "first") as first,
         joined(first, tmp_path) as second,
@@ -103,7 +97,7 @@ async def test_the_last_event_that_a_full_link_dropped_is_fetched(tmp_path, monk
         assert details(await take(events, 1)) == ["news"]
 
 
-async def test_a_hub_that_was_stopped_catches_up(tmp_path, no_swarms):
+async def test_a_hub_that_was_stopped_catches_up(tmp_path):
     async with a_hub(data=tmp_path / "first") as first:
         async with joined(first, tmp_path):
             await publish(first, "t.0")
@@ -117,7 +111,7 @@ async def test_a_hub_that_was_stopped_catches_up(tmp_path, no_swarms):
             assert sorted(details(await take(events, 301))) == sorted(["t.0", *topics])
 
 
-async def test_what_only_one_hub_got_from_a_stopped_hub_reaches_the_others(tmp_path, monkeypatch, no_swarms):
+async def test_what_only_one_hub_got_from_a_stopped_hub_reaches_the_others(tmp_path, monkeypatch):
     async with AsyncExitStack() as stack:
         first = await stack.enter_async_context(a_hub(data=tmp_path / "first"))
         second = await stack.enter_async_context(joined(first, tmp_path))
@@ -134,8 +128,35 @@ async def test_what_only_one_hub_got_from_a_stopped_hub_reaches_the_others(tmp_p
         assert details(await take(events, 1)) == [1]
 
 
+async def test_events_go_around_a_cut_between_two_of_three_hubs(tmp_path, monkeypatch):
+    async with (
+        a_hub(data=tmp_path / "first") as middle,
+        joined(middle, tmp_path) as left,
+        a_hub(data=tmp_path / "third", join=invite_ticket(middle, "realm").encode()) as right,
+        connect(only(left)) as publisher,
+        connect(only(right)) as spoke,
+        spoke.subscribe("news") as events,
+    ):
+        await until(lambda: all(len(hub.router.sessions.hubs()) == 2 for hub in (left, middle, right)))
+        await events.settle(TIMEOUT)
+        await publisher.publish("news", 0)
+        assert details(await take(events, 1)) == [0]
+        monkeypatch.setattr(left.router.topics.lagging, "send_heads", lambda *_: None)
+        drop_events(monkeypatch, left, right)
+        await publisher.publish("news", 1)  # before the hubs notice the cut
+        await until(lambda: len(middle.router.topics.by_name["news"].ring) == 2)
+        for hub, other in ((left, right), (right, left)):
+            hub.router.dialling.remove_target(other.node_id)
+        for peer in list(left.router.sessions.by_node.get(right.node_id, ())):
+            left.router.close(peer, 2, "cut by a test")
+        assert details(await take(events, 1)) == [1]
+        await publisher.publish("news", 2)
+        assert details(await take(events, 1)) == [2]
+        assert len(right.router.sessions.hubs()) == 1
+
+
 @pytest.mark.parametrize("gossip", [True, False])
-async def test_a_publisher_keeps_its_order_when_it_moves_to_another_hub(tmp_path, no_swarms, gossip):
+async def test_a_publisher_keeps_its_order_when_it_moves_to_another_hub(tmp_path, gossip):
     options = SpokeOptions(backoff_first=0.01, gossip=gossip)
     async with AsyncExitStack() as stack, AsyncExitStack() as leaving:
         first = await stack.enter_async_context(a_hub(data=tmp_path / "first"))

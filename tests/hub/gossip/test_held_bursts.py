@@ -1,0 +1,119 @@
+"""A burst goes by the hub's own swarm even if it comes from another hub, or its publisher has left."""
+
+import pytest
+
+from broker.hub.gossip.forwarding import STREAM_HEAD_DELAYS
+from broker.protocol.ticket import Ticket
+from broker.protocol.wire import BEGIN, CLUSTER_CAPABILITY, GOSSIP, LINKED_TOPICS, MANAGED_GOSSIP, PENDING
+from tests.hub.gossip.fleet import MEMBERS, PUBLISHER, Fleet, node
+from tests.hub.gossip.rig import EPOCH, event
+
+HUB, REMOTE, MEMBER = 200, node(201), MEMBERS[0]
+
+
+def in_cluster():
+    """Return a fleet whose hub is linked to another, with the connection `HUB`."""
+    fleet = Fleet()
+    fleet.router.cluster.add(Ticket(node(HUB)))
+    fleet.router.links.trust_hubs()
+    fleet.connect(HUB, GOSSIP, MANAGED_GOSSIP, CLUSTER_CAPABILITY, LINKED_TOPICS)
+    fleet.send_message(HUB, "hub.history", step="joined")
+    return fleet
+
+
+def relay(fleet, *seqs, size=1):
+    fleet.send(HUB, [event(REMOTE, seq, "x" * size) for seq in seqs])
+
+
+def test_a_standby_swarm_carries_another_hubs_burst_and_stands_by_again():
+    fleet = in_cluster()
+    fleet.stand_by()
+    relay(fleet, *range(1, 101), size=4_000)
+    fleet.run_until(lambda: fleet.confirm() or 100 in fleet.gossiped())
+    assert len(fleet.streamed(MEMBER)) < 20
+    fleet.publish()
+    fleet.run_until(lambda: fleet.confirm() or fleet.invitation()["mode"] == "standby")
+    relay(fleet, 102, 101)
+    fleet.publish()
+    fleet.run(1.0)
+    assert sorted(fleet.streamed(MEMBER)[-3:]) == [3, 101, 102]
+    assert fleet.streamed(HUB) == [1, 2, 3]
+    assert not fleet.received(HUB, "topic.swarm", "topic.repair")
+
+
+def test_another_hubs_first_event_waits_for_a_swarm_and_is_not_requested_meanwhile():
+    fleet = in_cluster()
+    relay(fleet, 1, size=900_000)
+    fleet.send_message(HUB, "topic.head", topic="a", author=REMOTE, epoch=EPOCH, seq=1)
+    fleet.run(1.5)
+    fleet.join()
+    fleet.run_until(fleet.gossiped)
+    assert not fleet.streamed(MEMBER)
+    assert not fleet.received(HUB, "topic.repair")
+
+
+def test_requested_gossip_is_shared_without_a_second_copy_until_the_request_ends():
+    fleet = in_cluster()
+    fleet.pin()
+    relay(fleet, 1)
+    fleet.send_message(HUB, "topic.swarm", **fleet.invitation(HUB))
+    relay(fleet, 2)
+    fleet.run(0.2)
+    assert fleet.gossiped() == [1]
+    fleet.publish()
+    assert fleet.streamed(HUB) == [1]
+    fleet.join(pin=False)
+    fleet.run_until(lambda: fleet.confirm() or fleet.invitation()["id"] is None)
+    assert fleet.received(HUB, "hub.unshared")[-1]["detail"]["topics"] == ["a"]
+
+
+def test_steady_events_do_not_postpone_the_head():
+    fleet = in_cluster()
+    fleet.pin()
+    for _ in range(4):
+        fleet.publish()
+        fleet.run(STREAM_HEAD_DELAYS[0] / 2)
+    assert fleet.received(HUB, "topic.head")
+
+
+def after_exit():
+    """Return a fleet whose hub holds a large event, which its publisher announced before it closed."""
+    fleet = Fleet()
+    fleet.router.closed(MEMBER, 0, "closed by the spoke", True)
+    fleet.connect(MEMBER, GOSSIP, MANAGED_GOSSIP, BEGIN, PENDING)
+    fleet.subscribe(MEMBER)
+    fleet.publish(size=900_000)
+    fleet.send_message(PUBLISHER, "topic.head", topic="a", epoch=EPOCH, seq=1, first=1, acked=0)
+    fleet.router.closed(PUBLISHER, 0, "closed by the spoke", True)
+    fleet.run_until(fleet.invitation)
+    return fleet
+
+
+def request(fleet):
+    gap = {"from": 1, "to": 1}
+    fleet.send_message(MEMBER, "topic.repair", topic="a", author=node(PUBLISHER), epoch=EPOCH, **gap)
+
+
+@pytest.mark.parametrize("arrives", [True, False])
+def test_the_burst_of_a_publisher_that_has_closed_is_sent_by_stream_only_where_gossip_fails(arrives):
+    fleet = after_exit()
+    request(fleet)
+    fleet.join()
+    fleet.run_until(fleet.gossiped)
+    request(fleet)
+    fleet.confirm(MEMBERS[1:])
+    fleet.run_until(lambda: not fleet.router.topics.by_name["a"].swarm_first)
+    request(fleet)
+    assert len(fleet.received(MEMBER, "topic.pending")) == 3
+    if arrives:
+        fleet.confirm()
+        fleet.run(1.0)
+        assert not any(map(fleet.streamed, MEMBERS))
+    else:
+        fleet.run_until(lambda: request(fleet) or fleet.streamed(MEMBER))
+
+
+def test_a_stopping_hub_accepts_the_burst_of_a_publisher_that_has_closed():
+    fleet = after_exit()
+    fleet.router.stop()
+    assert len(fleet.router.topics.by_name["a"].ring) == 1

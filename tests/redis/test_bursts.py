@@ -1,0 +1,40 @@
+"""On a shared log, a burst from another hub goes by a swarm that only the subscribers' hub has."""
+
+from contextlib import AsyncExitStack
+
+import pytest
+
+from broker import connect
+from broker.protocol.gossip.mode import MIN_SUBSCRIBERS
+from tests.redis.test_shared_log import EXACT, SECRET, place
+from tests.rig import TIMEOUT, a_hub, details, take, until
+
+pytestmark = pytest.mark.system
+
+
+@pytest.mark.parametrize("path", ["link", "log"])
+async def test_a_burst_goes_by_the_other_hubs_swarm(server, monkeypatch, path):
+    config = {"store": {"engine": server.url}, "cluster": {"secret": SECRET}, "topics": {"uplink_bytes": 1_000_000}}
+    async with a_hub(**config) as near, a_hub(**config) as far, AsyncExitStack() as stack:
+        await until(lambda: near.router.sessions.hubs() and far.router.sessions.hubs())
+        monkeypatch.setattr(
+            far.router.swarms.uplink, "remote_sample", lambda state: (state.fan_out_set.members(), True)
+        )
+        if path == "log":
+            near.router.topics.fan_out.on_published = None
+        spokes = [await stack.enter_async_context(connect(place(far))) for _ in range(MIN_SUBSCRIBERS + 2)]
+        readers = [await stack.enter_async_context(spoke.subscribe("news")) for spoke in spokes]
+        for events in readers:
+            await events.settle(TIMEOUT)
+        burst = ["x" * 300_000, "y" * 100_000]
+        async with connect(place(near)) as publisher:
+            for detail in burst:
+                await publisher.publish("news", detail)
+        for events in readers:
+            assert details(await take(events, 2)) == burst
+            assert (await events.settle(TIMEOUT)).startswith(EXACT)
+        streamed = [
+            far.router.transport.stats(peer).bytes_sent for peer in far.router.topics.subscriptions.match("news")
+        ]
+        assert sum(streamed) < 300_000 * len(spokes) / 2
+        assert not near.router.swarms.by_topic
