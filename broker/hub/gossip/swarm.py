@@ -340,7 +340,8 @@ class TopicSwarm(OrderedIngress):
         runs = {key: state.ring.read_range(*key, seqs[0], seqs[-1], len(seqs))[0] for key, seqs in held.items()}
         fits = all(len(runs[key]) == len(seqs) and HEX_EPOCH.fullmatch(key[1]) for key, seqs in held.items())
         for peer in (state.held_back & state.gossip_subscribers) - state.paused if fits else ():
-            lagging.rejoin(state, peer)
+            if state.ring.lag_of(peer) == sum(map(len, held.values())):  # otherwise it has more to read
+                lagging.rejoin(state, peer)
         lagging.end_hold_back(state)
         for key, seqs in held.items() if fits else ():
             self._foretold[key] = seqs

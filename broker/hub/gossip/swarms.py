@@ -415,7 +415,7 @@ class SwarmManager(Component):
         for topic, events in rates.items():
             state = self.topics.by_name[topic]
             if (swarm := self.by_topic.get(topic)) is not None:
-                if swarm.feed.busy:
+                if swarm.feed.busy or state.swarm_first:
                     swarm.selector.note_busy()
                     continue
                 if swarm.overlay.ending and (
