@@ -143,7 +143,7 @@ class Deployment:
         def defaults() -> tuple[str, dict[str, Any]]:
             return server or self.ticket, {"relay_ca": str(self._relay_ca)} if self._relay_ca else {}
 
-        fleet = await Fleet.start(self.wan, command, defaults, env)
+        fleet = await Fleet.start(self.wan.namespace, command, defaults, env)
         self._cleanup.push_async_callback(fleet.kill)
         return fleet
 

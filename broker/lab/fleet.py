@@ -18,7 +18,8 @@ from typing import Any, Final, NamedTuple, Self
 
 from broker.errors import BrokerError
 from broker.lab.fleet_worker import MAX_MESSAGE_BYTES
-from broker.lab.wan import Wan, address
+from broker.lab.namespace import Namespace
+from broker.lab.wan import address
 
 __all__ = ["Burst", "Fleet", "FleetDelivery", "FleetError", "FleetSubscriberReport"]
 
@@ -55,7 +56,7 @@ class FleetSubscriberReport:
     state."""
 
     deliveries: list[FleetDelivery]
-    """The received events in order of arrival, without duplicates."""
+    """The received events in order of arrival, without duplicates and those whose content is damaged."""
     duplicates: int
     out_of_order: int
     """The number of events that arrived after a later event of the same publisher and topic."""
@@ -67,6 +68,7 @@ class FleetSubscriberReport:
     gossip_counts: dict[str, int] = field(default_factory=dict)
     error: str = ""
     """The exception that ended the subscription, if any."""
+    connected: bool = False
 
     @property
     def numbers(self) -> list[int]:
@@ -84,13 +86,13 @@ class Fleet:
 
     def __init__(
         self,
-        wan: Wan,
+        namespace: Namespace,
         process: subprocess.Popen[bytes],
         streams: tuple[asyncio.StreamReader, asyncio.StreamWriter],
         defaults: Callable[[], tuple[str, Mapping[str, Any]]],
     ) -> None:
         self.process = process
-        self._wan, self._defaults = wan, defaults
+        self._namespace, self._defaults = namespace, defaults
         self._reader, self._writer = streams
         self._ids = itertools.count()
         self._pending: dict[int, asyncio.Future[dict[str, Any]]] = {}
@@ -100,7 +102,7 @@ class Fleet:
     @classmethod
     async def start(
         cls,
-        wan: Wan,
+        namespace: Namespace,
         command: Sequence[str],
         defaults: Callable[[], tuple[str, Mapping[str, Any]]],
         env: Mapping[str, str] | None = None,
@@ -109,8 +111,8 @@ class Fleet:
         the ticket (or URL) and the spoke options for each :meth:`connect`."""
         ours, theirs = socket.socketpair()
         with theirs:
-            process = wan.namespace.start(command, log=LOG, env=env, stdin=theirs)
-        return cls(wan, process, await asyncio.open_connection(sock=ours, limit=MAX_MESSAGE_BYTES), defaults)
+            process = namespace.start(command, log=LOG, env=env, stdin=theirs)
+        return cls(namespace, process, await asyncio.open_connection(sock=ours, limit=MAX_MESSAGE_BYTES), defaults)
 
     async def connect(
         self,
@@ -118,6 +120,7 @@ class Fleet:
         *topics: str,
         options: Mapping[str, Any] | None = None,
         positions: Mapping[int, Any] | None = None,
+        address: Callable[[int], str] = address,
         interval: float = 0.03,
         timeout: float = 30.0,
         **subscribe: Any,
@@ -131,6 +134,7 @@ class Fleet:
             topics: Patterns to subscribe to; none for spokes that only publish.
             options: Fields of ``SpokeOptions``.
             positions: Where each host resumes, from :meth:`positions` of this fleet or another.
+            address: Returns the IP address of a host.
             interval: Seconds between the starts of two spokes.
             timeout: Seconds that each spoke has to connect.
             subscribe: Further arguments of ``Spoke.subscribe``, such as ``carrier`` or ``since``.
@@ -167,7 +171,7 @@ class Fleet:
         Args:
             topics: At least one topic.
             count: The total number of events.
-            size: Bytes of padding in each event; about 70 more identify it.
+            size: Bytes of random padding in each event; about 90 more identify it.
             rate: Events per second; 0 is as fast as possible.
             hosts: The publishers; by default every spoke of this fleet.
             flush: Whether to call :meth:`flush` at the end.
@@ -264,4 +268,4 @@ class Fleet:
                     future.set_result({"error": self._ended()})
 
     def _ended(self) -> str:
-        return f"the fleet process has ended; the log ends with:\n{self._wan.namespace.read_log(LOG)[-LOG_TAIL_CHARS:]}"
+        return f"the fleet process has ended; the log ends with:\n{self._namespace.read_log(LOG)[-LOG_TAIL_CHARS:]}"

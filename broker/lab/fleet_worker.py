@@ -9,10 +9,13 @@ oldest release (``RELEASES`` in tests/releases.py) had. Only ``progress`` and ``
 from __future__ import annotations
 
 import asyncio
+import base64
 import json
+import os
 import socket
 import time
 import traceback
+import zlib
 from abc import ABC, abstractmethod
 from contextlib import AsyncExitStack
 from typing import Any, Final
@@ -45,6 +48,8 @@ class Inbox:
             self.duplicates += 1
             return
         self._seen.add(identity)
+        if zlib.crc32(detail["padding"].encode(), number) != detail["crc"]:
+            return  # a damaged event counts as missing
         if identity < self._newest.get((topic, publisher), identity):
             self.out_of_order += 1
         else:
@@ -113,15 +118,16 @@ class FleetWorker(ABC):
     ) -> tuple[int, float]:
         if not (hosts := hosts or sorted(self._hosts)):
             raise ValueError("no host is connected")
-        first, padding, started_at = self._next_number, "x" * size, time.monotonic()
+        first, started_at = self._next_number, time.monotonic()
         self._next_number += count
         for index in range(count):
             # Latency counts from when the event was due, so a blocked publisher does not hide its own delay.
             due = started_at + (index / rate if rate else 0)
             if (early := due - time.monotonic()) > 0:
                 await asyncio.sleep(early)
-            host = hosts[index % len(hosts)]
-            detail = {"publisher": host, "number": first + index, "sent_at": due, "padding": padding}
+            host, padding = hosts[index % len(hosts)], base64.b64encode(os.urandom(size))[:size]
+            detail = {"publisher": host, "number": first + index, "sent_at": due, "padding": padding.decode()}
+            detail["crc"] = zlib.crc32(padding, first + index)
             await self.send(host, topics[index % len(topics)], detail, options)
         return first, started_at
 
@@ -211,6 +217,7 @@ class SpokeWorker(FleetWorker):
             "counts": spoke.counts(),
             "gossip_counts": spoke.gossip_counts(),
             "error": self._errors[host],
+            "connected": spoke.connected,
         }
 
     async def carriers(self, topic: str) -> dict[int, str]:

@@ -20,7 +20,7 @@ from typing import Final
 from broker.errors import UsageError
 from broker.lab.namespace import Namespace
 
-__all__ = ["DEVICE", "IFF_NO_PI", "TUN", "TUNSETIFF", "RouterState", "is_prebuilt", "start_router"]
+__all__ = ["DEVICE", "IFF_NO_PI", "TUN", "TUNSETIFF", "RouterState", "create_device", "is_prebuilt", "start_router"]
 
 SOURCE: Final = Path(__file__).with_suffix(".c")
 PREBUILT: Final = SOURCE.with_suffix("")
@@ -63,7 +63,7 @@ def is_prebuilt() -> bool:
 def start_router(namespace: Namespace, seed: int) -> tuple[subprocess.Popen[bytes], RouterState]:
     """Create the emulated network's TUN device in ``namespace``, and start the packet router there."""
     program = PREBUILT if is_prebuilt() else _compile(namespace.directory)
-    with open(_memory_file(), "r+b") as memory, open(namespace.call(_create_device), "rb") as device:
+    with open(_memory_file(), "r+b") as memory, open(namespace.call(create_device), "rb") as device:
         memory.truncate(ctypes.sizeof(RouterState))
         state = RouterState.from_buffer(mmap.mmap(memory.fileno(), 0))
         descriptors = device.fileno(), memory.fileno()
@@ -90,7 +90,7 @@ def _compile(directory: Path) -> Path:
     return program
 
 
-def _create_device() -> int:
+def create_device() -> int:
     """Create the TUN device and return its descriptor. The device exists while some process has the descriptor open."""
     descriptor = os.open(TUN, os.O_RDWR | os.O_NONBLOCK)
     try:

@@ -1,5 +1,7 @@
 """The parts of the emulated network and its fleets that need no root."""
 
+import zlib
+
 import pytest
 
 from broker.errors import UsageError
@@ -20,11 +22,23 @@ def test_too_many_spokes_are_refused():
         wan.spoke_hosts(245)
 
 
+def detail(publisher, number, sent_at):
+    content = {"padding": "abc", "crc": zlib.crc32(b"abc", number)}
+    return {"publisher": publisher, "number": number, "sent_at": sent_at, **content}
+
+
+@pytest.mark.parametrize("damage", [{"padding": "abd"}, {"number": 6}])
+def test_a_damaged_event_is_not_a_delivery(damage):
+    inbox = Inbox()
+    inbox.record("a", detail(3, 5, 1.0) | damage)
+    assert inbox.deliveries == []
+
+
 def test_an_inbox_counts_duplicates_and_reordering_per_publisher_and_topic():
     inbox = Inbox()
 
     def record(topic, publisher, number, sent_at=1.0):
-        inbox.record(topic, {"publisher": publisher, "number": number, "sent_at": sent_at})
+        inbox.record(topic, detail(publisher, number, sent_at))
 
     record("a", 3, 5)
     record("b", 3, 4)
