@@ -234,6 +234,10 @@ sim: setup  ## Simulate hubs and spokes in virtual time (SEEDS=10000; replay one
 bench: setup system-packages  ## Run the benchmarks, with NATS and Redis in the same run (ARGS=--help)
 	.venv/bin/python -m benchmarks $(ARGS)
 
+.PHONY: bench-sim
+bench-sim: setup  ## Measure the hub's bytes and CPU time for each member of a simulated swarm (ARGS="1000 10000")
+	.venv/bin/python -m tests.sim.fleet_cost $(ARGS)
+
 .PHONY: clean
 clean:  ## Remove what was built in the checkout; the shared Rust target directory stays
 	rm -rf .venv build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis .fuzz $(EXTENSION)

@@ -18,6 +18,7 @@ import typer
 from benchmarks import durable, fleet, fleet_plot, selection, transports
 from benchmarks.console import measure as measure_console
 from benchmarks.delivery import describe_errors
+from benchmarks.fleet_rows import BASIC_ROWS, ROWS
 from benchmarks.gossip import PARTS, GossipBench, build_bare
 from benchmarks.hub_cost import Bench
 from benchmarks.instructions import count_instructions
@@ -28,15 +29,18 @@ from benchmarks.processes import AGAINST_VARIABLE
 from benchmarks.report import details, machine, markdown
 from benchmarks.selection import HEADLINE
 from benchmarks.servers import OURS, certificates, check_installed
+from benchmarks.thousand import measure as thousand
 from broker.errors import UsageError
 
 RESULTS = Path(__file__).parent / "results"
 FLEET_DEFAULTS = {
-    "fleet": (",".join(fleet.ROWS), "100", ",".join(fleet.SYSTEMS)),
-    "sweep": ("burst", "10,50,100,200", "ours,nats"),
+    "fleet": (",".join(ROWS), "", ",".join(fleet.SYSTEMS)),
+    "thousand": (",".join(thousand.ROWS), "", "ours"),
+    "sweep": ("warm,cold", "10,30,100,300,1000", "ours"),
 }
-"""The default scenarios, subscriber counts and systems of the two fleet benchmarks."""
-VERIFIED = ("ordinary", "many", "fleet", "sweep")
+"""The default rows, subscriber counts and systems of the fleet benchmarks. Without counts, each row has its own."""
+ALWAYS_SAVED = (HEADLINE, "thousand", "sweep")
+VERIFIED = ("ordinary", "many", "fleet", "thousand")
 """The results whose delivery errors fail the run."""
 LOG_TAIL_CHARS = 6_000
 log = partial(print, file=sys.stderr, flush=True)
@@ -100,12 +104,19 @@ def main(
         str, typer.Option(help="Numbers of spokes for measuring the hub's cost of gossip.")
     ] = "10,50,200",
     gossip_parts: Annotated[str, typer.Option(help="Comma-separated parts of the gossip benchmark.")] = ",".join(PARTS),
-    fleet_rows: Annotated[str, typer.Option(help=f"Scenarios of fleet: {','.join(fleet.ROWS)} (default: all).")] = "",
+    fleet_rows: Annotated[
+        str,
+        typer.Option(
+            help=f"Comma-separated rows of fleet ({', '.join(ROWS)}) or of thousand "
+            f"({', '.join(thousand.ROWS)}). Default: all."
+        ),
+    ] = "",
     fleet_systems: Annotated[
-        str, typer.Option(help="Systems of fleet (default: ours,stream,nats) and sweep (default: ours,nats).")
+        str, typer.Option(help="Systems of fleet (default: ours,stream,nats) or of thousand and sweep (default: ours).")
     ] = "",
     fleet_subscribers: Annotated[
-        str, typer.Option(help="Subscriber counts of fleet (default: 100) and sweep (default: 10,50,100,200).")
+        str,
+        typer.Option(help="Subscriber counts of fleet, thousand (default: by row) and sweep (default: 10 to 1,000)."),
     ] = "",
     fleet_parallel: Annotated[
         int, typer.Option(min=1, max=16, help="Runs of stream and nats at a time, each on its own network.")
@@ -116,8 +127,8 @@ def main(
     ] = "",
     keep: Annotated[str, typer.Option(help="Save the results under this name in benchmarks/results.")] = "",
 ) -> None:
-    """Compare the hub with NATS, JetStream and Redis Streams in the same run. The benchmarks use loopback, except fleet
-    and sweep, which use an emulated wide-area network and need root."""
+    """Compare the hub with NATS, JetStream and Redis Streams in the same run. The benchmarks use loopback, except
+    fleet, thousand and sweep, which use an emulated wide-area network and need root."""
     parts, names = gossip_parts.split(","), systems.split(",")
     try:
         rows = make_rows(_numbers(inflight), _numbers(subscribers or "100"), processes)
@@ -128,7 +139,7 @@ def main(
             raise ValueError(f"unknown loop {loop!r}; choose from {', '.join(ordinary.LOOPS)}")
         if wrong := set(parts) - set(PARTS):
             raise ValueError(f"unknown gossip part {', '.join(wrong)}; choose from {', '.join(PARTS)}")
-        if "before" in names and not (against and Path(against, "broker").is_dir()):
+        if "before" in (*names, *fleet_systems.split(",")) and not (against and Path(against, "broker").is_dir()):
             raise ValueError("the system `before` needs --against with the directory of another checkout")
         default_clients = {"websocket": 10_000, "iroh": 1_000 if "memory" in (figures or ()) else 5_000}
         cases = [
@@ -141,7 +152,7 @@ def main(
         raise typer.BadParameter(str(error)) from None
     try:
         for one in fleets:
-            fleet.check(one)
+            (fleet.check if one.figure == "fleet" else thousand.check)(one)
     except ValueError as error:
         raise typer.BadParameter(str(error)) from None
     except UsageError as error:
@@ -156,7 +167,7 @@ def main(
     if against:
         os.environ[AGAINST_VARIABLE] = str(Path(against).resolve())
     bare = build_bare() if "gossip" in chosen else None
-    results = Results(keep or (HEADLINE if HEADLINE in chosen else ""))
+    results = Results(keep or next((name for name in ALWAYS_SAVED if name in chosen), ""))
     emit = results.emit
     emit(host := machine())
     log(f"load {host['load']}; other busy processes: {', '.join(host['others']) or 'none'}")
@@ -188,7 +199,7 @@ def main(
             for figure in count_instructions(directory) if "instructions" in chosen else ():
                 emit(figure)
             for one in fleets:
-                asyncio.run(fleet.measure(one, directory, emit, log))
+                asyncio.run((fleet.measure if one.figure == "fleet" else thousand.measure)(one, directory, emit, log))
             failed = [
                 f"{line.get('row', line['figure'])}, {line['system']}: {errors}"
                 for line in results.lines
@@ -213,15 +224,15 @@ def _plan_fleets(
     plans = []
     if HEADLINE in chosen:
         # The uplink alone decides the runs of NATS and of walled, and each takes minutes, so they have one round.
-        scenarios, counts = (rows or FLEET_DEFAULTS["fleet"][0]).split(","), _numbers(subscribers or "100")
+        scenarios, counts = rows.split(",") if rows else [*BASIC_ROWS], _numbers(subscribers or "100")
         plans.append(fleet.Plan("fleet", scenarios, counts, ["nats"], 1, scale, len(scenarios)))
         plans += [
             fleet.Plan("fleet", [row], counts, ["ours"], 1 if row == "walled" else rounds, scale) for row in scenarios
         ]
     for name, (all_rows, all_counts, all_systems) in FLEET_DEFAULTS.items():
         if name in chosen:
-            scenarios = (all_rows if name == "sweep" else rows or all_rows).split(",")
-            counts, peers = _numbers(subscribers or all_counts), (systems or all_systems).split(",")
+            scenarios, peers = (rows or all_rows).split(","), (systems or all_systems).split(",")
+            counts = _numbers(subscribers or all_counts) if subscribers or all_counts else []
             plans.append(fleet.Plan(name, scenarios, counts, peers, rounds, scale, parallel))
     return plans
 

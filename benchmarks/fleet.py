@@ -7,11 +7,12 @@ import asyncio
 import contextlib
 import math
 import os
+import random
 import shutil
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
@@ -19,18 +20,36 @@ from typing import Any, NamedTuple
 
 import psutil
 
-from benchmarks.delivery import ERRORS
+from benchmarks.delivery import ERRORS, percentile
+from benchmarks.fleet_rows import BASIC_ROWS, ROWS, SLOW_UP_MBIT, Scenario
+from benchmarks.processes import AGAINST_VARIABLE
+from benchmarks.sites import add_routers
 from broker.errors import UsageError
-from broker.lab.deployment import Deployment
+from broker.lab.deployment import BROKER, HUB_PORT, POLL_SECONDS, START_SECONDS, Deployment
 from broker.lab.fleet import Fleet, FleetError, FleetSubscriberReport
-from broker.lab.wan import HUB, PUBLISHER, Firewall, address, check_requirements, spoke_hosts
+from broker.lab.wan import HUB, PUBLISHER, Firewall, Wan, address, check_requirements, spoke_hosts
 
-__all__ = ["ROWS", "SYSTEMS", "Case", "Plan", "check", "count_errors", "measure", "summarise"]
+__all__ = [
+    "SYSTEMS",
+    "Case",
+    "Plan",
+    "check",
+    "check_names",
+    "collect",
+    "count_errors",
+    "environment",
+    "hub_config",
+    "measure",
+    "median_of",
+    "summarise",
+]
 
 TOPIC = "fleet.news"
-HUB_UP_MBIT, SUBSCRIBER_UP_MBIT, SUBSCRIBER_DOWN_MBIT = 20, 20, 100
+SECOND_HUB = 4
 IDLE_SECONDS = 8.0
-"""The pause before each burst."""
+"""The pause before a burst that follows other events."""
+COLD_IDLE_SECONDS = 1.0
+"""The pause between the last subscription and a burst without a warm-up."""
 LINGER_SECONDS = 1.0
 """The wait after each burst, so that late duplicates are counted."""
 MIN_DEADLINE_SECONDS = 100
@@ -38,34 +57,21 @@ PROCESS_SUBSCRIBERS = 100
 """The most subscribers per process. With more, the process's one core would limit the result instead of the network."""
 NATS_PORT = 4222
 SYSTEMS = ("ours", "stream", "nats")
+GOSSIPING = ("ours", "before")
+MEDIANS = ("seconds", "p99", "slowest", "hub_bytes", "copies_down", "copies_up")
 
 Figure = dict[str, Any]
-
-
-class Scenario(NamedTuple):
-    events: int
-    size: int
-    firewalled: float
-    """The share of subscribers that only the hub can reach."""
-
-    def scaled(self, scale: float) -> Scenario:
-        if self.events == 1:  # it cannot grow: both brokers limit an event to 1 MiB
-            return self._replace(size=round(self.size * min(scale, 1)))
-        return self._replace(events=max(2, round(self.events * scale)))
-
-
-ROWS = {
-    "burst": Scenario(250, 4_000, 0.0),
-    "large": Scenario(1, 900_000, 0.0),
-    "mixed": Scenario(250, 4_000, 0.2),
-    "walled": Scenario(250, 4_000, 1.0),
-}
+Fleets = Mapping[Fleet, Sequence[int]]
+"""The processes of the subscribers, each with the hosts at which events are expected."""
 
 
 class Case(NamedTuple):
     row: str
     subscribers: int
     system: str
+
+    def __str__(self) -> str:
+        return f"{self.row}, {self.subscribers} subscribers, {self.system}"
 
 
 @dataclass(frozen=True)
@@ -75,29 +81,58 @@ class Plan:
     figure: str
     rows: Sequence[str]
     subscribers: Sequence[int]
+    """If empty, each row has its own number."""
     systems: Sequence[str]
     rounds: int
     scale: float = 1.0
     parallel: int = 1
-    """The most runs of ``stream`` and ``nats`` that may overlap. ``ours`` needs all cores and always runs alone."""
+    """The most runs of ``stream`` and ``nats`` that may overlap. Gossip needs all cores and always runs alone."""
 
 
 def check(plan: Plan) -> None:
     """Raise ValueError for an invalid plan, and UsageError if this machine cannot run it."""
-    for kind, chosen, known in (("row", plan.rows, ROWS), ("system", plan.systems, SYSTEMS)):
-        if unknown := [name for name in chosen if name not in known]:
-            raise ValueError(f"unknown fleet {kind} {unknown[0]!r}; choose from {', '.join(known)}")
+    check_names(plan, ROWS, (*SYSTEMS, "before"))
+    if not (cases := _cases(plan)):
+        raise ValueError(f"nats runs only in the rows {', '.join(BASIC_ROWS)}")
     for count in plan.subscribers:
         if not spoke_hosts(count):
             raise ValueError("a fleet needs at least 1 subscriber")
     check_requirements()
-    if "nats" in plan.systems and not shutil.which("nats-server"):
+    if any(ROWS[row].site_size for row in plan.rows) and not shutil.which("nft"):
+        raise UsageError("the rows with NAT routers need `nft` (Debian package nftables)")
+    if any(case.system == "nats" for case in cases) and not shutil.which("nats-server"):
         raise UsageError("the comparison needs nats-server; install it, or leave nats out with --fleet-systems")
+
+
+def check_names(plan: Plan, rows: Collection[str], systems: Collection[str]) -> None:
+    """Raise ValueError if a plan has other rows or systems than these."""
+    for kind, chosen, known in (("row", plan.rows, rows), ("system", plan.systems, systems)):
+        if unknown := [name for name in chosen if name not in known]:
+            raise ValueError(f"unknown {plan.figure} {kind} {unknown[0]!r}; choose from {', '.join(known)}")
+
+
+def environment(system: str) -> dict[str, str]:
+    """Return the variables with which a system's processes import its ``broker`` package."""
+    return {"PYTHONPATH": os.environ[AGAINST_VARIABLE]} if system == "before" else {}
+
+
+def hub_config(system: str) -> str:
+    return '[topics]\ncarrier = "stream"\n' if system == "stream" else ""
+
+
+def _cases(plan: Plan) -> list[Case]:
+    return [
+        Case(row, count, system)
+        for row in plan.rows
+        for count in plan.subscribers or [ROWS[row].subscribers]
+        for system in plan.systems
+        if system != "nats" or row in BASIC_ROWS
+    ]
 
 
 async def measure(plan: Plan, directory: Path, emit: Callable[[Figure], None], log: Callable[[str], None]) -> None:
     """Run every case once per round, each time on a new network with a new hub, and report the medians."""
-    cases = [Case(row, count, system) for row in plan.rows for count in plan.subscribers for system in plan.systems]
+    cases = _cases(plan)
     runs: dict[Case, list[list[Figure]]] = {case: [] for case in cases}
     slots = asyncio.Semaphore(plan.parallel)
 
@@ -105,16 +140,16 @@ async def measure(plan: Plan, directory: Path, emit: Callable[[Figure], None], l
         async with slots:
             bursts = await _run(case, ROWS[case.row].scaled(plan.scale), directory, seed)
         runs[case].append(bursts)
-        log(f"round {seed + 1}, {case.row}, {case.subscribers} subscribers, {case.system}: {bursts}")
+        log(f"round {seed + 1}, {case}: {bursts}")
 
     try:
         for seed in range(plan.rounds):
             for case in cases:
-                if case.system == "ours":
+                if case.system in GOSSIPING:
                     await run(case, seed)
             async with asyncio.TaskGroup() as group:
                 for case in cases:
-                    if case.system != "ours":
+                    if case.system not in GOSSIPING:
                         group.create_task(run(case, seed))
     finally:  # an interrupted benchmark still reports the runs that it has finished
         for case in cases:
@@ -129,33 +164,47 @@ async def _run(case: Case, row: Scenario, parent: Path, seed: int) -> list[Figur
     deadline = math.ceil(max(MIN_DEADLINE_SECONDS, row.events * row.size * len(hosts) / 1e6))
     with tempfile.TemporaryDirectory(dir=parent) as directory:
         async with Deployment(Path(directory), seed=seed) as lab:
-            lab.wan.configure(HUB, up_mbit=HUB_UP_MBIT)
-            lab.wan.configure(hosts, up_mbit=SUBSCRIBER_UP_MBIT, down_mbit=SUBSCRIBER_DOWN_MBIT)
-            lab.wan.configure(hosts[: round(row.firewalled * len(hosts))], firewall=Firewall.SERVERS_ONLY)
-            processes = math.ceil(len(hosts) / PROCESS_SUBSCRIBERS)
-            publisher, *fleets = await _start_system(lab, case.system, 1 + processes, deadline)
+            lines, addresses = _configure(lab.wan, row, hosts)
+            count = max(row.hubs, math.ceil(len(hosts) / PROCESS_SUBSCRIBERS))
+            publisher, *processes = await _start_system(lab, case.system, row.hubs, 1 + count, deadline)
+            fleets = {fleet: hosts[index::count] for index, fleet in enumerate(processes)}
             await publisher.connect([PUBLISHER])
-            for index, fleet in enumerate(fleets):
-                await fleet.connect(hosts[index::processes], TOPIC)
-            await publisher.publish(TOPIC)
-            if not all([await fleet.wait(1) for fleet in fleets]):
-                raise FleetError(f"the warm-up event did not reach every subscriber in {case}")
-            await _reports(fleets)
-            bursts = [await _burst(lab, publisher, fleets, row, deadline)]
-            if case.system == "ours" and not bursts[0]["missing"]:
-                bursts.append(await _burst(lab, publisher, fleets, row, deadline))
+            for fleet, share in fleets.items():
+                await fleet.connect(share, TOPIC if row.topics == 1 else f"{TOPIC}.>", address=addresses.__getitem__)
+            await _prepare(publisher, fleets, row, deadline)
+            bursts = [await _burst(lab.wan, publisher, fleets, lines, row, deadline, seed)]
+            if case.system in GOSSIPING and case.row in BASIC_ROWS and not bursts[0]["missing"]:
+                await asyncio.sleep(IDLE_SECONDS)
+                bursts.append(await _burst(lab.wan, publisher, fleets, lines, row, deadline, seed))
             return bursts
 
 
-async def _reports(fleets: Sequence[Fleet]) -> list[FleetSubscriberReport]:
-    return [report for fleet in fleets for report in (await fleet.report()).values()]
+def _configure(wan: Wan, row: Scenario, hosts: list[int]) -> tuple[list[int], dict[int, str]]:
+    """Set up a row's network, and return the subscribers' lines and the address of each subscriber."""
+    lines = hosts[: math.ceil(len(hosts) / (row.site_size or 1))]
+    wan.configure([HUB, SECOND_HUB], up_mbit=row.hub_mbit)
+    wan.configure(lines, up_mbit=row.up_mbit, down_mbit=row.down_mbit)
+    wan.configure(lines[: round(row.firewalled * len(lines))], firewall=Firewall.SERVERS_ONLY)
+    if row.slow:
+        wan.configure(lines[:: round(1 / row.slow)], up_mbit=SLOW_UP_MBIT)
+    if row.site_size:
+        return lines, add_routers(wan, {host: lines[index % len(lines)] for index, host in enumerate(hosts)})
+    return lines, {host: address(host) for host in hosts}
 
 
-async def _start_system(lab: Deployment, system: str, processes: int, deadline: int) -> list[Fleet]:
-    """Start the system's server, and return ``processes`` processes for its clients."""
+async def collect(fleets: Fleets, *, reset: bool = True) -> list[FleetSubscriberReport]:
+    """Return the reports of the subscribers at which events are expected."""
+    parts = await asyncio.gather(*(fleet.report(reset=reset) for fleet in fleets))
+    return [part[host] for part, hosts in zip(parts, fleets.values(), strict=True) for host in hosts]
+
+
+async def _start_system(lab: Deployment, system: str, hubs: int, processes: int, deadline: int) -> list[Fleet]:
+    """Start the system's servers, and return ``processes`` processes for its clients, which use the hubs in turn."""
     if system != "nats":
-        await lab.start_hub("--data", "data", config='[topics]\ncarrier = "stream"\n' if system == "stream" else "")
-        return [await lab.start_fleet() for _ in range(processes)]
+        env = environment(system)
+        await lab.start_hub("--data", "data", config=hub_config(system), env=env)
+        tickets = [lab.ticket, await _join_hub(lab, env)] if hubs == 2 else [lab.ticket]
+        return [await lab.start_fleet(env=env, server=tickets[index % hubs]) for index in range(processes)]
     listen = f"{address(HUB)}:{NATS_PORT}"
     # With its default write deadline of 10 s, the server would disconnect subscribers that wait for the uplink.
     (lab.directory / "nats.conf").write_text(f'listen: "{listen}"\nwrite_deadline: "{deadline}s"\n')
@@ -164,32 +213,79 @@ async def _start_system(lab: Deployment, system: str, processes: int, deadline: 
     return [await lab.start_fleet(command=command, server=server) for _ in range(processes)]
 
 
-async def _burst(lab: Deployment, publisher: Fleet, fleets: Sequence[Fleet], row: Scenario, deadline: int) -> Figure:
-    await asyncio.sleep(IDLE_SECONDS)
-    meter, overruns, cpu_before = lab.wan.meter(), lab.wan.overruns(), psutil.cpu_times()
-    burst = await publisher.publish(TOPIC, count=row.events, size=row.size, flush=False)
+async def _join_hub(lab: Deployment, env: Mapping[str, str]) -> str:
+    """Start a second hub that joins the first, and return its ticket."""
+    invite = await lab.run_broker("invite", "@ticket", "--key", "data/admin.key", "--scopes", "realm", env=env)
+    if invite.returncode:
+        raise FleetError(f"the first hub gave no invite: {invite.stderr}")
+    (lab.directory / "invite").write_text(invite.stdout)
+    flags = "--open --config hub.toml --join @invite --data second --ticket-file second.ticket --http off"
+    command = [*BROKER, "hub", *flags.split(), "--bind", f"{address(SECOND_HUB)}:{HUB_PORT}"]
+    hub = lab.wan.namespace.start(command, log="second", env=env)
+    ticket, until = lab.directory / "second.ticket", time.monotonic() + START_SECONDS
+    while not ticket.exists():
+        if hub.poll() is not None or time.monotonic() > until:
+            raise FleetError(f"the second hub did not start:\n{lab.read_log('second')}")
+        await asyncio.sleep(POLL_SECONDS)
+    return ticket.read_text().strip()
+
+
+async def _prepare(publisher: Fleet, fleets: Fleets, row: Scenario, deadline: int) -> None:
+    """Publish a row's warm-up, if it has one, and pause. A paced row warms up with its own load instead of a pause."""
+    if not row.warm_up:
+        return await asyncio.sleep(COLD_IDLE_SECONDS)
+    count, size = (round(row.rate * IDLE_SECONDS), row.size) if row.rate else (1, 200)
+    await publisher.publish(TOPIC, count=count, size=size, rate=row.rate)
+    if not all([await fleet.wait(count, timeout=deadline) for fleet in fleets]):
+        raise FleetError(f"the warm-up did not reach every subscriber in {row}")
+    await collect(fleets)
+    await asyncio.sleep(0 if row.rate else IDLE_SECONDS)
+
+
+async def _burst(
+    wan: Wan, publisher: Fleet, fleets: Fleets, lines: Sequence[int], row: Scenario, deadline: int, seed: int
+) -> Figure:
+    kills = math.ceil(row.events / row.rate / row.kill_interval) - 1 if row.kill_interval else 0
+    victims = random.Random(seed).sample(lines, min(kills, len(lines) - 1))
+    fleets = {fleet: [host for host in hosts if host not in victims] for fleet, hosts in fleets.items()}
+    topics = [TOPIC] if row.topics == 1 else [f"{TOPIC}.t{number}" for number in range(row.topics)]
+
+    async def kill() -> None:
+        for count in range(1, len(victims) + 1):
+            await asyncio.sleep(row.kill_interval)
+            wan.partition(*victims[:count])
 
     async def flush() -> None:
         with contextlib.suppress(FleetError):  # events that are never acknowledged show up as missing
             await publisher.flush(deadline)
 
+    meter, overruns, cpu_before = wan.meter(), wan.overruns(), psutil.cpu_times()
+    publishing = publisher.publish(*topics, count=row.events, size=row.size, rate=row.rate, flush=False)
+    burst, _ = await asyncio.gather(publishing, kill())
     flushing = asyncio.create_task(flush())
-    until = burst.started_at + deadline
-    complete = all([await fleet.wait(row.events, timeout=until - time.monotonic()) for fleet in fleets])
+    timeout = burst.started_at + deadline - time.monotonic()
+    waits = (fleet.wait(row.events, timeout=timeout, hosts=hosts) for fleet, hosts in fleets.items())
+    complete = all(await asyncio.gather(*waits))
     flushing.cancel()
-    hub_bytes, cpu_after = meter(HUB).sent_bytes, psutil.cpu_times()
+    hub_bytes, cpu_after = meter(HUB).sent_bytes + meter(SECOND_HUB).sent_bytes, psutil.cpu_times()
+    traffic = [meter(line) for line in lines if line not in victims]
     if complete:
         await asyncio.sleep(LINGER_SECONDS)
-    reports = await _reports(fleets)
+    reports = await collect(fleets)
     errors = count_errors(reports, burst.numbers)
     last = max((one.received_at for report in reports for one in report.deliveries), default=math.inf)
+    delays = [delay for report in reports for delay in report.latencies]
+    times = {"seconds": last - burst.started_at, "p99": percentile(delays, 99), "slowest": max(delays, default=0)}
+    payload = row.events * row.size * len(traffic)
     return {
-        "seconds": None if errors["missing"] else round(last - burst.started_at, 3),
+        **{name: None if errors["missing"] else round(value, 3) for name, value in times.items()},
         "hub_bytes": hub_bytes,
+        "copies_down": round(sum(line.received_bytes for line in traffic) / payload, 2),
+        "copies_up": round(sum(line.sent_bytes for line in traffic) / payload, 2),
         **errors,
-        "on_gossip": sum(report.carriers.get(TOPIC) == "gossip" for report in reports),
+        "on_gossip": sum("gossip" in report.carriers.values() for report in reports),
         "cpu_busy": round(1 - (cpu_after.idle - cpu_before.idle) / max(sum(cpu_after) - sum(cpu_before), 0.01), 2),
-        "overruns": lab.wan.overruns() - overruns,
+        "overruns": wan.overruns() - overruns,
     }
 
 
@@ -203,26 +299,26 @@ def count_errors(reports: Sequence[FleetSubscriberReport], numbers: Sequence[int
     }
 
 
+def median_of(turns: Sequence[Figure], name: str) -> Any:
+    """Return the median of a figure. None stands for a run that did not finish, which is slower than all others."""
+    middle = median(math.inf if turn[name] is None else turn[name] for turn in turns)
+    return round(middle, 3) if math.isfinite(middle) else None
+
+
 def summarise(plan: Plan, case: Case, burst: str, turns: Sequence[Figure]) -> Figure:
     """Reduce the rounds of one case to a result line."""
     row = ROWS[case.row].scaled(plan.scale)
-    # A run that did not finish counts as slower than all others.
-    seconds = median(math.inf if turn["seconds"] is None else turn["seconds"] for turn in turns)
-    hub_bytes = round(median(turn["hub_bytes"] for turn in turns))
+    medians = {name: median_of(turns, name) for name in MEDIANS}
     return {
         "figure": plan.figure,
         **case._asdict(),
         "burst": burst,
         "events": row.events,
         "size": row.size,
-        "seconds": round(seconds, 3) if math.isfinite(seconds) else None,
-        "hub_bytes": hub_bytes,
-        "hub_copies": round(hub_bytes / (row.events * row.size), 1),
+        **medians,
+        "hub_copies": round(medians["hub_bytes"] / (row.events * row.size), 1),
         **{name: sum(turn[name] for turn in turns) for name in (*ERRORS, "overruns")},
-        "parallel": 1 if case.system == "ours" else plan.parallel,
-        **{
-            f"{name}_turns": [turn[name] for turn in turns]
-            for name in ("seconds", "hub_bytes", "on_gossip", "cpu_busy")
-        },
+        "parallel": 1 if case.system in GOSSIPING else plan.parallel,
+        **{f"{name}_turns": [turn[name] for turn in turns] for name in (*MEDIANS, "on_gossip", "cpu_busy")},
         "load": [round(one, 2) for one in os.getloadavg()],
     }

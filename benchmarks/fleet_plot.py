@@ -1,6 +1,6 @@
-"""Plots a sweep: time and hub bytes against the number of subscribers.
+"""Plots the results of ``thousand`` and ``sweep``: time and hub bytes against the number of subscribers.
 
-    python -m benchmarks.fleet_plot RESULTS.json [PICTURE]      draws a run that was saved with --keep again
+    python -m benchmarks.fleet_plot RESULTS.json... [--picture FILE]      draws saved runs; the last result counts
 
 Needs matplotlib (the dependency group ``pictures``).
 """
@@ -16,46 +16,61 @@ from typing import Any
 
 import orjson
 
-from benchmarks.fleet import HUB_UP_MBIT
-from benchmarks.fleet_report import label
+from benchmarks.fleet_report import NAMES
+from benchmarks.fleet_rows import BURST
+from broker.lab.wan import BYTES_PER_MBIT
 
 __all__ = ["PICTURE", "draw"]
 
 PICTURE = Path(__file__).parent.parent / "docs/images/broadcast.png"
-COLOURS = {"ours": "#1971c2", "stream": "#868e96", "nats": "#e8590c"}
+COLOURS = {"ours": "#1971c2", "stream": "#868e96", "before": "#2f9e44"}
+LINES = {"warm": ("o-", "after one small event"), "cold": ("o--", "as the topic's first event")}
 PANELS = (("seconds", 1.0, "Seconds until every subscriber has every event"), ("hub_bytes", 1e6, "MB sent by the hub"))
 
 
 def draw(figures: Sequence[dict[str, Any]], path: Path) -> None:
     """Draw medians as lines, and the range of the rounds as bands. An unfinished run leaves a gap in its line."""
-    results = sorted((one for one in figures if one["figure"] == "sweep"), key=lambda one: one["subscribers"])
-    if not results:
-        raise SystemExit("there are no results of a sweep to draw")
+    latest = {
+        (one["subscribers"], one["system"], one["row"]): one
+        for one in figures
+        if one["figure"] == "thousand" and one["row"] in LINES
+    }
+    results = [latest[key] for key in sorted(latest)]
+    if len({(one["events"], one["size"]) for one in results}) != 1:
+        raise SystemExit("the plot needs results of the rows warm or cold of thousand, all with the same --scale")
+    sizes, payload = sorted({one["subscribers"] for one in results}), results[0]["events"] * results[0]["size"]
+    one_copy = {"seconds": payload / (BURST.hub_mbit * BYTES_PER_MBIT), "hub_bytes": payload}
     # Imported by name, so that mypy passes where the optional group is not installed.
     picture = importlib.import_module("matplotlib.figure").Figure(figsize=(10, 4), layout="constrained")
     for axes, (key, unit, title) in zip(picture.subplots(1, len(PANELS)), PANELS, strict=True):
-        for name in dict.fromkeys(map(label, results)):
-            series = [one for one in results if label(one) == name]
-            counts, colour = [one["subscribers"] for one in series], COLOURS[series[0]["system"]]
+        floor = [count * one_copy[key] / unit for count in sizes]
+        axes.plot(sizes, floor, ":", color="#e8590c", label="one copy for each subscriber (calculated)")
+        for system, row in dict.fromkeys((one["system"], one["row"]) for one in results):
+            series = [one for one in results if (one["system"], one["row"]) == (system, row)]
+            counts, colour, (style, when) = [one["subscribers"] for one in series], COLOURS[system], LINES[row]
             medians = [math.nan if one["seconds"] is None else one[key] / unit for one in series]
             rounds = [[value / unit for value in one[f"{key}_turns"] if value] or [math.nan] for one in series]
-            axes.plot(counts, medians, "o--" if series[0]["burst"] == "second" else "o-", color=colour, label=name)
+            axes.plot(counts, medians, style, color=colour, label=f"{NAMES[system]}, {when}")
             axes.fill_between(counts, [*map(min, rounds)], [*map(max, rounds)], color=colour, alpha=0.15, linewidth=0)
-        axes.set(title=title, xlabel="Subscribers", xticks=sorted({one["subscribers"] for one in results}))
-        axes.set_xlim(left=0)
-        axes.set_ylim(bottom=0)
+        axes.set(title=title, xlabel="Subscribers", xscale="log", yscale="log")
+        axes.set_xticks(sizes, [f"{count:,}" for count in sizes])
+        axes.set_ylim(bottom=min(1, axes.get_ylim()[0]))
+        axes.yaxis.get_major_locator().set_params(subs=(1, 2, 5))
+        axes.yaxis.set_major_formatter("{x:,g}")
+        axes.minorticks_off()
         axes.grid(alpha=0.3)
         axes.spines[["top", "right"]].set_visible(False)
     picture.axes[0].legend(frameon=False)
     load = f"{results[0]['events']} events of {results[0]['size'] / 1000:g} kB"
-    picture.suptitle(f"{load}, hub uplink {HUB_UP_MBIT} Mbit/s, 20 to 80 ms one way (emulated); lower is better")
+    picture.suptitle(f"{load}, hub uplink {BURST.hub_mbit} Mbit/s, 20 to 80 ms one way (emulated network and clock)")
     path.parent.mkdir(parents=True, exist_ok=True)
     picture.savefig(path, dpi=110)
 
 
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser(description="Draw the plot of a saved sweep.")
-    parser.add_argument("results", type=Path)
-    parser.add_argument("picture", type=Path, nargs="?", default=PICTURE)
+    parser = argparse.ArgumentParser(description="Draw the plot of saved runs of thousand or sweep.")
+    parser.add_argument("results", type=Path, nargs="+")
+    parser.add_argument("--picture", type=Path, default=PICTURE)
     arguments = parser.parse_args()
-    draw([orjson.loads(line) for line in arguments.results.read_bytes().splitlines()], arguments.picture)
+    lines = [line for path in arguments.results for line in path.read_bytes().splitlines()]
+    draw([orjson.loads(line) for line in lines], arguments.picture)

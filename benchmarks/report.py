@@ -18,6 +18,7 @@ from benchmarks import console, durable, fleet_report, gossip_report, instructio
 from benchmarks.many import report as many_report
 from benchmarks.ordinary import report as ordinary_report
 from benchmarks.table import COLUMNS, SummaryRow, Table, format_ratio
+from benchmarks.thousand import report as thousand_report
 
 __all__ = ["details", "machine", "markdown", "summary_rows"]
 
@@ -188,7 +189,7 @@ def markdown(figures: Figures) -> str:
         "",
     ]
     tables = [*ordinary_report.tables(figures), *many_report.tables(figures), *fleet_report.tables(figures)]
-    tables.append(Table("Summary", COLUMNS, summary_rows(figures)))
+    tables += [*thousand_report.tables(figures), Table("Summary", COLUMNS, summary_rows(figures))]
     return "\n".join([*lines, *(table.markdown() for table in tables)])
 
 
@@ -204,7 +205,7 @@ def details(figures: Figures) -> str:
         ]
         bare = one["system"] == "bare" and one["figure"].startswith("gossip")
         name = "bare iroh-gossip" if bare else NAMES.get(one["system"], one["system"])
-        if one["figure"] in fleet_report.FIGURES:
+        if one["figure"] == "fleet":
             name = fleet_report.label(one)
         rows.append((one["figure"], str(name), ", ".join(shown), str(one["load"][0])))
     return Table("All results", ("figure", "system", "result", "load"), rows).markdown()

@@ -7,6 +7,8 @@ from pathlib import Path
 import pytest
 
 from benchmarks import fleet, fleet_report
+from benchmarks.delivery import describe_errors
+from benchmarks.thousand import measure as thousand
 from broker.lab.fleet import FleetDelivery, FleetSubscriberReport
 from broker.runtime.loop import GC_THRESHOLD
 
@@ -19,11 +21,14 @@ def report(numbers, duplicates=0, out_of_order=0):
     )
 
 
-def result(system, *seconds, hub_bytes=100_000_000):
+def result(system, *seconds, hub_bytes=100_000_000, row="burst"):
     clean = {"hub_bytes": hub_bytes, "doubled": 0, "faults": 0, "overruns": 0, "on_gossip": 0, "cpu_busy": 0.1}
-    turns = [{**clean, "seconds": one, "missing": 7 if one is None else 0} for one in seconds]
-    plan = fleet.Plan("fleet", ["burst"], [100], [system], len(turns))
-    return fleet.summarise(plan, fleet.Case("burst", 100, system), "first", turns)
+    clean |= {"copies_down": 1.1, "copies_up": 0.2}
+    turns = [
+        {**clean, "seconds": one, "p99": one, "slowest": one, "missing": 7 if one is None else 0} for one in seconds
+    ]
+    plan = fleet.Plan("fleet", [row], [100], [system], len(turns))
+    return fleet.summarise(plan, fleet.Case(row, 100, system), "first", turns)
 
 
 def test_every_deviation_from_exactly_once_in_order_is_counted():
@@ -59,6 +64,19 @@ def test_an_unfinished_run_counts_as_the_slowest_and_fails_the_benchmark():
         ("unfinished", "", "14 missing"),
     ]
     assert not fleet_report.all_delivered(figures)
+
+
+def test_two_hubs_are_compared_with_streams_and_with_one_hub():
+    figures = [result("ours", 3, row="two-hubs"), result("stream", 6, row="two-hubs"), result("ours", 2, row="one-hub")]
+    (table,) = fleet_report.tables(figures)
+    assert [row[5:7] for row in table.rows] == [("0.50", "1.50"), ("1.00", ""), ("", "")]
+
+
+def test_one_restart_from_which_a_spoke_does_not_return_fails_the_benchmark():
+    plan = fleet.Plan("thousand", ["restart"], [], ["ours"], 3)
+    turns = [{"seconds": seconds, "missing": 0} for seconds in (5, None, 7)]
+    summary = thousand.summarise(plan, fleet.Case("restart", 1_000, "ours"), turns)
+    assert (summary["seconds"], describe_errors(summary)) == (7, "1 of 3 runs unfinished")
 
 
 @pytest.mark.parametrize("system", ["driven", "threaded", "nats", "websocket-peer"])

@@ -1,8 +1,17 @@
-"""The fleet benchmark runs, at a small size, for every system."""
+"""The fleet benchmarks run at a small size, and their NAT routers behave like real ones."""
+
+import socket
+from contextlib import ExitStack
 
 import pytest
 
-from benchmarks import fleet, fleet_report
+from benchmarks import fleet, fleet_report, report
+from benchmarks.delivery import describe_errors
+from benchmarks.fleet_rows import BURST
+from benchmarks.sites import add_routers
+from benchmarks.thousand import deployment
+from benchmarks.thousand import measure as thousand
+from broker.lab.wan import HUB, Wan, address
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
 
@@ -22,4 +31,44 @@ async def test_every_system_delivers_a_small_burst(tmp_path, monkeypatch):
     assert fleet_report.all_delivered(figures)
     for figure in figures[2:]:
         assert figure["hub_copies"] >= 5
-        assert figure["seconds"] >= 5 * figure["events"] * figure["size"] * 8 / (fleet.HUB_UP_MBIT * 1e6)
+        assert figure["seconds"] >= 5 * figure["events"] * figure["size"] * 8 / (BURST.hub_mbit * 1e6)
+
+
+async def test_a_burst_and_a_restart_are_measured_on_the_shared_clock(tmp_path, monkeypatch):
+    monkeypatch.setattr(thousand, "IDLE_SECONDS", 0)
+    monkeypatch.setattr(deployment, "SETTLE_SECONDS", 0)
+    plan, figures = fleet.Plan("thousand", ["warm", "restart"], [3], ["stream"], rounds=1, scale=0.2), []
+    await thousand.measure(plan, tmp_path, figures.append, print)
+    warm, restart = figures
+    assert [describe_errors(one) for one in figures] == ["", ""]
+    assert (warm["disconnects"], restart["disconnects"]) == (0, 3)
+    saved = [report.machine(), *figures]
+    assert "| restart | 3 | ours, stream |" in report.markdown(saved)
+    assert "row restart" in report.details(saved)
+    payload = 3 * warm["events"] * warm["size"]
+    assert warm["hub_bytes"] >= payload
+    assert warm["seconds"] >= payload * 8 / (BURST.hub_mbit * 1e6)
+
+
+def test_a_site_has_one_public_address_and_admits_only_replies(tmp_path):
+    with Wan(tmp_path) as wan, ExitStack() as cleanup:
+
+        def bind(ip, port):
+            opened = cleanup.enter_context(wan.namespace.call(lambda: socket.socket(type=socket.SOCK_DGRAM)))
+            opened.bind((ip, port))
+            opened.settimeout(10)
+            return opened
+
+        addresses = add_routers(wan, {20: 10, 21: 10, 22: 11})
+        one, neighbour, distant = (bind(ip, 5000 + device) for device, ip in addresses.items())
+        server = bind(address(HUB), 5000)
+        wan.configure([HUB, 10, 11], delay=0, jitter=0)  # so that all packets stay in order
+
+        distant.sendto(b"private", one.getsockname())
+        distant.sendto(b"unsolicited", (address(10), 5020))
+        neighbour.sendto(b"out", server.getsockname())
+        assert server.recvfrom(99) == (b"out", (address(10), 5021))
+        neighbour.sendto(b"local", one.getsockname())
+        assert one.recvfrom(99) == (b"local", neighbour.getsockname())
+        one.sendto(b"punched", (address(11), 5022))
+        assert distant.recvfrom(99) == (b"punched", (address(10), 5020))
