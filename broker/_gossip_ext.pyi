@@ -476,7 +476,7 @@ class Endpoint:
         advance while this process is paused.
         """
 
-    def progress(self, conn: int) -> tuple[int, int, bool, int, int, int, int, int, float] | None:
+    def progress(self, conn: int) -> tuple[int, int, bool, int, int, int, int, int, float, bool] | None:
         """Return the fields of ``broker.protocol.stall.Progress`` for a connection's stream.
 
         Returns None if the connection has ended, or is not being read because its share of the inbox is full.

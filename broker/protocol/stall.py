@@ -8,7 +8,7 @@ Rules:
    a path to send on. Rule 6 has the one exception.
 2. There are three signs of stuck data: written bytes stay unacknowledged; stream frames arrive but cannot be read,
    because earlier ones are missing; or the path changes soon after a write that nothing has answered. Without a sign,
-   nothing is sent.
+   nothing is sent. On a connection that has only ever had one path, they mean packet loss and are ignored.
 3. When a sign has lasted, the spoke sends a probe request. It disconnects only if QUIC acknowledges packets but not the
    stream, or if further frames arrive that cannot be read. A hub that is busy, or does not read, causes neither.
 4. A connection can also work in one direction only, as when the hub's address has changed: its packets arrive, but it
@@ -71,6 +71,7 @@ class Progress(NamedTuple):
         packet_acks: The number of QUIC ACK frames received on all paths.
         path: A number that identifies the path in use; 0 if there is no path to send on.
         rtt: The round-trip time of that path in seconds.
+        is_only_path: Whether the connection has never had another path.
     """
 
     read: int = 0
@@ -82,6 +83,7 @@ class Progress(NamedTuple):
     packet_acks: int = 0
     path: int = 0
     rtt: float = 0.0
+    is_only_path: bool = False
 
 
 class StallDetector:
@@ -137,7 +139,8 @@ class StallDetector:
         if flowing and self.unheard >= 4 * wait:
             return "leave"
         has_sign = progress.awaits_acknowledgement or self._unreadable or self._moved or self._at_probe
-        if not self._doubts_sending and (self._has_advanced(last, progress) or not has_sign):
+        may_be_stuck = self._doubts_sending or (has_sign and not self._has_advanced(last, progress))
+        if progress.is_only_path or not may_be_stuck:
             self._waited, self._at_probe = 0.0, None
             return None
         self._waited += counted

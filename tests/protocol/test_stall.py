@@ -86,6 +86,13 @@ def test_a_hub_that_does_not_read_is_kept(acknowledged: int) -> None:
     assert connection.run(600, **ALIVE) == {}
 
 
+def test_packet_loss_on_an_only_path_is_not_a_stall() -> None:
+    connection = Connection(is_only_path=True, awaits_acknowledgement=True)
+    assert connection.run(60, stream_frames=1, **ALIVE) == {}
+    connection.set(is_only_path=False)
+    assert connection.run(60, **ALIVE) == {3: "ask", 6: "leave"}
+
+
 def test_total_silence_is_not_a_stall() -> None:
     assert Connection(awaits_acknowledgement=True).run(600, unanswered=100) == {}
 
@@ -93,6 +100,7 @@ def test_total_silence_is_not_a_stall() -> None:
 def test_a_hub_whose_packets_arrive_but_acknowledge_nothing_is_left() -> None:
     assert Connection().run(600, packets=1) == {}
     assert Connection().run(600, packets=1, unanswered=100) == {13: "leave"}
+    assert Connection(is_only_path=True).run(600, packets=1, unanswered=100) == {13: "leave"}
     assert Connection(path=1).run(600, packets=1, unanswered=100, read=100) == {}
     assert Connection(path=0).run(600, packets=1, unanswered=100, read=100) == {13: "leave"}
 

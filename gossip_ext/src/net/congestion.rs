@@ -1,4 +1,5 @@
-//! QUIC's default congestion controller, amended for round trips that a busy process or an outage has inflated.
+//! QUIC's default congestion controller, amended for full links (`wire/queue.rs`), and for round trips that a busy
+//! process or an outage has inflated.
 //!
 //! On a local network, a long round trip usually means that one end is short of CPU time. QUIC would spread each
 //! congestion window over it, and so send single packets, which cost both ends several times as much CPU time as
@@ -24,6 +25,8 @@ use std::time::{Duration, Instant};
 use iroh::endpoint::{Controller, ControllerFactory, ControllerMetrics, RttEstimator};
 use noq_proto::congestion::CubicConfig;
 
+use crate::wire::queue::{Ceiling, Crowd, Spacing};
+
 /// A round trip counts as inflated if it takes this many times the path's shortest one, and at least
 /// `MIN_INFLATED_RTT`.
 const INFLATED_RTT_FACTOR: u32 = 4;
@@ -36,8 +39,15 @@ const LOCAL_RTT: Duration = Duration::from_millis(2);
 /// inflated by much, and after them the relay is presumed dead.
 const HOLD_AFTER: Range<Duration> = Duration::from_secs(3)..Duration::from_secs(20);
 
+/// The time for which a peer may delay an acknowledgement (QUIC's default).
+const MAX_ACK_DELAY: Duration = Duration::from_millis(25);
+
+/// The times since the last acknowledgement and the last sent packet after which a hub's full window lets a packet out.
+const ANSWER_AFTER_ACK: Duration = Duration::from_secs(1);
+const ANSWER_AFTER_PACKET: Duration = Duration::from_millis(200);
+
 /// The acknowledgements that one connection has received on all its paths.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Clone)]
 struct Acks {
     last: Option<Instant>,
     /// The number of paths that have had one. With fewer than two, no path can have been abandoned for a relay.
@@ -45,10 +55,10 @@ struct Acks {
 }
 
 #[derive(Debug, Default, Clone)]
-struct SharedAcks(Arc<Mutex<Acks>>);
+struct Shared<T>(Arc<Mutex<T>>);
 
-impl SharedAcks {
-    fn lock(&self) -> MutexGuard<'_, Acks> {
+impl<T> Shared<T> {
+    fn lock(&self) -> MutexGuard<'_, T> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -57,15 +67,24 @@ impl SharedAcks {
 #[derive(Debug, Default)]
 pub struct RecoveringCubic {
     config: Arc<CubicConfig>,
-    acks: Option<SharedAcks>,
+    acks: Option<Shared<Acks>>,
+    crowd: Option<Shared<Crowd>>,
 }
 
 impl RecoveringCubic {
+    /// Returns a factory for all hub links that a socket accepts, which spaces their packets if they overload its uplink.
+    pub fn spacing_packets() -> Self {
+        Self {
+            crowd: Some(Shared::default()),
+            ..Self::default()
+        }
+    }
+
     /// Returns a factory for one dialled connection, which also holds back the paths that open during an outage.
     pub fn holding_new_paths() -> Self {
         Self {
-            config: Arc::default(),
-            acks: Some(SharedAcks::default()),
+            acks: Some(Shared::default()),
+            ..Self::default()
         }
     }
 }
@@ -87,11 +106,16 @@ impl ControllerFactory for RecoveringCubic {
             period: None,
             is_ack_late: false,
             min_window: 0,
+            ceiling: Ceiling::default(),
+            spacing: Spacing::default(),
+            crowd: self.crowd.clone(),
+            rtt: Duration::ZERO,
+            may_answer_at: now + ANSWER_AFTER_ACK,
         })
     }
 }
 
-/// A controller that overrides `inner` only while round trips are inflated.
+/// A controller that overrides `inner` only while round trips are inflated or the link is full.
 #[derive(Debug)]
 struct Recovering {
     inner: Box<dyn Controller>,
@@ -102,14 +126,27 @@ struct Recovering {
     /// After a late acknowledgement, the window that lets one more packet out; otherwise 0. That packet carries this
     /// end's acknowledgements, and takes the place of at least one that has left the network.
     min_window: u64,
+    ceiling: Ceiling,
+    spacing: Spacing,
+    crowd: Option<Shared<Crowd>>,
+    rtt: Duration,
+    /// When a hub's full window lets one packet out. Otherwise a spoke whose packets were all dropped would get no
+    /// answer to its keep-alives, and take the hub for dead.
+    may_answer_at: Instant,
     mtu: u16,
-    acks: Option<SharedAcks>,
+    acks: Option<Shared<Acks>>,
     has_ack: bool,
     /// For a path that opened during an outage, the time of the connection's last acknowledgement before it.
     held_since: Option<Instant>,
 }
 
 impl Recovering {
+    /// Returns the time to leave between two packets. A path without losses takes no lock.
+    fn gap(&self) -> Option<Duration> {
+        let crowd = self.crowd.as_ref().filter(|_| self.spacing.has_losses())?;
+        self.spacing.gap(&crowd.lock())
+    }
+
     fn is_held(&self) -> bool {
         match (self.held_since, &self.acks) {
             (Some(since), Some(acks)) => {
@@ -132,13 +169,31 @@ impl Controller for Recovering {
     ) {
         let limit = (rtt.min() * INFLATED_RTT_FACTOR).max(MIN_INFLATED_RTT);
         // The estimate does not include this acknowledgement yet.
-        self.is_ack_late = now.saturating_duration_since(sent) > limit;
+        let delay = now.saturating_duration_since(sent);
+        self.is_ack_late = delay > limit;
+        (self.rtt, self.may_answer_at) = (rtt.get(), now + ANSWER_AFTER_ACK);
+        if !app_limited {
+            self.ceiling.on_ack(bytes, delay, rtt.min());
+        }
+        if let Some(crowd) = &self.crowd
+            && self.spacing.has_losses()
+        {
+            // The estimate ignores a single late packet, and `delay` shows at once that a queue is gone.
+            let queue_delay = delay
+                .saturating_sub(MAX_ACK_DELAY)
+                .min(rtt.get())
+                .saturating_sub(rtt.min());
+            self.spacing.on_ack(&mut crowd.lock(), now, queue_delay);
+        }
         let period = match rtt.min() < LOCAL_RTT {
             true => LOCAL_RTT,
             false => limit,
         };
         self.period = (self.is_ack_late || rtt.get() > period).then_some(period);
-        self.inner.on_ack(now, sent, bytes, pn, app_limited, rtt);
+        // A window that grew during the gaps would be sent in one burst when they end.
+        let is_window_unused = app_limited || self.gap().is_some();
+        self.inner
+            .on_ack(now, sent, bytes, pn, is_window_unused, rtt);
     }
 
     fn metrics(&self) -> ControllerMetrics {
@@ -146,6 +201,13 @@ impl Controller for Recovering {
         if let Some(period) = self.period {
             let rate = metrics.congestion_window as f64 / period.as_secs_f64();
             metrics.pacing_rate = Some(rate as u64);
+        }
+        if let Some(gap) = self.gap() {
+            let rate = f64::from(self.mtu) / gap.as_secs_f64();
+            // A short gap must not speed the path up.
+            if rate * self.rtt.as_secs_f64() < metrics.congestion_window as f64 {
+                metrics.pacing_rate = Some(rate as u64);
+            }
         }
         metrics
     }
@@ -155,6 +217,7 @@ impl Controller for Recovering {
     }
 
     fn on_packet_sent(&mut self, now: Instant, bytes: u16, pn: u64) {
+        self.may_answer_at = self.may_answer_at.max(now + ANSWER_AFTER_PACKET);
         self.inner.on_packet_sent(now, bytes, pn);
     }
 
@@ -197,6 +260,10 @@ impl Controller for Recovering {
     }
 
     fn on_packet_lost(&mut self, lost_bytes: u16, pn: u64, now: Instant) {
+        // A packet that holds only acknowledgements has no size here, and its arrival is not reported.
+        if lost_bytes > 0 && self.inner.window() <= 2 * self.inner.initial_window() {
+            self.spacing.on_loss();
+        }
         self.inner.on_packet_lost(lost_bytes, pn, now);
     }
 
@@ -216,7 +283,14 @@ impl Controller for Recovering {
     fn window(&self) -> u64 {
         match self.is_held() {
             true => 1, // less than a packet
-            false => self.inner.window().max(self.min_window),
+            false if self.crowd.is_some() && Instant::now() >= self.may_answer_at => {
+                u32::MAX.into()
+            }
+            false => self
+                .inner
+                .window()
+                .min(self.ceiling.bytes())
+                .max(self.min_window),
         }
     }
 
@@ -228,6 +302,7 @@ impl Controller for Recovering {
         Box::new(Self {
             inner: self.inner.clone_box(),
             acks: self.acks.clone(),
+            crowd: self.crowd.clone(),
             ..*self
         })
     }

@@ -28,7 +28,7 @@ pub struct Flight {
 }
 
 /// A reading of a stream's progress, in the order of `Progress` in broker/protocol/stall.py, which describes it.
-pub type Progress = (u64, u64, bool, u64, u64, u64, u64, u64, f64);
+pub type Progress = (u64, u64, bool, u64, u64, u64, u64, u64, f64, bool);
 
 /// A chunk that reports when QUIC drops it, which QUIC does when the peer has acknowledged the stream up to its end.
 struct Tracked {
@@ -168,6 +168,8 @@ impl Flight {
         let (stats, (path, rtt)) = (quic.stats(), selected_path(quic).unwrap_or_default());
         let accepted = self.accepted.load(Ordering::Relaxed);
         let wrote_last = self.wrote_last.load(Ordering::Relaxed);
+        let abandoned = stats.frame_tx.path_abandon + stats.frame_rx.path_abandon;
+        let is_only_path = abandoned == 0 && quic.paths().iter().count() == 1;
         let window = self.window();
         (
             self.read.load(Ordering::Relaxed),
@@ -179,6 +181,7 @@ impl Flight {
             stats.frame_rx.acks + stats.frame_rx.path_acks,
             path,
             rtt.as_secs_f64(),
+            is_only_path,
         )
     }
 }

@@ -14,6 +14,7 @@ pub mod outbox;
 pub mod pace;
 pub mod pins;
 pub mod proxy;
+pub mod queue;
 pub mod run;
 pub mod token;
 pub mod tree;

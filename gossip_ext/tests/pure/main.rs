@@ -13,6 +13,7 @@ mod chains;
 mod faults;
 mod frames;
 mod pacing;
+mod queue;
 mod rig;
 mod round_trips;
 mod runs;

@@ -1,0 +1,126 @@
+//! Two limits on what a path sends into a full link, for the cases that QUIC's congestion window does not cover.
+//! See docs/decisions/0023.
+
+use std::time::{Duration, Instant};
+
+/// The smallest ceiling: twice QUIC's initial congestion window.
+const MIN_CEILING: u64 = 24_000;
+
+/// The time that a packet may take to be acknowledged, in addition to two round trips of the idle path. A relay
+/// disconnects a client whose socket blocks a write for 2 s.
+const MAX_QUEUE_DELAY: Duration = Duration::from_secs(1);
+
+/// The longest gap between two packets. Several packets must fit into the silence after which a peer acts.
+const MAX_GAP: Duration = Duration::from_secs(1);
+
+/// The longest gap in multiples of the time that packets wait in queues. Loss without a queue is not overload.
+const MAX_GAP_PER_QUEUE_DELAY: u32 = 20;
+
+/// The share of the recent losses that still counts after one more packet has arrived.
+const LOSS_DECAY: f32 = 0.95;
+
+/// The time over which the paths' shares are measured.
+const ROUND: Duration = Duration::from_secs(1);
+
+/// The fewest paths whose smallest windows can overload a link.
+const MIN_CROWD: u32 = 8;
+
+/// The packets for each path and round with which QUIC copes by itself.
+const AMPLE_PACKETS: u32 = 6;
+
+/// The recent losses at which gaps begin, and at which they reach [`MAX_GAP`].
+const FEW_LOSSES: f32 = 2.0;
+const MANY_LOSSES: f32 = 6.0;
+
+/// An upper limit for the congestion window of a path that queues packets and never drops them, as a relay does.
+#[derive(Debug, Clone, Copy)]
+pub struct Ceiling(u64);
+
+impl Default for Ceiling {
+    fn default() -> Self {
+        Self(MIN_CEILING)
+    }
+}
+
+impl Ceiling {
+    /// Records that `bytes` were acknowledged after `delay`, while more were waiting to be sent. In one round trip the
+    /// ceiling at most doubles, like QUIC's window, or halves.
+    pub fn on_ack(&mut self, bytes: u64, delay: Duration, min_rtt: Duration) {
+        let factor = (2 * min_rtt + MAX_QUEUE_DELAY).div_duration_f32(delay);
+        let change = bytes as f32 * (factor.clamp(0.5, 2.0) - 1.0);
+        self.0 = self.0.saturating_add_signed(change as i64).max(MIN_CEILING);
+    }
+
+    /// Returns the most bytes that may be in flight.
+    pub fn bytes(self) -> u64 {
+        self.0
+    }
+}
+
+/// Measures how many packets get through for each of a socket's paths that lose packets.
+#[derive(Debug, Clone, Default)]
+pub struct Crowd {
+    round_began: Option<Instant>,
+    paths: u32,
+    packets: u32,
+    /// The average time between two packets of a path in the last round; zero unless many paths were starved.
+    interval: Duration,
+}
+
+impl Crowd {
+    fn advance(&mut self, now: Instant) {
+        let passed = now.saturating_duration_since(*self.round_began.get_or_insert(now));
+        if passed < ROUND {
+            return;
+        }
+        let is_starved = self.paths >= MIN_CROWD && self.packets < self.paths * AMPLE_PACKETS;
+        *self = Self {
+            round_began: Some(now),
+            interval: match is_starved && passed < 2 * ROUND {
+                true => ROUND * self.paths / self.packets,
+                false => Duration::ZERO,
+            },
+            ..Self::default()
+        };
+    }
+}
+
+/// The gaps between the packets of a path whose share of a full link is below QUIC's smallest congestion window.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Spacing {
+    recent_losses: f32,
+    /// The start of the last round in which the crowd has counted this path.
+    round: Option<Instant>,
+    queue_delay: Duration,
+}
+
+impl Spacing {
+    /// Returns whether the path has lost a packet recently. Only then does it belong to the crowd.
+    pub fn has_losses(self) -> bool {
+        self.recent_losses > 0.25
+    }
+
+    /// Records that a packet of a path with losses has arrived, after waiting for `queue_delay` on its way.
+    pub fn on_ack(&mut self, crowd: &mut Crowd, now: Instant, queue_delay: Duration) {
+        crowd.advance(now);
+        crowd.paths += u32::from(self.round != crowd.round_began);
+        crowd.packets += 1;
+        self.recent_losses *= LOSS_DECAY;
+        (self.round, self.queue_delay) = (crowd.round_began, queue_delay);
+    }
+
+    /// Records that a packet was lost although the congestion window was small.
+    pub fn on_loss(&mut self) {
+        self.recent_losses = (self.recent_losses + 1.0).min(MANY_LOSSES);
+    }
+
+    /// Returns the time to leave between two full packets, if any.
+    pub fn gap(self, crowd: &Crowd) -> Option<Duration> {
+        let severity = (self.recent_losses - FEW_LOSSES).max(0.0) / (MANY_LOSSES - FEW_LOSSES);
+        let gap = MAX_GAP
+            .mul_f32(severity)
+            .min(2 * crowd.interval)
+            .min(MAX_GAP_PER_QUEUE_DELAY * self.queue_delay);
+        (!gap.is_zero()).then_some(gap)
+    }
+}
