@@ -24,6 +24,7 @@ def test_the_acknowledgement_of_a_large_write_is_reported(lane: int, size: int) 
         s.endpoint.send(near, b"." * size, lane)
         wait_until(lambda: progress(s, near).acknowledged >= size + 4 and progress(h, far).read == before + size + 4)
         assert not progress(s, near).awaits_acknowledgement
+        assert progress(s, near).is_only_path
         assert progress(h, far).unanswered == 0 < progress(s, near).unanswered
 
 

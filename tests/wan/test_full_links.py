@@ -17,9 +17,9 @@ async def test_spokes_stay_connected_to_a_hub_that_has_20_kbit_for_each(tmp_path
         await fleet.connect([PUBLISHER])
         await fleet.connect(spoke_hosts(30), "news")
         lab.wan.configure(HUB, up_mbit=0.6)
-        await fleet.publish("news", count=6, size=4_000, hosts=[PUBLISHER], flush=False)
+        await fleet.publish("news", count=10, size=4_000, hosts=[PUBLISHER], flush=False)
         meter = lab.wan.meter()
-        assert await fleet.wait(6, timeout=60)
+        assert await fleet.wait(10, timeout=60)
         assert {report.counts["connects"] for report in (await fleet.report()).values()} == {1}
         assert meter(HUB).queue_drops < meter(HUB).sent_packets
 
