@@ -141,6 +141,14 @@ struct Recovering {
 }
 
 impl Recovering {
+    /// Returns whether a full window lets a packet out. In an outage, such packets would only delay the recovery.
+    fn may_answer(&self) -> bool {
+        self.crowd.as_ref().is_some_and(|crowd| {
+            let now = Instant::now();
+            now >= self.may_answer_at && crowd.lock().is_starved(now)
+        })
+    }
+
     /// Returns the time to leave between two packets. A path without losses takes no lock.
     fn gap(&self) -> Option<Duration> {
         let crowd = self.crowd.as_ref().filter(|_| self.spacing.has_losses())?;
@@ -283,9 +291,7 @@ impl Controller for Recovering {
     fn window(&self) -> u64 {
         match self.is_held() {
             true => 1, // less than a packet
-            false if self.crowd.is_some() && Instant::now() >= self.may_answer_at => {
-                u32::MAX.into()
-            }
+            false if self.may_answer() => u32::MAX.into(),
             false => self
                 .inner
                 .window()

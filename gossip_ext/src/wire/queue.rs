@@ -68,6 +68,14 @@ pub struct Crowd {
 }
 
 impl Crowd {
+    /// Returns whether many paths are starved at present.
+    pub fn is_starved(&self, now: Instant) -> bool {
+        !self.interval.is_zero()
+            && self
+                .round_began
+                .is_some_and(|began| now < began + 2 * ROUND)
+    }
+
     fn advance(&mut self, now: Instant) {
         let passed = now.saturating_duration_since(*self.round_began.get_or_insert(now));
         if passed < ROUND {
