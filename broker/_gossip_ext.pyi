@@ -540,6 +540,7 @@ class Endpoint:
         chunks: bool = False,
         hub_fed: bool = False,
         candidates: Sequence[str] = ...,
+        assigned: bool = False,
     ) -> Swarm:
         """Join a topic's gossip swarm. A topic may be joined under a second id as well, for when its swarm is replaced
         by a new one (a new generation).
@@ -558,6 +559,7 @@ class Endpoint:
             hub_fed: Whether all messages are expected to start at the hub, so that the tree is kept shallow.
             candidates: Peers of which up to four become neighbours. This causes far fewer new connections in the
                 swarm than ``peers`` does.
+            assigned: Whether the neighbours come from :meth:`Swarm.assign`, and not from ``peers`` or ``candidates``.
 
         Raises:
             RuntimeError: The endpoint was bound without ``gossip_message_bytes``.
@@ -793,6 +795,23 @@ class Swarm:
 
         A peer to which nothing was sent for 3 s is dialled again, at its last known address.
         """
+
+    def assign(
+        self, parent: str | None, children: Sequence[str], spares: Sequence[str] = ..., patience: float = 0.0
+    ) -> None:
+        """Make these peers the neighbours in this gossip swarm, and dial them until they are.
+
+        A change ends the links with all other peers, though a few may link again unasked.
+
+        Args:
+            parent: The neighbour towards the hub. A new one sends the recent messages that this endpoint has missed.
+            children: The other neighbours that exchange whole messages with this endpoint.
+            spares: The neighbours that only announce messages, until this endpoint asks for one.
+            patience: The least seconds before it asks while other messages arrive; a tenth of that while none do.
+        """
+
+    def unassign(self) -> None:
+        """Let iroh-gossip choose the neighbours in this gossip swarm again. The current ones stay."""
 
     def allow(self, *, hubs: Sequence[str], authors: Sequence[str] | None) -> None:
         """Set who may publish in this gossip swarm: ``hubs`` may sign events for other publishers, and ``authors``

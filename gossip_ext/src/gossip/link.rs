@@ -9,6 +9,7 @@ use std::pin::pin;
 use std::sync::Mutex;
 use std::time::Duration;
 
+use bytes::Bytes;
 use iroh::PublicKey;
 use iroh::endpoint::{Connection, SendStream};
 use iroh_gossip::proto::TopicId;
@@ -97,6 +98,12 @@ impl PeerLink {
             self.queued.notify_one();
         }
         !full
+    }
+
+    /// Finishes a swarm's stream after the queued messages. A peer allows only so many open streams.
+    pub fn finish(&self, topic: TopicId) {
+        let (kind, bytes) = (Kind::Disconnect, Bytes::new());
+        self.send(topic, FramedMessage { kind, bytes });
     }
 
     /// Returns whether a sender should call [`Self::wait_for_capacity`] first.
@@ -193,6 +200,10 @@ async fn write_one(
     topic: TopicId,
     message: FramedMessage,
 ) -> Option<()> {
+    if message.bytes.is_empty() {
+        streams.remove(&topic); // dropping a stream finishes it
+        return Some(());
+    }
     let stream = match streams.entry(topic) {
         Entry::Occupied(entry) => entry.into_mut(),
         Entry::Vacant(entry) => {
@@ -202,10 +213,5 @@ async fn write_one(
             entry.insert(stream)
         }
     };
-    stream.write_chunk(message.bytes).await.ok()?;
-    if message.kind == Kind::Disconnect {
-        // Dropping a stream finishes it.
-        streams.remove(&topic);
-    }
-    Some(())
+    stream.write_chunk(message.bytes).await.ok()
 }

@@ -9,6 +9,7 @@ use bytes::{Bytes, BytesMut};
 use iroh::{EndpointAddr, PublicKey, RelayUrl};
 use iroh_gossip::proto::{PeerData, topic};
 
+use crate::gossip::assignment::PayloadId;
 use crate::wire::batch;
 use crate::wire::frame;
 
@@ -18,13 +19,18 @@ pub type Message = topic::Message<PublicKey>;
 const MEMBERSHIP: u8 = 0;
 const BROADCAST: u8 = 1;
 
+/// The start of a [`Kind::Resume`]. It is a whole graft, and nodes without `gossip/3` ignore what follows.
+pub const RESUME: [u8; 4] = [BROADCAST, 2, 0, 0];
+
 /// The kinds of message that are treated differently here.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// A request to enter the swarm, or to become a neighbour.
     Join,
-    /// The end of a neighbour relationship, and so the last message of a stream.
+    /// The end of a neighbour relationship.
     Disconnect,
+    /// A list of peers, of which the receiver asks one to become a neighbour.
+    PeerList,
     /// Any other message about membership.
     Membership,
     /// A batch, a head or a chunk.
@@ -33,6 +39,8 @@ pub enum Kind {
     Prune,
     /// A request for a payload, and for those that follow.
     Graft,
+    /// A request for the recent payloads that the sender lacks: [`RESUME`], and a summary of those that it has.
+    Resume,
     /// The ids of payloads that the sender has.
     Announcement,
 }
@@ -43,8 +51,10 @@ impl Kind {
         match encoded {
             [MEMBERSHIP, 0 | 4, ..] => Self::Join,
             [MEMBERSHIP, 5, ..] => Self::Disconnect,
+            [MEMBERSHIP, 3, ..] => Self::PeerList,
             [BROADCAST, 0, ..] => Self::Payload,
             [BROADCAST, 1, ..] => Self::Prune,
+            [BROADCAST, 2, 0, 0, _, ..] => Self::Resume,
             [BROADCAST, 2, ..] => Self::Graft,
             [BROADCAST, ..] => Self::Announcement,
             _ => Self::Membership,
@@ -53,7 +63,10 @@ impl Kind {
 
     /// Returns whether the kind belongs to the broadcast layer, whose messages pass only between neighbours.
     pub fn is_broadcast(self) -> bool {
-        !matches!(self, Self::Join | Self::Disconnect | Self::Membership)
+        !matches!(
+            self,
+            Self::Join | Self::Disconnect | Self::PeerList | Self::Membership
+        )
     }
 }
 
@@ -96,10 +109,33 @@ pub fn from_origin(content: &Bytes) -> Option<Message> {
     decode(&postcard::to_allocvec(&fields).ok()?)
 }
 
-/// Builds a graft that requests future payloads, but no particular one.
-pub fn graft() -> Option<Message> {
-    let (kind, id, hops) = (2, 0, 0);
-    decode(&[BROADCAST, kind, id, hops])
+/// Builds a graft, which requests future payloads and the one with this id.
+pub fn graft(id: Option<PayloadId>) -> Option<Message> {
+    let (kind, hops) = (2u8, 0u16);
+    decode(&postcard::to_allocvec(&(BROADCAST, kind, id, hops)).ok()?)
+}
+
+/// Builds a [`Kind::Resume`].
+pub fn resume(summary: &[u8]) -> FramedMessage {
+    let (kind, bytes) = (Kind::Resume, framed(&[&RESUME, summary].concat()));
+    FramedMessage { kind, bytes }
+}
+
+/// Builds a prune.
+pub fn prune() -> Option<Message> {
+    decode(&[BROADCAST, 1])
+}
+
+/// Builds a request to become a neighbour, which the receiver passes on to nobody.
+pub fn neighbour() -> Option<Message> {
+    let (kind, high_priority, no_address) = (4, 0, 0);
+    decode(&[MEMBERSHIP, kind, high_priority, no_address])
+}
+
+/// Builds the message that ends or refuses a link, and makes the receiver forget the sender.
+pub fn disconnect() -> Option<Message> {
+    let (kind, alive, respond) = (5, 0, 0);
+    decode(&[MEMBERSHIP, kind, alive, respond])
 }
 
 /// Builds a peer list as a member would send it. A state machine that receives it remembers the peers and asks one to

@@ -2,6 +2,7 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+pub mod assignment;
 pub mod broadcast;
 pub mod link;
 pub mod message;

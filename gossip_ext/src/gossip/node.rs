@@ -1,7 +1,11 @@
 //! Runs iroh-gossip's protocol (HyParView and Plumtree) for one swarm: feeds events to its state machine and applies
 //! the resulting effects. Nothing here waits, so one peer cannot block another. `link.rs` sends the messages, and
 //! `wire/tree.rs` decides when the broadcast tree changes.
+//!
+//! While a hub assigns the neighbours, HyParView only keeps the list of them: it requests no links and exchanges no
+//! peers. A *guest* is a neighbour that was not assigned, such as a spoke that has lost its hub.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::MutexGuard;
 use std::time::Duration;
 
@@ -11,9 +15,10 @@ use iroh_gossip::proto::topic::{InEvent, OutEvent, Timer};
 use iroh_gossip::proto::{Command, Event, PeerData, Scope, TopicId};
 use tokio::time::Instant;
 
+use crate::gossip::assignment::{Assignment, Role};
 use crate::gossip::message::{self, FramedMessage, Kind, Message};
 use crate::gossip::protocol::{
-    FIRST_GRAFT_DELAY, NEXT_GRAFT_DELAY, Payload, Protocol, SHUFFLE_INTERVAL,
+    EVICTION_INTERVAL, FIRST_GRAFT_DELAY, NEXT_GRAFT_DELAY, Payload, Protocol, SHUFFLE_INTERVAL,
 };
 use crate::gossip::swarm::SwarmState;
 use crate::runtime::counters::Traffic;
@@ -22,6 +27,18 @@ use crate::runtime::counters::Traffic;
 const FIRST_NEIGHBOURS: usize = 2;
 /// A member requests further neighbours up to this number, but only from peers that have a free slot.
 const ENOUGH_NEIGHBOURS: usize = 4;
+
+/// The most guests of a spoke, and of a hub, whose uplink is scarcer.
+const MAX_GUESTS: usize = 6;
+const MAX_HUB_GUESTS: usize = 2;
+/// The peer lists that a member with a neighbour acts on between two shuffles. A full peer refuses a request with a
+/// list, and each list causes another request, so without a limit a swarm of full peers never rests.
+const MAX_PEER_LISTS: usize = 8;
+/// How long a new member waits for a first payload from its parent before it heeds announcements. Those concern
+/// payloads from before its links were made, and a graft would bend the tree.
+const PARENT_WAIT: Duration = Duration::from_millis(1500);
+/// The silence after which the grafts and prunes of a burst are undone. It is shorter than the heartbeat interval.
+const RESTORE_DELAY: Duration = Duration::from_millis(1800);
 
 /// The changes to the broadcast tree that the state machine requested in one step.
 #[derive(Debug, Default)]
@@ -42,6 +59,8 @@ pub trait Host {
     fn round_trip(&self) -> Duration;
     /// Queues a message for a peer, dialling it if necessary. Returns false if the peer's queue was full.
     fn send(&self, peer: PublicKey, topic: TopicId, message: FramedMessage) -> bool;
+    /// Finishes a swarm's stream to a peer, if there is one.
+    fn finish(&self, peer: PublicKey, topic: TopicId);
     /// Records a peer's address as another member reported it. It is tried in addition to what a hub reported.
     fn learn_from_swarm(&self, peer: PublicKey, data: &PeerData);
 }
@@ -64,26 +83,195 @@ impl<'a, H: Host> Node<'a, H> {
     }
 
     /// Handles a message from a peer.
-    pub fn on_message(&mut self, peer: PublicKey, kind: Kind, message: Message) {
+    pub fn on_message(&mut self, peer: PublicKey, kind: Kind, message: Message, frame: &[u8]) {
         // Plumtree would treat the sender of a late prune or graft as a neighbour from then on.
         let stranger = !self.protocol.neighbours.contains(&peer);
         if stranger && kind.is_broadcast() && kind != Kind::Payload {
             return;
         }
+        let assigned = self.protocol.assignment.is_some();
         match kind {
             Kind::Graft => self.protocol.tree.unprune(&peer),
             Kind::Prune => self.protocol.tree.pruned_by(peer),
+            Kind::Resume => {
+                self.protocol.tree.unprune(&peer);
+                for id in self.protocol.recent.missed(&frame[message::RESUME.len()..]) {
+                    self.inject(peer, message::graft(Some(id)));
+                }
+            }
+            Kind::PeerList | Kind::Membership if assigned => return,
+            Kind::PeerList if !self.protocol.neighbours.is_empty() => {
+                self.protocol.peer_lists += 1;
+                if self.protocol.peer_lists > MAX_PEER_LISTS {
+                    return;
+                }
+            }
+            Kind::Join if assigned && stranger && !self.has_room_for(&peer) => {
+                return self.unlink(peer);
+            }
+            Kind::Announcement if assigned && self.awaits_parent() => return,
             _ => {}
         }
         let changes = self.handle(InEvent::RecvMessage(peer, message));
-        if stranger {
+        if stranger && assigned {
+            self.take_up(peer);
+        } else if stranger {
             self.add_neighbour();
-        } else if changes.prune
-            && self.protocol.tree.wants_messages(&peer)
-            && let Some(graft) = message::graft()
-        {
+        } else if changes.prune && self.protocol.tree.wants_messages(&peer) {
             // Plumtree has stopped sending to the peer as well. This undoes that.
-            self.handle(InEvent::RecvMessage(peer, graft));
+            self.inject(peer, message::graft(None));
+        }
+    }
+
+    /// Makes these peers the neighbours, in place of all others.
+    pub fn assign(&mut self, roles: BTreeMap<PublicKey, Role>, patience: Duration) {
+        self.protocol.tree.patience = patience;
+        let assignment = self.protocol.assignment.get_or_insert_default();
+        let before = std::mem::replace(&mut assignment.roles, roles.clone());
+        if before == roles {
+            return;
+        }
+        assignment.retry_after(None, Instant::now());
+        let former = self.protocol.neighbours.iter().chain(before.keys());
+        let former: BTreeSet<_> = former
+            .filter(|peer| !roles.contains_key(*peer))
+            .copied()
+            .collect();
+        for peer in former {
+            match self.protocol.neighbours.contains(&peer) {
+                true => self.unlink(peer),
+                false => self.host.finish(peer, self.swarm.topic_id),
+            }
+        }
+        for (peer, role) in roles
+            .into_iter()
+            .filter(|(peer, role)| before.get(peer) != Some(role))
+        {
+            if self.protocol.neighbours.contains(&peer) {
+                self.take_up(peer);
+            } else if role == Role::Parent || (role == Role::Spare && peer < self.host.node_id()) {
+                self.tell(peer, message::neighbour());
+            }
+        }
+        self.swarm.timers_changed.notify_one();
+    }
+
+    /// Leaves the choice of neighbours to HyParView. The current ones stay.
+    pub fn unassign(&mut self) {
+        for peer in self.missing() {
+            self.host.finish(peer, self.swarm.topic_id);
+        }
+        self.protocol.assignment = None;
+        self.protocol.tree.patience = Duration::ZERO;
+    }
+
+    fn role(&self, peer: &PublicKey) -> Option<Role> {
+        self.protocol.assignment.as_ref()?.roles.get(peer).copied()
+    }
+
+    /// Returns the assigned peers that are not neighbours.
+    fn missing(&self) -> Vec<PublicKey> {
+        let assigned = self
+            .protocol
+            .assignment
+            .iter()
+            .flat_map(|one| one.roles.keys());
+        assigned
+            .filter(|peer| !self.protocol.neighbours.contains(*peer))
+            .copied()
+            .collect()
+    }
+
+    fn has_room_for(&self, peer: &PublicKey) -> bool {
+        let is_hub = self.swarm.rules().hubs.contains(&self.host.node_id());
+        let guests = self
+            .protocol
+            .neighbours
+            .iter()
+            .filter(|one| self.role(one).is_none());
+        self.role(peer).is_some()
+            || guests.count() < if is_hub { MAX_HUB_GUESTS } else { MAX_GUESTS }
+    }
+
+    fn awaits_parent(&self) -> bool {
+        self.protocol.recent.is_empty() && self.swarm.began.elapsed() < PARENT_WAIT
+    }
+
+    /// Starts to use a neighbour in its role. A new parent is asked for what this node has missed.
+    fn take_up(&mut self, peer: PublicKey) {
+        self.restore(peer);
+        if self.role(&peer) == Some(Role::Parent) {
+            let summary = self.protocol.recent.summary(self.host.message_bytes() / 2);
+            self.send(peer, message::resume(&summary));
+        }
+    }
+
+    /// Asks a neighbour for payloads or for announcements, if it does not send what its role calls for.
+    fn restore(&mut self, peer: PublicKey) {
+        let role = self
+            .role(&peer)
+            .filter(|_| self.protocol.neighbours.contains(&peer));
+        match (role, self.protocol.tree.has_pruned(&peer)) {
+            (Some(Role::Spare), false) => {
+                self.protocol.tree.force_prune(peer);
+                self.tell(peer, message::prune());
+            }
+            (Some(Role::Parent | Role::Child), true) => {
+                self.tell(peer, message::graft(None));
+                self.inject(peer, message::graft(None));
+            }
+            _ => {}
+        }
+    }
+
+    /// Ends or refuses the link with a peer.
+    fn unlink(&mut self, peer: PublicKey) {
+        self.tell(peer, message::disconnect());
+        self.inject(peer, message::disconnect());
+        self.host.finish(peer, self.swarm.topic_id);
+    }
+
+    /// Requests the missing links, and restores the roles of the others, if either is due.
+    fn maintain_links(&mut self, now: Instant) {
+        let missing = self.missing();
+        let Some(assignment) = &mut self.protocol.assignment else {
+            return;
+        };
+        let is_quiet = assignment.restore_at.take_if(|at| *at <= now).is_some();
+        if let Some((_, pause)) = assignment.retry.take_if(|(at, _)| *at <= now)
+            && !missing.is_empty()
+        {
+            assignment.retry_after(Some(pause), now);
+            missing
+                .into_iter()
+                .for_each(|peer| self.tell(peer, message::neighbour()));
+        }
+        let neighbours = &self.protocol.neighbours;
+        if is_quiet
+            && neighbours
+                .iter()
+                .any(|peer| self.role(peer) == Some(Role::Parent))
+        {
+            neighbours
+                .clone()
+                .into_iter()
+                .for_each(|peer| self.restore(peer));
+        }
+    }
+
+    /// Sends a message that the state machine did not ask for.
+    fn tell(&mut self, peer: PublicKey, message: Option<Message>) {
+        if let Some(framed) =
+            message.and_then(|one| message::encode(&one, self.host.message_bytes()))
+        {
+            self.send(peer, framed);
+        }
+    }
+
+    /// Feeds the state machine a message that the peer did not send.
+    fn inject(&mut self, peer: PublicKey, message: Option<Message>) {
+        if let Some(message) = message {
+            self.handle(InEvent::RecvMessage(peer, message));
         }
     }
 
@@ -101,9 +289,7 @@ impl<'a, H: Host> Node<'a, H> {
 
     /// Remembers these peers, and asks one of all known peers to become a neighbour.
     fn ask_one_of(&mut self, peers: &[PublicKey]) {
-        if let Some(list) = message::peer_list(peers) {
-            self.handle(InEvent::RecvMessage(self.host.node_id(), list));
-        }
+        self.inject(self.host.node_id(), message::peer_list(peers));
     }
 
     /// Asks a peer to let this node into the swarm.
@@ -132,20 +318,20 @@ impl<'a, H: Host> Node<'a, H> {
 
     /// Sends a batch or a head to the whole swarm.
     pub fn broadcast(&mut self, content: Bytes) {
+        self.protocol.recent.push(&content, Instant::now());
         self.handle(InEvent::Command(Command::Broadcast(content, Scope::Swarm)));
     }
 
     /// Sends a chunk to the whole swarm, as if this node only forwarded it. Released versions know no chunks: they
     /// forward them like anything else, but disconnect a neighbour that is their origin.
     pub fn broadcast_chunk(&mut self, content: &Bytes) {
-        if let Some(message) = message::from_origin(content) {
-            self.handle(InEvent::RecvMessage(self.host.node_id(), message));
-        }
+        self.inject(self.host.node_id(), message::from_origin(content));
     }
 
     /// Notifies the neighbours that this node is leaving, and drops the state machine.
     pub fn quit(&mut self) {
         self.handle(InEvent::Command(Command::Quit));
+        self.unassign();
         self.protocol.state = None;
         self.protocol.neighbours.clear();
     }
@@ -178,7 +364,7 @@ impl<'a, H: Host> Node<'a, H> {
                 OutEvent::ScheduleTimer(delay, timer) => self.schedule(delay, timer, now),
                 OutEvent::PeerData(peer, data) => self.host.learn_from_swarm(peer, &data),
                 // Other swarms may use the connection. The watchdog closes it when none does.
-                OutEvent::DisconnectPeer(_) => {}
+                OutEvent::DisconnectPeer(peer) => self.host.finish(peer, self.swarm.topic_id),
             }
         }
         if let Some(due) = self.next_due()
@@ -191,11 +377,14 @@ impl<'a, H: Host> Node<'a, H> {
     }
 
     fn send(&mut self, peer: PublicKey, message: FramedMessage) {
+        let is_wanted = self.protocol.neighbours.contains(&peer) || self.role(&peer).is_some();
         let protocol = &mut *self.protocol;
         if message.kind.is_broadcast() && !protocol.neighbours.contains(&peer) {
             return;
         }
         match message.kind {
+            Kind::PeerList | Kind::Membership if protocol.assignment.is_some() => return,
+            Kind::Join if protocol.assignment.is_some() && !is_wanted => return,
             Kind::Prune if !protocol.tree.prune(peer) => return,
             Kind::Graft => protocol.tree.unprune(&peer),
             Kind::Payload => protocol.busy = true,
@@ -218,12 +407,19 @@ impl<'a, H: Host> Node<'a, H> {
             Event::NeighborDown(peer) => {
                 protocol.neighbours.remove(&peer);
                 protocol.tree.unprune(&peer);
+                if let Some(assignment) = &mut protocol.assignment {
+                    assignment.retry_after(None, now);
+                }
                 self.host.traffic().gossip_neighbours_down.inc();
             }
             Event::Received(payload) => {
                 let from = payload.delivered_from;
+                protocol.recent.push(&payload.content, now);
                 if from == self.host.node_id() {
                     return;
+                }
+                if let Some(assignment) = &mut protocol.assignment {
+                    assignment.restore_at = Some(now + RESTORE_DELAY);
                 }
                 protocol.busy = true;
                 protocol.tree.received(from, now - self.swarm.began);
@@ -246,10 +442,12 @@ impl<'a, H: Host> Node<'a, H> {
             self.protocol
                 .tree
                 .hold(timer, delay == NEXT_GRAFT_DELAY, now);
-        } else if delay == SHUFFLE_INTERVAL {
-            self.protocol.timers.insert(now + delay, timer.clone());
-            self.protocol.shuffle = Some(timer);
         } else {
+            match delay {
+                SHUFFLE_INTERVAL => self.protocol.shuffle = Some(timer.clone()),
+                EVICTION_INTERVAL => self.protocol.eviction = Some(timer.clone()),
+                _ => {}
+            }
             self.protocol.timers.insert(now + delay, timer);
         }
     }
@@ -258,7 +456,12 @@ impl<'a, H: Host> Node<'a, H> {
         let graft = self.protocol.tree.next_due(self.host.round_trip());
         let graft = graft.map(|due| self.swarm.began + due);
         let timer = self.protocol.timers.first().copied();
-        graft.into_iter().chain(timer).min()
+        let links = self
+            .protocol
+            .assignment
+            .as_ref()
+            .and_then(Assignment::next_due);
+        graft.into_iter().chain(timer).chain(links).min()
     }
 
     /// Fires the timers that are due. Returns when the next one is due.
@@ -266,12 +469,18 @@ impl<'a, H: Host> Node<'a, H> {
         let now = Instant::now();
         while let Some((_, timer)) = self.protocol.timers.pop_before(now) {
             let shuffle = self.protocol.shuffle.as_ref() == Some(&timer);
-            if shuffle && !std::mem::take(&mut self.protocol.busy) {
+            if shuffle {
+                self.protocol.peer_lists = 0;
+            }
+            if self.protocol.eviction.as_ref() == Some(&timer) && !self.protocol.recent.trim(now) {
+                self.schedule(EVICTION_INTERVAL, timer, now);
+            } else if shuffle && !std::mem::take(&mut self.protocol.busy) {
                 self.schedule(SHUFFLE_INTERVAL, timer, now);
             } else {
                 self.handle(InEvent::TimerExpired(timer));
             }
         }
+        self.maintain_links(now);
         let (round_trip, elapsed) = (self.host.round_trip(), now - self.swarm.began);
         while let Some(timer) = self.protocol.tree.take_due(round_trip, elapsed) {
             if self.handle(InEvent::TimerExpired(timer)).graft {

@@ -406,6 +406,12 @@ impl Host for Arc<Gossip> {
         true
     }
 
+    fn finish(&self, peer: PublicKey, topic: TopicId) {
+        if let Some(link) = lock(&self.links).get(&peer) {
+            link.finish(topic);
+        }
+    }
+
     fn learn_from_swarm(&self, peer: PublicKey, data: &PeerData) {
         if let Some(address) = message::decode_address(peer, data) {
             let known = &mut lock(&self.addresses).from_swarms;
@@ -482,7 +488,7 @@ async fn read_stream(gossip: Arc<Gossip>, peer: PublicKey, mut stream: RecvStrea
             }
             gossip
                 .node(&swarm)
-                .on_message(peer, kind, message::decode(&frame)?);
+                .on_message(peer, kind, message::decode(&frame)?, &frame);
         }
         turn = (turn + 1) % MESSAGES_PER_TURN;
         if turn == 0 {

@@ -11,6 +11,7 @@ use iroh_gossip::proto::{Config, HyparviewConfig, PeerData, PlumtreeConfig};
 use rand::rngs::StdRng;
 use tokio::time::Instant;
 
+use crate::gossip::assignment::{Assignment, Recent};
 use crate::wire::tree::Tree;
 
 /// How long a payload is cached to answer grafts. The default of 30 s would take 170 MB per swarm at 50,000 events/s of
@@ -22,7 +23,7 @@ const PAYLOAD_RETENTION: Duration = Duration::from_secs(5);
 const ID_RETENTION: Duration = Duration::from_secs(60);
 
 /// How often expired payloads and ids are evicted.
-const EVICTION_INTERVAL: Duration = Duration::from_millis(500);
+pub const EVICTION_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long announcements are collected into one packet. With the default of 5 ms, a member of a swarm of 50 sent four
 /// packets per delivery.
@@ -42,25 +43,27 @@ const NEIGHBOUR_TIMEOUT: Duration = Duration::from_secs(2);
 /// The size of one peer list entry: a NodeId and about 20 addresses. A small message limit forces shorter lists.
 const PEER_BYTES: usize = 480;
 
-/// The neighbours of a hub that feeds a swarm (other members have five). Each costs the hub's uplink a copy of all
-/// data.
-const HUB_NEIGHBOURS: usize = 3;
+/// The most neighbours of a hub and of a spoke in a swarm with assigned links. Both exceed what a hub assigns, so that
+/// HyParView evicts nobody. In other swarms it is five.
+const MAX_HUB_NEIGHBOURS: usize = 512;
+const MAX_SPOKE_NEIGHBOURS: usize = 16;
 
 /// The hops that another parent must save before a member switches to it, when all messages start at the hub. With the
 /// default of 7, a tree that grew as members joined stayed deep, and a burst to 100 members took up to twice as long.
 /// With several origins, a low value would reshape the tree for each of them in turn.
 const SHORTCUT_HOPS: u16 = 2;
 
-fn config(message_bytes: usize, is_hub: bool, hub_fed: bool) -> Config {
+fn config(message_bytes: usize, is_hub: bool, hub_fed: bool, assigned: bool) -> Config {
     // A list holds this node, 3 peers of the active view and 4 of the passive view, if they fit.
     let listed = (message_bytes / PEER_BYTES).saturating_sub(1);
     let defaults = HyparviewConfig::default();
     let active = defaults.shuffle_active_view_count.min(listed);
     Config {
         membership: HyparviewConfig {
-            active_view_capacity: match is_hub && hub_fed {
-                true => HUB_NEIGHBOURS,
-                false => defaults.active_view_capacity,
+            active_view_capacity: match (assigned, is_hub) {
+                (true, true) => MAX_HUB_NEIGHBOURS,
+                (true, false) => MAX_SPOKE_NEIGHBOURS,
+                (false, _) => defaults.active_view_capacity,
             },
             neighbor_request_timeout: NEIGHBOUR_TIMEOUT,
             shuffle_interval: SHUFFLE_INTERVAL,
@@ -73,7 +76,7 @@ fn config(message_bytes: usize, is_hub: bool, hub_fed: bool) -> Config {
             message_id_retention: ID_RETENTION,
             cache_evict_interval: EVICTION_INTERVAL,
             dispatch_timeout: ANNOUNCE_DELAY,
-            optimization_threshold: match hub_fed {
+            optimization_threshold: match hub_fed && !assigned {
                 true => SHORTCUT_HOPS.into(),
                 false => PlumtreeConfig::default().optimization_threshold,
             },
@@ -106,6 +109,14 @@ pub struct Protocol {
     pub alarm: Option<Instant>,
     /// The timer that starts a shuffle.
     pub shuffle: Option<Timer<PublicKey>>,
+    /// The timer that trims the cache.
+    pub eviction: Option<Timer<PublicKey>>,
+    /// The neighbours that a hub has assigned; `None` while HyParView chooses them.
+    pub assignment: Option<Assignment>,
+    /// The newest payloads.
+    pub recent: Recent,
+    /// The peer lists that have arrived since the shuffle timer last fired.
+    pub peer_lists: usize,
     /// Whether a payload has passed since the last shuffle.
     pub busy: bool,
     /// The highest number of neighbours so far.
@@ -126,14 +137,19 @@ impl Protocol {
         message_bytes: usize,
         is_hub: bool,
         hub_fed: bool,
+        assigned: bool,
     ) -> Self {
-        let config = config(message_bytes, is_hub, hub_fed);
+        let config = config(message_bytes, is_hub, hub_fed, assigned);
         Self {
             state: Some(State::with_rng(me, Some(address), config, rand::make_rng())),
             timers: TimerMap::new(),
             tree: Tree::default(),
             alarm: None,
             shuffle: None,
+            eviction: None,
+            assignment: assigned.then(Assignment::default),
+            recent: Recent::default(),
+            peer_lists: 0,
             busy: false,
             peak_neighbours: 0,
             neighbours: BTreeSet::new(),

@@ -515,7 +515,7 @@ impl Endpoint {
 
     #[pyo3(signature = (
         topic, id, peers, *, hubs=Vec::new(), authors=None, inbox_bytes=4_194_304, keep_bytes=1_048_576,
-        events="frames", chunks=false, hub_fed=false, candidates=Vec::new(),
+        events="frames", chunks=false, hub_fed=false, candidates=Vec::new(), assigned=false,
     ))]
     #[expect(clippy::too_many_arguments, reason = "keyword-only in Python")]
     fn join(
@@ -531,6 +531,7 @@ impl Endpoint {
         chunks: bool,
         hub_fed: bool,
         candidates: Vec<String>,
+        assigned: bool,
     ) -> Result<Swarm> {
         self.check_open()?;
         let gossip = self.state.gossip().ok_or(Error::NoGossip)?;
@@ -546,6 +547,7 @@ impl Endpoint {
             chunks,
             hub_fed,
             candidates,
+            assigned,
         };
         Swarm::join(&self.state, gossip, join)
     }

@@ -1,6 +1,6 @@
 //! The Python class of one topic's swarm.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,6 +11,7 @@ use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
 use crate::endpoint::state::EndpointState;
+use crate::gossip::assignment::Role;
 use crate::gossip::broadcast;
 use crate::gossip::overlay::Gossip;
 use crate::gossip::protocol::Protocol;
@@ -61,6 +62,8 @@ pub struct Join {
     pub chunks: bool,
     /// Whether messages are expected to start at the hub alone.
     pub hub_fed: bool,
+    /// Whether a hub assigns the neighbours.
+    pub assigned: bool,
 }
 
 /// This endpoint's membership of one topic's gossip swarm.
@@ -113,6 +116,7 @@ impl Swarm {
             message_bytes,
             is_hub,
             join.hub_fed,
+            join.assigned,
         );
         let options = SwarmOptions {
             topic: join.topic,
@@ -195,6 +199,39 @@ impl Swarm {
         let gossip = self.endpoint.gossip().ok_or(Error::Closed)?;
         let _inside = executor::runtime()?.enter();
         tasks::join_through(&gossip, &self.shared, peers);
+        Ok(())
+    }
+
+    #[pyo3(signature = (parent, children, spares=Vec::new(), patience=0.0))]
+    fn assign(
+        &self,
+        parent: Option<String>,
+        children: Vec<String>,
+        spares: Vec<String>,
+        patience: f64,
+    ) -> Result<()> {
+        let patience = Duration::try_from_secs_f64(patience).map_err(Error::value)?;
+        let mut roles = BTreeMap::new();
+        for (ids, role) in [
+            (&*spares, Role::Spare),
+            (&*children, Role::Child),
+            (parent.as_slice(), Role::Parent),
+        ] {
+            let peers = parse_peers(&self.endpoint.core, ids)?;
+            roles.extend(peers.into_iter().map(|peer| (peer, role)));
+        }
+        self.check_joined()?;
+        let gossip = self.endpoint.gossip().ok_or(Error::Closed)?;
+        let _inside = executor::runtime()?.enter();
+        gossip.node(&self.shared).assign(roles, patience);
+        Ok(())
+    }
+
+    fn unassign(&self) -> Result<()> {
+        self.endpoint.core.process.check()?;
+        if let Some(gossip) = self.endpoint.gossip() {
+            gossip.node(&self.shared).unassign();
+        }
         Ok(())
     }
 

@@ -38,6 +38,8 @@ struct Pending<T> {
 /// The state of one member. `P` identifies a neighbour, and `T` is iroh-gossip's timer for one graft.
 #[derive(Debug)]
 pub struct Tree<P, T> {
+    /// The least time that a graft waits while other messages arrive. It waits a tenth of that in silence.
+    pub patience: Duration,
     pending: VecDeque<Pending<T>>,
     /// The sender of the newest message, and when it arrived.
     parent: Option<(P, Duration)>,
@@ -49,6 +51,7 @@ pub struct Tree<P, T> {
 impl<P, T> Default for Tree<P, T> {
     fn default() -> Self {
         Self {
+            patience: Duration::ZERO,
             pending: VecDeque::new(),
             parent: None,
             pruned: Vec::new(),
@@ -80,6 +83,10 @@ impl<P: PartialEq, T> Tree<P, T> {
         }
         let silence = (round_trip * SILENT_ROUND_TRIPS).max(MIN_WAIT);
         let limit = (round_trip * BUSY_ROUND_TRIPS).clamp(MIN_WAIT, MAX_WAIT);
+        let (silence, limit) = (
+            silence.min(limit).max(self.patience / 10),
+            limit.max(self.patience),
+        );
         let last = self.parent.as_ref().map_or(since, |(_, at)| *at);
         Some((since.max(last) + silence).min(since + limit))
     }
@@ -110,6 +117,16 @@ impl<P: PartialEq, T> Tree<P, T> {
         }
         self.pruned.push(peer);
         true
+    }
+
+    /// Returns whether this member has pruned a neighbour.
+    pub fn has_pruned(&self, peer: &P) -> bool {
+        self.pruned.contains(peer)
+    }
+
+    /// Records that a neighbour is pruned although it has sent no duplicate.
+    pub fn force_prune(&mut self, peer: P) {
+        self.pruned.push(peer);
     }
 
     /// Records that a neighbour wants announcements only.
@@ -159,6 +176,18 @@ mod tests {
         assert_eq!(tree.next_due(ROUND_TRIP), Some(ms(700)));
         tree.received(1, ms(600));
         assert_eq!(tree.next_due(ROUND_TRIP), Some(MAX_WAIT));
+    }
+
+    #[test]
+    fn patience_lengthens_both_waits() {
+        let mut tree = Tree {
+            patience: ms(20_000),
+            ..Tree::default()
+        };
+        tree.hold("graft", false, ms(0));
+        assert_eq!(tree.next_due(ROUND_TRIP), Some(ms(2_000)));
+        tree.received(1, ms(19_000));
+        assert_eq!(tree.next_due(ROUND_TRIP), Some(ms(20_000)));
     }
 
     #[test]

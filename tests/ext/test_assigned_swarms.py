@@ -1,0 +1,75 @@
+"""Swarms whose links are assigned, and what swarms cost once they are idle or have ended."""
+
+import os
+
+from tests.ext.pair import wait_until
+from tests.ext.swarms import ID, TOPIC, events, join, peers, publish, receive_events
+
+
+def link(nodes, swarms, parents, spares=()):
+    """Assign each node the parent with this index, and wait until all have exactly their links."""
+    ids, expected = [node.node_id for node in nodes], []
+    for index, (swarm, parent) in enumerate(zip(swarms, parents, strict=True)):
+        above = None if parent is None else ids[parent]
+        children = [ids[child] for child, its in enumerate(parents) if its == index]
+        beside = [ids[other] for other in spares if index in spares and other != index]
+        swarm.assign(above, children, beside, 10.0)
+        expected.append({above, *children, *beside} - {None})
+    wait_until(lambda: [set(swarm.neighbours()) for swarm in swarms] == expected)
+
+
+def assigned(nodes):
+    return [node.endpoint.join(TOPIC, ID, [], assigned=True) for node in nodes]
+
+
+def send(nodes, swarms, seq, *receivers):
+    publish(nodes[0], swarms[0], seq, events(nodes[0].node_id, seq, 1, "x" * 3_000))
+    for index in receivers:
+        assert list(receive_events(nodes[index], swarms[index], 1)) == [seq]
+
+
+def test_a_spare_sends_nothing_until_the_parent_is_gone():
+    with peers(3) as nodes:
+        swarms = assigned(nodes)
+        link(nodes, swarms, [None, None, None], spares=(1, 2))
+        link(nodes, swarms, [None, 0, 0], spares=(1, 2))
+        send(nodes, swarms, 1, 1, 2)
+        assert [node.endpoint.counters()["gossip_data_out"] for node in nodes] == [2, 0, 0]
+        nodes[0].endpoint.admit_peers([], [nodes[2].node_id])
+        send(nodes, swarms, 2, 1, 2)
+
+
+def test_a_new_parent_sends_what_its_child_has_missed_since_it_joined():
+    with peers(3) as nodes:
+        swarms = assigned(nodes)
+        link(nodes, swarms, [None, 0, None])
+        send(nodes, swarms, 1, 1)
+        link(nodes, swarms, [None, 0, 0])
+        send(nodes, swarms, 2, 1, 2)
+        link(nodes, swarms, [None, 0, None])
+        send(nodes, swarms, 3, 1)
+        link(nodes, swarms, [None, 0, 1])
+        assert list(receive_events(nodes[2], swarms[2], 1)) == [3]
+        assert nodes[2].endpoint.counters()["gossip_data_in"] == 2
+
+
+def test_the_parent_dials_a_child_that_cannot_dial_it():
+    with peers(2) as nodes:
+        nodes[1].endpoint.learn(nodes[0].node_id, [])
+        link(nodes, swarms := assigned(nodes), [None, 0])
+        send(nodes, swarms, 1, 1)
+
+
+def test_ended_swarms_leave_no_streams_open():
+    with peers(2) as nodes:
+        lasting = join(nodes)
+        for _ in range(22):  # a connection has 1,024 streams
+            ids = [os.urandom(32) for _ in range(50)]
+            firsts = [nodes[0].endpoint.join(TOPIC, one, []) for one in ids]
+            seconds = [nodes[1].endpoint.join(TOPIC, one, [nodes[0].node_id]) for one in ids]
+            wait_until(lambda seconds=seconds: all(swarm.neighbours() for swarm in seconds))
+            for swarm in seconds:
+                swarm.leave()
+            wait_until(lambda firsts=firsts: not any(swarm.neighbours() for swarm in firsts))
+        assert nodes[0].endpoint.counters()["gossip_stalled"] == 0
+        send(nodes, lasting, 1, 1)
