@@ -325,7 +325,7 @@ class Hub:
         calls = len(router.calls) - len(router.operations.streams)  # a console's stream never ends
         queued = sum(size for _, size in router.transport.queued())
         bursts = sum(swarm.undelivered for swarm in router.swarms.by_topic.values())
-        return {"calls": calls, "queued_bytes": queued + bursts}
+        return {"calls": calls, "queued_bytes": queued + bursts + router.throttle.bytes}
 
     # Start.
 

@@ -306,7 +306,7 @@ class HubRouter(Router):
             sessions, subscriptions, admission, queries, operations, listings, metrics, scheduler, clock,
             restarted=saved_state.port is not None, file=roster,
         )  # fmt: skip
-        savings = GossipSavings(sessions, topics, swarms, cluster, metrics, clock)
+        savings = GossipSavings(sessions, topics, swarms, metrics, clock)
         metrics.registry.register(savings)
         TopicHistory(topics, admission, operations)
         health = Health(metrics.registry.collect, not_ready)

@@ -397,11 +397,26 @@ class Contact:
 
 
 @dataclass(frozen=True)
+class Place:
+    """The neighbours that a hub has assigned to a gossip swarm member, and its ``number`` in the chain of spares."""
+
+    number: Number
+    parent: Id
+    children: Annotated[tuple[Id, ...], Field(max_length=MAX_CONTACTS, fail_fast=True)] = ()
+    spares: Annotated[tuple[Id, ...], Field(max_length=MAX_CONTACTS, fail_fast=True)] = ()
+
+    @property
+    def neighbours(self) -> tuple[str, ...]:
+        return self.parent, *self.children, *self.spares
+
+
+@dataclass(frozen=True)
 class InvitationMessage(Schema):
     """The hub's invitation to join a topic's gossip swarm, or, if ``id`` is None, its instruction to leave it.
 
     If ``authors`` is None, every member may publish. ``mode`` is None if the hub lacks the capability ``gossip/2``.
-    With ``reserve``, the spoke joins the swarm only while it has no hub.
+    With ``reserve``, the spoke joins the swarm only while it has no hub. ``patience`` is None unless the hub assigns
+    the spoke's neighbours, and ``place`` is also None if those have not changed.
     """
 
     TYPE = "topic.swarm"
@@ -414,6 +429,8 @@ class InvitationMessage(Schema):
     max: Annotated[Number | None, LENIENT] = None
     mode: Annotated[Mode | None, LENIENT] = None
     reserve: Flag = False
+    place: Place | None = None
+    patience: Annotated[float, Field(ge=0, le=3_600)] | None = None
 
 
 @dataclass(frozen=True)
@@ -421,7 +438,8 @@ class SwarmStateMessage(Schema):
     """A spoke's report to the hub of whether it has joined a topic's gossip swarm, or wants one.
 
     ``linked`` means that it has a neighbour other than a hub, and ``pin`` that its program asks for gossip on this
-    topic.
+    topic. ``parent`` is its assigned parent, while they are linked. After a reconnect, ``place`` and ``mode`` are what
+    it was last told.
     """
 
     TYPE = "topic.swarm"
@@ -433,6 +451,9 @@ class SwarmStateMessage(Schema):
     lagged: Flag = False
     linked: Flag = False
     pin: Flag = False
+    parent: Annotated[Id | None, LENIENT] = None
+    place: Annotated[Place | None, LENIENT] = None
+    mode: Annotated[Mode | None, LENIENT] = None
 
 
 @dataclass(frozen=True)

@@ -28,6 +28,8 @@ MANAGED_GOSSIP: Final = "gossip/2"
 The hub decides who is in a swarm and watches which events the members have. A spoke follows those decisions, reports
 its progress, and accepts large events in chunks.
 """
+ASSIGNED_GOSSIP: Final = "gossip/3"
+"""The capability of a spoke that links with exactly the gossip neighbours that its hub assigns."""
 SYNC: Final = "topic.sync"
 """A message type and hub capability: the hub answers ``topic.sync`` after everything that it has sent before."""
 REWIND: Final = "topic.rewind"

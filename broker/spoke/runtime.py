@@ -21,6 +21,7 @@ from broker.protocol.text import format_count
 from broker.protocol.ticket import Ticket
 from broker.protocol.topics.publication import ACK_LISTS
 from broker.protocol.wire import (
+    ASSIGNED_GOSSIP,
     BEGIN,
     DIRECT,
     GOSSIP,
@@ -346,7 +347,7 @@ class SpokeRuntime:
     def registration(self, *, offering: bool = True) -> dict[str, Any]:
         link, options = self.link, self.link.options
         offers = list(self._offers.values()) if offering and (self.offers_again or not self._draining) else []
-        chosen = {GOSSIP: options.gossip, MANAGED_GOSSIP: options.gossip, DIRECT: options.introduced}
+        chosen = dict.fromkeys((GOSSIP, MANAGED_GOSSIP, ASSIGNED_GOSSIP), options.gossip) | {DIRECT: options.introduced}
         gossip, endpoint = None, link.endpoint
         addrs = () if endpoint is None else tuple(endpoint.addrs())[:MAX_ADDRS]
         if options.gossip and endpoint is not None:

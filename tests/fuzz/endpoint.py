@@ -93,7 +93,7 @@ class FakeEndpoint:
         if conn not in self.live:
             return None
         counts = dict.fromkeys(("queued_frames", "queued_bytes", "bytes_sent", "lost_packets"), 0)
-        return SimpleNamespace(path="direct", remote_addr=self.remote_addr, rtt=self.rtt, **counts)
+        return SimpleNamespace(path="direct", remote_addr=self.remote_addr.format(conn), rtt=self.rtt, **counts)
 
     def set_peer_addresses(self, conn: int, addrs: Sequence[str]) -> None:
         pass
@@ -190,7 +190,7 @@ class FakeSwarm:
     def arriving(self, within: float) -> list[tuple[str, str, int]]:
         return []
 
-    def join_peers(self, peers: Sequence[str]) -> None:
+    def assign(self, parent: str | None, peers: Sequence[str]) -> None:
         assert self.id in self.endpoint.swarms
         self.peers = list(peers)
 

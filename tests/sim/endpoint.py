@@ -142,6 +142,7 @@ class SimEndpoint:
     def admit_peers(
         self, add: Sequence[str], remove: Sequence[str] = (), *, full: bool = False, framed: bool = False
     ) -> None:
+        add = dict.fromkeys(add)
         gone = [one for one in self.peers if one not in add] if full else [one for one in remove if one in self.peers]
         for node_id in gone:
             del self.peers[node_id]
@@ -164,10 +165,21 @@ class SimEndpoint:
         chunks: bool = False,
         hub_fed: bool = False,
         candidates: Sequence[str] = (),
+        assigned: bool = False,
     ) -> SimSwarm:
         self.swarms = [swarm for swarm in self.swarms if not swarm.ended]
         swarm = SimSwarm(
-            self.gossip, self, topic, id, peers, hubs, authors, events, chunks=chunks, candidates=candidates
+            self.gossip,
+            self,
+            topic,
+            id,
+            peers,
+            hubs,
+            authors,
+            events,
+            chunks=chunks,
+            candidates=candidates,
+            assigned=assigned,
         )
         self.swarms.append(swarm)
         return swarm

@@ -4,7 +4,7 @@ It reproduces these properties of the real one, which were measured or read in i
 
 * Messages with equal content within 90 s are deduplicated.
 * A process that does not read loses what exceeds 256 messages, and learns only that it lagged.
-* A spoke has up to five neighbours, and a hub up to three.
+* A node dials its assigned neighbours until it has them, and takes a few guests. Otherwise it has up to five.
 * A joiner whose bootstrap peers are gone receives nothing, and a split swarm stays split until a peer joins across.
 * Messages overtake each other and arrive by several paths.
 * An event sent in chunks arrives whole, or as its size and hash if a chunk is lost or the spoke is a released version.
@@ -35,7 +35,8 @@ if TYPE_CHECKING:
 __all__ = ["Gossip", "SimSwarm", "SwarmHandler", "open_batch"]
 
 MAX_NEIGHBOURS = 5
-MAX_HUB_NEIGHBOURS = 3
+MAX_GUESTS = 6
+FIRST_RETRY = 0.5
 FIRST_NEIGHBOURS = 2
 """Number of candidates that a new member dials."""
 MAX_EVENT_BYTES = 8 * 1024 * 1024
@@ -136,7 +137,7 @@ class Gossip:
         admitted = node_id in one.endpoint.peers and one.endpoint.node_id in other.endpoint.peers
         if not admitted or not self.reach(one.process, other.process):
             return False
-        if not urgent and other.full:
+        if (not urgent and other.full) or not (other.takes(one) and one.takes(other)):
             return False
         if other not in one.active:
             for a, b in ((one, other), (other, one)):
@@ -204,9 +205,12 @@ class SimSwarm:
         *,
         chunks: bool,
         candidates: Sequence[str],
+        assigned: bool,
     ) -> None:
         self._parts, self._chunks = events == "parts", chunks
-        self._max_active = MAX_HUB_NEIGHBOURS if endpoint.node_id in hubs else MAX_NEIGHBOURS
+        self._max_active = 512 if assigned else MAX_NEIGHBOURS
+        self.assigned: list[str] | None = [] if assigned else None
+        self._round = 0
         self._unfinished: dict[tuple[str, str, int], float] = {}
         """Events with a missing chunk, and the time at which their other chunks arrived."""
         self.gossip, self.endpoint, self.process = gossip, endpoint, endpoint.process
@@ -235,6 +239,31 @@ class SimSwarm:
     def full(self) -> bool:
         return len(self.active) >= self._max_active
 
+    def takes(self, other: SimSwarm) -> bool:
+        if self.assigned is None or other.endpoint.node_id in self.assigned:
+            return True
+        return len(set(self.neighbours()).difference(self.assigned)) < MAX_GUESTS
+
+    def assign(self, parent, children, spares=(), patience=0.0) -> None:
+        before, self.assigned = self.assigned, [*filter(None, [parent]), *children, *spares]
+        if before != self.assigned:
+            for other in [other for other in self.active if other.endpoint.node_id not in self.assigned]:
+                self.gossip.disconnect(self, other)
+            self._dial_soon(self._delay() * 3)
+
+    def unassign(self) -> None:
+        self.assigned = None
+
+    def _dial_soon(self, pause: float) -> None:
+        self._round += 1
+        self.gossip.world.after(pause, partial(self._dial_assigned, self._round, pause))
+
+    def _dial_assigned(self, number: int, pause: float) -> None:
+        if number == self._round and not self.ended and self.process.alive:
+            linked = [self.gossip.connect(self, node_id) for node_id in self.assigned or ()]
+            if not all(linked):
+                self._dial_soon(max(2 * pause, FIRST_RETRY))
+
     def join_peers(self, peers: Sequence[str]) -> None:
         for node_id in peers:
             self.gossip.world.after(self._delay() * 3, lambda node_id=node_id: self._join(node_id))  # type: ignore[misc]
@@ -245,7 +274,7 @@ class SimSwarm:
             return
         contact = self.gossip.swarms[self.swarm_id][node_id]
         near = dict.fromkeys(far for one in [contact, *contact.active] for far in (one, *one.active))
-        others = [one for one in near if one is not self and one not in self.active]
+        others = [one for one in near if one is not self and one not in self.active and one.assigned is None]
         for other in self._rng.sample(others, min(len(others), 2)):
             self.gossip.connect(self, other.endpoint.node_id, urgent=False)
 
@@ -262,6 +291,9 @@ class SimSwarm:
 
     def refill(self) -> None:
         """Try to replace a lost neighbour with a peer from the passive view."""
+        if self.assigned is not None:
+            self._dial_soon(FIRST_RETRY)
+            return
         known = [node_id for node_id in self.passive if node_id not in self.neighbours()]
         if known and not self.ended:
             node_id = self._rng.choice(known)

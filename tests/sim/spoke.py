@@ -23,7 +23,17 @@ from broker.protocol.registration import GossipAddress, Operation, Registration,
 from broker.protocol.ticket import Ticket
 from broker.protocol.topics.publication import PublicationLimits
 from broker.protocol.topics.sequence import SequenceLimits
-from broker.protocol.wire import BEGIN, GOSSIP, MANAGED_GOSSIP, PENDING, RESERVED_PREFIXES, STARTS, SYNC, CloseCode
+from broker.protocol.wire import (
+    ASSIGNED_GOSSIP,
+    BEGIN,
+    GOSSIP,
+    MANAGED_GOSSIP,
+    PENDING,
+    RESERVED_PREFIXES,
+    STARTS,
+    SYNC,
+    CloseCode,
+)
 from broker.spoke.component import ConnectedHub, HubRefusal, merge_controls
 from broker.spoke.gossip.repairs import RepairResponder
 from broker.spoke.gossip.swarms import SpokeSwarms
@@ -48,7 +58,7 @@ BACKOFF_FIRST, BACKOFF_MAX = 0.1, 5.0
 REFUSAL_CODES = (CloseCode.BANNED, CloseCode.NOT_ADMITTED)
 RESPONSE_TYPES = ("call.responded", "call.completed", "call.error")
 REQUEST_TYPES = ("call.requested", "call.aborted", "call.credit")
-UNRELEASED = (MANAGED_GOSSIP, PENDING, STARTS, SYNC)
+UNRELEASED = (ASSIGNED_GOSSIP, MANAGED_GOSSIP, PENDING, STARTS, SYNC)
 """Capabilities that released spokes lack."""
 RETRY_DELAY = 0.02
 """Seconds after which an application retries a publish that found the buffer full."""
@@ -293,7 +303,7 @@ class SimSpoke(Process):
         self.link.connection = self.endpoint.connections[connection.id] = connection
         operations = tuple(Operation(id, OPERATIONS[id]) for id in self.spec.offers)  # type: ignore[arg-type]
         gossips = self.spec.gossips
-        capabilities = (BEGIN, PENDING, STARTS, *((GOSSIP, MANAGED_GOSSIP) if gossips else ()))
+        capabilities = (BEGIN, PENDING, STARTS, *((GOSSIP, MANAGED_GOSSIP, ASSIGNED_GOSSIP) if gossips else ()))
         registration = Registration(
             operations=operations,
             name=self.name,

@@ -12,6 +12,7 @@ import pytest
 
 from broker.hub.gossip import throttle
 from broker.hub.gossip.swarm import MAX_QUEUED_BYTES
+from broker.protocol.gossip.overlay import LINK_TIMEOUT
 from broker.protocol.gossip.progress import MAX_LAG, WINDOW_BYTES
 from broker.protocol.gossip.uplink import LOSS_WINDOW
 from tests.sim.network import NetworkProfile
@@ -105,9 +106,7 @@ def test_frozen_subscribers_do_not_count_as_a_saturated_uplink():
 
 
 def test_the_hub_waits_only_briefly_for_a_member_that_cannot_join():
-    assert ring_sizes_at(make_run(Action(1.0, "block_gossip", "s1", (30.0,)), FLOOD), 4.0 + throttle.JOIN_WAIT) == [
-        EVENTS
-    ]
+    assert ring_sizes_at(make_run(Action(1.0, "block_gossip", "s1", (30.0,)), FLOOD), 4.0 + LINK_TIMEOUT) == [EVENTS]
 
 
 @pytest.mark.parametrize("gossips", [True, False])

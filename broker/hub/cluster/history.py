@@ -67,8 +67,7 @@ class HistoryExchange:
         if not self._swarms.exchanges_events(hub.peer):
             return
         if HISTORY in hub.registration.capabilities:
-            frame = _HistoryMessage("invited").frame()
-            self._swarms.members.after_invitations(lambda: self._sessions.queue(hub.peer, frame))
+            self._sessions.queue(hub.peer, _HistoryMessage("invited").frame())
         elif self._inherited.joining:  # an earlier release does not report which history it lacks
             self._inherit(hub, _HistoryMessage("told", UnknownHistory(all=True)))
 

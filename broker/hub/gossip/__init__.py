@@ -6,7 +6,7 @@ forwarding   the queue of events, and the head timers, that the hub sends into a
 repairs      the hub's requests for events that it lacks
 peers        the NodeIds that may gossip, and their addresses
 directory    queries about connections: who can gossip, join or publish
-invitations  the queue of ``topic.swarm`` invitations
+invitations  the ``topic.swarm`` invitations
 uplink       what the hub knows of its uplink's bandwidth, and of failed moves to gossip
 metrics      the Prometheus counters of all swarms
 context      the services that all swarms share

@@ -3,7 +3,7 @@ to an individual swarm."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random
 from typing import Any
@@ -41,13 +41,6 @@ class SwarmContext:
     clock: Clock
     rng: Random
     make_sequences: Callable[..., Sequences[Any]]
-
-    def choose(self, among: Sequence[str], count: int) -> list[str]:
-        """Draw up to ``count`` of the given NodeIds at random, without repetition and without absent spokes."""
-        drawn = self.rng.sample(among, min(count, len(among)))
-        if any(map(self.directory.is_absent, drawn)):
-            return self.choose([node_id for node_id in among if not self.directory.is_absent(node_id)], count)
-        return drawn
 
     def send_ack(self, peer: int, topic: str, epoch: str, seq: int) -> None:
         """Acknowledge a publisher's events up to ``seq``, so that it neither waits for nor resends them."""

@@ -15,7 +15,6 @@ from broker.hub.gossip.peers import DISCONNECT_GRACE, GossipPeers
 from broker.hub.sessions import Sessions
 from broker.hub.topics.state import TopicState
 from broker.protocol.liveness import Liveness
-from broker.protocol.wire import MANAGED_GOSSIP
 
 __all__ = ["GossipDirectory"]
 
@@ -56,8 +55,11 @@ class GossipDirectory:
     def is_managed(self, peer: int) -> bool:
         """Return whether a connection has the capability ``gossip/2``: it follows the hub's decisions about gossip
         swarms, and reports what it has received."""
-        session = self.peers.sessions.get(peer)
-        return session is not None and MANAGED_GOSSIP in session.registration.capabilities
+        return self.peers.version(peer) > 1
+
+    def admits(self, node_id: str) -> bool:
+        """Return whether a NodeId is a hub of the cluster, or may connect to one."""
+        return node_id in self._cluster.hubs or self._admission.admits(node_id)
 
     def may_join(self, peer: int, topic: str) -> bool:
         """Return whether a connection can gossip and is allowed to subscribe to a topic."""
@@ -84,10 +86,6 @@ class GossipDirectory:
         """Return whether a connection is open, and its spoke is not absent."""
         session = self._sessions.get(peer)
         return session is not None and session.liveness is not Liveness.ABSENT
-
-    def is_absent(self, node_id: str) -> bool:
-        """Return whether a NodeId is connected, but absent on all its connections."""
-        return node_id in self._sessions.by_node and self.newest_connection(node_id) is None
 
     def newest_connection(self, node_id: str) -> int | None:
         """Return a NodeId's most recent connection, or None if it is absent or not connected."""

@@ -17,7 +17,6 @@ from broker.hub.gossip.forwarding import ForwardQueue, HeadTimers
 from broker.hub.gossip.membership import SwarmMembership
 from broker.hub.gossip.repairs import Key
 from broker.hub.topics.state import TopicState
-from broker.protocol.gossip import overlay
 from broker.protocol.gossip.mode import ModeSelector
 from broker.protocol.gossip.probe import StreamProbe
 from broker.protocol.gossip.progress import WINDOW_BYTES
@@ -193,16 +192,18 @@ class SwarmFeed:
         """Move gossip swarm members that lag back to delivery by stream, or the whole topic if gossip is slower than
         streams."""
         context, membership = self._context, self._membership
-        lagging = membership.progress.check(now)
+        lagging = membership.progress.check(now, membership.overlay.shares_site)
         if membership.overlay.mode == "hub" and (rate := self._failing_rate(now)) is not None:
             self._move_to_stream(rate, now)
             return
+        membership.overlay.on_late(membership.progress.late, now)
         for peer, slow in lagging:
             context.totals.demoted += 1
             name = context.directory.peers.sessions[peer].name
             reason = "is slower than the other swarm members" if slow else "receives nothing from the swarm"
             log.info("%s: %s %s and is now served by stream", self._state.topic, name, reason)
             membership.demote(peer, now, slow=slow)
+        membership.apply(now)
         if self._swarm_first_until is not None:
             sent = not self.queue and membership.progress.unsent <= BURST_BYTES // 2
             if sent or now >= self._swarm_first_until:
@@ -226,7 +227,7 @@ class SwarmFeed:
                 "%s: gossip is slow; measuring streams with %d member(s)", self._state.topic, len(self._probe.peers)
             )
             for peer in self._probe.peers:
-                membership.step(overlay.MemberLagged(peer, slow=False), now)
+                membership.demote(peer, now, slow=True)
             self._serve_streams()
         probe = self._probe
         if now < probe.due or not probe.add_reading(uplink.delivered_bytes(probe.peers), now):

@@ -14,7 +14,6 @@ from broker.hub.component import Component
 from broker.hub.gossip.context import SwarmContext
 from broker.hub.gossip.swarm import TopicSwarm
 from broker.hub.session import Session
-from broker.protocol.gossip import overlay
 from broker.protocol.liveness import Liveness
 from broker.protocol.text import format_count
 from broker.protocol.topics.patterns import matches
@@ -32,7 +31,6 @@ class SwarmMembers(Component):
         message_bytes: The gossip message size that a spoke must have, or None if gossip is disabled.
         idle_timeout: Seconds of silence after which a connection is closed, if its NodeId has connected again.
         schedule_flush: Arranges a flush at the end of the current batch.
-        touch_swarm: Arranges a flush of one swarm.
         wake_at: Arranges for all swarms' timers to run at the given time.
     """
 
@@ -45,23 +43,18 @@ class SwarmMembers(Component):
         message_bytes: int | None,
         idle_timeout: float,
         schedule_flush: Callable[[], None],
-        touch_swarm: Callable[[TopicSwarm], None],
         wake_at: Callable[[float], None],
     ) -> None:
         self._swarms, self._admission = swarms, admission
         self._sessions, self._topics, self._cluster = context.sessions, context.topics, context.cluster
-        self._directory, self._invitations, self._clock = context.directory, context.invitations, context.clock
+        self._directory, self._clock = context.directory, context.clock
         self.peers = context.directory.peers
         self._message_bytes, self._idle_timeout = message_bytes, idle_timeout
-        self._schedule_flush, self._touch_swarm, self._wake_at = schedule_flush, touch_swarm, wake_at
+        self._schedule_flush, self._wake_at = schedule_flush, wake_at
         self._adopted: list[tuple[TopicSwarm, frozenset[str]]] = []
         """The gossip swarms affected by an access change made at another hub, each with the NodeIds that
         must leave it."""
         self._denied, self._rules = admission.policy.deny, admission.rules
-
-    def after_invitations(self, callback: Callable[[], None]) -> None:
-        """Call a function once all queued invitations to gossip swarms have been sent."""
-        self._invitations.when_sent(callback)
 
     # -- subscriptions
 
@@ -80,7 +73,8 @@ class SwarmMembers(Component):
         for swarm in list(self._swarms.values()):
             subscribers = self._topics.subscriptions.match(swarm.topic)
             if peer in swarm.overlay and peer not in subscribers and peer not in swarm.state.publishers.values():
-                swarm.membership.step(overlay.Revoke(peer), now)
+                swarm.overlay.remove(peer, now, dismiss=True)
+                swarm.membership.apply(now)
 
     # -- connections
 
@@ -174,7 +168,7 @@ class SwarmMembers(Component):
             self._rekey(affected, now)
         for swarm in list(self._swarms.values()):
             swarm.membership.refresh_publishers(now)
-        self._invitations.send_pending(now)
+        self.peers.flush(now)
         self._wake_at(now)
 
     def _may_read(self, node_id: str, swarm: TopicSwarm) -> bool:
@@ -197,13 +191,13 @@ class SwarmMembers(Component):
         self.peers.set_hubs(cluster.hubs, now)
         for swarm in list(self._swarms.values()):
             if (generation := cluster.generation(swarm.topic)) > swarm.overlay.generation:
-                swarm.membership.step(overlay.Banned(banned, generation, agreed=True), now)
+                swarm.overlay.ban(banned, generation, now, agreed=True)
             swarm.membership.send_allow_lists(now)
         adopted, self._adopted = self._adopted, []
         # The hub that banned these NodeIds did not know that this hub had told them a swarm's id.
         if unmoved := [(swarm, ids) for swarm, ids in adopted if any(map(swarm.overlay.may_know_id, ids))]:
             self._rekey(unmoved, now)
-        self._invitations.send_pending(now)
+        self.peers.flush(now)
         self._wake_at(now)
 
     def _rekey(self, affected: list[tuple[TopicSwarm, frozenset[str]]], now: float) -> None:
@@ -217,5 +211,5 @@ class SwarmMembers(Component):
             log.info(
                 "%s gets a new swarm id, because %s lost access", swarm.topic, format_count(len(leaving), "NodeId")
             )
-            swarm.membership.step(overlay.Banned(leaving, generation), now)
-            self._touch_swarm(swarm)
+            swarm.overlay.ban(leaving, generation, now)
+            swarm.membership.apply(now)

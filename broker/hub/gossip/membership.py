@@ -14,17 +14,20 @@ from broker import _gossip_ext as ext
 from broker.hub.gossip.context import SwarmContext
 from broker.hub.gossip.repairs import Key
 from broker.hub.topics.state import TopicState
-from broker.protocol.gossip import overlay
 from broker.protocol.gossip.heartbeat import HeartbeatSchedule
 from broker.protocol.gossip.mode import ModeSelector
-from broker.protocol.gossip.overlay import Overlay
+from broker.protocol.gossip.overlay import Action, AllowPeers, Invite, Member, Overlay
 from broker.protocol.gossip.pacing import Pacing
 from broker.protocol.gossip.progress import SwarmProgress
+from broker.protocol.gossip.topology import HUB_CHILDREN
+from broker.protocol.messages import SwarmStateMessage
 
 __all__ = ["SwarmMembership", "too_many_publishers"]
 
-JOIN_INTERVAL: Final = 1.0
-"""Seconds between the hub's attempts to connect to members of a gossip swarm while none of them is its neighbour."""
+SITE_BANDWIDTH: Final = 250_000
+"""The bytes a second of its uplink that the hub must have for each large site that it feeds itself."""
+MAX_SITES: Final = 256
+"""The most large sites that the hub feeds itself in one swarm."""
 ALLOW_LIST_DELAY: Final = 0.1
 """Seconds for which the hub pauses sending into a gossip swarm, so that the members first receive a new list of allowed
 publishers. Until then they would refuse a new publisher's events."""
@@ -85,13 +88,17 @@ class SwarmMembership:
         self.close_at: float | None = None
         """The earliest time at which the gossip swarm may be closed; None until all members have left."""
         self.heartbeat = HeartbeatSchedule()
-        self._join_at = 0.0
 
     def _new_overlay(self) -> Overlay:
         context = self._context
         generation = context.cluster.generation(self._topic)
         inherited = context.cluster.is_old(generation)
-        return Overlay(context.node_id, generation, context.choose, inherited=inherited, mode=self._selector.mode)
+        sites = max(
+            int(min(context.uplink.bandwidth(self._clock.monotonic()) / SITE_BANDWIDTH, MAX_SITES)), HUB_CHILDREN
+        )
+        return Overlay(
+            context.node_id, generation, context.rng, inherited=inherited, mode=self._selector.mode, max_sites=sites
+        )
 
     @property
     def active(self) -> bool:
@@ -127,56 +134,63 @@ class SwarmMembership:
 
     # -- the state machine
 
-    def step(self, event: overlay.Event, now: float) -> None:
-        """Pass an input to the state machine that decides the gossip swarm's membership, and carry out the actions that
-        it returns."""
-        self.perform(self.overlay.handle(event, now))
-
-    def perform(self, effects: Sequence[overlay.Effect]) -> None:
-        """Carry out the actions that the gossip membership state machine has returned, such as inviting or dismissing a
-        member."""
-        context, state, now = self._context, self._state, self._clock.monotonic()
-        for effect in effects:
+    def apply(self, now: float) -> None:
+        """Carry out what the overlay has decided since the last call. Call it after each input to the overlay."""
+        context, state, overlay = self._context, self._state, self.overlay
+        for effect in overlay.poll(now):
             match effect:
-                case overlay.InviteToSwarm():
-                    context.invitations.queue(self._topic, effect)
-                case overlay.Dismiss(peer):
-                    if peer not in self.overlay:
+                case Invite(peer):
+                    context.invitations.send(self._topic, effect)
+                    if overlay.awaits_heartbeat(peer):
+                        self.heartbeat.on_invitation(now, len(overlay))
+                case AllowPeers():
+                    context.invitations.allow(effect)
+                case Action("dismiss", peer):
+                    if peer not in overlay:
                         state.gossip_subscribers.discard(peer)
-                    context.invitations.dismiss(self._topic, self.overlay.generation, peer)
+                    context.invitations.dismiss(self._topic, overlay.generation, peer)
                     self._selector.unpin(peer)
                     self.progress.unfollow(peer, now)
-                case overlay.StopStream(peer):
+                case Action("stop_stream", peer):
                     context.topics.remove_from_fan_out(state, peer)
                     context.totals.joins["member"] += 1
-                    if self.overlay.kind(peer) == "spoke":
-                        self.progress.follow(peer, self._directory.peers.sessions[peer].node_id, now)
-                case overlay.ResumeStream(peer):
-                    self.pacing.remove_member(peer)
-                    self.progress.unfollow(peer, now)
+                    self._follow(peer, now)
+                case Action("resume_stream", peer):
+                    self._unfollow(peer, now)
                     context.topics.return_to_fan_out(state, peer)
-                case overlay.JoinGeneration(generation):
+                case Action("join", generation):
                     self._join(generation)
-                case overlay.LeaveGeneration(generation):
+                case Action("leave", generation):
                     self._leave(generation)
-                case overlay.SwarmFinished():
-                    self.close_at = self._clock.monotonic() + CLOSE_DELAY
-        if overlay.InviteToSwarm in map(type, effects) and self.overlay.is_converging(now):
-            self.heartbeat.on_invitation(now, len(self.overlay))
+                case Action("relink"):
+                    if self.handle is not None:
+                        self.handle.assign(None, overlay.hub_neighbours())
+                case Action("finish"):
+                    self.close_at = now + CLOSE_DELAY
+        self._touch()
+
+    def _follow(self, peer: int, now: float) -> None:
+        if self.overlay.reports_progress(peer):
+            self.progress.follow(peer, self._directory.peers.sessions[peer].node_id, now)
+
+    def _unfollow(self, peer: int, now: float) -> None:
+        self.pacing.remove_member(peer)
+        self.progress.unfollow(peer, now)
 
     def _join(self, generation: int) -> None:
         context = self._context
         handle = self.handles[generation] = context.endpoint.join(
             self._topic,
             context.cluster.swarm_id(self._topic, generation),
-            context.choose(self._directory.node_ids(self.overlay.members()), overlay.BOOTSTRAP_PEERS),
+            (),
             hubs=context.cluster.hubs,
             authors=None if self.publishers is None else list(self.publishers),
             inbox_bytes=INBOX_BYTES,
             keep_bytes=REPAIR_CACHE_BYTES,
             chunks=True,
-            hub_fed=self.overlay.mode != "gossip",
+            assigned=True,
         )
+        handle.assign(None, self.overlay.hub_neighbours())
         context.totals.joins["hub"] += 1
         self._on_joined(handle)
 
@@ -192,44 +206,42 @@ class SwarmMembership:
         publishers too."""
         subscribers = self._context.topics.subscriptions.match(self._topic)
         publishers = set(self._state.publishers.values()).difference(subscribers) if self.active else ()
-        events = [self._admit_event(peer, subscribes=peer in subscribers) for peer in (*subscribers, *publishers)]
-        self.perform(self.overlay.admit([event for event in events if event is not None], now))
-        self._touch()
+        for peer in (*subscribers, *publishers):
+            self.admit(peer, subscribes=peer in subscribers, now=now)
 
     def admit(self, peer: int, *, subscribes: bool, now: float, requested: bool = False) -> None:
         """Invite one connection to the topic's gossip swarm, if it is eligible.
+
+        No spoke is admitted to a swarm that exists only for the cluster's hubs. A legacy spoke forwards through relays
+        and at any speed, so it is admitted only where gossip was asked for.
 
         Args:
             subscribes: Whether the connection subscribes to the topic; otherwise it only publishes.
             requested: Whether it has asked to join, or is in the swarm already.
         """
-        if (event := self._admit_event(peer, subscribes=subscribes, requested=requested)) is not None:
-            self.step(event, now)
-            self._touch()
-
-    def _admit_event(self, peer: int, *, subscribes: bool, requested: bool = False) -> overlay.Admit | None:
-        """Build the request to admit a connection to the gossip swarm, as input for the membership state machine.
-        Return None if the connection is not eligible.
-
-        The hub then keeps sending it the topic directly. No spoke is admitted to a swarm that exists only for the
-        cluster's hubs. A legacy spoke (one without the capability ``gossip/2``) forwards through relays and at any
-        speed, so it is admitted only where gossip was asked for.
-        """
         if not self._directory.may_join(peer, self._topic):
-            return None
-        session = self._directory.peers.sessions[peer]
-        if session.is_hub:
-            return overlay.Admit(peer, session.node_id, subscribes, "hub")
-        managed = self._directory.is_managed(peer)
-        if self._selector.setting == "stream" or not (managed or requested or self._selector.mode == "gossip"):
-            return None
-        return overlay.Admit(peer, session.node_id, subscribes, "spoke" if managed else "released")
+            return
+        peers, selector = self._directory.peers, self._selector
+        session, version = peers.sessions[peer], peers.version(peer)
+        if peer in self.overlay:
+            if subscribes:
+                self.overlay.on_subscribed(peer, now)
+        elif session.is_hub:
+            self.overlay.admit(Member(peer, session.node_id, subscribes, 0), now)
+        elif selector.setting != "stream" and (version > 1 or requested or selector.mode == "gossip"):
+            self.overlay.admit(Member(peer, session.node_id, subscribes, version, *peers.locate(peer)), now)
+            if not self._directory.is_reachable(peer):
+                self.overlay.on_presence(peer, now, present=False)
+        self.apply(now)
 
-    def on_linked(self, peer: int, now: float) -> None:
-        """Handle a spoke's report that it has another spoke as a gossip neighbour, by sending heartbeats that can now
-        reach it."""
-        self.step(overlay.Linked(peer), now)
-        self.heartbeat.on_invitation(now, len(self.overlay))
+    def on_report(self, peer: int, report: SwarmStateMessage, now: float) -> None:
+        """Handle a member's report of its state in the swarm, and send heartbeats if those can now reach it."""
+        self.overlay.on_report(peer, report, now)
+        if report.joined and peer in self.overlay:
+            self.overlay.on_located(peer, self._directory.peers.locate(peer)[0], now)
+        if self.overlay.awaits_heartbeat(peer):
+            self.heartbeat.on_invitation(now, len(self.overlay))
+        self.apply(now)
 
     def on_neighbours_changed(self) -> None:
         """Send heartbeats into the gossip swarm for a while after a change of neighbours, so that its broadcast tree
@@ -241,31 +253,29 @@ class SwarmMembership:
         """Remove a closed connection from the gossip swarm."""
         self._state.gossip_subscribers.discard(peer)
         self._selector.unpin(peer)
-        self.on_absent(peer, now)
-        self.step(overlay.MemberDisconnected(peer), now)
+        self._unfollow(peer, now)
+        if peer in self.overlay:
+            self.overlay.remove(peer, now)
+            self.apply(now)
 
     def on_absent(self, peer: int, now: float) -> None:
-        """Stop holding back publishers and the hub's own sending for a member that may be dead."""
-        self.pacing.remove_member(peer)
-        self.progress.unfollow(peer, now)
-        if peer in self.overlay:
-            self.on_neighbours_changed()  # the broadcast tree may have led through it
+        """Replace a member that may be dead, and stop holding back publishers and the hub's own sending for it."""
+        self._unfollow(peer, now)
+        self.overlay.on_presence(peer, now, present=False)
+        self.apply(now)
 
     def on_back(self, peer: int, now: float) -> None:
-        """Track the progress of a member that was absent again, and tell it what it has missed."""
+        """Give a member that was absent a place again, and tell it what it has missed."""
         if peer in self._state.gossip_subscribers:
             self._context.topics.lagging.send_heads(self._state, peer)
-            self.on_neighbours_changed()
-            if self.overlay.kind(peer) == "spoke":
-                self.progress.follow(peer, self._directory.peers.sessions[peer].node_id, now)
+            self._follow(peer, now)
+        self.overlay.on_presence(peer, now, present=True)
+        self.apply(now)
 
     def demote(self, peer: int, now: float, *, slow: bool) -> None:
-        """Move a gossip swarm member that lags back to direct delivery from the hub. It is either ``slow`` or receives
-        nothing."""
-        self.pacing.remove_member(peer)
-        self.progress.unfollow(peer, now)
-        self.step(overlay.MemberLagged(peer, slow), now)
-        self.on_neighbours_changed()
+        """Move a member that is ``slow`` or receives nothing back to its stream, at the next `apply`."""
+        self._unfollow(peer, now)
+        self.overlay.suspend(peer, now, slow=slow)
 
     def repair_sources(self, key: Key) -> tuple[int | None, list[int], list[int]]:
         """Return the connections that the hub can ask for a publisher's missing events, as (publisher, gossip swarm
@@ -286,19 +296,13 @@ class SwarmMembership:
         members = [peer for peer in others if peer not in hubs]
         return None, members if newest is None else [newest, *members], hubs
 
-    def send_heartbeat(self, handle: ext.Swarm, now: float) -> None:
-        """Send a heartbeat into the gossip swarm, and try to connect to some members if none of them is the hub's
-        neighbour."""
-        converging = self.overlay.is_converging(now)
+    def send_heartbeat(self, now: float) -> None:
+        """Send a heartbeat into the gossip swarm."""
+        converging = self.overlay.is_converging
         self.heartbeat.tick(now, len(self.overlay), converging=converging)
-        for each in self.handles.values():
-            each.head(self._context.heartbeat_epoch, 0)
-        contacts = self._directory.node_ids(self.overlay.contacts())
-        detached = bool(contacts) and set(handle.neighbours()).isdisjoint(contacts)
-        if detached and now >= self._join_at:
-            self._join_at = now + JOIN_INTERVAL
-            handle.join_peers(self._context.choose(contacts, overlay.BOOTSTRAP_PEERS))
-        if converging or detached or self.overlay.has_legacy_members:
+        for handle in self.handles.values():
+            handle.head(self._context.heartbeat_epoch, 0)
+        if converging or self.overlay.has_legacy_members:
             self.heartbeat.extend(now)
 
     # -- publishers
@@ -353,6 +357,6 @@ class SwarmMembership:
         publishers = None if self.publishers is None else list(self.publishers)
         for handle in self.handles.values():
             handle.allow(hubs=self._context.cluster.hubs, authors=publishers)
-        self.hold_until = now + ALLOW_LIST_DELAY
-        self.step(overlay.AllowListsChanged(), now)
-        self._touch()
+        self.overlay.invite_all(now)
+        self.hold_until = now + ALLOW_LIST_DELAY + self.overlay.invitation_time
+        self.apply(now)

@@ -11,11 +11,11 @@ import base64
 import binascii
 import logging
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
 from broker.errors import FrameError, TopicError
-from broker.hub.cluster_state import parse_address
 from broker.hub.component import Component
 from broker.hub.gossip.ordering import OrderedIngress
 from broker.hub.gossip.peers import MAX_REMOTE_PEERS
@@ -27,7 +27,6 @@ from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
 from broker.protocol.codec import Message
-from broker.protocol.gossip import overlay
 from broker.protocol.gossip.references import Frame
 from broker.protocol.messages import InvitationMessage, LostMessage, PeerList, SignedBatch, SwarmStateMessage
 from broker.protocol.topics.positions import Origin, parse_origin
@@ -42,8 +41,6 @@ OpenBatch = Callable[[str, bytes, Sequence[str]], tuple[str, str, int, list[Fram
 """The type of ``ext.open_batch``, which verifies a signed gossip message and returns its publisher, epoch, first
 sequence number and events."""
 
-MAX_BOOTSTRAP: Final = 16
-"""The most peer addresses that the hub uses from another hub's invitation to a gossip swarm."""
 MAX_BATCH_CHARS: Final = 90_000
 """The most base64 characters of a signed gossip message that the hub reassembles from ``topic.batch`` chunks. The
 largest gossip message is 64 KiB."""
@@ -87,9 +84,10 @@ class SwarmMessages(Component):
             return
         message = SwarmStateMessage.read(detail)
         topic, generation, joined, want = message.topic, message.generation, message.joined, message.want
-        # Even a spoke that is refused gets the peer list: its own may be from an earlier connection, and stale.
-        self._swarms.directory.peers.send_peer_list(session.peer)
         swarms, now = self._swarms, self._clock.monotonic()
+        if message.place is None or not all(map(swarms.directory.admits, message.place.neighbours)):
+            message = replace(message, place=None)
+            swarms.directory.peers.allow(session.peer)  # its list may be from an earlier connection, and stale
         swarm = swarms.by_topic.get(topic)
         if session.peer in swarms.linked and (swarm is None or session.peer not in swarm.overlay):
             return  # a late reply to an invitation
@@ -97,14 +95,13 @@ class SwarmMessages(Component):
             if swarm is not None:
                 if not message.pin:
                     swarm.selector.unpin(session.peer)
-                swarm.membership.step(overlay.NotJoined(session.peer), now)
-                swarms.touch_swarm(swarm)
+                swarm.membership.on_report(session.peer, message, now)
             return
         wants_gossip = message.pin or (want and not generation)
         if swarm is None and not wants_gossip and swarms.uplink.has_failed(topic, now):
             self._dismiss(session, topic)  # the first dismissal is still on its way
             return
-        if swarm is None and (swarm := self._open(session, topic)) is None:
+        if swarm is None and (swarm := self._open(session, topic, standby=message.mode == "standby")) is None:
             return
         if not swarms.directory.may_join(session.peer, topic):
             self._refuse(session, topic)
@@ -122,18 +119,11 @@ class SwarmMessages(Component):
         swarm.membership.admit(session.peer, subscribes=subscribes, now=now, requested=True)
         if message.lagged and session.peer in swarm.overlay:
             swarm.pacing.on_overrun(now)
-        if joined:
-            swarm.membership.step(overlay.Joined(session.peer, generation), now)
-            if session.is_hub:
-                swarms.topics.lagging.send_heads(swarm.state, session.peer)
-        elif want:
-            swarm.membership.step(overlay.NotJoined(session.peer), now)
-            swarm.membership.step(overlay.BootstrapRequested(session.peer), now)
-        if message.linked:
-            swarm.membership.on_linked(session.peer, now)
-        swarms.touch_swarm(swarm)
+        swarm.membership.on_report(session.peer, message, now)
+        if joined and session.is_hub:
+            swarms.topics.lagging.send_heads(swarm.state, session.peer)
 
-    def _open(self, session: Session, topic: str) -> TopicSwarm | None:
+    def _open(self, session: Session, topic: str, *, standby: bool) -> TopicSwarm | None:
         """Open a topic's gossip swarm for a spoke that asks for it, or that is still in it after a hub restart. If that
         is not possible, send the spoke a refusal and return None."""
         swarms = self._swarms
@@ -141,7 +131,7 @@ class SwarmMessages(Component):
             self._refuse(session, topic)
             return None
         try:
-            swarm = swarms.open_on_request(topic)
+            swarm = swarms.open_on_request(topic, standby=standby)
         except TopicError as error:
             self._sessions.send_error(session.peer, error.code, str(error), topic)
             return None
@@ -166,6 +156,7 @@ class SwarmMessages(Component):
         self._dismiss(session, topic)
 
     def _dismiss(self, session: Session, topic: str) -> None:
+        self._swarms.directory.peers.allow(session.peer)
         self._sessions.send(session.peer, "topic.swarm", {"topic": topic, "id": None, "generation": 0})
 
     def on_batch(self, session: Session, detail: Any) -> None:
@@ -279,12 +270,6 @@ class SwarmMessages(Component):
         if invitation.id is None:
             return  # the swarm ends at that hub; here it ends once nobody needs it
         swarms, topic = self._swarms, invitation.topic
-        known: list[str] = []
-        for contact in invitation.bootstrap[:MAX_BOOTSTRAP]:
-            address = parse_address({"id": contact.id, "addrs": list(contact.addrs), "relays": list(contact.relays)})
-            if address is not None and address.node_id != swarms.cluster.hub:
-                swarms.endpoint.learn(address.node_id, list(address.addrs), list(address.relays))
-                known.append(address.node_id)
         # Each hub answers an invitation with its own. If that kept the swarm too, it would never end.
         swarm = swarms.by_topic.get(topic)
         is_reply = swarm is not None and swarm.membership.active and session.peer in swarm.overlay
@@ -293,7 +278,7 @@ class SwarmMessages(Component):
         except TopicError as error:
             self._sessions.send_error(session.peer, error.code, str(error), topic)
             return
-        if swarm is None or (handle := swarm.membership.handle) is None:
+        if swarm is None or swarm.membership.handle is None:
             if session.peer in swarms.linked:
                 swarms.unshared.decline(session, topic)
                 return
@@ -307,9 +292,14 @@ class SwarmMessages(Component):
             return
         swarms.topics.missing.discard(session.node_id, topic)
         swarm.hubs.add(session.peer)
-        handle.join_peers(known)
         swarm.membership.add_remote_publishers(invitation.authors, self._clock.monotonic())
         swarms.invite_hub(session, swarm, is_needed=not is_reply)
+        spokes = [one for one in invitation.bootstrap if one.id not in swarms.cluster.hubs][:1]
+        usable = (
+            one.id for one in spokes if swarms.directory.admits(one.id) and swarms.directory.peers.learn_remote(one)
+        )
+        swarm.overlay.on_hub_invitation(session.peer, tuple(usable))
+        swarm.membership.apply(self._clock.monotonic())
         self._sessions.queue(
             session.peer, SwarmStateMessage(topic, invitation.generation, joined=True, neighbours=1).frame()
         )

@@ -1,34 +1,38 @@
 """The list of NodeIds that may gossip, their addresses, and the ``hub.peers`` messages that distribute the list.
 
 A spoke that registers as able to gossip is a peer until it loses admission, is kicked, or has been disconnected for
-`DISCONNECT_GRACE`: a spoke that has lost only its hub connection keeps receiving its swarms. Additions are batched for
-a moment. Removals, which close live connections at every spoke, are sent at the end of the current batch.
+`DISCONNECT_GRACE`: a spoke that has lost only its hub connection keeps receiving its swarms. Removals, which close
+live connections at the spokes, are sent at the end of the current batch.
 
-A connection is sent the list only from its first swarm on. Otherwise N spokes without a swarm would be sent N * N
-NodeIds for nothing, and the burst of a long list leaves a measured 28 KiB in QUIC's buffers for the life of the
-connection.
+A spoke is told only of the peers that may link with it in its swarms. Other hubs, and legacy spokes from their first
+swarm on, choose neighbours at random, and so are sent the whole list.
 """
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Callable, Iterable, Iterator
+import ipaddress
+from collections import Counter
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from itertools import islice, takewhile
 from typing import Any, Final
 
 from broker import _gossip_ext as ext
+from broker.hub.cluster_state import parse_address
+from broker.hub.component import earliest
 from broker.hub.session import Session
 from broker.protocol.chunks import split_message
+from broker.protocol.messages import Contact
 from broker.protocol.registration import GossipAddress
-from broker.protocol.wire import CloseCode
+from broker.protocol.wire import ASSIGNED_GOSSIP, MANAGED_GOSSIP, CloseCode
 from broker.transport import Transport
 
 __all__ = ["GossipPeers"]
 
-log = logging.getLogger("broker.hub")
-
 ADDITION_DELAY: Final = 0.05
-"""Seconds for which additions to the list of allowed gossip peers are batched before they are sent. A thousand spokes
-that connect together then cause twenty updates a second, not a million messages."""
+"""Seconds for which additions to the whole list of gossip peers are batched before they are sent."""
+MAX_UNUSED_PEERS: Final = 32
+"""The size up to which a spoke's list keeps its former neighbours. A longer list loses them whenever it has doubled."""
 DISCONNECT_GRACE: Final = 60.0
 """Seconds that a disconnected spoke stays on the list of allowed gossip peers: twice its longest pause between attempts
 to reconnect."""
@@ -36,6 +40,14 @@ MAX_REMOTE_PEERS: Final = 20_000
 """The most gossip peers that are accepted from one other hub."""
 FINAL_CLOSE_CODES: Final = (CloseCode.BANNED, CloseCode.KICKED, CloseCode.NOT_ADMITTED)
 """The close codes after which a spoke is removed immediately from the list of allowed gossip peers."""
+
+
+@dataclass(slots=True)
+class _ShortList:
+    """The NodeIds that one spoke was told of, and the size at which they are next reviewed."""
+
+    node_ids: dict[str, None] = field(default_factory=dict)
+    limit: int = 0
 
 
 class GossipPeers:
@@ -55,19 +67,20 @@ class GossipPeers:
         *,
         max_frame_bytes: int,
     ) -> None:
-        self._transport, self._endpoint, self._queue, self._max_frame_bytes = (
-            transport,
-            endpoint,
-            queue,
-            max_frame_bytes,
-        )
+        self._transport, self._endpoint, self._queue = transport, endpoint, queue
+        self._max_frame_bytes = max_frame_bytes
         self._hubs: tuple[str, ...] = ()
         self.sessions: dict[int, Session] = {}
         """The sessions of the spokes and hubs that support gossip, by connection id."""
         self._listeners: dict[int, Session] = {}
-        """The connections that have been sent the list of allowed gossip peers, and are sent every change to it."""
+        """The connections that have been sent the whole list, and are sent every change to it."""
+        self._lists: dict[int, _ShortList] = {}
+        self._listed_at: dict[str, set[int]] = {}
+        self._connections: Counter[str] = Counter()
         self._contacts: dict[str, dict[str, Any]] = {}
+        self._remote_contacts: dict[str, dict[str, Any]] = {}
         self._expires_at: dict[str, float] = {}
+        """The times at which disconnected spokes are removed, earliest first."""
         self._added: dict[str, None] = {}
         self._removed: dict[str, None] = {}
         self._remote: dict[str, dict[str, None]] = {}
@@ -83,32 +96,64 @@ class GossipPeers:
 
     def node_ids(self) -> list[str]:
         """Return the NodeIds of all gossip peers, at this hub and at the others."""
-        return list(dict.fromkeys((*self._contacts, *self._remote_ids())))
+        remote = (node_id for known in self._remote.values() for node_id in known)
+        return list(dict.fromkeys((*self._contacts, *remote)))
 
-    def _remote_ids(self) -> Iterator[str]:
-        for known in self._remote.values():
-            yield from known
+    def _is_remote(self, node_id: str) -> bool:
+        return any(node_id in known for known in self._remote.values())
+
+    def _is_known(self, node_id: str) -> bool:
+        return node_id in self._contacts or self._is_remote(node_id)
+
+    def version(self, peer: int) -> int:
+        """Return the N of a connection's highest capability ``gossip/N``, or 0 if it cannot gossip."""
+        if (session := self.sessions.get(peer)) is None:
+            return 0
+        capabilities = session.registration.capabilities
+        return 2 + (ASSIGNED_GOSSIP in capabilities) if MANAGED_GOSSIP in capabilities else 1
+
+    def locate(self, peer: int) -> tuple[str | None, float, bool]:
+        """Return a connection's site (`Member.site`), its round trip, and whether it is hard to reach.
+
+        The site is the IPv4 address or IPv6 /64 that the hub sees, so a spoke cannot choose it. A spoke is hard to
+        reach if it has no direct path even to the hub, or if its router changes ports.
+        """
+        session, stats = self.sessions[peer], self._transport.stats(peer)
+        if stats is None or stats.path != "direct" or session.registration.gossip is None:
+            return None, stats.rtt if stats else 0.0, True
+        own = session.registration.gossip.addrs
+        if (contact := self._contacts.get(session.node_id)) is not None:  # it may have registered through a relay
+            contact["addrs"] = list(dict.fromkeys((*own, stats.remote_addr)))
+        host, _, port = stats.remote_addr.rpartition(":")
+        address = ipaddress.ip_address(host.strip("[]"))
+        address = getattr(address, "ipv4_mapped", None) or address
+        site = "" if address.is_loopback else address.packed[:8].hex()
+        return site, stats.rtt, not any(one.endswith(f":{port}") for one in own)
 
     def on_remote_peers(self, hub: str, add: Iterable[str], remove: Iterable[str], full: bool, now: float) -> int:
         """Apply another hub's update of its gossip peers, which may gossip with this hub's too. Return how many were
         ignored because they exceed `MAX_REMOTE_PEERS`."""
-        before = set(self.node_ids())
         self._departed.pop(hub, None)
         known = self._remote.setdefault(hub, {})
-        if full:
-            known.clear()
-        for node_id in remove:
-            known.pop(node_id, None)
+        dropped = [node_id for node_id in (list(known) if full else remove) if known.pop(node_id, False) is None]
         new = [node_id for node_id in dict.fromkeys(add) if node_id not in known]
-        capacity = MAX_REMOTE_PEERS - len(known)
-        known.update(dict.fromkeys(new[:capacity]))
-        after = set(self.node_ids())
-        for node_id in before - after:
+        taken = new[: MAX_REMOTE_PEERS - len(known)]
+        known.update(dict.fromkeys(taken))
+        gone = [node_id for node_id in dropped if not self._is_known(node_id)]
+        self._endpoint.admit_peers(taken, gone)
+        for node_id in gone:
             self._forget(node_id)
-        self._endpoint.admit_peers(list(after - before), list(before - after))
-        for node_id in after - before:
-            self._add(node_id, now)
-        return max(len(new) - capacity, 0)
+        for node_id in taken:
+            if node_id not in self._contacts:
+                self._add(node_id, now)
+        return len(new) - len(taken)
+
+    def learn_remote(self, spoke: Contact) -> bool:
+        """Record the addresses of another hub's spoke, for the invitations of this hub's. Return False if unusable."""
+        contact = {"id": spoke.id, "addrs": list(spoke.addrs), "relays": list(spoke.relays)}
+        if is_usable := len(self._remote_contacts) < MAX_REMOTE_PEERS and parse_address(contact) is not None:
+            self._remote_contacts[spoke.id] = contact
+        return is_usable
 
     def set_hubs(self, hubs: Iterable[str], now: float) -> None:
         """Replace the list of the cluster's hubs, and add the new ones as gossip peers."""
@@ -131,22 +176,12 @@ class GossipPeers:
 
     def _forget(self, node_id: str) -> None:
         self._added.pop(node_id, None)
+        self._remote_contacts.pop(node_id, None)
         self._removed[node_id] = None
 
     def contact(self, node_id: str) -> dict[str, Any] | None:
-        """Return a gossip peer's NodeId and addresses, as listed in swarm invitations, or None if it has not registered
-        at this hub."""
-        return self._contacts.get(node_id)
-
-    @property
-    def changed(self) -> bool:
-        """Whether the list of allowed gossip peers has changes that `flush` has not sent yet."""
-        return bool(self._removed) or self._due is not None
-
-    @property
-    def has_pending_additions(self) -> bool:
-        """Whether there are new gossip peers that the existing ones have not been told of yet."""
-        return self._due is not None
+        """Return a gossip peer's NodeId and addresses, as listed in swarm invitations, or None if they are unknown."""
+        return self._contacts.get(node_id) or self._remote_contacts.get(node_id)
 
     def disconnected_for(self, node_id: str, now: float) -> float | None:
         """Return the seconds since a peer disconnected, or None if it is connected or no longer remembered."""
@@ -165,6 +200,7 @@ class GossipPeers:
         if stats is not None and stats.path == "direct" and stats.remote_addr and stats.remote_addr not in addrs:
             addrs.append(stats.remote_addr)  # behind a NAT the spoke does not know this address itself
         self._endpoint.learn(node_id, addrs, list(address.relays))
+        self._connections[node_id] += session.peer not in self.sessions
         self.sessions[session.peer] = session
         self._expires_at.pop(node_id, None)
         if node_id not in self._contacts:
@@ -172,7 +208,7 @@ class GossipPeers:
             self._add(node_id, now)
         self._contacts[node_id] = {"id": node_id, "addrs": addrs, "relays": list(address.relays)}
         if session.is_hub:
-            self.send_peer_list(session.peer)
+            self.allow(session.peer)
 
     def on_disconnect(self, session: Session, code: int | None, now: float) -> None:
         """Forget a gossip peer's closed connection. Its NodeId may go on gossiping for `DISCONNECT_GRACE`, unless it
@@ -180,7 +216,11 @@ class GossipPeers:
         self._listeners.pop(session.peer, None)
         if self.sessions.pop(session.peer, None) is None:
             return
-        if any(other.node_id == session.node_id for other in self.sessions.values()):
+        if session.peer in self._lists:
+            self._unlist(session.peer, list(self._lists[session.peer].node_ids))
+            del self._lists[session.peer]
+        if others := self._connections.pop(session.node_id) - 1:
+            self._connections[session.node_id] = others
             return
         if code in FINAL_CLOSE_CODES:
             self.remove([session.node_id])
@@ -190,8 +230,7 @@ class GossipPeers:
     def remove(self, node_ids: Iterable[str]) -> None:
         """Remove NodeIds from the list of allowed gossip peers: at this hub immediately, and at the spokes with the
         next `flush`."""
-        known = set(self.node_ids())
-        removed = [node_id for node_id in node_ids if node_id in known]
+        removed = [node_id for node_id in node_ids if self._is_known(node_id) or node_id in self._listed_at]
         if not removed:
             return
         for node_id in removed:
@@ -214,6 +253,10 @@ class GossipPeers:
         if additions_due:
             self._added.clear()
         self._removed.clear()
+        for node_id in remove:
+            for peer in sorted(self._listed_at.get(node_id, ())):
+                self._unlist(peer, [node_id])
+                self._send(peer, [], [node_id])
         if not self._listeners:
             return
         frames = self._frames(add, remove, full=False)
@@ -229,28 +272,51 @@ class GossipPeers:
         for hub in [hub for hub, until in self._departed.items() if until <= now]:
             self.on_remote_peers(hub, (), (), True, now)
             del self._remote[hub]
-        expired = [node_id for node_id, until in self._expires_at.items() if until <= now]
-        elsewhere = set(self._remote_ids()) if expired else set()
-        for node_id in elsewhere.intersection(expired):
-            del self._expires_at[node_id], self._contacts[node_id]
-        self.remove([node_id for node_id in expired if node_id not in elsewhere])
+        for node_id, _ in list(takewhile(lambda entry: entry[1] <= now, self._expires_at.items())):
+            del self._expires_at[node_id]
+            if self._is_remote(node_id):
+                self._contacts.pop(node_id, None)
+            else:
+                self.remove([node_id])
 
     def next_due(self) -> float | None:
         """Return the next time at which `flush` or `tick` has work to do, or None."""
-        dues = [*self._expires_at.values(), *self._departed.values()]
-        if self._due is not None:
-            dues.append(self._due)
-        return min(dues, default=None)
+        return earliest(self._due, *islice(self._expires_at.values(), 1), *self._departed.values())
 
-    def send_peer_list(self, peer: int) -> None:
-        """Send a connection the full list of allowed gossip peers, unless it has had it already, and every change from
-        now on."""
-        session = self.sessions.get(peer)
-        if session is None or peer in self._listeners:
+    def allow(self, peer: int, node_ids: Iterable[str] = (), needed: Iterable[str] = ()) -> None:
+        """Tell a connection that these NodeIds and the hubs may gossip with it. The first call replaces its list.
+
+        ``needed`` yields the NodeIds for all its swarms. It is read only at first, and when the list has grown long.
+        """
+        if (session := self.sessions.get(peer)) is None or peer in self._listeners:
             return
-        self._listeners[peer] = session
-        ids = list(self._contacts) if session.is_hub else [*self._hubs, *self.node_ids()]
-        for frame in self._frames(ids, [], full=True):
+        if session.is_hub or self.version(peer) == 1:
+            self._listeners[peer] = session
+            self._send(peer, list(self._contacts) if session.is_hub else [*self._hubs, *self.node_ids()], [], full=True)
+            return
+        listed, unused = self._lists.setdefault(peer, _ShortList()), []
+        is_first = not listed.limit
+        if len(listed.node_ids) >= listed.limit:
+            node_ids = dict.fromkeys((*self._hubs, *node_ids, *needed))
+            unused = [one for one in listed.node_ids if one not in node_ids and one not in self._expires_at]
+            self._unlist(peer, unused)
+            listed.limit = 2 * max(len(listed.node_ids), len(node_ids), MAX_UNUSED_PEERS // 2)
+        new = [node_id for node_id in dict.fromkeys((*self._hubs, *node_ids)) if node_id not in listed.node_ids]
+        for node_id in new:
+            listed.node_ids[node_id] = None
+            self._listed_at.setdefault(node_id, set()).add(peer)
+        if new or unused:
+            self._send(peer, new, unused, full=is_first)
+
+    def _unlist(self, peer: int, node_ids: list[str]) -> None:
+        for node_id in node_ids:
+            del self._lists[peer].node_ids[node_id]
+            self._listed_at[node_id].remove(peer)
+            if not self._listed_at[node_id]:
+                del self._listed_at[node_id]
+
+    def _send(self, peer: int, add: list[str], remove: list[str], *, full: bool = False) -> None:
+        for frame in self._frames(add, remove, full=full):
             self._queue(peer, frame)
 
     def _frames(self, add: list[str], remove: list[str], *, full: bool) -> list[bytes]:

@@ -23,7 +23,6 @@ from broker.hub.gossip.ordering import REPAIR_DELAY, OrderedIngress
 from broker.hub.gossip.repairs import Key
 from broker.hub.topics.state import TopicState
 from broker.protocol.codec import check_batch
-from broker.protocol.gossip import overlay
 from broker.protocol.gossip.mode import MIN_SUBSCRIBERS, ModeSelector
 from broker.protocol.gossip.overlay import Overlay
 from broker.protocol.gossip.references import EventId, EventReferences, Frame, split_runs
@@ -35,6 +34,9 @@ log = logging.getLogger("broker.hub")
 
 CHUNK_TIMEOUT: Final = 2.0
 """Seconds without a further gossip chunk of a large event after which the hub requests that event by stream instead."""
+CHANGEOVER_DELAY: Final = 0.000_3
+"""Seconds for each member by which a burst waits behind the messages that end the members' streams. Those fill the
+uplink's queue, and a loss in its first packets would slow the whole burst."""
 MAX_QUEUED_BYTES: Final = 1024 * 1024
 """The most bytes that are queued for the gossip swarm of a topic whose delivery mode is ``auto``. More wait in the
 ingress throttle."""
@@ -153,7 +155,7 @@ class TopicSwarm(OrderedIngress):
         """Return whether this idle gossip swarm has enough members to be worth moving its topic to gossip, or may soon
         have."""
         return not self.overlay.ending and (
-            len(self.overlay.joined()) >= MIN_SUBSCRIBERS or self.overlay.is_forming(now)
+            self.overlay.is_forming(now) or len(self.overlay.joined()) >= MIN_SUBSCRIBERS
         )
 
     # -- lifecycle
@@ -163,7 +165,7 @@ class TopicSwarm(OrderedIngress):
         membership = self.membership
         membership.reset()
         self._install(membership.active)
-        membership.perform(membership.overlay.begin())
+        membership.apply(now)
         membership.invite_all(now)
 
     def apply_mode(self, now: float) -> None:
@@ -174,9 +176,10 @@ class TopicSwarm(OrderedIngress):
         if mode == membership.overlay.mode or membership.overlay.ending:
             return
         self._install(mode != "standby")
-        membership.step(overlay.ModeChanged(mode), now)
+        membership.overlay.set_mode(mode, now)
+        membership.apply(now)
         if membership.active and not was_active:
-            membership.heartbeat.on_invitation(now, 0)  # a small message forms the broadcast tree before the burst
+            membership.hold_until = now + CHANGEOVER_DELAY * len(self.overlay)
             membership.refresh_publishers(now)
         membership.invite_all(now)
 
@@ -199,7 +202,8 @@ class TopicSwarm(OrderedIngress):
         forwarding."""
         self._owner.on_swarm_ending(self)
         self._cluster.on_swarm_ended(self.overlay.generation)
-        self.membership.step(overlay.EndSwarm(), now)
+        self.overlay.end(now)
+        self.membership.apply(now)
         self.feed.stop()
         self.membership.reset_progress()
 
@@ -416,7 +420,7 @@ class TopicSwarm(OrderedIngress):
     def on_progress_report(self, peer: int, key: Key, seq: int) -> None:
         """Record the newest sequence number of a publisher that a member has received from the gossip swarm."""
         membership = self.membership
-        if membership.overlay.kind(peer) == "spoke":
+        if membership.overlay.reports_progress(peer):
             membership.progress.on_report(peer, key, seq, self._clock.monotonic())
         if self.feed.queue and membership.progress.capacity > 0:
             self._touch()
@@ -441,17 +445,17 @@ class TopicSwarm(OrderedIngress):
         """Run the gossip swarm's timed work: membership timeouts, requests for missing events, flow control,
         announcements of newest sequence numbers, and the heartbeat."""
         membership = self.membership
-        membership.step(overlay.OverlayTick(), now)
+        membership.apply(now)
         self.repair_gaps(now)
         self._refill(now)
         for key in self.pacing.check(now):
             self._topics.send_window_update(self.state, *key)
         self.feed.check_progress(now)
-        if (handle := membership.handle) is None:
+        if membership.handle is None:
             return
         self.feed.send_due_heads(now)
         if (due := membership.heartbeat.due) is not None and due <= now:
-            membership.send_heartbeat(handle, now)
+            membership.send_heartbeat(now)
 
     def repair_gaps(self, now: float) -> None:
         if (due := self.sequences.next_due()) is None or due > now:

@@ -72,10 +72,7 @@ STANDBY_SUBSCRIBERS: Final = 16
 (standby) gossip swarm ready for bursts."""
 MAX_STANDBY: Final = 8
 """The most idle (standby) gossip swarms that the hub forms in advance, ready for bursts. Each costs a subscriber up to
-five idle connections."""
-MAX_STANDBY_PEERS: Final = 500
-"""The number of gossip-capable spokes above which the hub forms no idle (standby) swarms in advance. Each member is
-sent the NodeIds of all, which makes 16 MB in total."""
+six idle connections."""
 STANDBY_TIMEOUT: Final = 600.0
 """Seconds without an event on a topic after which the hub ends its idle (standby) gossip swarm."""
 EVALUATION_INTERVAL: Final = 1.0
@@ -116,7 +113,7 @@ class SwarmManager(Component):
         peers = GossipPeers(transport, endpoint, cluster.hubs, sessions.queue, max_frame_bytes=sessions.max_frame_bytes)
         self.directory = GossipDirectory(peers, sessions, admission, cluster, clock.monotonic())
         self.uplink = HubUplink(config.topics.uplink_bytes, transport, self.directory, endpoint.addrs)
-        self._invitations = Invitations(
+        invitations = Invitations(
             self.by_topic,
             sessions,
             self.directory,
@@ -124,7 +121,6 @@ class SwarmManager(Component):
             node_id=endpoint.node_id,
             address=self.address,
             message_bytes=self.message_bytes,
-            schedule_flush=self.schedule_flush,
         )
         self._context = SwarmContext(
             endpoint=endpoint,
@@ -134,7 +130,7 @@ class SwarmManager(Component):
             topics=topics,
             cluster=cluster,
             directory=self.directory,
-            invitations=self._invitations,
+            invitations=invitations,
             uplink=self.uplink,
             totals=self.totals,
             clock=clock,
@@ -148,7 +144,6 @@ class SwarmManager(Component):
             message_bytes=self.message_bytes if self.enabled else None,
             idle_timeout=config.limits.idle_timeout,
             schedule_flush=self.schedule_flush,
-            touch_swarm=self.touch_swarm,
             wake_at=self.wake_at,
         )
         self.linked = LinkedTopics(self._context, scheduler)
@@ -288,7 +283,7 @@ class SwarmManager(Component):
         self.invite_hubs(swarm)
         return swarm
 
-    def open_on_request(self, topic: str) -> TopicSwarm | None:
+    def open_on_request(self, topic: str, *, standby: bool = False) -> TopicSwarm | None:
         """Return a topic's gossip swarm for a spoke that asks for gossip, creating topic and swarm if necessary; None
         if the topic cannot use gossip.
 
@@ -297,7 +292,7 @@ class SwarmManager(Component):
         """
         if not self.enabled or self.setting_for(topic) == "stream":
             return None
-        return self.open(self.topics.get_or_open(topic))
+        return self.open(self.topics.get_or_open(topic), standby=standby)
 
     def disable_gossip(self, swarm: TopicSwarm, reason: str, now: float) -> None:
         """End a gossip swarm and deliver its topic by stream from now on, logging the ``reason``."""
@@ -348,7 +343,6 @@ class SwarmManager(Component):
         """Forget a gossip swarm that has closed, and add its counters to the hub's totals."""
         del self.by_topic[swarm.topic]
         self._touched.pop(swarm, None)
-        self._invitations.cancel_all(swarm.topic)
         self.totals.left_out += swarm.left_out
         self.totals.left_behind += swarm.pacing.left_behind
 
@@ -364,7 +358,7 @@ class SwarmManager(Component):
                     swarm.apply_mode(now)
                 continue
             log.info("%s moves back to streams: its traffic is light", topic)
-            if swarm.may_stand_by and swarm.selector.uplink_limited:
+            if swarm.may_stand_by and (swarm.selector.uplink_limited or self.uplink.remote_sample(swarm.state)[1]):
                 swarm.apply_mode(now)
             else:
                 swarm.end(now)
@@ -381,9 +375,9 @@ class SwarmManager(Component):
             if topic_swarm.overlay.mode == "standby" and not topic_swarm.overlay.ending
         ]
         for swarm in standby:
-            if now > swarm.used_at + STANDBY_TIMEOUT or swarm.overlay.subscriber_count < MIN_SUBSCRIBERS:
+            if now > swarm.used_at + STANDBY_TIMEOUT or not swarm.overlay.has_subscribers(MIN_SUBSCRIBERS):
                 swarm.end(now)
-        capacity = MAX_STANDBY - len(standby) if len(self.directory.peers.sessions) <= MAX_STANDBY_PEERS else 0
+        capacity = MAX_STANDBY - len(standby)
         for state in (self.topics.by_name[topic] for topic in busy if topic not in self.by_topic):
             wanted = (
                 capacity > 0
@@ -562,11 +556,11 @@ class SwarmManager(Component):
         self._scheduler.schedule_flush(self)
 
     def flush(self, now: float) -> float | None:
-        """Send the pending gossip swarm invitations and the queued events of each swarm that has new work, and return
+        """Send the changes of the gossip peers and the queued events of each swarm that has new work, and return
         the next deadline."""
         if not self.enabled:
             return None
-        self._invitations.send_pending(now)
+        self.directory.peers.flush(now)
         dues = [self._due, self._evaluated_at + EVALUATION_INTERVAL, self.directory.peers.next_due()]
         self._due = None
         while self._touched:

@@ -59,18 +59,12 @@ STREAM_POLL_INTERVAL: Final = 0.004
 streams."""
 SWARM_POLL_INTERVAL: Final = 0.02
 """Seconds between attempts to release a topic's throttled events while they wait for its gossip swarm."""
-JOIN_WAIT: Final = 3.0
-"""Seconds for which the hub holds a burst of events, once its outgoing link is free, so that subscribers can join the
-topic's gossip swarm. The others stay on the stream."""
-MAX_JOIN_WAIT: Final = 20.0
-"""The most seconds in total for which the hub holds a burst of events so that subscribers can join the topic's gossip
-swarm."""
 MAX_ORDER_WAIT: Final = 20.0
 """The most seconds for which a publisher's events wait behind its throttled events on another stored topic. Those are
 then released unthrottled, so the order still holds."""
 MIN_BURST_TO_MOVE: Final = 0.25
-"""The size from which a burst of events is sent by gossip, if the topic's swarm has already formed. It is measured in
-the seconds that delivery by stream would take."""
+"""The seconds of the hub's uplink from which a burst is sent by gossip, if its swarm stands by or subscribers share
+lines."""
 MIN_BURST_TO_FORM: Final = 1.0
 """The size from which a burst of events is held until a new gossip swarm has formed to carry it. It is measured in the
 seconds that delivery by stream would take."""
@@ -94,8 +88,8 @@ class _Event(NamedTuple):
 class _Backlog:
     """One topic's incoming events that the hub is delaying to fit its outgoing bandwidth, queued by publisher.
 
-    The backlog waits for the streams or, from ``forming_since`` on, for subscribers to join the swarm; in both cases up
-    to the time ``until``. ``sampled_peers`` are the connections used to measure the uplink, and ``distant`` is whether
+    The backlog waits for the streams up to the time ``until`` or, with ``awaits_swarm``, for subscribers to join the
+    swarm. ``sampled_peers`` are the connections used to measure the uplink, and ``distant`` is whether
     they are across a wide-area network.
     """
 
@@ -105,7 +99,7 @@ class _Backlog:
     until: float
     queues: dict[str, deque[_Event]] = field(default_factory=dict)
     bytes: int = 0
-    forming_since: float | None = None
+    awaits_swarm: bool = False
     logged: dict[tuple[str, str], range] = field(default_factory=dict)
     """The sequence numbers that a shared log has put into the ring while the streams are paused."""
 
@@ -160,9 +154,9 @@ class IngressThrottle(Component, IngressHandler):
         state.credit -= size
         if backlog is None and state.credit < 0:
             backlog = self._renew_credit(state, size)
-        elif backlog is not None and backlog.forming_since is None:
+        elif backlog is not None and not backlog.awaits_swarm:
             self._capacity(backlog, max(size, backlog.bytes), self._clock.monotonic())
-        if backlog is not None and backlog.forming_since is not None:
+        if backlog is not None and backlog.awaits_swarm:
             self._topics.lagging.hold_back(state)
             for run in runs:
                 known = backlog.logged.get(key := (run.publisher, run.epoch))
@@ -259,7 +253,7 @@ class IngressThrottle(Component, IngressHandler):
                 self._close_backlog(backlog, 0)
                 continue
             capacity = self._capacity(backlog, backlog.bytes, now)
-            if backlog.forming_since is None or capacity > 0:
+            if not backlog.awaits_swarm or capacity > 0:
                 self._release_logged(backlog)
             capacity -= self._release_fairly(backlog, list(backlog.queues), capacity)
             if not (backlog.queues or backlog.logged):
@@ -295,10 +289,10 @@ class IngressThrottle(Component, IngressHandler):
         swarms, state = self._swarms, backlog.state
         swarm = swarms.by_topic.get(state.topic)
         if swarm is not None and swarm.membership.active:
-            state.uplink, backlog.forming_since, backlog.until = None, None, now + LOSS_WINDOW
+            state.uplink, backlog.awaits_swarm, backlog.until = None, False, now + LOSS_WINDOW
             return swarm.capacity if swarm.overlay.mode == "hub" else UNTHROTTLED_BYTES
-        if backlog.forming_since is not None and swarm is not None:
-            return self._wait_for_swarm(backlog, swarm, backlog.forming_since, now)
+        if backlog.awaits_swarm:
+            return self._wait_for_swarm(backlog, swarm, now)
         ending = swarm is not None and swarm.overlay.ending and swarms.uplink.may_try_gossip(state, now)
         if ending:  # another swarm can be formed when this one is over
             backlog.until = now + LOSS_WINDOW
@@ -315,20 +309,14 @@ class IngressThrottle(Component, IngressHandler):
             return estimator.capacity if estimator.rate < FAST_STREAM_RATE else UNTHROTTLED_BYTES
         ready = swarm is not None and not swarm.overlay.is_forming(now)
         rate = swarms.uplink.bandwidth(now) / max(len(state.fan_out_set), 1)
-        if saturated or waiting > rate * (MIN_BURST_TO_MOVE if ready else MIN_BURST_TO_FORM):
-            return self._start_forming(backlog, now)
+        is_burst = waiting > rate * MIN_BURST_TO_MOVE and (ready or swarms.uplink.share_lines(backlog.sampled_peers))
+        if saturated or is_burst or waiting > rate * MIN_BURST_TO_FORM:
+            return self._wait_for_swarm(backlog, swarms.open(state, standby=True), now)
         # A burst arrives piece by piece. If its beginning filled the uplink, the publisher's acknowledgements would be
         # lost and the rest would not arrive for seconds.
         if ready and estimator.busy_since < now < estimator.busy_since + BURST_DETECTION_TIME:
             return 0
         return min(estimator.capacity, estimator.pace(rate, now))
-
-    def _start_forming(self, backlog: _Backlog, now: float) -> int:
-        if (swarm := self._swarms.open(backlog.state, standby=True)) is None:
-            backlog.sampled_peers.clear()
-            return UNTHROTTLED_BYTES
-        backlog.forming_since, backlog.until = now, now + JOIN_WAIT
-        return self._wait_for_swarm(backlog, swarm, now, now)
 
     def _measure_uplink(self, backlog: _Backlog, now: float) -> tuple[UplinkEstimator, bool]:
         """Update a topic's estimate of the hub's outgoing bandwidth from a sample of its subscribers' connections.
@@ -344,21 +332,12 @@ class IngressThrottle(Component, IngressHandler):
         queued_bytes, estimator.ring_index = state.ring.bytes_from(estimator.ring_index), state.ring.next_index
         return estimator, estimator.update(readings, queued_bytes, now)
 
-    def _wait_for_swarm(self, backlog: _Backlog, swarm: TopicSwarm, since: float, now: float) -> int:
-        """Hold a topic's throttled events while its gossip swarm forms, then move the topic there if enough subscribers
-        have joined. Return the bytes to release."""
-        state = backlog.state
-        estimator, _ = self._measure_uplink(backlog, now)
-        # While the streams keep the uplink busy, the invitations are queued behind them.
-        busy = 2 * estimator.rate * len(state.fan_out_set) > self._swarms.uplink.bandwidth(now)
-        if busy or swarm.overlay.is_converging(now):
-            backlog.until = max(
-                backlog.until, min(now + (JOIN_WAIT if busy else SWARM_POLL_INTERVAL), since + MAX_JOIN_WAIT)
-            )
-        if swarm.overlay.is_forming(now) and now < backlog.until:
+    def _wait_for_swarm(self, backlog: _Backlog, swarm: TopicSwarm | None, now: float) -> int:
+        """Hold a burst while its swarm forms, and then move it there if that may help. Return the bytes to release."""
+        backlog.awaits_swarm, backlog.state.uplink = swarm is not None and swarm.overlay.is_forming(now), None
+        if backlog.awaits_swarm:
             return 0
-        backlog.forming_since, state.uplink = None, None
-        if len(swarm.overlay.joined()) < MIN_SUBSCRIBERS:
+        if swarm is None or not swarm.may_help(now):
             backlog.sampled_peers.clear()
             return UNTHROTTLED_BYTES
         self._swarms.move_to_gossip(swarm, now)

@@ -81,7 +81,7 @@ class HubUplink:
 
         The sample is empty if there are few such subscribers, or if most are on this machine and do not use the uplink.
         """
-        capable = sorted(filter(self._directory.is_managed, state.fan_out_set.members()))
+        capable = sorted(filter(self._directory.is_managed, {*state.fan_out_set.members(), *state.gossip_subscribers}))
         if len(capable) < MIN_SUBSCRIBERS:
             return [], False
         sample = {peer: self._transport.stats(peer) for peer in capable[:: len(capable) // MIN_SUBSCRIBERS]}
@@ -90,6 +90,11 @@ class HubUplink:
         if 2 * len(rtts) < len(sample):
             return [], False
         return list(rtts), 2 * sum(rtt >= DISTANT_RTT for rtt in rtts.values()) >= len(sample)
+
+    def share_lines(self, peers: Sequence[int]) -> bool:
+        """Return whether some of these connections are behind one public address."""
+        sites = [self._directory.peers.locate(peer)[0] or peer for peer in filter(self._directory.can_gossip, peers)]
+        return len(set(sites)) < len(sites)
 
     def may_try_gossip(self, state: TopicState, now: float, *, measured: bool = False) -> bool:
         """Return whether the hub may automatically move a topic from stream delivery to gossip.

@@ -11,7 +11,6 @@ from typing import Final
 from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from broker.hub.cluster_state import Cluster
 from broker.hub.component import Component
 from broker.hub.gossip.swarms import SwarmManager
 from broker.hub.metrics.metrics import HubMetrics
@@ -57,21 +56,9 @@ class GossipSavings(Component, Collector):
     """Measures whether gossip saves the hub any bytes on each topic."""
 
     def __init__(
-        self,
-        sessions: Sessions,
-        topics: Topics,
-        swarms: SwarmManager,
-        cluster: Cluster,
-        metrics: HubMetrics,
-        clock: Clock,
+        self, sessions: Sessions, topics: Topics, swarms: SwarmManager, metrics: HubMetrics, clock: Clock
     ) -> None:
-        self._sessions, self._topics, self._swarms, self._cluster, self._metrics = (
-            sessions,
-            topics,
-            swarms,
-            cluster,
-            metrics,
-        )
+        self._sessions, self._topics, self._swarms, self._metrics = sessions, topics, swarms, metrics
         self._meters: dict[str, _Meter] = {}
         now = clock.monotonic()
         self._poll_at, self._evaluate_at, self._log_at = now + POLL_INTERVAL, now + WINDOW, now
@@ -105,8 +92,8 @@ class GossipSavings(Component, Collector):
         state, before = meter.state, meter.window_start
         after = meter.window_start = Totals(state.published_bytes, state.gossip_bytes, meter.sent)
         problem = None
-        # In a cluster the swarm also carries the topic between hubs, whatever it saves.
-        if state.ingress.name == "gossip" and not self._cluster.has_other_hubs:
+        # A shared swarm also carries the topic between hubs, whatever it saves.
+        if state.ingress.name == "gossip" and not self._swarms.by_topic[state.topic].hubs:
             members = [self._sessions[peer] for peer in state.gossip_subscribers if peer in self._sessions]
             unreported = sum(REPORTS not in member.registration.capabilities for member in members)
             problem = diagnose(before, after, by_gossip=len(members), unreported=unreported)

@@ -178,8 +178,8 @@ RULES: Final = (
               few subscribers or too few events.
 
             Open UDP between the subscribers, remove `carrier="gossip"` from the programs, or set the topic to
-            `"stream"` in `topics.carriers`. A hub in a cluster does not raise this alert, because its swarms also carry
-            topics between hubs.
+            `"stream"` in `topics.carriers`. A swarm that the hubs of a cluster share does not raise this alert, because
+            it also carries the topic between them.
             """,
         console=Console("Check that subscribers can reach each other, or use streams (topics.carriers).", "topics"),
     ),

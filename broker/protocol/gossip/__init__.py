@@ -6,6 +6,7 @@ member is banned. A *sequence* is the events of one publisher and epoch, and a *
 
 mode         chooses stream or gossip delivery for a topic
 uplink       detects whether a topic's streams saturate the hub's uplink
+topology     who is whose neighbour
 overlay      the hub's view of a swarm's members
 membership   a spoke's view of its own membership
 pacing       how far a publisher may run ahead of the hub and of the members

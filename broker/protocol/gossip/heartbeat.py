@@ -28,7 +28,7 @@ While swarms converge, their heartbeats are aligned to multiples of it, so that 
 together.
 """
 MAX_CONVERGING_INTERVAL: Final = 0.25
-"""The cap, in seconds, on the base interval between the hub's heartbeats while spokes are joining a gossip swarm.
+"""The cap, in seconds, on the interval between the hub's heartbeats while spokes are joining a gossip swarm.
 
 It lets a heartbeat reach every member before the next, even where it had to be requested (gossip_ext/src/wire/tree.rs).
 """
@@ -37,12 +37,6 @@ CONVERGING_INTERVAL_PER_MEMBER: Final = 0.01
 
 The product is capped at `MAX_CONVERGING_INTERVAL`. A handful of members are all each other's neighbours and never have
 to request a heartbeat, so their interval can be short.
-"""
-EXTRA_INTERVAL_PER_MEMBER: Final = 0.002
-"""Extra seconds per member between the hub's heartbeats while spokes are joining a gossip swarm.
-
-This part of the interval is not subject to `MAX_CONVERGING_INTERVAL`. The first heartbeat takes this long for each
-member if all run on one machine.
 """
 
 FIRST_HEAD_DELAYS: Final = (1.0, 1.0, 2.0, 4.0)
@@ -90,11 +84,7 @@ class HeartbeatSchedule:
 
 
 def _next_while_converging(now: float, members: int) -> float:
-    wait = min(
-        max(MIN_INTERVAL, min(CONVERGING_INTERVAL_PER_MEMBER * members, MAX_CONVERGING_INTERVAL))
-        + EXTRA_INTERVAL_PER_MEMBER * members,
-        HEARTBEAT_INTERVAL - MIN_INTERVAL,
-    )
+    wait = max(MIN_INTERVAL, min(CONVERGING_INTERVAL_PER_MEMBER * members, MAX_CONVERGING_INTERVAL))
     return math.ceil((now + wait) / MIN_INTERVAL) * MIN_INTERVAL
 
 

@@ -20,6 +20,8 @@ Rules:
 7. A hub that sends `Invited.mode` watches its members' progress and sends no heartbeats in an idle swarm, so silence
    means nothing. Unless such a hub is among the bootstrap peers, only other spokes count as neighbours.
 8. A spoke that is put in reserve leaves the swarm, reports that, and joins only while the hub is disconnected.
+9. A spoke that is given a place links with those neighbours, reports whether it has its parent, and has joined after
+   one heartbeat. Without a hub it keeps them, and answers the loss of one by joining through its contacts.
 """
 
 from __future__ import annotations
@@ -28,9 +30,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Final
 
-from broker.protocol.messages import Mode
+from broker.protocol.messages import Mode, Place
 
 __all__ = [
+    "Assign",
     "Dismissed",
     "Effect",
     "Event",
@@ -107,6 +110,8 @@ class Invited:
     hubs: tuple[str, ...]
     mode: Mode | None = None
     reserve: bool = False
+    place: Place | None = None
+    patience: float | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,6 +205,16 @@ class JoinSwarm:
 
     id: str
     bootstrap: tuple[str, ...]
+    assigned: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Assign:
+    """An instruction from `Membership` to link with the neighbours of a place, or to let iroh-gossip choose them."""
+
+    id: str
+    place: Place | None
+    patience: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -229,6 +244,9 @@ class SendState:
     lagged: bool = False
     linked: bool = False
     pin: bool = False
+    parent: str | None = None
+    place: Place | None = None
+    mode: Mode | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -237,7 +255,7 @@ class Resubscribe:
     gossip ended."""
 
 
-Effect = JoinSwarm | JoinPeers | LeaveSwarm | SendState | Resubscribe
+Effect = JoinSwarm | Assign | JoinPeers | LeaveSwarm | SendState | Resubscribe
 
 
 class _Generation:
@@ -246,25 +264,14 @@ class _Generation:
     A topic's swarm is replaced by a new *generation*, with a new id, when a member is banned.
     """
 
-    __slots__ = (
-        "bootstrap",
-        "generation",
-        "heartbeat_at",
-        "heartbeats",
-        "hubs",
-        "id",
-        "isolated_since",
-        "managed",
-        "needs_spoke",
-        "neighbours",
-        "received_at",
-        "since",
-    )  # fmt: skip
-
     def __init__(self, invitation: Invited, now: float) -> None:
         self.id, self.generation = invitation.id, invitation.generation
         self.bootstrap: tuple[str, ...] = ()
         self.hubs = invitation.hubs
+        self.place: Place | None = None
+        self.is_assigned = False
+        """Whether the current hub has given the spoke its ``place``."""
+        self.contacts: tuple[str, ...] = ()
         self.managed = self.needs_spoke = False
         """Whether the hub itself detects lagging members of this gossip swarm, so that the spoke need not treat silence
         as a failure.
@@ -294,7 +301,8 @@ class _Generation:
     def is_receiving(self, *, hub_connected: bool) -> bool:
         """Return whether the gossip swarm reliably reaches this spoke. Heartbeats are required only if
         ``hub_connected``."""
-        receiving = self.heartbeats >= HEARTBEATS_TO_JOIN if hub_connected else self.received_at is not None
+        needed = 1 if self.is_assigned else HEARTBEATS_TO_JOIN
+        receiving = self.heartbeats >= needed if hub_connected else self.received_at is not None
         return receiving and not self.is_isolated
 
     def on_heartbeat(self, now: float) -> None:
@@ -304,7 +312,7 @@ class _Generation:
     def on_neighbour(self, node_id: str, up: bool, now: float) -> None:
         if up:
             self.neighbours[node_id] = None
-            if now < self.since + NEIGHBOUR_RESET_PERIOD:
+            if now < self.since + NEIGHBOUR_RESET_PERIOD and not self.is_assigned:
                 self.heartbeats = 0
             others = [peer for peer in self.bootstrap if peer != node_id]
             self.bootstrap = (*others, node_id)[-MAX_KNOWN_PEERS:]
@@ -316,8 +324,22 @@ class _Generation:
         fresh = [peer for peer in invitation.bootstrap if peer not in self.bootstrap]
         self.bootstrap, self.hubs = (*self.bootstrap, *fresh)[-MAX_KNOWN_PEERS:], invitation.hubs
         self.managed = invitation.mode is not None
-        self.needs_spoke = self.managed and not any(peer in invitation.hubs for peer in invitation.bootstrap)
+        if invitation.place is not None or invitation.patience is None:
+            self.place, self.is_assigned = invitation.place, invitation.place is not None
+            self.contacts = invitation.bootstrap if self.is_assigned else ()
+        named = invitation.bootstrap if self.place is None else [self.place.parent]
+        self.needs_spoke = self.managed and not any(peer in invitation.hubs for peer in named)
         self._update_isolation(now)
+
+    def assign(self, patience: float) -> list[Effect]:
+        return [Assign(self.id, self.place, patience)] if self.is_assigned else []
+
+    def heal(self) -> list[Effect]:
+        """Join through the contacts, if the link with an assigned spoke is missing and no hub can replace it."""
+        present = {*self.neighbours, *self.hubs}
+        if self.place is None or self.is_assigned or present.issuperset(self.place.neighbours):
+            return []
+        return [JoinPeers(self.id, tuple(peer for peer in self.contacts if peer not in present))]
 
     def _update_isolation(self, now: float) -> None:
         if not self.is_isolated:
@@ -395,6 +417,11 @@ class Membership:
         return len(self._current.neighbours) if self._current is not None else 0
 
     @property
+    def contacts(self) -> tuple[str, ...]:
+        """The NodeIds that the hub named with the spoke's place, which accept its connections."""
+        return self._current.contacts if self._current is not None else ()
+
+    @property
     def _needs_bootstrap(self) -> bool:
         """Whether the spoke should periodically ask the hub for peers through which to join the gossip swarm."""
         return not self.joined and self._reserve is None and (self._current is not None or self.wanted)
@@ -463,13 +490,19 @@ class Membership:
         return [self._state_message(lagged=True)]
 
     def _on_neighbour(self, id: str, node_id: str, up: bool, now: float) -> list[Effect]:
-        linked = self._linked
+        linked, parent, effects = self._linked, self._parent, list[Effect]()
         for swarm in (self._current, self._next):
             if swarm is not None and swarm.id == id:
                 swarm.on_neighbour(node_id, up, now)
-        return self._check_joined(now) or (
-            [self._state_message()] if self._hub_connected and self._linked and not linked else []
-        )
+                effects += [] if up else swarm.heal()
+        has_news = self._hub_connected and (self._linked > linked or self._parent != parent)
+        return effects + (self._check_joined(now) or ([self._state_message()] if has_news else []))
+
+    @property
+    def _parent(self) -> str | None:
+        """The spoke's assigned parent in the topic's newest swarm, if they are linked."""
+        swarm = self._next or self._current
+        return swarm.place.parent if swarm and swarm.place and swarm.place.parent in swarm.neighbours else None
 
     @property
     def _linked(self) -> bool:
@@ -505,7 +538,7 @@ class Membership:
     def _state_message(self, *, want: bool = False, lagged: bool = False) -> SendState:
         swarm = self._current or self._reserve
         generation, pin = 0 if swarm is None else swarm.generation, self.wanted and self.mode is not None
-        return SendState(generation, self.joined, self.neighbours, want, lagged, self._linked, pin)
+        return SendState(generation, self.joined, self.neighbours, want, lagged, self._linked, pin, self._parent)
 
     def _on_invitation(self, invitation: Invited, now: float) -> list[Effect]:
         returned, self._hub_returned = (
@@ -515,26 +548,23 @@ class Membership:
         self.mode, self._reserve = invitation.mode, invitation if invitation.reserve else None
         if invitation.reserve:
             left = (
-                [replace(self._state_message(), joined=False, linked=False)]
+                [replace(self._state_message(), joined=False, linked=False, parent=None)]
                 if self.joined and self._hub_connected
                 else []
             )
             return [*left, *self._drop_swarms()]
         for swarm in (self._current, self._next):
             if swarm is not None and swarm.id == invitation.id:
+                before = swarm.place and swarm.place.parent
                 swarm.on_invitation(invitation, now)
                 swarm.generation = invitation.generation
+                if invitation.patience is not None:
+                    assigned = swarm.assign(invitation.patience) + self._cancel_migration(swarm)
+                    has_moved = swarm.place is not None and swarm.place.parent != before
+                    return [*assigned, self._state_message()] if has_moved else assigned
                 established = self.joined and swarm is self._current and not swarm.is_isolated and not returned
-                peers: list[Effect] = (
-                    []
-                    if established
-                    else [
-                        JoinPeers(
-                            invitation.id,
-                            invitation.bootstrap[:MAX_RETRY_CONTACTS] if swarm.needs_spoke else invitation.bootstrap,
-                        )
-                    ]
-                )
+                named = invitation.bootstrap[:MAX_RETRY_CONTACTS] if swarm.needs_spoke else invitation.bootstrap
+                peers: list[Effect] = [] if established else [JoinPeers(invitation.id, named)]
                 return peers + self._cancel_migration(swarm)
         effects: list[Effect] = []
         fresh = _Generation(invitation, now)
@@ -545,7 +575,9 @@ class Membership:
             effects += [LeaveSwarm(swarm.id) for swarm in (self._current, self._next) if swarm is not None]
             self._current, self._next = fresh, None
             self._schedule_request(now)
-        return [*effects, JoinSwarm(invitation.id, invitation.bootstrap)]
+        if invitation.patience is None:
+            return [*effects, JoinSwarm(invitation.id, invitation.bootstrap)]
+        return [*effects, JoinSwarm(invitation.id, (), assigned=True), *fresh.assign(invitation.patience)]
 
     def _cancel_migration(self, swarm: _Generation) -> list[Effect]:
         """Abandon the move to a replacement gossip swarm if the hub has invited the spoke to its current one again."""
@@ -563,7 +595,7 @@ class Membership:
         return [*resubscribe, *left]
 
     def _on_dismissed(self) -> list[Effect]:
-        state = replace(self._state_message(), joined=False, linked=False, pin=False)
+        state = replace(self._state_message(), joined=False, linked=False, pin=False, parent=None)
         self.mode = self._reserve = None
         return [state, *self._drop_swarms()] if self._hub_connected else self._drop_swarms()
 
@@ -592,11 +624,19 @@ class Membership:
     def _on_hub_down(self, now: float) -> list[Effect]:
         self._hub_connected = False
         reserve, self._reserve = self._reserve, None
+        effects: list[Effect] = []
+        for swarm in (self._current, self._next):
+            if swarm is not None and swarm.is_assigned:
+                swarm.is_assigned = False
+                effects += [Assign(swarm.id, None), *swarm.heal()]
         if reserve is None or reserve.mode == "standby":
-            return []
+            return effects
         self._current = _Generation(reserve, now)
         self._schedule_request(now)
-        return [JoinSwarm(reserve.id, reserve.bootstrap)]
+        if reserve.patience is None:
+            return [JoinSwarm(reserve.id, reserve.bootstrap)]
+        # An assigned swarm has room for all the links of a later place.
+        return [JoinSwarm(reserve.id, reserve.bootstrap, assigned=True), Assign(reserve.id, None)]
 
     def _on_hub_up(self, now: float) -> list[Effect]:
         self._hub_connected = self._hub_returned = True
@@ -606,7 +646,10 @@ class Membership:
         if not self.joined:
             return self._request_bootstrap(now)
         self._current.heartbeat_at, self._current.received_at = now, now  # the hub could not send while it was away
-        return [self._state_message()]
+        if (place := self._current.place) is None:
+            return [self._state_message()]
+        guests = (peer for peer in self._current.neighbours if peer not in place.neighbours)
+        return [replace(self._state_message(), place=replace(place, spares=(*place.spares, *guests)), mode=self.mode)]
 
     def _on_tick(self, now: float) -> list[Effect]:
         if not self._hub_connected:

@@ -1,398 +1,219 @@
-"""The hub's state machine for one topic's gossip swarm: who is invited, who has joined, and so no longer needs its own
-copy of the events from the hub (its *stream*).
+"""The hub's state machine for one topic's gossip swarm: who is invited to which place, and who has joined and so no
+longer needs its own copy of the events from the hub (its *stream*).
 
 Rules:
-1. A spoke is sent an `Invite` when it is admitted, when the generation, the allow lists or the mode change, and when it
-   asks for bootstrap peers. The invitation names other spokes, preferably joined ones. It names the hub too while the
-   swarm has at most `SMALL_SWARM_SIZE` members, or if the spoke is a legacy one. Otherwise the spoke can join only
-   through another spoke, so that the hub's few neighbours are spokes that can forward.
-2. A spoke that reports having joined the current generation keeps its stream for `STREAM_OVERLAP`, so that no event in
-   flight is missed; then `StopStream` follows. Its stream resumes as soon as it reports that it is no longer joined.
-3. A ban starts a new generation. Stopped streams stay stopped during the migration, for at most `MIGRATION_TIMEOUT`,
-   and resume for members that have not joined by then. Meanwhile the hub is in both generations.
-4. When the topic returns to streams (`EndSwarm`), every member is dismissed. Its stream resumes when it has left, or
-   after `MIGRATION_TIMEOUT`.
-5. A spoke that fails to join in `MAX_JOIN_ATTEMPTS`, or that lags (`MemberLagged`), is put *in reserve*: it is served
-   by stream and joins only while it has no hub. It is invited again after a growing `REJOIN_BACKOFF`. A spoke that only
-   publishes is in reserve unless the mode is "gossip". In the mode "standby" no stream is stopped.
-6. A slow member's stream resumes when it reports that it has left, or after `MIGRATION_TIMEOUT`. It then subscribes
+1. Each member gets a place (topology.py), and both ends of each link are told of it, from the hub down. It also gets a
+   few *contacts*, through which it joins while it has no hub.
+2. A member that has joined the current generation keeps its stream for `STREAM_OVERLAP`, so that no event in flight is
+   missed. Its stream resumes as soon as it reports that it is no longer joined. On standby no stream is stopped.
+3. A member that leaves, lags or cannot link is replaced by a leaf. A parent is the one at fault if none of its children
+   can link with it, or if one is late for the first time. Whoever is at fault becomes a leaf, and a later choice as a
+   parent.
+4. A member that goes on lagging, or has not joined in `MAX_JOIN_ATTEMPTS`, is put *in reserve*: it is
+   served by stream, and joins only while it has no hub. It gets a place again after a growing `REJOIN_BACKOFF`. A spoke
+   that only publishes is in reserve unless the mode is "gossip".
+5. A slow member's stream resumes when it reports that it has left, or after `MIGRATION_TIMEOUT`. It then subscribes
    from its position; newer events sent before that would fill its slow link ahead of those that it lacks.
+6. A ban starts a new generation with the same places. The hub is in both, and stopped streams stay stopped, for at most
+   `MIGRATION_TIMEOUT`. The members of a swarm that ends have as long to leave.
+7. Members that return to an empty swarm, as after a restart of the hub, *claim* their places. They keep their links
+   until no more return, and then get those places.
 
 Invariant: a spoke whose stream is stopped receives the current generation, or received a swarm a moment ago. Every
-other spoke is served by stream. A ``peer`` is a connection, and a NodeId may have several.
+other spoke is served by stream. A ``peer`` is a connection; of several with one NodeId, only one has a place.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from typing import Final, Literal
+import heapq
+import math
+from collections import Counter, deque
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
+from itertools import count, islice
+from random import Random
+from typing import Any, Final, Literal, NamedTuple
 
-from broker.protocol.messages import Mode
+from broker.protocol.gossip.topology import CHILDREN, HUB_CHILDREN, Node, Topology
+from broker.protocol.messages import Mode, Place, SwarmStateMessage
 
-__all__ = [
-    "Admit",
-    "AllowListsChanged",
-    "Banned",
-    "BootstrapRequested",
-    "Dismiss",
-    "Effect",
-    "EndSwarm",
-    "Event",
-    "InviteToSwarm",
-    "JoinGeneration",
-    "Joined",
-    "LeaveGeneration",
-    "Linked",
-    "MemberDisconnected",
-    "MemberLagged",
-    "ModeChanged",
-    "NotJoined",
-    "Overlay",
-    "OverlayTick",
-    "ResumeStream",
-    "Revoke",
-    "StopStream",
-    "SwarmFinished",
-]
+__all__ = ["Action", "AllowPeers", "Effect", "Invite", "Member", "Overlay"]
 
-BOOTSTRAP_PEERS: Final = 2
-"""The number of existing members, besides the hub, through which an invited spoke joins a gossip swarm. The hub itself
-joins through as many.
-
-Each one forwards the join to others, which all drop a neighbour for the newcomer. With more, spokes that arrive
-together lose neighbours faster than they find them (docs/decisions/0006).
-"""
-CANDIDATE_PEERS: Final = 5
-"""The number of spokes that an invitation to a gossip swarm offers as bootstrap peers if it does not offer the hub.
-
-The spoke tries two, and the others if those fail.
-"""
-BOOTSTRAP_POOL_SIZE: Final = 64
-"""The number of a gossip swarm's most recently joined members from which the hub draws bootstrap peers for
-newcomers."""
+CONTACTS: Final = 3
+"""The number of members, drawn at random, through which a spoke joins a swarm while it has no hub."""
+PLACEMENT_DELAY: Final = 0.05
+"""Seconds for which newcomers are collected, so that the best of them get the places near the hub."""
+INVITATION_INTERVAL: Final = 0.02
+"""Seconds between two turns of invitations. All at once would overflow the queue of the hub's uplink."""
+INVITATIONS_PER_TURN: Final = 20
+"""The invitations in one turn, unless a swarm is so large that it would take over a second to invite."""
 STREAM_OVERLAP: Final = 0.5
-"""Seconds for which the hub keeps sending a topic's events to a spoke that has just joined the topic's gossip swarm.
-
-Its neighbours need some round trips to add it to their broadcast trees.
-"""
+"""Seconds for which the hub keeps sending a topic's events to a spoke that has just joined the topic's swarm."""
 MIGRATION_TIMEOUT: Final = 10.0
-"""Seconds that the hub gives a gossip swarm's members to move to a replacement swarm, or back to delivery by the hub.
-
-A spoke dials new neighbours within 5 s.
-"""
-CONVERGENCE_TIMEOUT: Final = 10.0
-"""Seconds within which a spoke invited to a gossip swarm is expected to have joined, if it can join at all."""
+"""Seconds that the hub gives a swarm's members to move to a replacement swarm, or back to streams."""
+ANSWER_TIMEOUT: Final = 10.0
+"""Seconds that a member has to answer an invitation, which may be queued behind its stream."""
+LINK_TIMEOUT: Final = 3.0
+"""Seconds that a member which has its invitation gets to link with its parent and to join."""
 MIN_INVITATION_INTERVAL: Final = 1.0
-"""The minimum seconds between the hub's answers to one spoke's requests for gossip bootstrap peers.
-
-A correct spoke asks every two; this bounds the work that a faulty one can cause.
-"""
-SMALL_SWARM_SIZE: Final = 3
-"""The largest size of a gossip swarm at which all members can be the hub's direct neighbours
-(gossip_ext/src/gossip/protocol.rs)."""
+"""The least seconds between the hub's answers to one spoke's requests for an invitation."""
 MAX_JOIN_ATTEMPTS: Final = 3
-"""The number of failed attempts to join a gossip swarm after which a spoke must back off, and is served by the hub
-meanwhile.
-
-After each backoff it gets one more attempt.
-"""
-JOIN_ATTEMPT_TIME: Final = 3.0
-"""Seconds after its invitation to a gossip swarm in which a spoke is assumed to be still looking for neighbours."""
-READY_RATIO: Final = 10
-"""The ratio of joined subscribers to those still joining at which the hub considers a gossip swarm ready for use."""
+"""The failed attempts to join after which a spoke is put in reserve. After each backoff it gets one more."""
 REJOIN_BACKOFF: Final = (4.0, 16.0, 64.0, 256.0, 600.0)
-"""Seconds before each new invitation to a gossip swarm, for a spoke that lagged in it or failed to join.
+"""Seconds in reserve for a spoke that lagged or failed to join.
 
-A slow member starts at the second value. A spoke that has been a member for as long as the last value starts again at
-the first.
+A slow member starts at the second value. One that has been joined for as long as the last starts again at the first.
 """
+CLAIM_PAUSE: Final = 5.0
+"""Seconds without a further claim after which the hub stops waiting for the members of an earlier hub."""
+CLAIM_DELAY: Final = 1.0
+"""Seconds for which a newcomer gets no place while others claim theirs, because its claim follows its subscriptions."""
+MAX_CLAIM_WAIT: Final = 30.0
+"""The most seconds for which the hub waits for those members: a spoke's longest pause between two dials."""
+PATIENCE: Final = 1.5
+"""Seconds by which a parent may be behind a spare neighbour, if all events start at the hub (`Swarm.assign`)."""
+SITE_PATIENCE: Final = 20.0
+"""`PATIENCE` for a member that shares its line, on which a second copy would slow the whole site."""
 MAX_INFORMED_NODES: Final = 20_000
-"""The most NodeIds that the hub remembers as having been told a gossip swarm's secret id. Beyond that, every NodeId is
-assumed to know it."""
+"""The most NodeIds that are remembered as knowing a swarm's secret id. Beyond that, all are assumed to know it."""
 
 
-@dataclass(frozen=True, slots=True)
-class Admit:
-    """An input to `Overlay`: a connection supports gossip and may read the topic, so it should be invited to the gossip
-    swarm.
+class Invite(NamedTuple):
+    """An instruction to send ``topic.swarm`` with the addresses of the NodeIds in ``bootstrap``.
 
-    ``subscribes`` is false if it only publishes. ``kind`` is "released" for a legacy spoke (without the capability
-    ``gossip/2``), "spoke" for a current one, or "hub".
+    Without a ``place``, the spoke keeps the one that it has. With ``reserve``, it joins only while it has no hub.
     """
+
+    peer: int
+    bootstrap: tuple[str, ...] = ()
+    reserve: bool = False
+    place: Place | None = None
+    patience: float = 0.0
+
+
+class AllowPeers(NamedTuple):
+    """An instruction to tell a spoke that these NodeIds may gossip with it."""
+
+    peer: int
+    node_ids: list[str]
+
+
+class Action(NamedTuple):
+    """Any other instruction. Its ``subject`` is a generation for "join" and "leave", and otherwise a connection.
+
+    "relink" means that `Overlay.hub_neighbours` may have changed, and "finish" that all have left a swarm that ends.
+    """
+
+    name: Literal["dismiss", "stop_stream", "resume_stream", "join", "leave", "relink", "finish"]
+    subject: int = 0
+
+
+Effect = Invite | AllowPeers | Action
+
+
+@dataclass(slots=True, eq=False)
+class Member:
+    """A connection that may be in a gossip swarm. The fields from ``linked`` on belong to the `Overlay`."""
 
     peer: int
     node_id: str
     subscribes: bool
-    kind: Literal["released", "spoke", "hub"] = "released"
-
-
-@dataclass(frozen=True, slots=True)
-class Linked:
-    """An input to `Overlay`: a spoke reports that it has another spoke as a gossip neighbour."""
-
-    peer: int
-
-
-@dataclass(frozen=True, slots=True)
-class MemberLagged:
-    """A notification that a member of a gossip swarm has fallen behind the topic's events.
-
-    ``slow`` is True if the member receives events too slowly, and False if it receives none. progress.py detects both.
-    """
-
-    peer: int
-    slow: bool
-
-
-@dataclass(frozen=True, slots=True)
-class ModeChanged:
-    """An input to `Overlay`: the source of the gossip swarm's events has changed to nobody ("standby"), the hub ("hub")
-    or the publishers ("gossip")."""
-
-    mode: Mode
-
-
-@dataclass(frozen=True, slots=True)
-class Joined:
-    """An input to `Overlay`: a peer reports that it has joined the gossip swarm numbered ``generation`` and receives
-    its messages."""
-
-    peer: int
-    generation: int
-
-
-@dataclass(frozen=True, slots=True)
-class NotJoined:
-    """An input to `Overlay`: a peer reports that the gossip swarm's messages do not reach it."""
-
-    peer: int
-
-
-@dataclass(frozen=True, slots=True)
-class BootstrapRequested:
-    """An input to `Overlay`: a connection asks for new peers through which to join the gossip swarm."""
-
-    peer: int
-
-
-@dataclass(frozen=True, slots=True)
-class Revoke:
-    """An input to `Overlay`: a connection has unsubscribed from the topic, and should leave its gossip swarm."""
-
-    peer: int
-
-
-@dataclass(frozen=True, slots=True)
-class MemberDisconnected:
-    """An input to `Overlay`: a gossip swarm member's connection to the hub has closed. The spoke may still be in the
-    swarm."""
-
-    peer: int
-
-
-@dataclass(frozen=True, slots=True)
-class Banned:
-    """An input to `Overlay`: these NodeIds are banned, and must no longer receive the topic by gossip."""
-
-    node_ids: frozenset[str]
-    generation: int
-    """The serial number for the new gossip swarm that shuts out the banned NodeIds.
-
-    Unless the cluster has ``agreed`` on it, the hub starts that swarm only if a banned NodeId may know the current
-    one's secret id.
-    """
-    agreed: bool = False
-    """Whether the cluster has already replaced the topic's gossip swarm because of this ban.
-
-    The hub must then replace it too, even if it told no banned NodeId about the current one.
-    """
-
-
-@dataclass(frozen=True, slots=True)
-class AllowListsChanged:
-    """An input to `Overlay`: the list of publishers allowed in the gossip swarm, or of the hubs that may sign for
-    others, has changed."""
-
-
-@dataclass(frozen=True, slots=True)
-class EndSwarm:
-    """An input to `Overlay`: the topic returns to stream delivery by the hub, so all members should leave its gossip
-    swarm."""
-
-
-@dataclass(frozen=True, slots=True)
-class OverlayTick:
-    """A timer input to the hub's gossip swarm state machine: the time returned by `Overlay.next_due` has come."""
-
-
-Event = (
-    Admit
-    | Joined
-    | NotJoined
-    | Linked
-    | MemberLagged
-    | BootstrapRequested
-    | Revoke
-    | MemberDisconnected
-    | Banned
-    | AllowListsChanged
-    | ModeChanged
-    | EndSwarm
-    | OverlayTick
-)
-
-
-@dataclass(frozen=True, slots=True)
-class InviteToSwarm:
-    """An instruction from `Overlay` to invite a peer to the topic's gossip swarm, through the ``bootstrap`` NodeIds
-    (``topic.swarm``).
-
-    With ``reserve`` the spoke joins only while it has no hub.
-    """
-
-    peer: int
-    bootstrap: tuple[str, ...]
-    reserve: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class Dismiss:
-    """An instruction from `Overlay` to tell a peer to leave the gossip swarm (``topic.swarm`` without an id)."""
-
-    peer: int
-
-
-@dataclass(frozen=True, slots=True)
-class StopStream:
-    """An instruction from `Overlay` to stop sending the topic to this connection by stream, since gossip now reaches
-    it."""
-
-    peer: int
-
-
-@dataclass(frozen=True, slots=True)
-class ResumeStream:
-    """An instruction from `Overlay` that the hub send the topic's events to this peer itself again, instead of relying
-    on gossip."""
-
-    peer: int
-
-
-@dataclass(frozen=True, slots=True)
-class JoinGeneration:
-    """An instruction from `Overlay` that the hub join the topic's gossip swarm numbered ``generation``."""
-
-    generation: int
-
-
-@dataclass(frozen=True, slots=True)
-class LeaveGeneration:
-    """An instruction from `Overlay` that the hub leave the topic's gossip swarm numbered ``generation``."""
-
-    generation: int
-
-
-@dataclass(frozen=True, slots=True)
-class SwarmFinished:
-    """A notice from `Overlay` that the gossip swarm has ended and all members have left, so the state machine can be
-    discarded."""
-
-
-Effect = InviteToSwarm | Dismiss | StopStream | ResumeStream | JoinGeneration | LeaveGeneration | SwarmFinished
-
-
-class _OverlayMember:
-    """The hub's record of one connection that has been admitted to a gossip swarm."""
-
-    __slots__ = (
-        "attempts",
-        "converges_by",
-        "hub_in_bootstrap",
-        "invite_at",
-        "invited_at",
-        "joined_at",
-        "joined_generation",
-        "kind",
-        "linked",
-        "node_id",
-        "resume_stream_at",
-        "retry_at",
-        "stop_stream_at",
-        "stream_stopped",
-        "strikes",
-        "subscribes",
-    )  # fmt: skip
-
-    def __init__(self, admit: Admit) -> None:
-        self.node_id, self.subscribes, self.kind = admit.node_id, admit.subscribes, admit.kind
-        self.linked = False
-        """Whether the gossip swarm member has reported another spoke as its neighbour."""
-        self.hub_in_bootstrap = False
-        """Whether the member's last invitation to the gossip swarm named the hub as a bootstrap peer."""
-        self.attempts = self.strikes = 0
-        """The member's failed attempts to join the gossip swarm since it last joined.
-
-        ``strikes`` counts the times that it was suspended from the swarm, and selects its backoff.
-        """
-        self.retry_at: float | None = None
-        """The time at which a spoke that was suspended from the gossip swarm, for lagging or failing to join, is
-        invited again."""
-        self.joined_generation = 0
-        """The number of the gossip swarm (its generation) that the member reports having joined, or 0."""
-        self.joined_at = 0.0
-        """The time at which the member last reported having joined the gossip swarm."""
-        self.invited_at = float("-inf")
-        self.invite_at: float | None = None
-        """The time of a deferred invitation to the gossip swarm, for a member that asked again too soon after the last
-        one."""
-        self.converges_by: float | None = None
-        """The time by which the invited member should have joined the gossip swarm.
-
-        Repeated invitations do not extend it, so a spoke that can never join does not keep the heartbeats fast.
-        """
-        self.stream_stopped = False
-        self.stop_stream_at: float | None = None
-        self.resume_stream_at: float | None = None
-        """The latest time at which the hub resumes sending the topic itself to a member that was too slow for the
-        gossip swarm."""
+    version: int
+    """The N of the spoke's highest capability ``gossip/N``, or 0 for a hub."""
+    site: str | None = ""
+    """The public address that the hub sees; "" if the member counts as alone, and None while it has no direct path."""
+    round_trip: float = 0.0
+    rank: int = 0
+    """The number of reasons against making the member a parent."""
+    linked: bool = False
+    """Whether the member reports another spoke as a neighbour."""
+    linked_parent: str | None = None
+    place: Place | None = None
+    """The place that the member was last sent."""
+    contacts: list[Member] = field(default_factory=list, repr=False)
+    contact_of: dict[Member, None] = field(default_factory=dict, repr=False)
+    was_late: bool = False
+    attempts: int = 0
+    strikes: int = 0
+    """The number of times that the member was put in reserve, which selects its backoff."""
+    joined_generation: int = 0
+    joined_at: float = 0.0
+    invited_at: float = -math.inf
+    has_addresses: bool = False
+    """Whether the member's next invitation can leave out an unchanged place, and its contacts."""
+    stream_stopped: bool = False
+
+
+class _Timers:
+    """Calls that are due at a time. Setting a call again replaces its time."""
+
+    def __init__(self) -> None:
+        self.due: dict[tuple[Any, ...], float] = {}
+        self._heap: list[tuple[float, int, tuple[Any, ...]]] = []
+        self._serial = count()
+
+    def set(self, at: float, *call: Any) -> None:
+        self.due[call] = at
+        heapq.heappush(self._heap, (at, next(self._serial), call))
+
+    def by(self, at: float, *call: Any) -> None:
+        if at < self.due.get(call, math.inf):
+            self.set(at, *call)
+
+    def cancel(self, *call: Any) -> None:
+        self.due.pop(call, None)
+
+    def next_due(self) -> float | None:
+        while self._heap and self.due.get(self._heap[0][2]) != self._heap[0][0]:
+            heapq.heappop(self._heap)
+        return self._heap[0][0] if self._heap else None
+
+    def run(self, now: float) -> None:
+        while (at := self.next_due()) is not None and at <= now:
+            del self.due[call := self._heap[0][2]]
+            call[0](*call[1:], now)
 
 
 class Overlay:
-    """The hub's state machine for the membership of one topic's gossip swarm. Pass inputs to `handle` and carry out the
-    effects that it returns.
+    """The membership of one topic's gossip swarm. After each input, and at `next_due`, carry out what `poll` returns.
 
     Args:
         hub: This hub's NodeId.
         generation: The generation to start with, from 1.
-        choose: Draws up to a given number of NodeIds at random, without repetition.
         inherited: Whether that generation was in use before, so that any NodeId may know its id.
+        max_sites: The most large sites that the hub feeds itself.
     """
 
-    def __init__(
-        self,
-        hub: str,
-        generation: int,
-        choose: Callable[[Sequence[str], int], list[str]],
-        *,
-        inherited: bool = False,
-        mode: Mode = "gossip",
-    ) -> None:
+    def __init__(self, hub: str, generation: int, rng: Random, *, inherited: bool, mode: Mode, max_sites: int) -> None:
+        self._hub, self.generation, self.ending = hub, generation, False
         self.mode: Mode = mode
-        self._hub, self._choose = hub, choose
-        self.generation = generation
-        self.entered: list[int] = []
-        """The serial numbers of the topic's gossip swarms that the hub is in, with the current one last.
-
-        A ban replaces the swarm, and the hub is in both while the members move.
-        """
-        self.ending = False
-        self._members: dict[int, _OverlayMember] = {}
+        self._entered = [generation]
+        self._effects: list[Effect] = [Action("join", generation)]
+        self._timers = _Timers()
+        self._members: dict[int, Member] = {}
+        self._by_node: dict[str, Member] = {}
+        self._topology = Topology(hub, max_sites, rng, lambda node_id: self._by_node[node_id].linked)
+        self._hubs: dict[Member, tuple[str, ...]] = {}
+        """The other hubs, each with the spoke of its own that links with this hub's first."""
+        self._first: str | None = None
+        self._legacy: set[Member] = set()
+        self._unplaced: dict[Member, str | None] = {}
+        """The members that wait for a place or for contacts, each with the NodeId that failed as its parent."""
+        self._without_contacts: dict[Member, None] = {}
+        self._last_in_reserve: deque[Member] = deque(maxlen=2)
+        self._uninvited: dict[Member, bool] = {}
+        """The members that wait for their turn of invitations, and whether they get one even without a new place."""
+        self._next_turn = self._placed_at = -math.inf
+        self._joining: set[Member] = set()
+        self._founders: set[Member] = set()
+        """The subscribers from before the first joined that have yet to join, and have not been at fault."""
+        self._forming_until = -math.inf
+        self._claims: dict[Member, Place] = {}
+        self._claims_until = 0.0
         self._informed: set[str] = set()
         self._all_informed = inherited
-        self._migration_deadline: float | None = None
-        """The time by which the members must have moved to the replacement gossip swarm, or have left one that is
-        ending."""
+
+    # -- queries
 
     def __len__(self) -> int:
         return len(self._members)
@@ -400,388 +221,555 @@ class Overlay:
     def __contains__(self, peer: object) -> bool:
         return peer in self._members
 
-    # -- queries
-
     def may_know_id(self, node_id: str) -> bool:
-        """Return whether a NodeId may have been told the secret id of the current gossip swarm."""
+        """Return whether a NodeId may have been told the secret id of the current generation."""
         return self._all_informed or node_id in self._informed
 
     def informed(self) -> frozenset[str]:
-        """Return the NodeIds that were told the id of the current gossip swarm. If there may be others, the result
-        includes the empty string, which stands for them."""
+        """Return the NodeIds that were told that id, and the empty string if there may be others."""
         return frozenset((*self._informed, "") if self._all_informed else self._informed)
 
-    def is_stream_stopped(self, peer: int) -> bool:
-        """Return whether a connection gets the topic by gossip only."""
-        return (member := self._members.get(peer)) is not None and member.stream_stopped
-
     def members(self) -> list[int]:
-        """Return all connections admitted to the gossip swarm, whether or not they have joined it."""
+        """Return all connections admitted to the swarm, whether or not they have joined it."""
         return list(self._members)
 
     def joined(self) -> list[int]:
-        """Return the connections that have joined the topic's current gossip swarm."""
+        """Return the connections that have joined the current generation."""
         return [peer for peer, member in self._members.items() if member.joined_generation == self.generation]
+
+    def reports_progress(self, peer: int) -> bool:
+        """Return whether a connection is a member that tells the hub what it has received."""
+        return peer in self._members and self._members[peer].version > 1
+
+    def shares_site(self, peer: int) -> bool:
+        """Return whether other members are behind a member's public address."""
+        return self._topology.shares_site(self._members[peer].node_id)
+
+    def acquaintances(self, peer: int) -> list[str]:
+        """Return the NodeIds that may link with a connection in this swarm."""
+        if (member := self._members.get(peer)) is None:
+            return []
+        place = member.place or self._claims.get(member)
+        others = (other.node_id for other in (*member.contacts, *member.contact_of))
+        return [*(place.neighbours if place else ()), *others]
+
+    def hub_neighbours(self) -> list[str]:
+        """Return the NodeIds that the hub itself links with."""
+        claimed = [member for member, place in self._claims.items() if place.parent == self._hub]
+        others = (*self._hubs, *(claimed or islice(self._claims, self.mode != "standby")))
+        return [*(child.id for child in self._topology.hub.children), *(member.node_id for member in others)]
 
     @property
     def has_receivers(self) -> bool:
-        """Whether any member receives messages from the topic's current or previous gossip swarm. If none does, events
-        sent into it only delay heartbeats."""
+        """Whether any member receives the current or the previous generation."""
         return any(member.joined_generation or member.stream_stopped for member in self._members.values())
-
-    def kind(self, peer: int) -> str | None:
-        """Return the kind of a gossip swarm member: "released" (a spoke without ``gossip/2``), "spoke" or "hub"; None
-        if it is no member."""
-        return None if (member := self._members.get(peer)) is None else member.kind
-
-    def contacts(self) -> list[int]:
-        """Return the gossip swarm members from which the hub should pick its own neighbours.
-
-        These are the members that have another spoke as a neighbour or, if there are none, all that have joined.
-        """
-        return [peer for peer, member in self._members.items() if member.linked] or self.joined()
 
     @property
     def has_legacy_members(self) -> bool:
-        """Whether an older spoke, without the capability ``gossip/2``, has joined the gossip swarm. Such a spoke leaves
-        unless it receives regular heartbeats."""
-        return any(member.kind == "released" and member.joined_generation for member in self._members.values())
+        """Whether a legacy spoke has joined. Such a spoke leaves unless it receives regular heartbeats."""
+        return any(member.joined_generation for member in self._legacy)
 
-    def is_forming(self, now: float) -> bool:
-        """Return whether the gossip swarm is still forming, so that the hub should wait for more subscribers to join.
-
-        That is so while more than one subscriber is joining for every `READY_RATIO` that have joined.
-        """
-        subscribers = [member for member in self._members.values() if member.subscribes]
-        waiting = (
-            member for member in subscribers if not member.joined_generation and (member.linked or not member.attempts)
+    def awaits_heartbeat(self, peer: int) -> bool:
+        """Return whether a member needs the hub's heartbeats to finish joining, and they may reach it."""
+        member = self._members.get(peer)
+        return (
+            member is not None
+            and member in self._joining
+            and bool(member.linked or member.linked_parent or member.version < 3)
         )
-        joining = sum(member.converges_by is not None and now < member.converges_by for member in waiting)
-        return joining * READY_RATIO > sum(bool(member.joined_generation) for member in subscribers)
-
-    def is_converging(self, now: float) -> bool:
-        """Return whether some spoke still needs heartbeats from the hub to finish joining the gossip swarm.
-
-        Only spokes that the heartbeats can reach count.
-        """
-        waiting = (
-            member
-            for member in self._members.values()
-            if member.joined_generation != self.generation and (member.linked or member.hub_in_bootstrap)
-        )
-        return any(member.converges_by is not None and now < member.converges_by for member in waiting)
 
     @property
-    def subscriber_count(self) -> int:
-        """The number of gossip swarm members that subscribe to the topic, and that the hub would otherwise serve by
-        stream."""
-        return sum(member.subscribes for member in self._members.values())
+    def is_converging(self) -> bool:
+        """Whether any member awaits a heartbeat."""
+        return any(self.awaits_heartbeat(member.peer) for member in self._joining)
+
+    def is_forming(self, now: float) -> bool:
+        """Return whether a new swarm's subscribers are still joining, so that a burst should wait for them."""
+        return bool(self._founders) and now < self._forming_until
+
+    def has_subscribers(self, least: int) -> bool:
+        """Return whether this many members subscribe to the topic, or more may be about to return."""
+        return bool(self._claims) or sum(member.subscribes for member in self._members.values()) >= least
+
+    @property
+    def invitation_time(self) -> float:
+        """The seconds until all pending invitations are sent."""
+        return INVITATION_INTERVAL * len(self._uninvited) / self._turn_size
 
     def next_due(self) -> float | None:
-        """Return when the gossip swarm's next timeout or deferred invitation is due, so that `handle` needs an
-        `OverlayTick`; or None."""
-        times = (
-            at
-            for member in self._members.values()
-            for at in (member.stop_stream_at, member.resume_stream_at, member.invite_at, member.retry_at)
-        )
-        dues = [at for at in times if at is not None]
-        if self._migration_deadline is not None:
-            dues.append(self._migration_deadline)
-        return min(dues, default=None)
+        """Return when `poll` next has work without an input, or None."""
+        return self._timers.next_due()
 
     # -- inputs
 
-    def begin(self) -> list[Effect]:
-        """Start the topic's gossip swarm, and return the instruction for the hub to join it."""
-        self.entered.append(self.generation)
-        return [JoinGeneration(self.generation)]
+    def poll(self, now: float) -> list[Effect]:
+        """Do what is due, and return the instructions that the caller must carry out, in order."""
+        while True:
+            self._note_changes()
+            if self._uninvited:
+                self._timers.by(self._next_turn, self._invite_some)
+            if not (self._members if self.ending else self._joining) and len(self._entered) > (not self.ending):
+                self._timers.by(now, self._finish_migration)
+            if (due := self.next_due()) is None or due > now:
+                effects, self._effects = self._effects, []
+                return effects
+            self._timers.run(now)
 
-    def handle(self, event: Event, now: float) -> list[Effect]:
-        """Apply one input to the hub's view of the gossip swarm, and return the actions that the caller must carry out,
-        in order."""
-        match event:
-            case Admit():
-                return self.admit([event], now)
-            case Linked(peer):
-                if (member := self._members.get(peer)) is not None and not self._in_reserve(member):
-                    member.linked = True
-                return []
-            case MemberLagged(peer, slow):
-                return self._suspend(peer, now, slow=slow) if peer in self._members and not self.ending else []
-            case ModeChanged(mode):
-                return self._change_mode(mode, now)
-            case Joined(peer, generation):
-                return self._on_joined(peer, generation, now)
-            case NotJoined(peer):
-                return self._on_not_joined(peer)
-            case BootstrapRequested(peer):
-                return self._on_bootstrap_requested(peer, now)
-            case Revoke(peer):
-                return self._revoke(peer)
-            case MemberDisconnected(peer):
-                return self._on_disconnected(peer)
-            case Banned(node_ids, generation, settled):
-                return self._on_banned(node_ids, generation, now, agreed=settled)
-            case AllowListsChanged():
-                return [] if self.ending else self._invite_all(list(self._members), now)
-            case EndSwarm():
-                return self._end(now)
-            case OverlayTick():
-                return self._on_tick(now)
-
-    def admit(self, admitted: Sequence[Admit], now: float) -> list[Effect]:
-        """Admit several connections to the gossip swarm together, so that each can be a bootstrap peer of any other."""
+    def admit(self, member: Member, now: float) -> None:
+        """Add a connection that supports gossip and may read the topic."""
         if self.ending:
-            return []
-        small, new = len(self._members) <= SMALL_SWARM_SIZE, list[int]()
-        for admit in admitted:
-            if (member := self._members.get(admit.peer)) is None:
-                self._members[admit.peer] = member = _OverlayMember(admit)
-                member.invited_at = now
-                new.append(admit.peer)
-            elif admit.subscribes and not member.subscribes:
-                new += [admit.peer] if self._in_reserve(member) else []
-                member.subscribes = True
-                if member.joined_generation == self.generation:
-                    member.stop_stream_at = now + STREAM_OVERLAP
-        if small and len(self._members) > SMALL_SWARM_SIZE:  # only those that forward may stay beside the hub
-            new += [
-                peer for peer, member in self._members.items() if member.hub_in_bootstrap and member.kind == "spoke"
-            ]
-        return self._invite_all(new, now)
+            return
+        self._members[member.peer] = member
+        self._inform(member)
+        if not member.version:
+            self._hubs[member] = ()
+            self._effects.append(Action("relink"))
+            self._reinvite(member, now)
+            return
+        if (older := self._by_node.get(member.node_id)) is not None:
+            self._suspend(older, now)
+        self._by_node[member.node_id] = member
+        if member.version == 1:
+            self._legacy.add(member)
+        if member.subscribes and not self._topology.nodes:
+            self._founders.add(member)
+            self._forming_until = now + ANSWER_TIMEOUT
+        self._timers.set(now + CLAIM_DELAY * bool(self._claims), self._seek_place, member)
 
-    def _on_joined(self, peer: int, generation: int, now: float) -> list[Effect]:
-        member = self._members.get(peer)
-        if member is None:
-            return []
-        if generation != self.generation or self.ending:
-            return [Dismiss(peer)] if self.ending else [self._invite(peer, now)]
-        if not self.may_know_id(member.node_id):
-            return [self._invite(peer, now)]  # this hub has not told it the current id
+    def on_subscribed(self, peer: int, now: float) -> None:
+        """Note that a member subscribes to the topic."""
+        if not (member := self._members[peer]).subscribes and not self.ending:
+            member.subscribes = True
+            self._seek_place(member, now)
+            if member.joined_generation == self.generation:
+                self._timers.by(now + STREAM_OVERLAP, self._stop_stream, member)
+
+    def on_report(self, peer: int, report: SwarmStateMessage, now: float) -> None:
+        """Apply a member's report of its state in the swarm."""
+        if (member := self._members.get(peer)) is None:
+            return
+        if not report.joined:
+            self._on_not_joined(member)
+        if self.ending:
+            if report.joined:
+                self._act("dismiss", member)
+            else:
+                self.remove(peer, now)
+            return
+        is_current = report.generation == self.generation
+        may_ask = member.version > 1 or not self._in_reserve(member)  # a legacy spoke cannot be told to wait
+        if may_ask and (report.want or (report.joined and not is_current)):
+            self._timers.by(max(member.invited_at + MIN_INVITATION_INTERVAL, now), self._reinvite, member)
         if self._in_reserve(member):
-            return []
-        fresh = member.joined_generation != generation
-        member.joined_generation, member.joined_at, member.attempts = generation, now, 0
-        member.linked |= member.kind == "released"
-        if member.subscribes and not member.stream_stopped and member.stop_stream_at is None:
-            member.stop_stream_at = now + STREAM_OVERLAP
-        return self._check_migration() if fresh else []
+            return
+        member.linked, member.linked_parent = report.linked or (report.joined and member.version < 2), report.parent
+        if member in self._founders:
+            self._forming_until = now + LINK_TIMEOUT
+        if report.joined and is_current:
+            self._on_joined(member, report.place, now)
+        elif member in self._claims:
+            self._replace(member, now)
+        if (self._check, member) in self._timers.due:
+            self._timers.by(max(member.invited_at + LINK_TIMEOUT, now + STREAM_OVERLAP), self._check, member)
+        self._watch(member, now + LINK_TIMEOUT)
 
-    def _on_not_joined(self, peer: int) -> list[Effect]:
-        member = self._members.get(peer)
-        if member is None:
-            return []
-        if member.joined_generation:
-            member.converges_by = None
-        member.joined_generation, member.stop_stream_at, member.linked = 0, None, False
-        effects = self._resume_stream(peer, member)
+    def on_located(self, peer: int, site: str | None, now: float) -> None:
+        """Move a member that was placed before it had a direct path to the hub, now that its site is known."""
+        if site and (member := self._members.get(peer)) is not None and member.site is None and member.place:
+            member.site, member.rank = site, 0
+            self._replace(member, now)
+
+    def on_hub_invitation(self, peer: int, spokes: tuple[str, ...]) -> None:
+        """Link this hub's first member with one of another hub's, so that the swarm stays whole without the hubs."""
+        if (hub := self._members.get(peer)) is not None and hub in self._hubs:
+            self._hubs[hub] = spokes
+            self._topology.changed[self._first or ""] = None
+
+    def on_late(self, peers: Iterable[int], now: float) -> None:
+        """Replace the parents of members that receive events late, or a member for which that did not help before."""
+        late = dict.fromkeys(filter(None, (self._topology.nodes.get(self._members[peer].node_id) for peer in peers)))
+        faulty: dict[Node, None] = {}
+        for node in late:
+            member, parent = self._by_node[node.id], node.parent
+            if parent and parent.parent and not (parent in late and parent.parent in late):
+                faulty[node if member.was_late and parent not in late else parent] = None
+                member.was_late = True
+        for node in sorted(faulty, key=lambda node: len(node.children)):  # so that none takes another's place
+            self._blame(self._by_node[node.id], now)
+
+    def suspend(self, peer: int, now: float, *, slow: bool = False) -> None:
+        """Put a member in reserve because it is ``slow``, or receives nothing."""
+        if peer in self._members and not self.ending:
+            self._suspend(self._members[peer], now, slow=slow)
+
+    def on_presence(self, peer: int, now: float, *, present: bool) -> None:
+        """Give away the place of a member that has fallen silent, or find one for a member that is back."""
+        if (member := self._members.get(peer)) is not None and member.version and not self.ending:
+            self._vacate(member)
+            if present:
+                self._seek_place(member, now)
+
+    def remove(self, peer: int, now: float, *, dismiss: bool = False) -> None:
+        """Remove a connection that has closed, or ``dismiss`` one that has no more use for the swarm."""
+        self.on_hub_invitation(peer, ())
+        if (member := self._members.pop(peer, None)) is None:
+            return
+        if dismiss:
+            self._act("dismiss", member)
+        self._vacate(member)
+        self._set_contacts(member, [])
+        for other in member.contact_of:
+            other.contacts.remove(member)
+            self._without_contacts[other] = None
+            self._timers.by(now + PLACEMENT_DELAY, self._place_newcomers)
+        if self._by_node.get(member.node_id) is member:
+            del self._by_node[member.node_id]
+        if self._hubs.pop(member, None) is not None:
+            self._effects.append(Action("relink"))
+        self._legacy.discard(member)
+        self._uninvited.pop(member, None)
+        self._without_contacts.pop(member, None)
+        for timer in (self._stop_stream, self._resume_stream, self._retry, self._reinvite):
+            self._timers.cancel(timer, member)
+
+    def set_mode(self, mode: Mode, now: float) -> None:
+        """Change the source of the swarm's events to nobody ("standby"), the hub or the publishers ("gossip")."""
+        was_standby, self.mode = self.mode == "standby", mode
+        for member in () if self.ending else self._members.values():
+            if mode == "standby":
+                self._resume_stream(member)
+            elif was_standby and member.joined_generation == self.generation:
+                self._stop_stream(member, now)
+            if not member.subscribes and member.version > 1:
+                self._on_not_joined(member)
+                self._replace(member, now)
+        self._effects.append(Action("relink"))
+        self.invite_all(now)
+
+    def invite_all(self, now: float) -> None:
+        """Send all members the swarm's current mode, and its lists of hubs and of allowed publishers."""
+        for member in () if self.ending else self._members.values():
+            if member.version:
+                self._uninvited[member] = True
+            else:
+                self._reinvite(member, now)
+
+    def ban(self, node_ids: frozenset[str], generation: int, now: float, *, agreed: bool = False) -> None:
+        """Shut NodeIds out: move to ``generation`` if one may know the current id, or the cluster has ``agreed``."""
+        for member in [member for member in self._members.values() if member.node_id in node_ids]:
+            self._resume_stream(member)
+            self.remove(member.peer, now, dismiss=True)
+        if self.ending or not (agreed or any(map(self.may_know_id, node_ids))):
+            return
+        self._grant_claims(now)
+        self.generation, self._informed, self._all_informed = generation, set(), False
+        self._timers.set(now + MIGRATION_TIMEOUT, self._finish_migration)
+        self._effects += [Action("join", generation), *(Action("leave", old) for old in self._entered[:-1])]
+        self._entered = [self._entered[-1], generation]
+        self._hubs = {hub: tuple(one for one in spokes if one not in node_ids) for hub, spokes in self._hubs.items()}
+        for member in sorted(self._members.values(), key=lambda member: member.place.number if member.place else 0):
+            self._timers.cancel(self._stop_stream, member)
+            self._inform(member)
+            self._reinvite(member, now)
+            if not self._in_reserve(member):
+                self._joining.add(member)
+
+    def end(self, now: float) -> None:
+        """Dismiss all members, because the topic returns to streams."""
+        if not self.ending:
+            self.ending, self._timers = True, _Timers()
+            self._timers.set(now + MIGRATION_TIMEOUT, self._finish_migration)
+            self._uninvited.clear()
+            self._founders.clear()
+            self._joining.clear()
+            self._effects += [Action("dismiss", peer) for peer in self._members]
+
+    # -- streams
+
+    def _act(self, name: Literal["dismiss", "stop_stream", "resume_stream"], member: Member) -> None:
+        self._effects.append(Action(name, member.peer))
+
+    def _on_joined(self, member: Member, claim: Place | None, now: float) -> None:
+        member.joined_generation, member.joined_at = self.generation, now
+        self._founders.discard(member)
+        self._joining.discard(member)
+        self._timers.cancel(self._reinvite, member)
+        self._timers.by(now + STREAM_OVERLAP, self._stop_stream, member)
+        if (
+            claim is not None
+            and member.version == 3
+            and not self._has_place(member)
+            and (self._claims or not self._topology.nodes)
+        ):
+            if not self._claims:
+                self._claims_until = now + MAX_CLAIM_WAIT
+            if not self._claims or claim.parent == self._hub:
+                self._effects.append(Action("relink"))
+            self._claims[member] = claim
+            self._timers.set(now, self._seek_place, member)  # which only invites it
+            self._timers.set(min(now + CLAIM_PAUSE, self._claims_until), self._grant_claims)
+
+    def _on_not_joined(self, member: Member) -> None:
+        member.joined_generation = 0
+        self._timers.cancel(self._stop_stream, member)
+        self._resume_stream(member)
+
+    def _stop_stream(self, member: Member, now: float) -> None:
+        if member.subscribes and not member.stream_stopped and self.mode != "standby":
+            member.stream_stopped = True
+            self._act("stop_stream", member)
+
+    def _resume_stream(self, member: Member, now: float = 0.0) -> None:
+        if member.stream_stopped:
+            member.stream_stopped = False
+            self._timers.cancel(self._resume_stream, member)
+            self._act("resume_stream", member)
+
+    def _finish_migration(self, now: float) -> None:
+        for member in list(self._members.values()):
+            if member.joined_generation != self.generation or self.ending:
+                self._on_not_joined(member)
+            if self.ending:
+                self.remove(member.peer, now)
+        self._joining.difference_update(self._hubs)
+        kept = [] if self.ending else [self.generation]
+        self._effects += [Action("leave", generation) for generation in self._entered if generation not in kept]
+        self._effects += [] if kept else [Action("finish")]
+        self._entered = kept
+
+    # -- places
+
+    def _in_reserve(self, member: Member) -> bool:
+        only_publishes = not member.subscribes and self.mode != "gossip" and member.version > 1
+        return only_publishes or (self._retry, member) in self._timers.due
+
+    def _has_place(self, member: Member) -> bool:
+        return member.node_id in self._topology.nodes and self._by_node[member.node_id] is member
+
+    def _seek_place(self, member: Member, now: float, avoid: str | None = None) -> None:
+        if member.version and not self._has_place(member):
+            self._unplaced[member] = avoid
+            since = self._placed_at if self._topology.nodes and not self._claims else now
+            self._timers.by(max(since + PLACEMENT_DELAY, now), self._place_newcomers)
+
+    def _vacate(self, member: Member) -> None:
+        if self._has_place(member):
+            self._topology.remove(member.node_id)
+        if self._claims.pop(member, None) is not None:
+            self._topology.changed[self._hub] = None
+        member.place = None
+        self._unplaced.pop(member, None)
+        self._joining.discard(member)
+        self._founders.discard(member)
+        self._timers.cancel(self._check, member)
+        self._timers.cancel(self._seek_place, member)
+
+    def _replace(self, member: Member, now: float, avoid: str | None = None) -> None:
+        self._vacate(member)
+        self._seek_place(member, now, avoid)
+
+    def _blame(self, member: Member, now: float, avoid: str | None = None) -> None:
+        member.rank += 1
+        self._replace(member, now, avoid)
+
+    def _place_newcomers(self, now: float) -> None:
         if self.ending:
-            del self._members[peer]
-            effects += self._finish_if_empty()
-        return effects
+            return
+        waiting, self._unplaced, self._placed_at = self._unplaced, {}, now
+        sizes = Counter(member.site for member in waiting if member.site)
+        for member in sorted(waiting, key=lambda one: (-max(sizes[one.site or ""], 1), one.rank, one.round_trip)):
+            if not self._in_reserve(member) and member not in self._claims:
+                self._topology.add(_node(member), avoid=waiting[member])
+        self._note_changes()
+        lacking, self._without_contacts = self._without_contacts | dict.fromkeys(waiting), {}
+        for member in lacking:
+            if self._draw_contacts(member) or member in waiting:
+                self._uninvited[member] = True
 
-    def _on_bootstrap_requested(self, peer: int, now: float) -> list[Effect]:
-        member = self._members.get(peer)
-        if member is None or self.ending or (member.retry_at is not None and member.kind != "spoke"):
-            return []
-        if now < member.invited_at + MIN_INVITATION_INTERVAL:
-            member.invite_at = member.invited_at + MIN_INVITATION_INTERVAL
-            return []
-        if not self._in_reserve(member):
-            member.attempts += 1
-            if member.attempts >= MAX_JOIN_ATTEMPTS:
-                return self._suspend(peer, now, slow=False)
-        if member.kind == "spoke" and member.attempts:
-            # Its first candidates may still answer. More untested ones would only add load on the relay.
-            return [self._invitation(peer, self._bootstrap_pools(now)[:2], now)]
-        return [self._invite(peer, now)]
+    def _grant_claims(self, now: float) -> None:
+        claims, self._claims = self._claims, {}
+        for node_id in list(self._topology.nodes) if claims else ():
+            self._replace(self._by_node[node_id], now)
+        self._topology.restore((_node(member), place) for member, place in claims.items())
+        for member in claims:
+            self._unplaced.pop(member, None)
+            self._draw_contacts(member)
+        self._timers.by(now, self._place_newcomers)
 
-    def _suspend(self, peer: int, now: float, *, slow: bool) -> list[Effect]:
-        """Suspend a spoke from the gossip swarm for a backoff period, in which the hub sends it the topic's events
-        directly.
+    def _draw_contacts(self, member: Member) -> bool:
+        """Replace a member's contacts, and return whether they have changed."""
+        in_reserve, before = self._in_reserve(member), member.contacts
+        if member in self._claims or (member.version < 3 and not in_reserve):
+            return False  # an older spoke would take them for its neighbours
+        drawn = [self._by_node[one] for one in self._topology.sample(CONTACTS + 1) if one != member.node_id][:CONTACTS]
+        if len(drawn) < (1 if in_reserve else CONTACTS):
+            self._without_contacts[member] = None
+            if set(drawn) <= set(before) and before:
+                return False
+        if in_reserve:  # the members may be too few to take all of these in
+            drawn += [one for one in self._last_in_reserve if self._members.get(one.peer) is one]
+            self._last_in_reserve.append(member)
+        self._set_contacts(member, [one for one in dict.fromkeys(drawn) if one.node_id != member.node_id])
+        return bool(before or member.contacts)
 
-        The spoke is told to join only during a hub outage. An older spoke (without ``gossip/2``) cannot be told that,
-        so its requests are just ignored.
-        """
-        member = self._members[peer]
+    def _set_contacts(self, member: Member, contacts: list[Member]) -> None:
+        for other in member.contacts:
+            del other.contact_of[member]
+        member.contacts = contacts
+        for other in contacts:
+            other.contact_of[member] = None
+            self._uninvited.setdefault(other, False)
+        member.has_addresses = False
+
+    # -- failures
+
+    def _is_attached(self, member: Member) -> bool:
+        """Return whether a member has the link with its parent, as far as it can say, and could forward events."""
+        if member.place is None or not (member.linked or len(self) <= HUB_CHILDREN):
+            return False
+        if member.version < 3:
+            return member.linked or bool(member.joined_generation)
+        return member.linked_parent == member.place.parent
+
+    def _watch(self, member: Member, deadline: float) -> None:
+        """Expect a member that has a place to be attached and joined by ``deadline``, unless it has one already."""
+        if member.place is None:
+            return
+        if member.joined_generation != self.generation:
+            self._joining.add(member)
+        if member not in self._joining and self._is_attached(member):
+            member.attempts = 0
+            self._timers.cancel(self._check, member)
+        elif (self._check, member) not in self._timers.due:
+            self._timers.set(deadline, self._check, member)
+
+    def _check(self, member: Member, now: float) -> None:
+        """Act on a member that has missed its deadline."""
+        parent = self._topology.nodes[member.node_id].parent or self._topology.hub
+        siblings = (self._by_node[child.id] for child in parent.children)
+        may_accuse = (
+            member.linked and parent.id != self._hub and (len(parent.children) > 1 or member.site == parent.site)
+        )
+        has_moved = member.linked and member.place is not None and member.place.parent != parent.id
+        member.attempts += not has_moved
+        self._timers.set(now + LINK_TIMEOUT, self._check, member)
+        if member.attempts >= MAX_JOIN_ATTEMPTS:
+            self._suspend(member, now)
+        elif has_moved or self._is_attached(member):
+            return  # the fault is further up
+        elif may_accuse and not any(map(self._is_attached, siblings)):
+            self._blame(self._by_node[parent.id], now)
+        elif self.shares_site(member.peer) and (member.site == parent.site or not member.linked):  # not one network
+            is_founder, member.site = member in self._founders, ""
+            self._replace(member, now, parent.id)
+            self._founders.update([member] if is_founder else [])
+        else:
+            self._blame(member, now, parent.id)
+
+    def _suspend(self, member: Member, now: float, *, slow: bool = False) -> None:
         if member.joined_generation and now > member.joined_at + REJOIN_BACKOFF[-1]:
             member.strikes = 0
         member.strikes = min(max(member.strikes, slow) + 1, len(REJOIN_BACKOFF))
-        member.retry_at = now + REJOIN_BACKOFF[member.strikes - 1]
-        member.attempts, member.invite_at = MAX_JOIN_ATTEMPTS - 1, None
-        if slow and member.stream_stopped and member.kind == "spoke":
-            member.joined_generation, member.linked, member.resume_stream_at = 0, False, now + MIGRATION_TIMEOUT
-        effects = self._on_not_joined(peer) if member.resume_stream_at is None else []
-        return [*effects, *([self._invite(peer, now)] if member.kind == "spoke" else []), *self._check_migration()]
+        member.attempts, member.linked, member.linked_parent = MAX_JOIN_ATTEMPTS - 1, False, None
+        self._timers.set(now + REJOIN_BACKOFF[member.strikes - 1], self._retry, member)
+        self._blame(member, now)
+        if slow and member.stream_stopped and member.version > 1:
+            member.joined_generation = 0
+            self._timers.cancel(self._stop_stream, member)
+            self._timers.by(now + MIGRATION_TIMEOUT, self._resume_stream, member)
+        else:
+            self._on_not_joined(member)
 
-    def _change_mode(self, mode: Mode, now: float) -> list[Effect]:
-        was_standby, self.mode = self.mode == "standby", mode
-        effects: list[Effect] = []
-        if self.ending:
-            return effects
-        for peer, member in self._members.items():
-            if mode == "standby":
-                effects += self._resume_stream(peer, member)
-            elif was_standby and member.subscribes and member.joined_generation == self.generation:
-                member.stop_stream_at, member.stream_stopped = None, True
-                effects.append(StopStream(peer))
-            if self._in_reserve(member):
-                member.joined_generation, member.linked = 0, False
-        return effects + self._invite_all(
-            [peer for peer, member in self._members.items() if member.kind == "spoke"], now
-        )
+    def _retry(self, member: Member, now: float) -> None:
+        if self._by_node.setdefault(member.node_id, member) is member:
+            self._seek_place(member, now)
+        else:
+            self._timers.set(now + REJOIN_BACKOFF[0], self._retry, member)
 
-    def _revoke(self, peer: int) -> list[Effect]:
-        member = self._members.pop(peer, None)
-        if member is None:
-            return []
-        return [Dismiss(peer), *self._check_migration()]
+    # -- invitations
 
-    def _on_disconnected(self, peer: int) -> list[Effect]:
-        if self._members.pop(peer, None) is None:
-            return []
-        return self._check_migration()
-
-    def _on_banned(self, node_ids: frozenset[str], generation: int, now: float, *, agreed: bool) -> list[Effect]:
-        effects: list[Effect] = []
-        for peer in [peer for peer, member in self._members.items() if member.node_id in node_ids]:
-            member = self._members.pop(peer)
-            effects += [*self._resume_stream(peer, member), Dismiss(peer)]
-        if self.ending or not (agreed or any(map(self.may_know_id, node_ids))):
-            return [*effects, *self._check_migration()]
-        self.generation = generation
-        self._informed, self._all_informed = set(), False
-        self._migration_deadline = now + MIGRATION_TIMEOUT
-        self.entered.append(generation)
-        effects.append(JoinGeneration(generation))
-        for member in self._members.values():
-            member.stop_stream_at = member.converges_by = None
-            member.invited_at, member.linked = now, False
-        effects += self._invite_all(list(self._members), now)
-        while len(self.entered) > 2:
-            effects.append(LeaveGeneration(self.entered.pop(0)))
-        return [*effects, *self._check_migration()]
-
-    def _end(self, now: float) -> list[Effect]:
-        if self.ending:
-            return []
-        self.ending, self._migration_deadline = True, now + MIGRATION_TIMEOUT
-        for member in self._members.values():
-            member.stop_stream_at = member.invite_at = member.retry_at = None
-        return [*(Dismiss(peer) for peer in self._members), *self._finish_if_empty()]
-
-    def _on_tick(self, now: float) -> list[Effect]:
-        effects: list[Effect] = []
-        due: list[int] = []
-        for peer, member in self._members.items():
-            if member.stop_stream_at is not None and member.stop_stream_at <= now:
-                member.stop_stream_at, member.stream_stopped = None, self.mode != "standby"
-                effects += [StopStream(peer)] if member.stream_stopped else []
-            if member.resume_stream_at is not None and member.resume_stream_at <= now:
-                effects += self._resume_stream(peer, member)
-            if member.retry_at is not None and member.retry_at <= now:
-                member.retry_at = member.converges_by = None
-                member.invited_at = member.invite_at = now
-            if member.invite_at is not None and member.invite_at <= now:
-                due.append(peer)
-        effects += self._invite_all(due, now)
-        if self._migration_deadline is not None and self._migration_deadline <= now:
-            effects += self._finish_migration()
-        return effects
-
-    # -- internals
-
-    def _in_reserve(self, member: _OverlayMember) -> bool:
-        only_publishes = not member.subscribes and self.mode != "gossip"
-        return member.kind == "spoke" and (member.retry_at is not None or only_publishes)
-
-    def _invite(self, peer: int, now: float) -> Effect:
-        return self._invite_all([peer], now)[0]
-
-    def _invite_all(self, peers: Sequence[int], now: float) -> list[Effect]:
-        pools = self._bootstrap_pools(now) if peers else ()
-        return [self._invitation(peer, pools, now) for peer in peers]
-
-    def _bootstrap_pools(self, now: float) -> tuple[list[str], ...]:
-        """Return three lists of NodeIds through which a newcomer could join the gossip swarm, best first.
-
-        They hold the members that joined most recently, the joining spokes that have another spoke as a neighbour, and
-        the spokes that are still looking for one.
-        """
-        spokes = [member for member in self._members.values() if member.kind != "hub" and not self._in_reserve(member)]
-        joined = [
-            member
-            for member in spokes
-            if member.joined_generation == self.generation and (member.linked or len(self) <= SMALL_SWARM_SIZE)
-        ]
-        joined.sort(key=lambda member: (-member.joined_at, member.node_id))
-        linked = [member for member in spokes if member.linked and member.joined_generation != self.generation]
-        looking = [
-            member
-            for member in spokes
-            if member.kind == "spoke" and not member.linked and now < member.invited_at + JOIN_ATTEMPT_TIME
-        ]
-        return tuple(
-            list(dict.fromkeys(member.node_id for member in pool))
-            for pool in (joined[:BOOTSTRAP_POOL_SIZE], linked, looking)
-        )
-
-    def _invitation(self, peer: int, pools: Sequence[list[str]], now: float) -> InviteToSwarm:
-        member = self._members[peer]
-        reserve = self._in_reserve(member)
-        member.invited_at, member.invite_at = now, None
-        if reserve:
-            member.converges_by = None
-        elif member.converges_by is None:
-            member.converges_by = now + CONVERGENCE_TIMEOUT
+    def _inform(self, member: Member) -> None:
         if len(self._informed) >= MAX_INFORMED_NODES:
             self._all_informed = True
         else:
             self._informed.add(member.node_id)
-        member.hub_in_bootstrap = not reserve and (member.kind != "spoke" or len(self) <= SMALL_SWARM_SIZE)
-        count, others = BOOTSTRAP_PEERS if member.hub_in_bootstrap else CANDIDATE_PEERS, list[str]()
-        established = member.joined_generation == self.generation and member.linked and member.kind == "spoke"
-        for pool in () if established else pools[:1] if member.hub_in_bootstrap else pools:
-            if len(others) < count:
-                drawn = self._choose(pool, count + 1)
-                others += [node_id for node_id in drawn if node_id != member.node_id and node_id not in others]
-        return InviteToSwarm(peer, (*([self._hub] if member.hub_in_bootstrap else []), *others[:count]), reserve)
 
-    def _resume_stream(self, peer: int, member: _OverlayMember) -> list[Effect]:
-        if not member.stream_stopped:
-            return []
-        member.stream_stopped, member.resume_stream_at = False, None
-        return [ResumeStream(peer)]
-
-    def _check_migration(self) -> list[Effect]:
-        """Finish the move to a replacement gossip swarm, or the swarm's shutdown, early if no member is still to move
-        or leave."""
+    def _note_changes(self) -> None:
+        """Queue invitations for everybody whose neighbours have changed."""
+        topology = self._topology
+        changed, topology.changed = topology.changed, {}
         if self.ending:
-            return self._finish_if_empty()
-        moving = (member for member in self._members.values() if not self._in_reserve(member))
-        if self._migration_deadline is None or any(member.joined_generation != self.generation for member in moving):
-            return []
-        return self._finish_migration()
+            return
+        if self._hub in changed:
+            self._effects.append(Action("relink"))
+        if self._first != topology.first:
+            self._first = topology.first
+            self._uninvited |= dict.fromkeys(self._hubs, True)
+        for node_id in filter(topology.nodes.__contains__, changed):
+            self._uninvited.setdefault(self._by_node[node_id], False)
 
-    def _finish_migration(self) -> list[Effect]:
-        self._migration_deadline = None
-        effects: list[Effect] = []
-        for peer, member in self._members.items():
-            if member.joined_generation != self.generation or self.ending:
-                member.joined_generation = 0
-                effects += self._resume_stream(peer, member)
-        if self.ending:
-            self._members.clear()
-            return [*effects, *self._finish_if_empty()]
-        effects += [LeaveGeneration(generation) for generation in self.entered[:-1]]
-        del self.entered[:-1]
-        return effects
+    def _reinvite(self, member: Member, now: float) -> None:
+        """Invite a member with all addresses: a spoke in its turn, and a hub immediately."""
+        if member.version:
+            self._uninvited[member], member.has_addresses = True, False
+        else:
+            self._invite(member, now, is_owed=True)
 
-    def _finish_if_empty(self) -> list[Effect]:
-        if self._members or not self.entered:
-            return []
-        self._migration_deadline = None
-        left: list[Effect] = [LeaveGeneration(generation) for generation in self.entered]
-        self.entered.clear()
-        return [*left, SwarmFinished()]
+    @property
+    def _turn_size(self) -> int:
+        return max(INVITATIONS_PER_TURN, math.ceil(len(self) * INVITATION_INTERVAL))
+
+    def _invite_some(self, now: float) -> None:
+        self._note_changes()
+        turn = list(islice(self._uninvited, self._turn_size))
+        self._next_turn = now + INVITATION_INTERVAL * len(turn) / self._turn_size
+        for member in turn:
+            is_owed = self._uninvited.pop(member)
+            if member not in self._unplaced and (self._seek_place, member) not in self._timers.due:
+                self._invite(member, now, is_owed=is_owed)
+
+    def _invite(self, member: Member, now: float, *, is_owed: bool) -> None:
+        peer, before = member.peer, member.place
+        if not member.version:
+            member.invited_at = now
+            self._effects.append(Invite(peer, (self._hub, *filter(None, [self._topology.first]))))
+            return
+        place = self._topology.place(member.node_id) if self._has_place(member) else None
+        if place is not None and member.node_id == self._first:
+            foreign = (one for spokes in self._hubs.values() for one in spokes if one not in self._by_node)
+            place = replace(place, spares=(*place.spares, *islice(foreign, CONTACTS)))
+        member.place, is_new = place, place != before or not member.has_addresses
+        self._effects.append(AllowPeers(peer, self.acquaintances(peer)))
+        if not (is_new or is_owed):
+            return
+        member.invited_at, member.has_addresses = now, True
+        contacts = tuple(other.node_id for other in member.contacts)
+        has_moved = place is not None and (before is None or before.parent != place.parent)
+        if self._in_reserve(member):
+            self._effects += [Invite(peer, contacts, reserve=True)] if member.version > 1 else []
+        elif member.version == 3 and (place or member in self._claims):
+            patience = SITE_PATIENCE if self.shares_site(peer) else 0.0 if self.mode == "gossip" else PATIENCE
+            named = tuple(dict.fromkeys((*place.neighbours, *contacts))) if place and is_new else ()
+            self._effects.append(Invite(peer, named, place=place if is_new else None, patience=patience))
+        elif place is not None:
+            self._invite_older(member, place, before)
+        if has_moved and member.linked:
+            self._timers.cancel(self._check, member)
+        self._watch(member, now + ANSWER_TIMEOUT)
+
+    def _invite_older(self, member: Member, place: Place, before: Place | None) -> None:
+        """Invite a spoke without ``gossip/3``, which dials up to four of the named peers, and only until it joins."""
+        others = (self._by_node.get(node_id) for node_id in (*place.children, *place.spares))
+        ready = (other.node_id for other in others if other is not None and other.place is not None)
+        hub = [self._hub] if member.version == 1 else []
+        is_heir = before is None or (place.parent != before.parent and not before.children and bool(place.children))
+        if member.version == 2 and member.joined_generation == self.generation and is_heir:
+            self._effects.append(Invite(member.peer, reserve=True))  # it leaves, and so dials again
+            self._on_not_joined(member)
+        self._effects.append(Invite(member.peer, tuple(dict.fromkeys((*hub, place.parent, *ready)))[:4]))
+
+
+def _node(member: Member) -> Node:
+    """Return a member's entry for the topology. An older spoke has five links at most, and so two children."""
+    is_older = member.version < 3
+    return Node(member.node_id, member.site or member.node_id, member.rank + 3 - member.version, CHILDREN - is_older)

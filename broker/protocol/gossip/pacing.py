@@ -180,7 +180,9 @@ class _PacedSequence:
         member = self.members.get(peer)
         if member is None:
             self.members[peer] = _PacedMember(seq, max_block)
-            self.find_slowest()
+            if self.slowest_seq is None or seq < self.slowest_seq:
+                self.slowest_seq, self.slowest_count = seq, 0
+            self.slowest_count += seq == self.slowest_seq
             return False
         before, member.max_block = member.seq, max_block
         if seq <= before:
@@ -355,8 +357,11 @@ class Pacing:
         """Stop holding publishers back for a member that has left the gossip swarm. Publishers that it blocked continue
         at the next `check`."""
         for sequence in self._sequences.values():
-            if sequence.members.pop(peer, None) is not None:
-                sequence.find_slowest()
+            member = sequence.members.pop(peer, None)
+            if member is not None and member.seq == sequence.slowest_seq and not member.left_behind:
+                sequence.slowest_count -= 1
+                if not sequence.slowest_count:
+                    sequence.find_slowest()
 
     def next_due(self) -> float | None:
         return self._due if self._blocked else None

@@ -15,9 +15,9 @@ __all__ = ["StreamProbe"]
 SAMPLE_STRIDE: Final = 4
 """One in this many gossip swarm members is served directly by the hub for a moment, to measure whether streams would be
 faster."""
-INTERVAL: Final = 0.5
+INTERVAL: Final = 0.25
 """Seconds between throughput readings while the hub tests whether streams would be faster than gossip."""
-SAMPLES: Final = 4
+SAMPLES: Final = 8
 """The number of throughput readings with which the hub tests whether streams would be faster than gossip.
 
 Several are needed because the members must resubscribe and their connections start slowly.

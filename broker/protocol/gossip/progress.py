@@ -4,10 +4,10 @@ The hub groups the swarm's events into checkpoints, and each member reports the 
 received from the swarm for each publisher. This yields:
 
 1. The window. The hub sends at most `WINDOW_BYTES` into the swarm ahead of its slowest member.
-2. Lagging members, which return to the stream. A member is *slow* if it has not confirmed a checkpoint `MAX_LAG` after
-   half of the members did, or in twice the time that those needed if that is later. It is *cut off* if neither it nor
-   another member has confirmed the checkpoint for `MAX_SILENCE`, plus the time that its bytes take at `MIN_RATE`. A
-   checkpoint that is still spreading indicates a slow swarm, which point 3 judges as a whole.
+2. Lagging members, measured from the time when half of the members had confirmed a checkpoint. One that is *late* by
+   `LATE_DELAY` gets another parent. One that is *slow*, by `MAX_LAG` and by the time that the others needed, returns to
+   the stream. So does one that is *cut off*: neither it nor another member has confirmed the checkpoint for
+   `MAX_SILENCE`, plus the time that its bytes take at `MIN_RATE`.
 3. Whether gossip helps. It does not if half of the members are later than streams would be, unless the hub's own
    neighbours are late too, which shows that the hub's uplink is the limit. Nor does it if half of the members fetch
    most bytes from the hub as repairs. One member among several cannot decide either case.
@@ -17,10 +17,13 @@ from __future__ import annotations
 
 import math
 from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-__all__ = ["REPORT_BYTES", "REPORT_DELAY", "WINDOW_BYTES", "Lagging", "SwarmProgress", "report_due"]
+from broker.protocol.gossip.topology import CHILDREN
+
+__all__ = ["BURST_BYTES", "REPORT_BYTES", "REPORT_DELAY", "WINDOW_BYTES", "Lagging", "SwarmProgress", "report_due"]
 
 Key = tuple[str, str]
 """A publisher's NodeId and epoch, which identify its numbered sequence of events on a topic."""
@@ -58,6 +61,10 @@ late.
 MAX_LAG: Final = 3.0
 """Seconds that a member may lag behind half of its gossip swarm before the hub serves it by stream instead. Pauses of 2
 s are common."""
+LATE_DELAY: Final = 0.75
+"""Seconds, beyond the delay of its reports, that a member may lag behind half of its swarm and keep its parent."""
+TRAIL_FACTOR: Final = 3
+"""How many times the others' time a member may lag while it holds nobody up, so that a new parent can serve it."""
 MAX_SILENCE: Final = 5.0
 """Seconds after which the hub considers gossip swarm members cut off if they lack some events and no further member has
 confirmed those."""
@@ -68,11 +75,8 @@ LEADERS: Final = 2
 
 If even they receive events late, the hub's own bandwidth is the limit, and not gossip.
 """
-SLACK: Final = 1.5
-"""Seconds of extra delay that the hub tolerates from gossip during a burst, before it judges gossip too slow.
-
-The delay is measured against an estimate of when the hub's own streams would have delivered the events.
-"""
+HOP_DELAY: Final = 0.5
+"""Seconds by which each level of a gossip swarm's tree may delay a burst, because its connections start slowly."""
 BACKLOG_SLACK_SHARE: Final = 0.15
 """The fraction of a burst's remaining duration that the hub adds to its tolerance for late gossip delivery.
 
@@ -140,6 +144,7 @@ class _MemberProgress:
         next: The serial number of the first group of events (checkpoint) that it has not confirmed.
         moved_at: The time at which it last confirmed a group.
         repaired: The bytes that it has asked the hub to resend since the swarm was last idle.
+        late_at: The time at which it was last found to be late.
     """
 
     node_id: str
@@ -147,6 +152,7 @@ class _MemberProgress:
     moved_at: float
     positions: dict[Key, int] = field(default_factory=dict)
     repaired: int = 0
+    late_at: float = -math.inf
 
 
 class SwarmProgress:
@@ -158,6 +164,8 @@ class SwarmProgress:
 
     def __init__(self, uplink: float) -> None:
         self.uplink = uplink
+        self.late: list[int] = []
+        """The members that the last `check` found to be late."""
         self._members: dict[int, _MemberProgress] = {}
         self._early: dict[int, dict[Key, int]] = {}
         """The progress reports of gossip swarm members that arrived before the hub began to track those members.
@@ -175,11 +183,6 @@ class SwarmProgress:
         """The time at which the current burst of gossip events began.
 
         ``_busy_offset`` is the total number of bytes that had entered the swarm by then.
-        """
-        self._path_delay: float | None = None
-        """Seconds by which gossip delivered the start of the current burst later than streams would have.
-
-        That reflects the slow start of each hop, not the rate.
         """
         self._streams_at = 0.0
         self._due = 0.0
@@ -266,7 +269,6 @@ class SwarmProgress:
         if self.idle:
             self._due, self._busy_offset = now + REPORT_DELAY, self._bytes
             self._streams_at = self._busy_since = now
-            self._path_delay = None
         if self._open is None:
             self._open = _Checkpoint(now, self._bytes, now)
         self._streams_at = max(self._streams_at, now) + size * len(self._members) / self.uplink
@@ -286,8 +288,12 @@ class SwarmProgress:
 
     # -- time
 
-    def check(self, now: float) -> list[Lagging]:
-        """Return the gossip swarm members that have fallen too far behind. The caller must `unfollow` them."""
+    def check(self, now: float, shares_line: Callable[[int], bool] = lambda _peer: False) -> list[Lagging]:
+        """Return the members that have fallen too far behind, and set `late`. The caller must `unfollow` the former.
+
+        A member that ``shares_line`` with others is slow only if the window is used up: streams would slow it further.
+        """
+        self.late = []
         if self.idle or now < self._due:
             return []
         self._due = now + REPORT_DELAY
@@ -295,7 +301,8 @@ class SwarmProgress:
         for member in self._members.values():
             self._advance(member, now)
         self._forget_confirmed()
-        return [found for peer, member in self._members.items() if (found := self._lag(peer, member, now))]
+        may_trail = shares_line if self.capacity > 0 else lambda _peer: False
+        return [found for peer, member in self._members.items() if (found := self._lag(peer, member, now, may_trail))]
 
     def failing_rate(self, now: float) -> float | None:
         """Return gossip's throughput in bytes a second if it is worse than streams would be, else None."""
@@ -304,7 +311,7 @@ class SwarmProgress:
             return None
         expected = self._expected(late)
         backlog_slack = BACKLOG_SLACK_SHARE * max(self._streams_at - now, 0.0)
-        deadline = expected + backlog_slack + (MAX_SILENCE if self._path_delay is None else self._path_delay + SLACK)
+        deadline = expected + backlog_slack + HOP_DELAY * math.log(1 + len(self._members) / CHILDREN, CHILDREN)
         if now < deadline and not self.mostly_repairs:
             return None
         return (late.offset + late.size - self._busy_offset) / max(now - self._busy_since, REPORT_DELAY)
@@ -347,8 +354,6 @@ class SwarmProgress:
             checkpoint.waiting -= 1
             checkpoint.confirmed, checkpoint.spread_at = checkpoint.confirmed + 1, now
             checkpoint.update_times(now)
-            if self._path_delay is None and checkpoint.half_at is not None and checkpoint.size >= BURST_BYTES:
-                self._path_delay = max(now - self._expected(checkpoint), 0.0)
 
     def _forget_confirmed(self) -> None:
         if not self._closed or self._closed[0].waiting:
@@ -360,12 +365,19 @@ class SwarmProgress:
             for member in self._members.values():
                 member.repaired = 0
 
-    def _lag(self, peer: int, member: _MemberProgress, now: float) -> Lagging | None:
+    def _lag(self, peer: int, member: _MemberProgress, now: float, may_trail: Callable[[int], bool]) -> Lagging | None:
         if (index := member.next - self._first) >= len(self._closed):
             return None
         checkpoint = self._closed[index]
-        half_at = checkpoint.half_at
-        if half_at is not None and now > half_at + max(MAX_LAG, half_at - checkpoint.at):
+        half_at = math.inf if checkpoint.half_at is None or may_trail(peer) else checkpoint.half_at
+        usual = half_at - checkpoint.at
+        due = report_due(min(max(half_at, member.moved_at), half_at + LATE_DELAY), checkpoint.size) + max(
+            LATE_DELAY, usual / 4
+        )
+        if now > max(due, member.late_at + MAX_LAG):
+            member.late_at = now
+            self.late.append(peer)
+        if now > half_at + max(MAX_LAG, usual * (TRAIL_FACTOR if self.capacity > 0 else 1)):
             return Lagging(peer, slow=member.moved_at > half_at)
         if now > max(checkpoint.at, checkpoint.spread_at, member.moved_at) + MAX_SILENCE + checkpoint.size / MIN_RATE:
             return Lagging(peer, slow=False)

@@ -12,7 +12,7 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import Any, Final
 
 from broker.errors import Closed, ConnectError, FrameError, TopicError
@@ -243,6 +243,8 @@ class SpokeSwarms(Component):
                     message.hubs,
                     message.mode,
                     message.reserve,
+                    message.place,
+                    message.patience,
                 ),
             )
             self._wake(entry)
@@ -466,10 +468,11 @@ class SpokeSwarms(Component):
         return tuple(entry.membership.ids) if (entry := self._topics.get(topic)) is not None else ()
 
     def neighbours_of(self, topic: str) -> set[str]:
-        """Return the NodeIds of this spoke's direct neighbours in a topic's gossip swarms, except hubs."""
-        entry = self._topics.get(topic)
-        swarms = entry.swarms.values() if entry is not None else ()
-        return {node_id for swarm in swarms for node_id in swarm.neighbours()} - set(self.hubs(topic))
+        """Return the NodeIds of this spoke's neighbours and contacts in a topic's gossip swarms, except hubs."""
+        if (entry := self._topics.get(topic)) is None:
+            return set()
+        neighbours = (node_id for swarm in entry.swarms.values() for node_id in swarm.neighbours())
+        return {*neighbours, *entry.membership.contacts}.difference(entry.hubs)
 
     def hubs(self, topic: str) -> tuple[str, ...]:
         return entry.hubs if (entry := self._topics.get(topic)) is not None else ()
@@ -504,8 +507,13 @@ class SpokeSwarms(Component):
         now = self._clock.monotonic()
         for effect in entry.membership.handle(event, now):
             match effect:
-                case m.JoinSwarm(id, bootstrap):
-                    self._join(entry, id, bootstrap)
+                case m.JoinSwarm(id, bootstrap, assigned):
+                    self._join(entry, id, bootstrap, assigned=assigned)
+                case m.Assign(id, place, patience):
+                    if place is None:
+                        entry.swarms[id].unassign()
+                    else:
+                        entry.swarms[id].assign(place.parent, place.children, place.spares, patience)
                 case m.JoinPeers(id, bootstrap):
                     if (swarm := entry.swarms.get(id)) is not None:
                         swarm.join_peers(bootstrap)
@@ -521,9 +529,9 @@ class SpokeSwarms(Component):
             self._forget(entry)
         self._schedule(entry)
 
-    def _join(self, entry: SwarmTopic, id: str, bootstrap: tuple[str, ...]) -> None:
+    def _join(self, entry: SwarmTopic, id: str, bootstrap: tuple[str, ...], *, assigned: bool) -> None:
         assert self._link.endpoint is not None
-        by_spokes = entry.membership.mode is not None and set(bootstrap).isdisjoint(entry.hubs)
+        by_spokes = not assigned and entry.membership.mode is not None and set(bootstrap).isdisjoint(entry.hubs)
         swarm = self._link.endpoint.join(
             entry.name,
             bytes.fromhex(id),
@@ -534,6 +542,7 @@ class SpokeSwarms(Component):
             events="count" if self._link.options.counts_gossip else "parts",
             chunks=self._managed,
             hub_fed=entry.membership.mode in ("hub", "standby"),
+            assigned=assigned,
         )
         entry.swarms[id] = swarm
         self._handles[swarm.id] = _Handle(entry, id)
@@ -554,17 +563,9 @@ class SpokeSwarms(Component):
         self._wake(entry)
 
     def _send_state(self, topic: str, message: m.SendState) -> None:
-        self._link.control(
-            "topic.swarm",
-            {
-                "topic": topic,
-                "generation": message.generation,
-                "joined": message.joined,
-                "neighbours": message.neighbours,
-                "want": message.want,
-                **{flag: True for flag in ("lagged", "linked", "pin") if getattr(message, flag)},
-            },
-        )
+        always = ("generation", "joined", "neighbours", "want")
+        fields = {name: value for name, value in asdict(message).items() if value or name in always}
+        self._link.control("topic.swarm", {"topic": topic, **fields})
 
     def _record_received(self, entry: SwarmTopic, publisher: str, epoch: str, newest: int, size: int) -> None:
         """Record that a gossip swarm has delivered a publisher's events up to sequence number ``newest``, and report

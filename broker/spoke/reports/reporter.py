@@ -12,6 +12,7 @@ from typing import Final
 import orjson
 
 from broker.events import Event
+from broker.protocol.gossip.progress import BURST_BYTES
 from broker.protocol.reports.message import MAX_ROWS, REPORTS, SubscriberReport
 from broker.protocol.reports.positions import SequenceKey
 from broker.protocol.reports.tally import QUIET_DELAY, Arrivals, ReportSchedule, SequenceView, Tally
@@ -32,6 +33,9 @@ a fleet does not report in step."""
 RECHECK: Final = 0.25
 """Seconds between checks whether a delivery report to the hub is due, while events are missing or may still be dropped
 from a subscription's queue."""
+BURST_PAUSE: Final = 0.5
+"""Seconds after a large gossip batch that do not count as quiet. A report between any two would keep the hub of a large
+fleet too busy to send the rest."""
 CLOCK_INTERVAL: Final = 60.0
 """Seconds between the empty delivery reports that an active publisher sends, so that the hub can estimate the offset of
 its clock."""
@@ -85,7 +89,7 @@ class Reporter(Component, Observer):
         if gossip:
             arrivals.gossip_events += count
             arrivals.gossip_bytes += size
-        self._schedule.last_arrival = now
+        self._schedule.last_arrival = now + BURST_PAUSE if gossip and count > 1 and size >= BURST_BYTES else now
         if arrivals.events >= arrivals.next_sample and count:
             self._sample(key, arrivals, events[count // 2], count - count // 2 - 1)
 

@@ -33,7 +33,7 @@ class Fleet:
 
     def __init__(self, **tables: Any) -> None:
         self.endpoint, self.clock = FakeEndpoint(), ManualClock()
-        self.endpoint.remote_addr, self.endpoint.rtt = "192.0.2.1:1", 0.04
+        self.endpoint.remote_addr, self.endpoint.rtt = "192.0.2.{}:1", 0.04
         self.router = router_on(self.endpoint, HubConfig(open=True, http="", **tables), self.clock)
         self.newest: dict[tuple[int, str], int] = {}
         for conn in MEMBERS:

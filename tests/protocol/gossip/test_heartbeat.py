@@ -48,10 +48,8 @@ def test_heartbeats_are_frequent_while_converging_and_rare_afterwards() -> None:
     assert due(beats) > soon + HEARTBEAT_INTERVAL
 
 
-@pytest.mark.parametrize(
-    ("members", "least"), [(2, MIN_INTERVAL), (10, 0.1), (25, 0.25), (50, 0.3), (200, 0.6), (5_000, 1.9)]
-)
-def test_the_heartbeat_interval_grows_with_the_members(members: int, least: float) -> None:
+@pytest.mark.parametrize(("members", "least"), [(2, MIN_INTERVAL), (10, 0.1), (25, 0.25), (5_000, 0.25)])
+def test_the_heartbeat_interval_grows_only_in_small_swarms(members: int, least: float) -> None:
     beats = needed(7.0)
     beats.tick(7.0, members, converging=True)
     assert least <= due(beats) - 7.0 + ROUNDING <= least + 0.1 + MIN_INTERVAL

@@ -7,12 +7,14 @@ import pytest
 from broker.protocol.gossip.membership import (
     HEARTBEATS_TO_JOIN,
     ISOLATION_TIMEOUT,
+    Assign,
     Dismissed,
     GossipRequested,
     HeartbeatReceived,
     HubDown,
     HubUp,
     Invited,
+    JoinPeers,
     JoinSwarm,
     LeaveSwarm,
     Membership,
@@ -21,7 +23,7 @@ from broker.protocol.gossip.membership import (
     Resubscribe,
     SendState,
 )
-from broker.protocol.messages import Mode
+from broker.protocol.messages import Mode, Place
 
 HUB = "hub"
 
@@ -104,3 +106,24 @@ def test_a_dismissal_ends_the_reserve() -> None:
 @pytest.mark.parametrize("mode", ["hub", "standby"])
 def test_a_member_whose_program_asks_for_gossip_tells_the_hub(mode: Mode) -> None:
     assert invited(told(mode), "a").handle(GossipRequested(), 1.0) == [SendState(1, True, 1, linked=True, pin=True)]
+
+
+PLACE = Place(7, "parent", ("child",), ("spare",))
+PLACED = Invited("x", 1, (*PLACE.neighbours, "contact"), (HUB,), "standby", place=PLACE, patience=2.0)
+
+
+def test_a_spoke_with_a_place_reports_its_parent_and_leaves_repairs_to_the_hub():
+    machine = invited(PLACED, *PLACE.neighbours)
+    assert machine.handle(NeighbourChanged("x", "parent", False), 1.0) == [SendState(1, True, 2, linked=True)]
+    (report,) = machine.handle(NeighbourChanged("x", "parent", True), 2.0)
+    assert report.parent == "parent"
+    assert machine.handle(Invited("x", 1, (), (HUB,), "gossip", patience=0.0), 3.0) == [Assign("x", PLACE, 0.0)]
+
+
+def test_without_a_hub_it_replaces_a_lost_link_and_later_claims_its_place():
+    machine = invited(PLACED, *PLACE.neighbours)
+    assert machine.handle(HubDown(), 1.0) == [Assign("x", None)]
+    assert machine.handle(NeighbourChanged("x", "parent", False), 2.0) == [JoinPeers("x", ("parent", "contact"))]
+    machine.handle(NeighbourChanged("x", "contact", True), 2.0)
+    (report,) = machine.handle(HubUp(), 3.0)
+    assert (report.place, report.mode) == (Place(7, "parent", ("child",), ("spare", "contact")), "standby")

@@ -1,465 +1,431 @@
 """The hub's state machine for a swarm: every subscriber is always served, and no banned node learns the swarm's id."""
 
-from __future__ import annotations
-
-from collections.abc import Sequence
-from typing import Literal
+from random import Random
 
 import pytest
-from hypothesis import settings
-from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from broker.protocol.gossip import overlay
 from broker.protocol.gossip.overlay import (
-    CANDIDATE_PEERS,
-    CONVERGENCE_TIMEOUT,
-    MAX_JOIN_ATTEMPTS,
+    ANSWER_TIMEOUT,
+    CLAIM_PAUSE,
+    INVITATIONS_PER_TURN,
+    LINK_TIMEOUT,
     MIGRATION_TIMEOUT,
     MIN_INVITATION_INTERVAL,
+    PLACEMENT_DELAY,
     REJOIN_BACKOFF,
-    SMALL_SWARM_SIZE,
     STREAM_OVERLAP,
-    Admit,
-    AllowListsChanged,
-    Banned,
-    BootstrapRequested,
-    Dismiss,
-    Effect,
-    EndSwarm,
-    InviteToSwarm,
-    Joined,
-    JoinGeneration,
-    LeaveGeneration,
-    Linked,
-    MemberDisconnected,
-    MemberLagged,
-    ModeChanged,
-    NotJoined,
+    Action,
+    AllowPeers,
+    Invite,
+    Member,
     Overlay,
-    OverlayTick,
-    ResumeStream,
-    Revoke,
-    StopStream,
-    SwarmFinished,
 )
-from broker.protocol.messages import Mode
+from broker.protocol.messages import SwarmStateMessage
 
 HUB = "hub"
 
 
-def first(among: Sequence[str], most: int) -> list[str]:
-    return list(among[:most])
+class Swarm:
+    """An overlay on a clock, with a record of its effects. The connection N has the NodeId "N"."""
+
+    def __init__(self, count=0, *, mode="hub", inherited=False, join=True, **member):
+        self.one = Overlay(HUB, 1, Random(1), inherited=inherited, mode=mode, max_sites=8)
+        self.now, self.finished = 0.0, False
+        self.invites, self.last, self.places, self.allowed = [], {}, {}, {}
+        self.stopped, self.entered, self.dismissed = set(), set(), []
+        for peer in range(count):
+            self.admit(peer, **member)
+        if join:
+            self.run(1.1)
+            self.join(*range(count))
+            self.run(STREAM_OVERLAP)
+
+    def admit(self, peer, *, subscribes=True, version=3, node=None, site=""):
+        self.one.admit(Member(peer, node or str(peer), subscribes, version, site), self.now)
+        self.run()
+
+    def report(self, peer, joined=False, generation=None, **more):
+        self.one.on_report(peer, SwarmStateMessage("t", generation or self.one.generation, joined, **more), self.now)
+        self.run()
+
+    def join(self, *peers):
+        for peer in peers:
+            self.report(peer, True, linked=True, parent=self.places[peer].parent if peer in self.places else None)
+
+    def ban(self, *peers):
+        self.one.ban(frozenset(map(str, peers)), self.one.generation + 1, self.now)
+        self.run(0.1)
+
+    def children(self, peer):
+        return [int(child) for child in self.places[peer].children]
+
+    def run(self, seconds=0.0):
+        end = self.now + seconds
+        self.apply()
+        while (due := self.one.next_due()) is not None and due <= end:
+            assert due > self.now
+            self.now = due
+            self.apply()
+        self.now = end
+
+    def apply(self):
+        for effect in self.one.poll(self.now):
+            assert not self.finished, "nothing comes after the end"
+            match effect:
+                case Invite(peer, _, reserve, place):
+                    assert peer in self.one
+                    self.invites.append(effect)
+                    self.last[peer] = effect
+                    self.places.update({peer: place} if place else {})
+                    if reserve:
+                        self.places.pop(peer, None)
+                case AllowPeers(peer, node_ids):
+                    self.allowed.setdefault(peer, set()).update(node_ids)
+                case Action("stop_stream", peer):
+                    assert peer not in self.stopped
+                    self.stopped.add(peer)
+                case Action("resume_stream", peer):
+                    self.stopped.remove(peer)
+                case Action("dismiss", peer):
+                    self.dismissed.append(peer)
+                case Action("join", generation):
+                    self.entered.add(generation)
+                case Action("leave", generation):
+                    self.entered.remove(generation)
+                case Action("finish"):
+                    self.finished = True
 
 
-def swarm(*members: int, joined: bool = True) -> Overlay:
-    one = Overlay(HUB, 1, first)
-    assert one.begin() == [JoinGeneration(1)]
-    for peer in members:
-        one.handle(Admit(peer, f"n{peer}", True), 0.0)
-        if joined:
-            assert one.handle(Joined(peer, 1), 0.0) == []
-    return one
+# -- places
 
 
-def test_a_swarm_is_converging_from_an_invitation_until_the_spoke_has_joined() -> None:
-    one = swarm(1)
-    assert (one.is_converging(0.0), one.has_receivers) == (False, True)
-    one.handle(Admit(2, "n2", True), 1.0)
-    assert one.is_converging(1.0)
-    one.handle(Joined(2, 1), 2.0)
-    assert not one.is_converging(2.0)
-    one.handle(NotJoined(2), 50.0)
-    one.handle(BootstrapRequested(2), 50.0)
-    assert one.is_converging(50.0), "it has lost the swarm and must rejoin"
-    one.handle(Joined(2, 1), 51.0)
-    one.handle(Banned(frozenset({"n1"}), 2), 60.0)
-    assert one.is_converging(60.0), "another generation is another swarm"
+def test_invitations_go_out_in_turns_from_the_hub_down():
+    swarm = Swarm(100, join=False)
+    swarm.run(PLACEMENT_DELAY)
+    assert list(swarm.last) == list(range(INVITATIONS_PER_TURN))
+    assert swarm.one.hub_neighbours() == ["0", "1", "2"]
 
 
-def test_a_spoke_that_never_joins_does_not_keep_the_swarm_converging() -> None:
-    one = swarm(1, joined=False)
-    assert not one.has_receivers
-    now = 0.0
-    while one.is_converging(now):
-        now += MIN_INVITATION_INTERVAL
-        one.handle(BootstrapRequested(1), now)
-        assert now < CONVERGENCE_TIMEOUT + MIN_INVITATION_INTERVAL
-    assert now >= CONVERGENCE_TIMEOUT
-    one.handle(BootstrapRequested(1), now + 100.0)
-    assert not one.is_converging(now + 100.0)
+@pytest.mark.parametrize("count", [100, 2_000])
+def test_each_member_is_invited_once_and_allowed_by_the_few_whom_it_may_dial(count):
+    swarm = Swarm(count)
+    assert len(swarm.invites) == len(swarm.stopped) == count
+    assert sum(map(len, swarm.allowed.values())) <= 10 * count
+    for invite in swarm.invites:
+        assert all(str(invite.peer) in swarm.allowed[int(other)] for other in invite.bootstrap if other != HUB)
+    assert swarm.one.next_due() is None
 
 
-def test_an_invitation_lists_the_hub_first_and_a_few_joined_members() -> None:
-    one = swarm(1, 2, 3, 4, 5, 6)
-    one.handle(Admit(7, "n7", True), 1.0)
-    (told,) = one.handle(Admit(8, "n8", False), 1.0)
-    assert told == InviteToSwarm(8, (HUB, "n1", "n2"))
+def test_a_change_of_mode_repeats_no_address():
+    swarm = Swarm(5, mode="standby")
+    assert not swarm.stopped
+    for mode, stopped in (("hub", 5), ("standby", 0)):
+        swarm.invites.clear()
+        swarm.one.set_mode(mode, swarm.now)
+        swarm.run(0.1)
+        assert len(swarm.stopped) == stopped
+        assert [(one.bootstrap, one.place) for one in swarm.invites] == [((), None)] * 5
 
 
-def test_recent_members_are_preferred_and_a_spoke_is_never_its_own_bootstrap() -> None:
-    one = swarm(1, 2, 3)
-    one.handle(Joined(3, 1), 5.0)
-    assert one.handle(BootstrapRequested(1), 9.0) == [InviteToSwarm(1, (HUB, "n3", "n2"))]
-    for moment in (0.2, 0.4):
-        assert one.handle(BootstrapRequested(1), 9.0 + moment) == [], "not at any rate that it likes"
-    one.handle(OverlayTick(), 9.9)
-    assert one.next_due() == 9.0 + MIN_INVITATION_INTERVAL
-    assert one.handle(OverlayTick(), 9.0 + MIN_INVITATION_INTERVAL) == [InviteToSwarm(1, (HUB, "n3", "n2"))]
+def test_a_swarm_forms_until_all_have_joined_or_the_rest_stay_silent():
+    swarm = Swarm(9, join=False)
+    swarm.run(1.0)
+    swarm.join(*range(8))
+    assert swarm.one.is_forming(swarm.now)
+    assert not swarm.one.is_forming(swarm.now + LINK_TIMEOUT)
+    swarm.join(8)
+    swarm.admit(9)
+    assert not swarm.one.is_forming(swarm.now), "a burst does not wait for a latecomer"
 
 
-def test_the_stream_goes_on_for_a_moment_after_a_spoke_has_joined() -> None:
-    one = swarm(1)
-    assert one.next_due() == STREAM_OVERLAP
-    assert one.handle(OverlayTick(), STREAM_OVERLAP - 0.01) == []
-    assert one.handle(OverlayTick(), STREAM_OVERLAP) == [StopStream(1)]
-    assert one.is_stream_stopped(1)
-    assert one.handle(NotJoined(1), 1.0) == [ResumeStream(1)]
-    assert not one.is_stream_stopped(1)
-    assert one.handle(NotJoined(1), 1.0) == []
+def test_heartbeats_are_fast_only_for_a_member_that_they_can_reach():
+    swarm = Swarm(5)
+    swarm.admit(5)
+    swarm.run(1.0)
+    assert not swarm.one.is_converging
+    swarm.report(5, linked=True)
+    assert swarm.one.is_converging
+    swarm.join(5)
+    assert not swarm.one.is_converging
 
 
-def test_a_member_that_only_publishes_has_no_stream_to_stop() -> None:
-    one = swarm()
-    one.handle(Admit(1, "n1", False), 0.0)
-    one.handle(Joined(1, 1), 0.0)
-    assert one.handle(OverlayTick(), 99.0) == []
-    assert one.subscriber_count == 0
-    one.handle(Admit(1, "n1", True), 99.0)
-    assert one.handle(OverlayTick(), 99.0 + STREAM_OVERLAP) == [StopStream(1)], "until it subscribes"
+def test_requests_for_an_invitation_are_answered_at_a_limited_rate():
+    swarm = Swarm(1)
+    swarm.run(5.0)
+    swarm.invites.clear()
+    for _ in range(10):
+        swarm.report(0, want=True)
+    swarm.run(MIN_INVITATION_INTERVAL)
+    assert len(swarm.invites) == 2
 
 
-def test_a_spoke_not_invited_to_this_generation_cannot_have_joined_it() -> None:
-    one = swarm(1)
-    assert one.handle(Joined(9, 1), 0.0) == [], "a stranger"
-    assert one.handle(Joined(1, 7), 2.0) == [InviteToSwarm(1, (HUB,))], "one that is elsewhere is told again"
+def test_older_spokes_are_named_only_peers_that_expect_them():
+    swarm = Swarm(6, version=2)
+    assert [swarm.last[peer].bootstrap for peer in (0, 1, 4)] == [(HUB,), (HUB, "0"), ("1", "3")]
+    swarm.invites.clear()
+    swarm.one.remove(0, swarm.now)
+    swarm.run(0.1)
+    leave, join = (invite for invite in swarm.invites if invite.peer == 5)
+    assert leave.reserve, "the heir must leave, or it would not dial"
+    assert join.bootstrap == (HUB, "3", "1")
 
 
-def test_a_ban_raises_the_generation_and_the_others_move() -> None:
-    one = swarm(1, 2, 3)
-    one.handle(OverlayTick(), STREAM_OVERLAP)
-    effects = one.handle(Banned(frozenset({"n2"}), 4), 1.0)
-    assert effects[:2] == [ResumeStream(2), Dismiss(2)]
-    assert JoinGeneration(4) in effects
-    assert {effect.peer for effect in effects if isinstance(effect, InviteToSwarm)} == {1, 3}
-    assert not one.may_know_id("n2")
-    assert [one.is_stream_stopped(1), one.is_stream_stopped(3)] == [True, True], (
-        "they hear the old one until they hear the new one"
-    )
-    assert one.handle(Joined(1, 4), 1.1) == []
-    assert one.handle(Joined(3, 4), 1.2) == [LeaveGeneration(1)], "all have moved"
+def test_the_first_members_of_two_hubs_become_spares():
+    swarm = Swarm(4, mode="gossip")
+    swarm.admit(9, version=0)
+    swarm.one.on_hub_invitation(9, ("theirs",))
+    swarm.run(0.1)
+    assert swarm.last[9].bootstrap == (HUB, "0")
+    assert "theirs" in swarm.places[0].spares
+    assert "9" in swarm.one.hub_neighbours()
 
 
-def test_a_member_that_does_not_migrate_returns_to_the_stream() -> None:
-    one = swarm(1, 2, 3)
-    one.handle(OverlayTick(), STREAM_OVERLAP)
-    one.handle(Banned(frozenset({"n3"}), 2), 1.0)
-    one.handle(Joined(1, 2), 1.1)
-    assert one.handle(OverlayTick(), 1.0 + MIGRATION_TIMEOUT) == [ResumeStream(2), LeaveGeneration(1)]
-    assert one.is_stream_stopped(1)
+def test_members_keep_their_places_across_a_restart():
+    old, new = Swarm(40), Swarm(inherited=True)
+    for peer in Random(2).sample(range(40), 40):
+        new.admit(peer)
+        new.report(peer, True, linked=True, parent=old.places[peer].parent, place=old.places[peer])
+        new.run(0.3)
+        assert new.allowed[peer] == {*old.places[peer].neighbours}
+    assert not new.places
+    assert sorted(new.one.hub_neighbours()) == ["0", "1", "2"]
+    new.run(CLAIM_PAUSE)
+    assert new.places == old.places
 
 
-def test_banning_a_node_that_never_knew_the_id_keeps_the_generation() -> None:
-    one = swarm(1, 2)
-    assert one.handle(Banned(frozenset({"n9"}), 2), 1.0) == []
-    assert one.generation == 1
+# -- replacement
 
 
-def test_beyond_the_limit_every_node_counts_as_knowing_the_id(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(overlay, "MAX_INFORMED_NODES", 1)
-    one = swarm(1, 2)
-    assert one.may_know_id("n9")
-    assert JoinGeneration(2) in one.handle(Banned(frozenset({"n9"}), 2), 1.0)
+def test_a_parent_that_none_of_its_children_can_reach_becomes_a_leaf():
+    swarm = Swarm(20)
+    children = swarm.children(0)
+    for peer in children:
+        swarm.report(peer, True, linked=True)
+    swarm.run(LINK_TIMEOUT + 0.2)
+    assert not swarm.children(0)
+    assert swarm.children(19) == children
 
 
-def test_several_are_banned_at_once() -> None:
-    one = swarm(1, 2, 3)
-    effects = one.handle(Banned(frozenset({"n1", "n2"}), 2), 1.0)
-    assert [effect for effect in effects if isinstance(effect, JoinGeneration)] == [JoinGeneration(2)]
-    assert one.members() == [3]
+def test_a_member_that_denies_its_links_displaces_only_itself():
+    swarm = Swarm(39)
+    before = {peer: place.parent for peer, place in swarm.places.items() if peer != 38}
+    for _ in range(3):
+        swarm.report(38, True, linked=True)
+        swarm.run(LINK_TIMEOUT + 0.2)
+    assert swarm.last[38].reserve
+    assert {peer: place.parent for peer, place in swarm.places.items()} == before
 
 
-def test_any_node_may_know_an_inherited_generation() -> None:
-    one = Overlay(HUB, 3, first, inherited=True)
-    one.begin()
-    assert JoinGeneration(4) in one.handle(Banned(frozenset({"n9"}), 4), 1.0)
-    assert one.handle(Banned(frozenset({"n8"}), 5), 1.0) == []
+def test_members_behind_one_address_that_cannot_link_count_as_separate_sites():
+    swarm = Swarm(8, site="carrier", join=False)
+    swarm.run(2.0)
+    assert len(swarm.one.hub_neighbours()) == 1
+    for peer in range(8):
+        swarm.report(peer, want=True)
+    swarm.run(LINK_TIMEOUT + 0.2)
+    assert len(swarm.one.hub_neighbours()) == 3
 
 
-def test_an_ending_swarm_waits_for_its_members_to_leave() -> None:
-    one = swarm(1, 2)
-    one.handle(OverlayTick(), STREAM_OVERLAP)
-    assert one.handle(EndSwarm(), 1.0) == [Dismiss(1), Dismiss(2)]
-    assert one.handle(Admit(3, "n3", True), 1.0) == [], "nobody joins what ends"
-    assert one.handle(NotJoined(1), 1.1) == [ResumeStream(1)]
-    assert one.handle(OverlayTick(), 1.0 + MIGRATION_TIMEOUT) == [ResumeStream(2), LeaveGeneration(1), SwarmFinished()]
-    assert len(one) == 0
+def test_a_late_member_costs_its_parent_the_place_once_and_then_itself():
+    swarm = Swarm(39)
+    for replaced in ([1], [1, 4]):
+        swarm.one.on_late([4], swarm.now)
+        swarm.run(0.2)
+        assert [peer for peer in range(12) if not swarm.children(peer)] == replaced
 
 
-def test_a_node_that_knew_the_id_is_remembered_after_it_disconnects() -> None:
-    one = swarm(1, 2)
-    assert one.handle(MemberDisconnected(2), 1.0) == []
-    assert JoinGeneration(2) in one.handle(Banned(frozenset({"n2"}), 2), 2.0)
-
-
-def test_new_allow_lists_are_sent_to_all_members() -> None:
-    one = swarm(1, 2)
-    assert one.handle(AllowListsChanged(), 1.0) == [InviteToSwarm(1, (HUB, "n2")), InviteToSwarm(2, (HUB, "n1"))]
-
-
-def managed(members: int, mode: Mode = "hub") -> Overlay:
-    """Return an overlay whose spokes 1 to ``members`` have ``gossip/2``, are linked, and joined
-    `STREAM_OVERLAP` ago."""
-    one = Overlay(HUB, 1, first, mode=mode)
-    one.begin()
-    one.admit([Admit(peer, f"n{peer}", True, "spoke") for peer in range(1, members + 1)], 0.0)
-    for peer in one.members():
-        one.handle(Linked(peer), 0.0)
-        one.handle(Joined(peer, 1), 0.0)
-    one.handle(OverlayTick(), STREAM_OVERLAP)
-    return one
-
-
-def tells(effects: list[Effect]) -> dict[int, InviteToSwarm]:
-    return {effect.peer: effect for effect in effects if isinstance(effect, InviteToSwarm)}
-
-
-def test_only_legacy_spokes_and_small_swarms_get_the_hub_as_bootstrap() -> None:
-    one = managed(SMALL_SWARM_SIZE - 1)
-    assert tells(one.handle(Admit(3, "n3", True, "spoke"), 1.0))[3].bootstrap[0] == HUB
-    told = tells(one.handle(Admit(4, "n4", True, "spoke"), 1.0))
-    assert sorted(told) == [1, 2, 3, 4], "the first ones give up their place beside the hub"
-    assert not any(HUB in tell.bootstrap for tell in told.values())
-    assert one.handle(Admit(5, "n5", True, "released"), 1.0) == [InviteToSwarm(5, (HUB, "n1", "n2"))]
-
-
-def test_spokes_that_are_invited_together_are_each_others_bootstrap() -> None:
-    one = Overlay(HUB, 1, first, mode="standby")
-    told = tells(one.admit([Admit(peer, f"n{peer}", True, "spoke") for peer in range(20)], 0.0))
-    assert len(told) == 20
-    for peer, tell in told.items():
-        assert len(set(tell.bootstrap) - {HUB, f"n{peer}"}) == CANDIDATE_PEERS
-    assert one.is_forming(0.0)
-    assert not one.is_forming(CONVERGENCE_TIMEOUT)
-
-
-def test_a_spoke_that_cannot_join_is_in_reserve_for_longer_each_time() -> None:
-    one, now = managed(5), 0.0
-    one.handle(Admit(9, "n9", True, "spoke"), now)
-    for _ in range(MAX_JOIN_ATTEMPTS - 1):
-        now += 2.0
-        assert not tells(one.handle(BootstrapRequested(9), now))[9].reserve
+def test_a_spoke_that_cannot_join_is_in_reserve_for_longer_each_time():
+    swarm = Swarm(5)
+    swarm.admit(9)
+    swarm.run(2 * ANSWER_TIMEOUT + 0.5)
     for backoff in (*REJOIN_BACKOFF, REJOIN_BACKOFF[-1]):
-        now += 2.0
-        assert tells(one.handle(BootstrapRequested(9), now))[9].reserve
-        now += backoff
-        assert one.next_due() == now
-        assert not tells(one.handle(OverlayTick(), now))[9].reserve
+        assert not swarm.last[9].reserve
+        swarm.run(ANSWER_TIMEOUT + backoff - 1)
+        assert swarm.last[9].reserve
+        swarm.run(1 + PLACEMENT_DELAY)
+
+
+def test_a_legacy_spoke_in_reserve_is_left_without_an_answer():
+    swarm = Swarm(1, version=1)
+    swarm.one.suspend(0, swarm.now)
+    swarm.report(0, want=True)
+    swarm.run(REJOIN_BACKOFF[0] - 0.1)
+    assert len(swarm.invites) == 1
+    swarm.run(0.2)
+    assert swarm.invites == [Invite(0, (HUB,))] * 2
 
 
 @pytest.mark.parametrize(("slow", "backoff"), [(False, REJOIN_BACKOFF[0]), (True, REJOIN_BACKOFF[1])])
-def test_a_lagging_member_returns_to_the_stream_and_cannot_join_from_reserve(slow: bool, backoff: float) -> None:
-    one = managed(5)
-    effects = one.handle(MemberLagged(1, slow), 1.0)
-    assert tells(effects)[1].reserve
-    assert (ResumeStream(1) in effects, ResumeStream(1) in one.handle(NotJoined(1), 1.0)) == (not slow, slow)
-    one.handle(Linked(1), 1.0)
-    one.handle(Joined(1, 1), 1.0)
-    assert one.handle(OverlayTick(), 1.0 + STREAM_OVERLAP) == []
-    assert "n1" not in tells(one.handle(Admit(9, "n9", True, "spoke"), 2.0))[9].bootstrap
-    assert one.next_due() == 1.0 + backoff
+def test_a_lagging_member_returns_to_the_stream_and_cannot_join_from_reserve(slow, backoff):
+    swarm = Swarm(5)
+    swarm.one.suspend(1, swarm.now, slow=slow)
+    swarm.run(0.1)
+    assert (1 in swarm.stopped) == slow
+    swarm.report(1)
+    swarm.join(1)
+    swarm.run(backoff - 0.2)
+    assert (1 in swarm.stopped, swarm.last[1].reserve) == (False, True)
+    swarm.run(0.2)
+    assert not swarm.last[1].reserve
 
 
-def test_a_slow_member_that_does_not_respond_still_returns_to_the_stream() -> None:
-    one = managed(5)
-    one.handle(MemberLagged(1, True), 1.0)
-    assert one.next_due() == 1.0 + MIGRATION_TIMEOUT
-    assert one.handle(OverlayTick(), 1.0 + MIGRATION_TIMEOUT) == [ResumeStream(1)]
+def test_a_slow_member_that_does_not_respond_still_returns_to_the_stream():
+    swarm = Swarm(5)
+    swarm.one.suspend(1, swarm.now, slow=True)
+    swarm.run(MIGRATION_TIMEOUT)
+    assert 1 not in swarm.stopped
 
 
-def test_a_legacy_spoke_that_cannot_join_is_left_without_an_answer_for_a_while() -> None:
-    one = swarm(1, joined=False)
-    answers = [bool(one.handle(BootstrapRequested(1), 1.0 + attempt)) for attempt in range(MAX_JOIN_ATTEMPTS + 1)]
-    assert answers == [True] * (MAX_JOIN_ATTEMPTS - 1) + [False, False]
-    assert one.handle(OverlayTick(), MAX_JOIN_ATTEMPTS + REJOIN_BACKOFF[0]) == [InviteToSwarm(1, (HUB,))]
+# -- streams
 
 
-def test_members_leave_the_stream_only_while_the_swarm_is_not_on_standby() -> None:
-    one, peers = managed(5, "standby"), range(1, 6)
-    assert not any(map(one.is_stream_stopped, peers))
-    effects = one.handle(ModeChanged("hub"), 1.0)
-    assert effects[:5] == [StopStream(peer) for peer in peers]
-    assert list(tells(effects)) == list(peers)
-    assert one.handle(ModeChanged("standby"), 2.0)[:5] == [ResumeStream(peer) for peer in peers]
+def test_the_stream_goes_on_for_a_moment_after_a_spoke_has_joined():
+    swarm = Swarm(1, join=False)
+    swarm.run(0.1)
+    swarm.report(0, True, generation=7)
+    swarm.join(9)
+    swarm.run(1.0)
+    assert not swarm.one.has_receivers, "one is elsewhere, and the other a stranger"
+    swarm.join(0)
+    swarm.run(STREAM_OVERLAP - 0.01)
+    assert not swarm.stopped
+    swarm.run(0.02)
+    assert swarm.stopped == {0}
+    swarm.report(0)
+    assert not swarm.stopped
 
 
-def test_a_spoke_that_only_publishes_is_in_reserve_until_gossip_is_asked_for() -> None:
-    one = managed(5)
-    assert tells(one.handle(Admit(9, "n9", False, "spoke"), 1.0))[9].reserve
-    assert not tells(one.handle(ModeChanged("gossip"), 2.0))[9].reserve
+def test_a_publisher_is_in_reserve_with_live_contacts_until_gossip_is_asked_for():
+    swarm = Swarm(9)
+    swarm.admit(9, subscribes=False)
+    swarm.run(0.1)
+    for contact in swarm.last[9].bootstrap:
+        swarm.one.remove(int(contact), swarm.now)
+    swarm.run(0.1)
+    assert swarm.last[9].reserve
+    assert [int(one) in swarm.one and "9" in swarm.allowed[int(one)] for one in swarm.last[9].bootstrap] == [True] * 3
+    swarm.one.set_mode("gossip", swarm.now)
+    swarm.run(0.1)
+    swarm.join(9)
+    swarm.run(1.0)
+    assert (9 in swarm.places, 9 in swarm.stopped) == (True, False)
+    swarm.one.on_subscribed(9, swarm.now)
+    swarm.run(STREAM_OVERLAP)
+    assert 9 in swarm.stopped
 
 
-@pytest.mark.parametrize("slow", [False, True])
-def test_a_new_generation_does_not_wait_for_spokes_in_reserve(slow: bool) -> None:
-    one = managed(3)
-    one.handle(MemberLagged(1, slow), 1.0)
-    one.handle(NotJoined(1), 1.1)
-    assert tells(one.handle(Banned(frozenset({"n3"}), 2), 2.0))[1].reserve, "it needs the new id if the hub goes"
-    assert one.handle(Joined(2, 2), 2.1) == [LeaveGeneration(1)]
+# -- generations
 
 
-class Swarms(RuleBasedStateMachine):
-    """Applies inputs in any order, and checks that the effects obey the overlay's rules."""
-
-    peers = st.integers(1, 6)
-
-    @initialize(seed=st.randoms(use_true_random=False))
-    def begin(self, seed: object) -> None:
-        self.now = 0.0
-        self.one = Overlay(HUB, 1, lambda among, most: seed.sample(among, min(most, len(among))))  # type: ignore[attr-defined]
-        self.entered: set[int] = set()
-        self.out: set[int] = set()
-        self.slow_until: dict[int, float] = {}
-        self.said: dict[int, int] = {}
-        self.told: dict[int, set[int]] = {}
-        self.nodes: dict[int, str] = {}
-        self.banned: set[str] = set()
-        self.finished = False
-        self.do(self.one.begin())
-
-    def do(self, effects: list[Effect]) -> None:
-        for effect in effects:
-            assert not self.finished, "nothing comes after the end"
-            match effect:
-                case JoinGeneration(generation):
-                    assert generation not in self.entered
-                    self.entered.add(generation)
-                case LeaveGeneration(generation):
-                    self.entered.remove(generation)
-                case InviteToSwarm(peer, bootstrap):
-                    by_hub = self.one.kind(peer) != "spoke" or (
-                        len(self.one) <= SMALL_SWARM_SIZE and not effect.reserve
-                    )
-                    assert (HUB in bootstrap) == by_hub
-                    unserved = effect.reserve and peer in self.out and peer not in self.slow_until
-                    assert not unserved, "the stream feeds a spoke in reserve"
-                    assert len(set(bootstrap)) == len(bootstrap) <= 5
-                    assert self.nodes[peer] not in bootstrap
-                    assert not self.banned & {*bootstrap, self.nodes[peer]}
-                    joined = {self.nodes[one] for one in self.one.joined()}
-                    assert not by_hub or (bootstrap[0] == HUB and set(bootstrap[1:]) <= joined)
-                    self.told.setdefault(self.one.generation, set()).add(peer)
-                case StopStream(peer):
-                    assert self.said.get(peer) == self.one.generation, "it reported having joined"
-                    assert peer not in self.out
-                    self.out.add(peer)
-                    self.slow_until.pop(peer, None)
-                case ResumeStream(peer):
-                    self.out.remove(peer)
-                case Dismiss(peer):
-                    if peer not in self.one:
-                        self.out.discard(peer)
-                        self.said.pop(peer, None)
-                case SwarmFinished():
-                    assert not self.out
-                    assert not self.entered
-                    self.finished = True
-
-    def step(self, event: overlay.Event) -> None:
-        self.do(self.one.handle(event, self.now))
-
-    @rule(peer=peers, reads=st.booleans(), node=st.integers(1, 5), kind=st.sampled_from(["released", "spoke"]))
-    def admit(self, peer: int, reads: bool, node: int, kind: Literal["released", "spoke"]) -> None:
-        name = self.nodes.get(peer, f"n{node}") if peer in self.one else f"n{node}"
-        if name not in self.banned and not self.finished:
-            self.nodes[peer] = name
-            self.step(Admit(peer, name, reads, kind))
-
-    @rule(peer=peers)
-    def linked(self, peer: int) -> None:
-        self.step(Linked(peer))
-
-    @rule(peer=peers, slow=st.booleans())
-    def lagged(self, peer: int, slow: bool) -> None:
-        if slow and peer in self.out:
-            self.slow_until[peer] = self.now + MIGRATION_TIMEOUT
-        self.step(MemberLagged(peer, slow))
-        assert self.one.ending or peer not in self.out or peer in self.slow_until
-
-    @rule(mode=st.sampled_from(["gossip", "hub", "standby"]))
-    def change_mode(self, mode: Mode) -> None:
-        self.step(ModeChanged(mode))
-
-    @rule(peer=peers, behind=st.integers(0, 2))
-    def joined(self, peer: int, behind: int) -> None:
-        generation = self.one.generation - behind
-        if peer in self.one and generation > 0:
-            if not behind and not self.one.ending:
-                self.said[peer] = generation
-            self.step(Joined(peer, generation))
-
-    @rule(peer=peers)
-    def not_joined(self, peer: int) -> None:
-        self.said.pop(peer, None)
-        self.step(NotJoined(peer))
-        assert peer not in self.out
-
-    @rule(peer=peers)
-    def wanted(self, peer: int) -> None:
-        self.step(BootstrapRequested(peer))
-
-    @rule(peer=peers)
-    def revoke(self, peer: int) -> None:
-        self.step(Revoke(peer))
-        assert peer not in self.out
-
-    @rule(peer=peers)
-    def gone(self, peer: int) -> None:
-        self.out.discard(peer)  # its connection and all that was sent on it are gone
-        self.said.pop(peer, None)
-        self.step(MemberDisconnected(peer))
-
-    @rule(node=st.integers(1, 5), seconds=st.sampled_from([0.0, 1.0]))
-    def ban(self, node: int, seconds: float) -> None:
-        self.now += seconds
-        name = f"n{node}"
-        knew, before = self.one.may_know_id(name), self.one.generation
-        self.banned.add(name)
-        self.step(Banned(frozenset({name}), before + 1))
-        if not self.one.ending:
-            assert self.one.generation == before + knew
-        assert all(self.nodes[peer] != name for peer in self.one.members())
-
-    @rule()
-    def changed(self) -> None:
-        self.step(AllowListsChanged())
-
-    @rule(seconds=st.sampled_from([0.1, STREAM_OVERLAP, 3.0, MIGRATION_TIMEOUT]))
-    def wait(self, seconds: float) -> None:
-        self.now += seconds
-        self.step(OverlayTick())
-        due = self.one.next_due()
-        assert due is None or due > self.now
-        assert all(self.now < until for peer, until in self.slow_until.items() if peer in self.out)
-
-    @precondition(lambda self: not self.one.ending)
-    @rule(really=st.integers(0, 5))
-    def end(self, really: int) -> None:
-        if not really:
-            self.step(EndSwarm())
-
-    @invariant()
-    def agrees(self) -> None:
-        if not hasattr(self, "one"):
-            return
-        assert self.out == {peer for peer in range(1, 7) if self.one.is_stream_stopped(peer)}
-        assert len(self.entered) <= 2
-        assert self.one.ending or self.one.mode != "standby" or not self.out
-        if not self.one.ending:
-            assert self.one.generation in self.entered
-        if self.one.ending and self.one.next_due() is None:
-            assert self.finished, "an end has a deadline"
+def test_a_ban_raises_the_generation_and_the_others_move():
+    swarm = Swarm(5)
+    swarm.one.suspend(4, swarm.now)
+    swarm.run(0.1)
+    swarm.invites.clear()
+    swarm.ban(2, 3)
+    assert (swarm.dismissed, swarm.stopped, swarm.entered) == ([2, 3], {0, 1}, {1, 2})
+    assert {invite.peer for invite in swarm.invites} == {0, 1, 4}
+    assert not {"2", "3"} & {one for invite in swarm.invites for one in invite.bootstrap}
+    assert not swarm.one.may_know_id("2")
+    swarm.join(0, 1)
+    assert swarm.entered == {2}, "nobody waits for a spoke in reserve"
 
 
-TestSwarms = Swarms.TestCase
-TestSwarms.settings = settings(max_examples=200, stateful_step_count=40, deadline=None)
+def test_a_member_that_does_not_migrate_returns_to_the_stream():
+    swarm = Swarm(3)
+    swarm.ban(2)
+    swarm.join(0)
+    swarm.run(MIGRATION_TIMEOUT)
+    assert (swarm.stopped, swarm.entered) == ({0}, {2})
+
+
+def test_only_the_ban_of_a_node_that_knew_the_id_changes_it():
+    swarm = Swarm(2)
+    swarm.one.remove(1, swarm.now)
+    swarm.ban(9)
+    assert swarm.one.generation == 1
+    swarm.ban(1)
+    assert swarm.one.generation == 2
+
+
+def test_beyond_the_limit_every_node_counts_as_knowing_the_id(monkeypatch):
+    monkeypatch.setattr(overlay, "MAX_INFORMED_NODES", 1)
+    assert Swarm(2).one.may_know_id("9")
+
+
+def test_any_node_may_know_an_inherited_generation():
+    swarm = Swarm(inherited=True)
+    swarm.ban(9)
+    swarm.ban(8)
+    assert swarm.one.generation == 2
+
+
+def test_an_ending_swarm_waits_for_its_members_to_leave():
+    swarm = Swarm(2)
+    swarm.one.end(swarm.now)
+    swarm.admit(3)
+    swarm.report(0)
+    assert (swarm.dismissed, swarm.one.members(), swarm.stopped) == ([0, 1], [1], {1})
+    swarm.run(MIGRATION_TIMEOUT)
+    assert (swarm.finished, swarm.stopped, swarm.entered) == (True, set(), set())
+
+
+@pytest.mark.parametrize("seeds", range(4))
+def test_the_rules_hold_for_inputs_in_any_order(seeds):
+    for seed in range(100 * seeds, 100 * seeds + 100):
+        play(Random(seed))
+
+
+def play(rng):
+    swarm, banned, nodes, said = Swarm(), set(), {}, set()
+    one, claims = swarm.one, Swarm(12).places
+    for _ in range(200):
+        peer, now, seen = rng.randrange(12), swarm.now, len(swarm.invites)
+        match rng.randrange(14):
+            case 0 | 1 | 2 if peer not in one and (node := rng.choice((peer, peer, 1))) not in banned:
+                nodes[peer], version = node, rng.choice((1, 2, 3, 3, 3)) if node else 0
+                swarm.admit(
+                    peer, subscribes=rng.random() < 0.8, version=version, node=str(node), site=rng.choice(("", "a"))
+                )
+                if rng.random() < 0.5:
+                    said.add(peer)
+                    swarm.report(peer, True, place=claims[peer])
+            case 3 | 4:
+                said.add(peer)
+                swarm.join(peer)
+            case 5:
+                said.discard(peer)
+                swarm.report(peer, want=rng.random() < 0.5, linked=rng.random() < 0.5)
+            case 6 if one.reports_progress(peer) and rng.random() < 0.5:
+                one.on_late([peer], now)
+            case 6 if one.reports_progress(peer):
+                one.suspend(peer, now, slow=rng.random() < 0.5)
+            case 7:
+                one.remove(peer, now)
+                swarm.stopped.discard(peer)
+            case 8:
+                one.set_mode(rng.choice(("gossip", "hub", "standby")), now)
+            case 9 if rng.random() < 0.2:
+                banned.add(peer)
+                swarm.ban(peer)
+            case 10:
+                one.on_presence(peer, now, present=rng.random() < 0.5)
+            case 11 if peer in one:
+                one.on_subscribed(peer, now)
+            case 12 if rng.random() < 0.03:
+                one.end(now)
+            case 13:
+                swarm.run(rng.choice((0.1, STREAM_OVERLAP, LINK_TIMEOUT, MIGRATION_TIMEOUT)))
+        swarm.run()
+        for invite in swarm.invites[seen:]:
+            assert not {*map(str, banned), str(nodes[invite.peer])}.intersection(invite.bootstrap)
+        assert swarm.stopped <= said
+        assert not banned.intersection(map(nodes.get, one.members()))
+        assert one.ending or (one.generation in swarm.entered and len(swarm.entered) <= 2)
+        assert one.ending or one.mode != "standby" or not swarm.stopped
+        if swarm.finished:
+            break
+    swarm.run(MIGRATION_TIMEOUT)
+    assert swarm.stopped <= set(one.joined())
+    assert swarm.finished == one.ending

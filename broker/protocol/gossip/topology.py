@@ -1,0 +1,266 @@
+"""Decides who is whose neighbour in a gossip swarm: a tree below the hub, and a chain of spare links across it.
+
+A *site* is the members behind one public address. A member's parent is the first of these that has room:
+
+1. a member of its site, so that the site's line carries one copy;
+2. the hub, which feeds `HUB_CHILDREN` members, and each large site as far as its uplink allows;
+3. the best-ranked member that is nearest to the hub.
+
+When a member is removed, a leaf takes its place. The chain links each member with the one placed before it, which is on
+the same level of another branch, and it passes through each site once. It keeps the swarm connected without the hub.
+No change visits all members.
+"""
+
+from __future__ import annotations
+
+import heapq
+from bisect import bisect_left, insort
+from collections import deque
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from random import Random
+from typing import Final
+
+from broker.protocol.messages import Place
+
+__all__ = ["CHILDREN", "HUB_CHILDREN", "LARGE_SITE", "Node", "Topology"]
+
+HUB_CHILDREN: Final = 3
+"""The members that the hub feeds, besides one for each large site. Each costs its uplink a copy."""
+CHILDREN: Final = 3
+"""The most children of a member, and the most that all members of a site have at other sites."""
+LARGE_SITE: Final = 4
+"""The number of members from which the hub feeds a site itself, and avoids using the site's uplink for others."""
+HEIR_CANDIDATES: Final = 24
+"""The number of members among which a leaf is sought to take a place. Over half of all members are leaves."""
+
+_Key = tuple[int, bool, int, int, int, int, str]
+
+
+@dataclass(slots=True, eq=False)
+class Node:
+    """A member as the topology sees it. Members with a lower ``rank`` become parents first."""
+
+    id: str
+    site: str
+    rank: int = 0
+    max_children: int = CHILDREN
+    number: int = 0
+    """The position in the chain, which the members of a site share."""
+    parent: Node | None = field(default=None, repr=False)
+    children: list[Node] = field(default_factory=list, repr=False)
+
+
+@dataclass(slots=True)
+class _Site:
+    number: int
+    size: int = 0
+    uploads: int = 0
+    """The number of children at other sites."""
+    parents: list[_Key] = field(default_factory=list)
+
+
+class Topology:
+    """The assigned links of one gossip swarm. ``changed`` collects the NodeIds whose places may have changed.
+
+    Args:
+        max_sites: The most large sites that the hub feeds itself.
+        is_linked: Returns whether a member has shown that it can link with other spokes.
+    """
+
+    def __init__(self, hub: str, max_sites: int, rng: Random, is_linked: Callable[[str], bool]) -> None:
+        self.hub, self._max_sites, self._rng, self._is_linked = Node(hub, ""), max_sites, rng, is_linked
+        self.nodes: dict[str, Node] = {}
+        self.changed: dict[str, None] = {}
+        self._sites = {"": _Site(0)}
+        self._chain: list[tuple[int, str]] = []
+        self._parents: list[_Key] = []
+        """A heap of the members that had room for a child. Its entries are checked when they are taken."""
+
+    @property
+    def first(self) -> str | None:
+        """The member at the start of the chain, which has room for a further spare link."""
+        return self._chain[0][1] if self._chain else None
+
+    def place(self, node_id: str) -> Place:
+        """Return a member's neighbours."""
+        node = self.nodes[node_id]
+        parent, children = (node.parent or self.hub).id, tuple(child.id for child in node.children)
+        spares = tuple(other for other in self._beside(node) if other not in (node_id, parent, *children))
+        return Place(node.number, parent, children, spares)
+
+    def shares_site(self, node_id: str) -> bool:
+        """Return whether a member has a place, and others are behind its public address."""
+        return node_id in self.nodes and self._sites[self.nodes[node_id].site].size > 1
+
+    def sample(self, count: int) -> list[str]:
+        """Draw up to ``count`` members at random."""
+        return [node_id for _, node_id in self._rng.sample(self._chain, min(count, len(self._chain)))]
+
+    def add(self, node: Node, *, avoid: str | None = None) -> None:
+        """Give a member a place as a leaf, if possible not below the NodeId ``avoid``."""
+        self._enter(node, self._chain[-1][0] + 1 if self._chain else 1)
+        self._attach(node, avoid)
+        gateway = self._gateway(node)
+        if gateway.parent is not self.hub and self._is_large(node) and self._hub_has_room(node) and avoid is None:
+            self._move(gateway, self.hub)
+
+    def restore(self, claims: Iterable[tuple[Node, Place]]) -> None:
+        """Give members the places that an earlier hub gave them, as far as their claims obey the rules."""
+        children: dict[str, list[Node]] = {}
+        ordered = sorted(claims, key=lambda claim: claim[1].number)
+        for number, (node, place) in enumerate(ordered, 1):
+            self._enter(node, number)
+            children.setdefault(place.parent, []).append(node)
+        for top in (self.hub, *(node for node, _ in ordered)):
+            if top is not self.hub and top.parent is None:
+                self._attach(top)
+            waiting = deque([top])
+            while waiting:
+                parent = waiting.popleft()
+                for node in children.pop(parent.id, ()):
+                    has_room = self._hub_has_room(node) if parent is self.hub else self._has_room(parent, node)
+                    if node.parent is None and has_room:
+                        self._move(node, parent)
+                        waiting.append(node)
+
+    def remove(self, node_id: str) -> None:
+        """Take a member out, and give its place to a leaf."""
+        node = self.nodes.pop(node_id)
+        parent, site, orphans = node.parent, self._sites[node.site], list(node.children)
+        self._unchain(node)
+        heir = self._find_heir(node) if orphans else None
+        for member in (*orphans, node):
+            self._move(member, None)
+        if heir is not None:
+            self._unchain(heir)
+            heir.number = self._sites[heir.site].number = node.number
+            self._chain_in(heir)
+            self._move(heir, parent)
+        for orphan in sorted(orphans, key=lambda orphan: orphan.site != node.site):
+            if heir is None or (orphan is not heir and not self._has_room(heir, orphan)):
+                self._attach(orphan)
+            elif orphan is not heir:
+                self._move(orphan, heir)
+        site.size -= 1
+        if not site.size:
+            del self._sites[node.site]
+        for last in [one for one in self.hub.children if one.site == node.site] if site.size == 1 else ():
+            self._move(last, None)  # the hub may have fed it for the sake of its site
+            self._attach(last)
+
+    def _find_heir(self, node: Node) -> Node | None:
+        """Return the best leaf of a member's site or, if the member was alone there, the best leaf that is alone."""
+        if mates := self._sites[node.site].size - 1:
+            start = bisect_left(self._chain, (node.number, ""))
+            drawn = self._rng.sample(range(start, start + mates), min(mates, HEIR_CANDIDATES))
+            candidates = [self._chain[index][1] for index in drawn]
+        else:
+            candidates = [other for other in self.sample(HEIR_CANDIDATES) if not self.shares_site(other)]
+        leaves = (self.nodes[other] for other in candidates if not self.nodes[other].children)
+        return min(leaves, key=lambda leaf: (not self._is_linked(leaf.id), leaf.rank, -leaf.number), default=None)
+
+    # -- the chain
+
+    def _enter(self, node: Node, number: int) -> None:
+        site = self._sites.setdefault(node.site, _Site(number))
+        site.size += 1
+        self.nodes[node.id], node.number = node, site.number
+        self._chain_in(node)
+
+    def _beside(self, node: Node) -> list[str]:
+        """Return a member's NodeId between those of its neighbours in the chain."""
+        index = bisect_left(self._chain, (node.number, node.id))
+        return [node_id for _, node_id in self._chain[max(index - 1, 0) : index + 2]]
+
+    def _chain_in(self, node: Node) -> None:
+        insort(self._chain, (node.number, node.id))
+        self.changed |= dict.fromkeys(self._beside(node))
+
+    def _unchain(self, node: Node) -> None:
+        self.changed |= dict.fromkeys(self._beside(node))
+        del self._chain[bisect_left(self._chain, (node.number, node.id))]
+
+    # -- the tree
+
+    def _is_large(self, node: Node) -> bool:
+        return self._sites[node.site].size >= LARGE_SITE
+
+    def _hub_has_room(self, node: Node) -> bool:
+        is_large = self._is_large(node)
+        alike = sum(self._is_large(child) == is_large for child in self.hub.children)
+        is_full = len(self.hub.children) >= self._max_sites + HUB_CHILDREN  # sites grow and shrink in their places
+        return not is_full and alike < (self._max_sites if is_large else HUB_CHILDREN)
+
+    def _has_room(self, parent: Node, child: Node) -> bool:
+        has_uplink = parent.site == child.site or self._sites[parent.site].uploads < CHILDREN
+        return has_uplink and len(parent.children) < parent.max_children
+
+    @staticmethod
+    def _gateway(node: Node) -> Node:
+        """Return the member through which events enter a member's site."""
+        while node.parent is not None and node.parent.site == node.site:
+            node = node.parent
+        return node
+
+    def _attach(self, node: Node, avoid: str | None = None) -> None:
+        parent = self._best(self._sites[node.site].parents, node, avoid)
+        mates = (self.nodes[other] for other in self._beside(node) if other != avoid and not node.children)
+        full = next((mate for mate in mates if mate.site == node.site and mate.children and self._key(mate)), None)
+        if parent is None and full is not None:  # the newcomer takes over one of its children
+            self._move(full.children[-1], node)
+            parent = full
+        if parent is None and not (self._hub_has_room(node) and avoid != self.hub.id):
+            parent = self._best(self._parents, node, avoid)
+        self._move(node, parent or self.hub)
+
+    def _move(self, node: Node, parent: Node | None) -> None:
+        before, node.parent = node.parent, parent
+        if before is not None:
+            before.children.remove(node)
+            self._sites[before.site].uploads -= before.site != node.site
+        if parent is not None:
+            parent.children.append(node)
+            self._sites[parent.site].uploads += parent.site != node.site
+        for member in filter(None, (before, parent, node)):
+            self.changed[member.id] = None
+            if member is not parent and member.id in self.nodes:
+                self._offer(member)
+
+    def _key(self, node: Node) -> _Key | None:
+        """Return a member's order among the possible parents, or None while it has no path to the hub."""
+        lines = hops = 0
+        above = node
+        while above.parent is not None:
+            lines, hops, above = lines + (above.site != above.parent.site), hops + 1, above.parent
+        key = node.rank, self._is_large(node), lines, hops, len(node.children), node.number, node.id
+        return key if above is self.hub else None
+
+    def _offer(self, node: Node) -> None:
+        """List a member as a possible parent, with the lowest key, which `_best` corrects."""
+        site = self._sites[node.site]
+        for heap, size in ((self._parents, len(self.nodes)), (site.parents, site.size)):
+            heapq.heappush(heap, (0, False, 0, 0, 0, 0, node.id))
+            if len(heap) > 2 * size:
+                heap[:] = sorted({key[-1]: key for key in sorted(heap, reverse=True) if key[-1] in self.nodes}.values())
+
+    def _best(self, heap: list[_Key], child: Node, avoid: str | None) -> Node | None:
+        """Return the first member in a heap of possible parents that can take ``child``."""
+        found, skipped = None, []
+        while heap and found is None:
+            node = self.nodes.get(heap[0][-1])
+            if (
+                node is None
+                or not self._has_room(node, child)
+                or (heap is not self._parents and node.site != child.site)
+            ):
+                heapq.heappop(heap)
+            elif node.id == avoid or (key := self._key(node)) is None:
+                skipped.append(heapq.heappop(heap))
+            elif key == heap[0]:
+                found = node
+            else:
+                heapq.heapreplace(heap, key)
+        for key in skipped:
+            heapq.heappush(heap, key)
+        return found

@@ -1,0 +1,121 @@
+"""The assigned links of a swarm: a shallow tree that enters each site once, and a chain that needs no hub."""
+
+from collections import Counter
+from random import Random
+
+import pytest
+
+from broker.protocol.gossip.topology import CHILDREN, HUB_CHILDREN, LARGE_SITE, Node, Topology
+from broker.protocol.messages import Place
+
+HUB = "hub"
+
+
+def build(sites, max_sites=8, is_linked=lambda _: True):
+    topology = Topology(HUB, max_sites, Random(1), is_linked)
+    for number, site in enumerate(sites):
+        topology.add(Node(f"n{number}", f"s{site}"))
+    return topology
+
+
+def places(topology):
+    return {node_id: topology.place(node_id) for node_id in topology.nodes}
+
+
+def depth(topology):
+    level, levels, reached = topology.hub.children, 0, 0
+    while level:
+        level, levels, reached = [child for node in level for child in node.children], levels + 1, reached + len(level)
+    assert reached == len(topology.nodes), "every member has a path to the hub"
+    return levels
+
+
+def copies_down(topology):
+    return Counter(node.site for node in topology.nodes.values() if node.parent.site != node.site)
+
+
+def assert_sound(topology):
+    depth(topology)
+    known = places(topology)
+    for node_id, place in known.items():
+        assert len(place.children) <= topology.nodes[node_id].max_children
+        assert len(place.spares) <= 2
+        assert all(known[child].parent == node_id for child in place.children)
+        assert all(node_id in known[spare].spares for spare in place.spares)
+    reached, waiting = {HUB}, list(known)[:1]
+    for node_id in waiting:
+        waiting += set(known[node_id].neighbours) - reached
+        reached.update(known[node_id].neighbours, [node_id])
+    assert reached == {HUB, *known}, "the members are connected without the hub"
+
+
+def test_a_thousand_members_fill_six_levels_and_spares_have_other_parents():
+    topology = build(range(1_000))
+    assert_sound(topology)
+    assert (len(topology.hub.children), depth(topology)) == (HUB_CHILDREN, 6)
+    known = places(topology)
+    assert all(known[spare].parent != one.parent for one in known.values() if one.parent != HUB for spare in one.spares)
+
+
+@pytest.mark.parametrize(("shops", "fed_by_hub"), [(4, 4), (8, 8)])
+def test_the_hub_feeds_each_large_site_once_in_whichever_order_devices_come(shops, fed_by_hub):
+    topology = build([*range(shops)] * (LARGE_SITE + 2))
+    assert set(copies_down(topology).values()) == {1}
+    assert len(topology.hub.children) == fed_by_hub
+
+
+def test_sites_beyond_the_hubs_uplink_feed_each_other():
+    topology = build(sorted([*range(40)] * 6))
+    assert set(copies_down(topology).values()) == {1}
+    assert len(topology.hub.children) <= 8 + HUB_CHILDREN
+
+
+def test_a_leaf_that_can_link_takes_the_place_of_a_member_that_leaves():
+    topology = build(range(20), is_linked="n13".__eq__)
+    before = topology.place("n0")
+    topology.remove("n0")
+    assert topology.place("n13") == before
+
+
+def test_a_member_with_a_worse_rank_stays_a_leaf():
+    topology = build(range(3))
+    topology.add(slow := Node("slow", "slow", rank=1))
+    for number in range(100):
+        topology.add(Node(f"m{number}", f"m{number}"))
+    assert not slow.children
+
+
+@pytest.mark.parametrize("sites", [10**9, 100, 12, 1])
+@pytest.mark.parametrize("seed", range(3))
+def test_churn_keeps_the_rules_and_changes_few_places(sites, seed):
+    rng = Random(seed)
+    topology = build(rng.randrange(sites) for _ in range(150))
+    for number in range(300):
+        before, topology.changed = places(topology), {}
+        topology.remove(rng.choice(list(before)))
+        topology.add(Node(f"m{number}", f"s{rng.randrange(sites)}", max_children=rng.choice((2, 3, 3))))
+        moved = {one for one, place in places(topology).items() if before.get(one) != place}
+        assert moved <= topology.changed.keys()
+        assert len(moved) <= 20
+    assert_sound(topology)
+    assert depth(topology) <= 12
+    assert len(topology.hub.children) <= 8 + 2 * HUB_CHILDREN
+    assert copies_down(topology).total() <= 1.1 * len(copies_down(topology))
+    uploads = Counter(one.site for one in topology.nodes.values() for child in one.children if child.site != one.site)
+    assert max(uploads.values(), default=0) <= CHILDREN
+
+
+def test_claims_restore_every_link():
+    rng = Random(1)
+    old, new = build(rng.randrange(150) for _ in range(200)), build([])
+    new.restore((Node(one.id, one.site), old.place(one.id)) for one in rng.sample(list(old.nodes.values()), 200))
+    assert all({*new.place(one).neighbours} == {*place.neighbours} for one, place in places(old).items())
+
+
+@pytest.mark.parametrize("parent", [HUB, "n0", "n{}", "nobody"])
+def test_false_claims_break_no_rule(parent):
+    topology = build([])
+    topology.restore((Node(f"n{n}", f"s{n}"), Place(2**53, parent.format(n ^ 1))) for n in range(50))
+    assert_sound(topology)
+    assert len(topology.hub.children) == HUB_CHILDREN
+    assert max(place.number for place in places(topology).values()) == 50
