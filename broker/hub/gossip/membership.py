@@ -97,7 +97,12 @@ class SwarmMembership:
             int(min(context.uplink.bandwidth(self._clock.monotonic()) / SITE_BANDWIDTH, MAX_SITES)), HUB_CHILDREN
         )
         return Overlay(
-            context.node_id, generation, context.rng, inherited=inherited, mode=self._selector.mode, max_sites=sites
+            context.node_id,
+            generation,
+            context.rng.sample,
+            inherited=inherited,
+            mode=self._selector.mode,
+            max_sites=sites,
         )
 
     @property

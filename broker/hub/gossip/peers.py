@@ -119,7 +119,7 @@ class GossipPeers:
         reach if it has no direct path even to the hub, or if its router changes ports.
         """
         session, stats = self.sessions[peer], self._transport.stats(peer)
-        if stats is None or stats.path != "direct" or session.registration.gossip is None:
+        if stats is None or stats.path != "direct" or not stats.remote_addr or session.registration.gossip is None:
             return None, stats.rtt if stats else 0.0, True
         own = session.registration.gossip.addrs
         if (contact := self._contacts.get(session.node_id)) is not None:  # it may have registered through a relay

@@ -25,16 +25,15 @@ other spoke is served by stream. A ``peer`` is a connection; of several with one
 
 from __future__ import annotations
 
-import heapq
 import math
 from collections import Counter, deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
-from itertools import count, islice
-from random import Random
-from typing import Any, Final, Literal, NamedTuple
+from itertools import islice
+from typing import Final, Literal, NamedTuple
 
-from broker.protocol.gossip.topology import CHILDREN, HUB_CHILDREN, Node, Topology
+from broker.protocol.gossip.timers import Timers
+from broker.protocol.gossip.topology import CHILDREN, HUB_CHILDREN, Node, Sample, Topology
 from broker.protocol.messages import Mode, Place, SwarmStateMessage
 
 __all__ = ["Action", "AllowPeers", "Effect", "Invite", "Member", "Overlay"]
@@ -42,7 +41,7 @@ __all__ = ["Action", "AllowPeers", "Effect", "Invite", "Member", "Overlay"]
 CONTACTS: Final = 3
 """The number of members, drawn at random, through which a spoke joins a swarm while it has no hub."""
 PLACEMENT_DELAY: Final = 0.05
-"""Seconds for which newcomers are collected, so that the best of them get the places near the hub."""
+"""Seconds for which a swarm's first members are collected, so that the best of them get the places near the hub."""
 INVITATION_INTERVAL: Final = 0.02
 """Seconds between two turns of invitations. All at once would overflow the queue of the hub's uplink."""
 INVITATIONS_PER_TURN: Final = 20
@@ -144,36 +143,6 @@ class Member:
     stream_stopped: bool = False
 
 
-class _Timers:
-    """Calls that are due at a time. Setting a call again replaces its time."""
-
-    def __init__(self) -> None:
-        self.due: dict[tuple[Any, ...], float] = {}
-        self._heap: list[tuple[float, int, tuple[Any, ...]]] = []
-        self._serial = count()
-
-    def set(self, at: float, *call: Any) -> None:
-        self.due[call] = at
-        heapq.heappush(self._heap, (at, next(self._serial), call))
-
-    def by(self, at: float, *call: Any) -> None:
-        if at < self.due.get(call, math.inf):
-            self.set(at, *call)
-
-    def cancel(self, *call: Any) -> None:
-        self.due.pop(call, None)
-
-    def next_due(self) -> float | None:
-        while self._heap and self.due.get(self._heap[0][2]) != self._heap[0][0]:
-            heapq.heappop(self._heap)
-        return self._heap[0][0] if self._heap else None
-
-    def run(self, now: float) -> None:
-        while (at := self.next_due()) is not None and at <= now:
-            del self.due[call := self._heap[0][2]]
-            call[0](*call[1:], now)
-
-
 class Overlay:
     """The membership of one topic's gossip swarm. After each input, and at `next_due`, carry out what `poll` returns.
 
@@ -184,15 +153,17 @@ class Overlay:
         max_sites: The most large sites that the hub feeds itself.
     """
 
-    def __init__(self, hub: str, generation: int, rng: Random, *, inherited: bool, mode: Mode, max_sites: int) -> None:
+    def __init__(
+        self, hub: str, generation: int, sample: Sample, *, inherited: bool, mode: Mode, max_sites: int
+    ) -> None:
         self._hub, self.generation, self.ending = hub, generation, False
         self.mode: Mode = mode
         self._entered = [generation]
         self._effects: list[Effect] = [Action("join", generation)]
-        self._timers = _Timers()
+        self._timers = Timers()
         self._members: dict[int, Member] = {}
         self._by_node: dict[str, Member] = {}
-        self._topology = Topology(hub, max_sites, rng, lambda node_id: self._by_node[node_id].linked)
+        self._topology = Topology(hub, max_sites, sample, lambda node_id: self._by_node[node_id].linked)
         self._hubs: dict[Member, tuple[str, ...]] = {}
         """The other hubs, each with the spoke of its own that links with this hub's first."""
         self._first: str | None = None
@@ -203,7 +174,7 @@ class Overlay:
         self._last_in_reserve: deque[Member] = deque(maxlen=2)
         self._uninvited: dict[Member, bool] = {}
         """The members that wait for their turn of invitations, and whether they get one even without a new place."""
-        self._next_turn = self._placed_at = -math.inf
+        self._next_turn = -math.inf
         self._joining: set[Member] = set()
         self._founders: set[Member] = set()
         """The subscribers from before the first joined that have yet to join, and have not been at fault."""
@@ -477,7 +448,7 @@ class Overlay:
     def end(self, now: float) -> None:
         """Dismiss all members, because the topic returns to streams."""
         if not self.ending:
-            self.ending, self._timers = True, _Timers()
+            self.ending, self._timers = True, Timers()
             self._timers.set(now + MIGRATION_TIMEOUT, self._finish_migration)
             self._uninvited.clear()
             self._founders.clear()
@@ -549,8 +520,7 @@ class Overlay:
     def _seek_place(self, member: Member, now: float, avoid: str | None = None) -> None:
         if member.version and not self._has_place(member):
             self._unplaced[member] = avoid
-            since = self._placed_at if self._topology.nodes and not self._claims else now
-            self._timers.by(max(since + PLACEMENT_DELAY, now), self._place_newcomers)
+            self._timers.by(now if self._topology.nodes else now + PLACEMENT_DELAY, self._place_newcomers)
 
     def _vacate(self, member: Member) -> None:
         if self._has_place(member):
@@ -575,7 +545,7 @@ class Overlay:
     def _place_newcomers(self, now: float) -> None:
         if self.ending:
             return
-        waiting, self._unplaced, self._placed_at = self._unplaced, {}, now
+        waiting, self._unplaced = self._unplaced, {}
         sizes = Counter(member.site for member in waiting if member.site)
         for member in sorted(waiting, key=lambda one: (-max(sizes[one.site or ""], 1), one.rank, one.round_trip)):
             if not self._in_reserve(member) and member not in self._claims:

@@ -16,14 +16,13 @@ from __future__ import annotations
 import heapq
 from bisect import bisect_left, insort
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from random import Random
-from typing import Final
+from typing import Any, Final
 
 from broker.protocol.messages import Place
 
-__all__ = ["CHILDREN", "HUB_CHILDREN", "LARGE_SITE", "Node", "Topology"]
+__all__ = ["CHILDREN", "HUB_CHILDREN", "LARGE_SITE", "Node", "Sample", "Topology"]
 
 HUB_CHILDREN: Final = 3
 """The members that the hub feeds, besides one for each large site. Each costs its uplink a copy."""
@@ -34,6 +33,8 @@ LARGE_SITE: Final = 4
 HEIR_CANDIDATES: Final = 24
 """The number of members among which a leaf is sought to take a place. Over half of all members are leaves."""
 
+Sample = Callable[[Sequence[Any], int], list[Any]]
+"""A function like ``random.sample``."""
 _Key = tuple[int, bool, int, int, int, int, str]
 
 
@@ -68,8 +69,8 @@ class Topology:
         is_linked: Returns whether a member has shown that it can link with other spokes.
     """
 
-    def __init__(self, hub: str, max_sites: int, rng: Random, is_linked: Callable[[str], bool]) -> None:
-        self.hub, self._max_sites, self._rng, self._is_linked = Node(hub, ""), max_sites, rng, is_linked
+    def __init__(self, hub: str, max_sites: int, sample: Sample, is_linked: Callable[[str], bool]) -> None:
+        self.hub, self._max_sites, self._sample, self._is_linked = Node(hub, ""), max_sites, sample, is_linked
         self.nodes: dict[str, Node] = {}
         self.changed: dict[str, None] = {}
         self._sites = {"": _Site(0)}
@@ -95,7 +96,7 @@ class Topology:
 
     def sample(self, count: int) -> list[str]:
         """Draw up to ``count`` members at random."""
-        return [node_id for _, node_id in self._rng.sample(self._chain, min(count, len(self._chain)))]
+        return [node_id for _, node_id in self._sample(self._chain, min(count, len(self._chain)))]
 
     def add(self, node: Node, *, avoid: str | None = None) -> None:
         """Give a member a place as a leaf, if possible not below the NodeId ``avoid``."""
@@ -153,7 +154,7 @@ class Topology:
         """Return the best leaf of a member's site or, if the member was alone there, the best leaf that is alone."""
         if mates := self._sites[node.site].size - 1:
             start = bisect_left(self._chain, (node.number, ""))
-            drawn = self._rng.sample(range(start, start + mates), min(mates, HEIR_CANDIDATES))
+            drawn = self._sample(range(start, start + mates), min(mates, HEIR_CANDIDATES))
             candidates = [self._chain[index][1] for index in drawn]
         else:
             candidates = [other for other in self.sample(HEIR_CANDIDATES) if not self.shares_site(other)]

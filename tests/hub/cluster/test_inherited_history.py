@@ -4,7 +4,7 @@ import pytest
 
 from broker import connect, keys
 from broker.errors import Refused
-from broker.hub.gossip.invitations import Invitations
+from broker.hub.cluster.history import HistoryExchange
 from broker.hub.spokes import registrations
 from tests.groups.test_store_loss import replace_store, store_command
 from tests.hub.cluster.rig import before_history_report, has_history_report, invite_ticket
@@ -59,14 +59,18 @@ async def test_a_hub_that_has_just_joined_knows_of_all_earlier_events(tmp_path):
 
 async def test_history_is_unknown_until_the_other_hub_has_reported_it(tmp_path, monkeypatch):
     monkeypatch.setattr("broker.hub.hub.HISTORY_TIMEOUT", 0)
-    monkeypatch.setattr(Invitations, "send_pending", lambda *_: None)  # the invitations are delayed
+    delayed = []
+    monkeypatch.setattr(HistoryExchange, "on_hub_connected", lambda *arguments: delayed.append(arguments))
     async with a_hub(data=tmp_path / "first") as first:
         await publish(first, "jobs.1")
         async with joined(first, tmp_path) as second:
             assert await verdict(second, "jobs.*", since="start") == "unknown"
             assert await verdict(second, "jobs.*") == "complete"
             monkeypatch.undo()
+            for exchange, hub in delayed:
+                exchange.on_hub_connected(hub)
             first.router.flush_all()
+            second.router.flush_all()
             await until(lambda: not second.router.topics.watermarks.inherited.joining)
             assert await verdict(second, "jobs.*", since="start") in ("complete", "repaired(1)")
 

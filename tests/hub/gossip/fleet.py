@@ -1,4 +1,4 @@
-"""A hub with many distant ``gossip/2`` subscribers, without a network and on a manual clock (tests/fuzz/endpoint.py).
+"""A hub with many distant ``gossip/3`` subscribers, without a network and on a manual clock (tests/fuzz/endpoint.py).
 
 The subscribers do only what a test tells them to."""
 
@@ -12,7 +12,7 @@ import orjson
 from broker.config import HubConfig
 from broker.hub.gossip.swarms import STANDBY_SUBSCRIBERS
 from broker.protocol.codec import encode
-from broker.protocol.wire import GOSSIP, MANAGED_GOSSIP
+from broker.protocol.wire import ASSIGNED_GOSSIP, GOSSIP, MANAGED_GOSSIP
 from tests.clock import ManualClock
 from tests.fuzz.endpoint import FakeEndpoint, FakeSwarm
 from tests.fuzz.hub import router_on
@@ -37,7 +37,7 @@ class Fleet:
         self.router = router_on(self.endpoint, HubConfig(open=True, http="", **tables), self.clock)
         self.newest: dict[tuple[int, str], int] = {}
         for conn in MEMBERS:
-            self.connect(conn, GOSSIP, MANAGED_GOSSIP)
+            self.connect(conn, GOSSIP, MANAGED_GOSSIP, ASSIGNED_GOSSIP)
             self.subscribe(conn)
         self.connect(PUBLISHER)
 
@@ -93,6 +93,10 @@ class Fleet:
         """Return the last ``topic.swarm`` that a connection was sent, or an empty dict."""
         return next((message["detail"] for message in reversed(self.received(conn, "topic.swarm"))), {})
 
+    def place(self, conn: int) -> dict[str, Any]:
+        """Return the last place that a connection was given."""
+        return next(filter(None, (one["detail"].get("place") for one in reversed(self.received(conn, "topic.swarm")))))
+
     @property
     def swarm(self) -> FakeSwarm:
         (swarm,) = self.endpoint.swarms.values()
@@ -104,9 +108,11 @@ class Fleet:
     # -- what members do
 
     def join(self, *, pin: bool = False) -> None:
+        self.run_until(lambda: all(map(self.invitation, MEMBERS)))
         for conn in MEMBERS:
             generation = self.invitation(conn)["generation"]
             flags = {"joined": True, "linked": True, "pin": pin and conn == MEMBERS[0]}
+            flags["parent"] = self.place(conn)["parent"]
             self.send_message(conn, "topic.swarm", topic="a", generation=generation, **flags)
 
     def leave(self) -> None:

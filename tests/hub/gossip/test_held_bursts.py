@@ -16,7 +16,7 @@ def in_cluster():
     fleet = Fleet()
     fleet.router.cluster.add(Ticket(node(HUB)))
     fleet.router.links.trust_hubs()
-    fleet.connect(HUB, GOSSIP, MANAGED_GOSSIP, CLUSTER_CAPABILITY, LINKED_TOPICS)
+    fleet.connect(HUB, ASSIGNED_GOSSIP, GOSSIP, MANAGED_GOSSIP, CLUSTER_CAPABILITY, LINKED_TOPICS)
     fleet.send_message(HUB, "hub.history", step="joined")
     return fleet
 
@@ -80,7 +80,7 @@ def after_exit():
     """Return a fleet whose hub holds a large event, which its publisher announced before it closed."""
     fleet = Fleet()
     fleet.router.closed(MEMBER, 0, "closed by the spoke", True)
-    fleet.connect(MEMBER, GOSSIP, MANAGED_GOSSIP, BEGIN, PENDING)
+    fleet.connect(MEMBER, ASSIGNED_GOSSIP, GOSSIP, MANAGED_GOSSIP, BEGIN, PENDING)
     fleet.subscribe(MEMBER)
     fleet.publish(size=900_000)
     fleet.send_message(PUBLISHER, "topic.head", topic="a", epoch=EPOCH, seq=1, first=1, acked=0)

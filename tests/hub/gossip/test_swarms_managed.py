@@ -7,10 +7,11 @@ import pytest
 from broker.config import AccessConfig, LimitsConfig, ScopeConfig, TopicsConfig
 from broker.hub.gossip.feed import MAX_SWARM_FIRST
 from broker.hub.gossip.forwarding import MAX_WAITING_EVENTS
+from broker.hub.gossip.peers import MAX_UNUSED_PEERS
 from broker.hub.gossip.swarms import STANDBY_TIMEOUT
 from broker.protocol.gossip.mode import RETURN_DELAY
 from broker.protocol.gossip.progress import MAX_SILENCE, WINDOW_BYTES
-from broker.protocol.wire import GOSSIP
+from broker.protocol.wire import ASSIGNED_GOSSIP, GOSSIP, MANAGED_GOSSIP
 from tests.hub.gossip.fleet import MEMBERS, PUBLISHER, Fleet, node
 from tests.hub.gossip.rig import EPOCH
 
@@ -117,6 +118,61 @@ async def test_the_quiet_time_before_a_second_burst_does_not_count() -> None:
     fleet.run(RETURN_DELAY - 1.0)
     assert fleet.invitation()["mode"] == "hub"
     fleet.run_until(lambda: fleet.invitation()["mode"] == "standby", 4.0)
+
+
+def allowed(fleet, conn):
+    peers = set()
+    for message in fleet.received(conn, "hub.peers"):
+        peers = peers.union(message["detail"]["add"]).difference(message["detail"]["remove"])
+    return peers
+
+
+async def test_a_members_peer_list_has_its_neighbours_and_stays_short_while_others_come_and_go():
+    fleet = Fleet()
+    fleet.stand_by()
+    for conn in range(OTHER, OTHER + 150):
+        fleet.connect(conn, GOSSIP, MANAGED_GOSSIP, ASSIGNED_GOSSIP)
+        fleet.subscribe(conn)
+        fleet.run(0.02)
+        fleet.send_message(conn, "__unsubscribe", topics=["a"])
+    fleet.run(0.2)
+    for conn in MEMBERS:
+        place, peers = fleet.place(conn), allowed(fleet, conn)
+        assert peers >= {place["parent"], *place["children"], *place["spares"]}
+        assert len(peers) <= MAX_UNUSED_PEERS + 2
+
+
+@pytest.mark.parametrize(("addr", "fed"), [("192.0.2.1:{}", 1), ("[2001:db8::{}]:1", 1), ("[2001:db8:{}::1]:1", 3)])
+async def test_the_hub_feeds_one_member_of_a_site(addr, fed):
+    fleet = Fleet()
+    fleet.endpoint.remote_addr = addr
+    fleet.stand_by()
+    assert len(fleet.swarm.neighbours()) == fed
+
+
+async def test_a_restarted_hub_lets_the_swarm_stand_by_and_cuts_no_link():
+    old, new = Fleet(), Fleet()
+    old.stand_by()
+    for conn in reversed(MEMBERS):
+        place = old.place(conn)
+        state = {"joined": True, "linked": True, "parent": place["parent"], "place": place, "mode": "standby"}
+        new.send_message(conn, "topic.swarm", topic="a", generation=old.invitation()["generation"], **state)
+    new.run(2 * RETURN_DELAY, step=0.5)
+    for conn in MEMBERS:
+        place = new.place(conn)
+        assert (place["parent"], new.invitation(conn)["mode"]) == (old.place(conn)["parent"], "standby")
+        assert {*place["children"], *place["spares"]} <= set(new.received(conn, "hub.peers")[0]["detail"]["add"])
+
+
+async def test_a_late_member_gets_another_parent_before_it_gets_a_stream():
+    fleet, late = Fleet(), MEMBERS[-1]
+    fleet.stand_by()
+    parent = fleet.place(late)["parent"]
+    fleet.burst()
+    fleet.run(0.2)
+    fleet.confirm(MEMBERS[:-1])
+    fleet.run_until(lambda: fleet.place(late)["parent"] != parent, 2.0)
+    assert not fleet.invitation(late)["reserve"]
 
 
 # -- publishers from before the move

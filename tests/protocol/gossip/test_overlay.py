@@ -30,7 +30,7 @@ class Swarm:
     """An overlay on a clock, with a record of its effects. The connection N has the NodeId "N"."""
 
     def __init__(self, count=0, *, mode="hub", inherited=False, join=True, **member):
-        self.one = Overlay(HUB, 1, Random(1), inherited=inherited, mode=mode, max_sites=8)
+        self.one = Overlay(HUB, 1, Random(1).sample, inherited=inherited, mode=mode, max_sites=8)
         self.now, self.finished = 0.0, False
         self.invites, self.last, self.places, self.allowed = [], {}, {}, {}
         self.stopped, self.entered, self.dismissed = set(), set(), []

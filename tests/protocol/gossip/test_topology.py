@@ -12,7 +12,7 @@ HUB = "hub"
 
 
 def build(sites, max_sites=8, is_linked=lambda _: True):
-    topology = Topology(HUB, max_sites, Random(1), is_linked)
+    topology = Topology(HUB, max_sites, Random(1).sample, is_linked)
     for number, site in enumerate(sites):
         topology.add(Node(f"n{number}", f"s{site}"))
     return topology
