@@ -4,7 +4,15 @@ import pytest
 
 from broker.hub.gossip.forwarding import STREAM_HEAD_DELAYS
 from broker.protocol.ticket import Ticket
-from broker.protocol.wire import BEGIN, CLUSTER_CAPABILITY, GOSSIP, LINKED_TOPICS, MANAGED_GOSSIP, PENDING
+from broker.protocol.wire import (
+    ASSIGNED_GOSSIP,
+    BEGIN,
+    CLUSTER_CAPABILITY,
+    GOSSIP,
+    LINKED_TOPICS,
+    MANAGED_GOSSIP,
+    PENDING,
+)
 from tests.hub.gossip.fleet import MEMBERS, PUBLISHER, Fleet, node
 from tests.hub.gossip.rig import EPOCH, event
 
@@ -16,7 +24,7 @@ def in_cluster():
     fleet = Fleet()
     fleet.router.cluster.add(Ticket(node(HUB)))
     fleet.router.links.trust_hubs()
-    fleet.connect(HUB, ASSIGNED_GOSSIP, GOSSIP, MANAGED_GOSSIP, CLUSTER_CAPABILITY, LINKED_TOPICS)
+    fleet.connect(HUB, GOSSIP, MANAGED_GOSSIP, CLUSTER_CAPABILITY, LINKED_TOPICS)
     fleet.send_message(HUB, "hub.history", step="joined")
     return fleet
 
