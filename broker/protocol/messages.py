@@ -398,12 +398,16 @@ class Contact:
 
 @dataclass(frozen=True)
 class Place:
-    """The neighbours that a hub has assigned to a gossip swarm member, and its ``number`` in the chain of spares."""
+    """The neighbours that a hub has assigned to a gossip swarm member, and its ``number`` in the chain of spares.
+
+    In a swarm that is not ``small``, a member whose only link is to the hub has not joined.
+    """
 
     number: Number
     parent: Id
     children: Annotated[tuple[Id, ...], Field(max_length=MAX_CONTACTS, fail_fast=True)] = ()
     spares: Annotated[tuple[Id, ...], Field(max_length=MAX_CONTACTS, fail_fast=True)] = ()
+    small: Flag = False
 
     @property
     def neighbours(self) -> tuple[str, ...]:

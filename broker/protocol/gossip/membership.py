@@ -327,8 +327,8 @@ class _Generation:
         if invitation.place is not None or invitation.patience is None:
             self.place, self.is_assigned = invitation.place, invitation.place is not None
             self.contacts = invitation.bootstrap if self.is_assigned else ()
-        named = invitation.bootstrap if self.place is None else [self.place.parent]
-        self.needs_spoke = self.managed and not any(peer in invitation.hubs for peer in named)
+        hub_suffices = self.place.small if self.place else not set(invitation.hubs).isdisjoint(invitation.bootstrap)
+        self.needs_spoke = self.managed and not hub_suffices
         self._update_isolation(now)
 
     def assign(self, patience: float) -> list[Effect]:

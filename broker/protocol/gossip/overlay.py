@@ -705,6 +705,8 @@ class Overlay:
             self._effects.append(Invite(peer, (self._hub, *filter(None, [self._topology.first]))))
             return
         place = self._topology.place(member.node_id) if self._has_place(member) else None
+        if place is not None and len(self) <= HUB_CHILDREN:
+            place = replace(place, small=True)
         if place is not None and member.node_id == self._first:
             foreign = (one for spokes in self._hubs.values() for one in spokes if one not in self._by_node)
             place = replace(place, spares=(*place.spares, *islice(foreign, CONTACTS)))

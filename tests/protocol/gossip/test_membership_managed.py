@@ -127,3 +127,9 @@ def test_without_a_hub_it_replaces_a_lost_link_and_later_claims_its_place():
     machine.handle(NeighbourChanged("x", "contact", True), 2.0)
     (report,) = machine.handle(HubUp(), 3.0)
     assert (report.place, report.mode) == (Place(7, "parent", ("child",), ("spare", "contact")), "standby")
+
+
+@pytest.mark.parametrize("small", [True, False])
+def test_a_link_with_the_hub_alone_suffices_only_in_a_small_swarm(small):
+    invitation = Invited("x", 1, (HUB,), (HUB,), "hub", place=Place(1, HUB, small=small), patience=0.0)
+    assert invited(invitation, HUB).joined == small
