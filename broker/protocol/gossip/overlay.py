@@ -547,7 +547,7 @@ class Overlay:
             return
         waiting, self._unplaced = self._unplaced, {}
         sizes = Counter(member.site for member in waiting if member.site)
-        for member in sorted(waiting, key=lambda one: (-max(sizes[one.site or ""], 1), one.rank, one.round_trip)):
+        for member in sorted(waiting, key=lambda one: (one.rank, sizes[one.site or ""] > 1, one.round_trip)):
             if not self._in_reserve(member) and member not in self._claims:
                 self._topology.add(_node(member), avoid=waiting[member])
         self._note_changes()

@@ -4,7 +4,7 @@ A *site* is the members behind one public address. A member's parent is the firs
 
 1. a member of its site, so that the site's line carries one copy;
 2. the hub, which feeds `HUB_CHILDREN` members, and each large site as far as its uplink allows;
-3. the best-ranked member that is nearest to the hub.
+3. the member that is nearest to the hub, preferably one with a good rank and a line of its own.
 
 When a member is removed, a leaf takes its place. The chain links each member with the one placed before it, which is on
 the same level of another branch, and it passes through each site once. It keeps the swarm connected without the hub.
@@ -29,13 +29,16 @@ HUB_CHILDREN: Final = 3
 CHILDREN: Final = 3
 """The most children of a member, and the most that all members of a site have at other sites."""
 LARGE_SITE: Final = 4
-"""The number of members from which the hub feeds a site itself, and avoids using the site's uplink for others."""
+"""The number of members from which the hub feeds a site itself."""
+PENALTY_LEVELS: Final = 3
+"""The levels that a possible parent counts as deeper for each rank, and for sharing its line. A strict preference would
+arrange a minority of good members in one long path."""
 HEIR_CANDIDATES: Final = 24
 """The number of members among which a leaf is sought to take a place. Over half of all members are leaves."""
 
 Sample = Callable[[Sequence[Any], int], list[Any]]
 """A function like ``random.sample``."""
-_Key = tuple[int, bool, int, int, int, int, str]
+_Key = tuple[int, int, int, str]
 
 
 @dataclass(slots=True, eq=False)
@@ -230,18 +233,16 @@ class Topology:
 
     def _key(self, node: Node) -> _Key | None:
         """Return a member's order among the possible parents, or None while it has no path to the hub."""
-        lines = hops = 0
-        above = node
+        depth, above = PENALTY_LEVELS * (node.rank + (self._sites[node.site].size > 1)), node
         while above.parent is not None:
-            lines, hops, above = lines + (above.site != above.parent.site), hops + 1, above.parent
-        key = node.rank, self._is_large(node), lines, hops, len(node.children), node.number, node.id
-        return key if above is self.hub else None
+            depth, above = depth + 1, above.parent
+        return (depth, len(node.children), node.number, node.id) if above is self.hub else None
 
     def _offer(self, node: Node) -> None:
         """List a member as a possible parent, with the lowest key, which `_best` corrects."""
         site = self._sites[node.site]
         for heap, size in ((self._parents, len(self.nodes)), (site.parents, site.size)):
-            heapq.heappush(heap, (0, False, 0, 0, 0, 0, node.id))
+            heapq.heappush(heap, (0, 0, 0, node.id))
             if len(heap) > 2 * size:
                 heap[:] = sorted({key[-1]: key for key in sorted(heap, reverse=True) if key[-1] in self.nodes}.values())
 

@@ -117,6 +117,14 @@ def test_each_member_is_invited_once_and_allowed_by_the_few_whom_it_may_dial(cou
     assert swarm.one.next_due() is None
 
 
+def test_a_shared_line_feeds_nobody_while_others_can():
+    swarm = Swarm(join=False)
+    for peer in range(24):
+        swarm.admit(peer, site=f"shop {peer % 4}" if peer < 12 else f"home {peer}")
+    swarm.run(1.0)
+    assert all(child < 12 and child % 4 == peer % 4 for peer in range(12) for child in swarm.children(peer))
+
+
 def test_a_change_of_mode_repeats_no_address():
     swarm = Swarm(5, mode="standby")
     assert not swarm.stopped

@@ -85,6 +85,13 @@ def test_a_member_with_a_worse_rank_stays_a_leaf():
     assert not slow.children
 
 
+def test_a_minority_of_good_parents_does_not_make_the_tree_deep():
+    topology = build([])
+    for number in range(1_000):
+        topology.add(Node(f"n{number}", f"s{number}", rank=int(number % 3 > 0)))
+    assert depth(topology) <= 9
+
+
 @pytest.mark.parametrize("sites", [10**9, 100, 12, 1])
 @pytest.mark.parametrize("seed", range(3))
 def test_churn_keeps_the_rules_and_changes_few_places(sites, seed):
