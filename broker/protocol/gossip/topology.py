@@ -129,40 +129,58 @@ class Topology:
                         waiting.append(node)
 
     def remove(self, node_id: str) -> None:
-        """Take a member out, and give its place to a leaf."""
+        """Take a member out, and give its place to a leaf: one of its site, if there are others."""
         node = self.nodes.pop(node_id)
-        parent, site, orphans = node.parent, self._sites[node.site], list(node.children)
+        site = self._sites[node.site]
         self._unchain(node)
-        heir = self._find_heir(node) if orphans else None
-        for member in (*orphans, node):
-            self._move(member, None)
-        if heir is not None:
+        heir = None
+        if node.children and (mates := site.size - 1):
+            start = bisect_left(self._chain, (node.number, ""))
+            drawn = self._sample(range(start, start + mates), min(mates, HEIR_CANDIDATES))
+            heir = self._best_heir(node, (self.nodes[self._chain[index][1]] for index in drawn))
+            if heir is not None and heir.children:
+                self._hand_over(heir, self._lone_heir(heir))
+        elif node.children and (heir := self._lone_heir(node)) is not None:
             self._unchain(heir)
             heir.number = self._sites[heir.site].number = node.number
             self._chain_in(heir)
-            self._move(heir, parent)
-        for orphan in sorted(orphans, key=lambda orphan: orphan.site != node.site):
-            if heir is None or (orphan is not heir and not self._has_room(heir, orphan)):
-                self._attach(orphan)
-            elif orphan is not heir:
-                self._move(orphan, heir)
+        self._hand_over(node, heir)
         site.size -= 1
         if not site.size:
             del self._sites[node.site]
-        for last in [one for one in self.hub.children if one.site == node.site] if site.size == 1 else ():
+        for last in [one for one in self.hub.children if one.site == node.site and site.size == 1 and not one.children]:
             self._move(last, None)  # the hub may have fed it for the sake of its site
             self._attach(last)
 
-    def _find_heir(self, node: Node) -> Node | None:
-        """Return the best leaf of a member's site or, if the member was alone there, the best leaf that is alone."""
-        if mates := self._sites[node.site].size - 1:
-            start = bisect_left(self._chain, (node.number, ""))
-            drawn = self._sample(range(start, start + mates), min(mates, HEIR_CANDIDATES))
-            candidates = [self._chain[index][1] for index in drawn]
-        else:
-            candidates = [other for other in self.sample(HEIR_CANDIDATES) if not self.shares_site(other)]
-        leaves = (self.nodes[other] for other in candidates if not self.nodes[other].children)
-        return min(leaves, key=lambda leaf: (not self._is_linked(leaf.id), leaf.rank, -leaf.number), default=None)
+    def _hand_over(self, node: Node, heir: Node | None) -> None:
+        """Detach a member. Its children go to its heir, or else further down, with all that is below them."""
+        parent, orphans = node.parent, [child for child in node.children if child is not heir]
+        for member in (*orphans, node):
+            self._move(member, None)
+        if heir is not None:
+            self._move(heir, parent)
+        for orphan in sorted(orphans, key=lambda orphan: orphan.site != node.site):
+            if heir is not None and self._has_room(heir, orphan):
+                self._move(orphan, heir)
+            else:
+                self._attach(orphan)
+
+    def _lone_heir(self, node: Node) -> Node | None:
+        alone = (self.nodes[other] for other in self.sample(HEIR_CANDIDATES) if not self.shares_site(other))
+        return self._best_heir(node, (other for other in alone if not other.children))
+
+    def _best_heir(self, node: Node, candidates: Iterable[Node]) -> Node | None:
+        """Return the candidate that best replaces a member, among those without children at their own site."""
+
+        def order(one: Node) -> tuple[int, ...]:
+            lacks_room = one.max_children < len(node.children)
+            return not self._is_linked(one.id), len(one.children), lacks_room, one.rank, -one.number
+
+        return min(
+            (one for one in candidates if all(child.site != one.site for child in one.children)),
+            key=order,
+            default=None,
+        )
 
     # -- the chain
 

@@ -112,6 +112,18 @@ def test_churn_keeps_the_rules_and_changes_few_places(sites, seed):
     assert max(uploads.values(), default=0) <= CHILDREN
 
 
+@pytest.mark.parametrize("seed", range(2))
+def test_small_swarms_stay_sound_through_any_changes(seed):
+    rng, topology = Random(seed), build([], max_sites=3)
+    for number in range(2_000):
+        if rng.randrange(40) < len(topology.nodes):
+            topology.remove(*topology.sample(1))
+        else:
+            node = Node(f"n{number}", f"s{rng.randrange(16)}", rng.randrange(2), rng.choice((2, 3)))
+            topology.add(node, avoid=rng.choice([None, HUB, *topology.sample(2)]))
+        assert_sound(topology)
+
+
 def test_claims_restore_every_link():
     rng = Random(1)
     old, new = build(rng.randrange(150) for _ in range(200)), build([])
