@@ -5,6 +5,7 @@ Each is recorded, and replayed at one scrape a minute beside a second installati
 
 import asyncio
 import signal
+import subprocess
 import time
 from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
@@ -21,17 +22,16 @@ from broker.monitoring.alerts.table import RULES
 from broker.monitoring.exposition import encode
 from broker.relay_server import RelayConfig, RelayServer
 from tests.cli.processes import Running, broker
-from tests.compatibility.surface import released
 from tests.hub.cluster.test_cluster import cluster_invite
 from tests.monitoring.alerts import replay
 from tests.monitoring.alerts.replay import FAILED, FILTERED, Target, fetch, names, parse, without_lag
+from tests.releases import ROOT
 from tests.rig import TIMEOUT, MetricValues, a_hub, a_peer, cut, serving, spokes, until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
 
 SITE = {"job": "pods", "namespace": "prod", "team": "shop"}
 IN_CONSOLE = {rule.name for rule in RULES if rule.console}
-RELEASED = {line.split()[1] for line in released("metrics") if line.startswith("hub ")}
 
 
 def scrape(hub):
@@ -48,10 +48,12 @@ def minutes(scrapes):
 
 
 def as_released(scrapes):
-    """Remove the metrics that no release has."""
+    """Remove the metrics that no release before 0.3.0 has, which is what the list in 0.3.0 guards."""
+    listed = subprocess.check_output(["git", "show", "76e1512:tests/compatibility/metrics.txt"], cwd=ROOT, text=True)
+    old = {line.split()[1] for line in listed.splitlines() if line.startswith("hub ")}
 
     def is_old(name):
-        return not name.startswith("broker_") or name in RELEASED or name.rpartition("_")[0] in RELEASED
+        return not name.startswith("broker_") or name in old or name.rpartition("_")[0] in old
 
     return [{key: value for key, value in one.items() if is_old(key[0])} for one in scrapes]
 
