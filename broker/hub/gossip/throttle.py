@@ -69,8 +69,8 @@ MIN_BURST_TO_FORM: Final = 1.0
 """The size from which a burst of events is held until a new gossip swarm has formed to carry it. It is measured in the
 seconds that delivery by stream would take."""
 BURST_DETECTION_TIME: Final = 0.3
-"""Seconds for which the hub holds all but the first events after an idle period, to see whether they start a burst that
-the topic's standby gossip swarm should carry."""
+"""Seconds for which the hub holds events after an idle period, to see whether they start a burst: those that reach
+`MIN_BURST_TO_MOVE` and, while a swarm stands by, all but the first."""
 
 
 class _Event(NamedTuple):
@@ -309,12 +309,14 @@ class IngressThrottle(Component, IngressHandler):
             return estimator.capacity if estimator.rate < FAST_STREAM_RATE else UNTHROTTLED_BYTES
         ready = swarm is not None and not swarm.overlay.is_forming(now)
         rate = swarms.uplink.bandwidth(now) / max(len(state.fan_out_set), 1)
-        is_burst = waiting > rate * MIN_BURST_TO_MOVE and (ready or swarms.uplink.share_lines(backlog.sampled_peers))
+        is_large = waiting > rate * MIN_BURST_TO_MOVE
+        is_burst = is_large and (ready or swarms.uplink.share_lines(backlog.sampled_peers))
         if saturated or is_burst or waiting > rate * MIN_BURST_TO_FORM:
             return self._wait_for_swarm(backlog, swarms.open(state, standby=True), now)
         # A burst arrives piece by piece. If its beginning filled the uplink, the publisher's acknowledgements would be
         # lost and the rest would not arrive for seconds.
-        if ready and estimator.busy_since < now < estimator.busy_since + BURST_DETECTION_TIME:
+        since = estimator.busy_since
+        if (is_large or (ready and since < now)) and now < since + BURST_DETECTION_TIME:
             return 0
         return min(estimator.capacity, estimator.pace(rate, now))
 

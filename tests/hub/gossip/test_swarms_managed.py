@@ -105,6 +105,16 @@ async def test_a_burst_moves_the_topic_to_its_swarm_and_quiet_moves_it_back() ->
     assert fleet.gossiped()[-1] == 101
 
 
+@pytest.mark.parametrize(("more", "streamed"), [(0, [1]), (3, [])])
+async def test_the_start_of_a_first_burst_waits_for_the_rest(more, streamed):
+    fleet = Fleet()
+    fleet.publish(1, 300_000)
+    fleet.run(0.1)
+    fleet.publish(more, 300_000)
+    fleet.run(0.5)
+    assert fleet.streamed(MEMBERS[0]) == streamed
+
+
 async def test_the_quiet_time_before_a_second_burst_does_not_count() -> None:
     fleet = Fleet()
     fleet.stand_by()
