@@ -65,7 +65,7 @@ class _Link:
     connected: frozenset[str] = frozenset()
     """The hubs from which that hub is known to get events directly."""
     heads: dict[tuple[str, str, str], int] = field(default_factory=dict)
-    """What the other hubs have sent in the current batch of input, by topic, publisher and epoch."""
+    """The newest sequence numbers from third hubs in the current batch of input, by topic, publisher and epoch."""
     frames: list[bytes] = field(default_factory=list)
     """The events of the current batch of input."""
     topics: dict[str, None] = field(default_factory=dict)
