@@ -162,6 +162,14 @@ class Retention:
             if policy.until_acked and (topic.size > _byte_limit(topic) or self._protected_excess() > 0):
                 self.wake(URGENT_INTERVAL)
 
+    def on_measured(self, memory: RedisMemory | None) -> None:
+        """Adopt a measurement of Redis's memory, which is None if that has no limit."""
+        store = self._store
+        self._capacity, self.space_limit = self._max_bytes, "Redis's memory (maxmemory)"
+        if memory is not None:
+            stored = store.size + store.freeing_bytes
+            self._capacity = memory.capacity(stored=stored, waiting=0, max_bytes=self._max_bytes)
+
     def forget(self, topic: StoredTopic) -> None:
         """Drop a topic that is being deleted."""
         self._cancel_check(topic.name)
