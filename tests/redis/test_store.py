@@ -190,11 +190,11 @@ def test_a_killed_server_keeps_all_confirmed_writes(store, server):
     assert (stored_frames(store), PASSWORD in str(caught.value)) == (frames(RUNS), False)
 
 
-def test_a_full_server_still_removes_events(store, server):
+def test_a_full_server_takes_a_commit_and_the_hub_learns_that_it_is_full(store, server):
     created = store.commit(appending(*RUNS[:3])).topics["t"].created_offset
-    with server.full(), pytest.raises(StoreError, match="maxmemory"):
-        store.commit(appending(RUNS[3], trims={"t": Trim(created, 5, "room", 0)}))
-    assert stored_frames(store) == RUNS[2].frames
+    with server.full():
+        memory = store.commit(appending(RUNS[3], trims={"t": Trim(created, 5, "room", 0)})).memory
+    assert (stored_frames(store), memory.used > memory.limit) == (frames(RUNS[2:]), True)
 
 
 def test_a_rollback_is_reported_and_restoring_brings_back_no_deleted_data(opened, tmp_path):

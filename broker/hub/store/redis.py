@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import secrets
 import threading
 import time
@@ -45,9 +46,10 @@ STOP_TIMEOUT: Final = 10.0
 """Seconds that a stopping hub waits for a failover to end, if some replica lacks its commits."""
 STOP_LAG_TIMEOUT: Final = 2.0
 """Seconds that a stopping hub waits for its commits to reach every replica, if nothing points to a failover."""
-
-_GROWING_COMMIT: Final = f"#!lua{COMMIT}"
-_OTHER_COMMIT: Final = f"#!lua flags=allow-oom{COMMIT}"
+MEASURED_SHARE: Final = 1 / 256
+"""The share of Redis's ``maxmemory`` that a hub adds between two measurements of its memory, plus one commit."""
+RUN_OVERHEAD: Final = 1_024
+"""Approximate bytes that Redis needs for a run beyond those of its events."""
 
 
 class RedisStore:
@@ -90,7 +92,8 @@ class RedisStore:
         """The arguments of that attempt if it has failed, and so may or may not be in the log and on the replicas."""
         self._writers: Any = []
         self._hubs: set[str] = set()
-        self._heartbeat_due = 0.0
+        self._heartbeat_due = self._measurement_due = 0.0
+        self._bytes_until_measurement = math.inf
 
     def has_seen_replicas(self) -> bool:
         """Return whether Redis has had a replica since the hub started, so that it may fail over."""
@@ -114,7 +117,13 @@ class RedisStore:
             (self._followed.add if is_followed else self._followed.remove)(pattern)
 
     def commit(self, change: LogChange) -> LogUpdate:
-        return self._run(self._commit(change))
+        update = self._run(self._commit(change))
+        self._bytes_until_measurement -= sum(run.size + RUN_OVERHEAD for run in change.runs)
+        if change.trims or self._bytes_until_measurement < 0 or time.monotonic() >= self._measurement_due:
+            update.memory, update.is_measured = self.free_space(0), True
+            self._bytes_until_measurement = update.memory.limit * MEASURED_SHARE if update.memory else math.inf
+            self._measurement_due = time.monotonic() + HEARTBEAT_INTERVAL
+        return update
 
     def query(self, read: Callable[[], T]) -> tuple[T, LogUpdate | None]:
         while True:
@@ -237,14 +246,7 @@ class RedisStore:
         while self._committer.must_delay():
             await asyncio.sleep(POLL_INTERVAL)
             await self._poll(self._head.version)
-        try:
-            reply = await self._write(change, steps)
-        except RedisFails as error:
-            # A full Redis must still delete events, or it would stay full.
-            if "maxmemory" in str(error) and (change.trims or change.deletions):
-                removals = LogChange(trims=change.trims, removed=change.removed, deletions=change.deletions)
-                await self._write(removals, commit_steps(removals, ""))
-            raise
+        reply = await self._write(change, steps)
         if reply[0] != DONE:
             update = await self._update((await self._poll(self._head.version))[0])
             update.is_fenced = True
@@ -264,7 +266,7 @@ class RedisStore:
         while True:
             first = *self._position, self._hub, self._life, self._attempt, change.term, self._head.version
             reply = await self._committer.write(
-                script(_GROWING_COMMIT if change.runs else _OTHER_COMMIT, [], *first, *arguments),
+                script(COMMIT, [], *first, *arguments),
                 keep=lambda reply: _repetition(reply[2], arguments),
             )
             if reply[0] in (DONE, b"fenced"):
@@ -445,7 +447,7 @@ class RedisStore:
 
 def _repetition(version: int, arguments: Sequence[Argument]) -> Commit:
     """Return the commit that made a version, as it is run again: without the lease, which may have expired."""
-    return Commit(version, script(_OTHER_COMMIT, [], "", version - 1, "", 0, 0, "", 0, *arguments))
+    return Commit(version, script(COMMIT, [], "", version - 1, "", 0, 0, "", 0, *arguments))
 
 
 def _attempt_and_version(hub: bytes, entry: bytes) -> tuple[bytes, bytes]:

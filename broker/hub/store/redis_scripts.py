@@ -168,7 +168,7 @@ return {{'done', attempt == tonumber(ARGV[5]) and version or 0}}
 """Takes the first five arguments of a commit whose reply was lost. Returns its version, or 0 if it has not run and now
 never will. This is a write, so that the caller can wait for the replicas."""
 
-COMMIT: Final = f"""{COMMON}{_ERAS}{_NEWS}{_REMOVALS}{_WRITER}
+COMMIT: Final = f"""#!lua flags=allow-oom{COMMON}{_ERAS}{_NEWS}{_REMOVALS}{_WRITER}
 local era, known, hub, life, attempt, term, since, at, blocks, max_changes, max_tombstones = unpack(ARGV, 1, 11)
 local version, base, newest_at, recovery = unpack(call('HMGET', HEAD, 'version', 'offset', 'at', 'recovery'))
 if era == '' then
@@ -320,8 +320,11 @@ if era == '' then return {{'done'}} end
 call('HSET', key('writers'), hub, format('%s %d %s %s', life, attempt + 1, attempt, new_version))
 return {{'done', news(since, own), version + 1, base, at, table.concat(starts, ' ')}}
 """
-"""The body of a commit, without its first line. An empty era means that it is run again during a recovery, directly
-after the version that it names. The reply has the index of each added run, or -1 if it was not added whole."""
+"""A commit. An empty era means that it is run again during a recovery, directly after the version that it names. The
+reply has the index of each added run, or -1 if it was not added whole.
+
+A full Redis must take it, because it also carries the progress and the deletions that free memory. The hubs make their
+publishers wait instead."""
 
 VOTE: Final = f"""#!lua flags=allow-oom{COMMON}
 local recovery, server = unpack(call('HMGET', HEAD, 'recovery', 'server'))

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple, Protocol, TypeVar, runtime_checkable
 
 from broker.hub.store import SequenceRow, StoredRun, StoreReader, StoreState, TopicRow
+from broker.hub.store.redis_memory import RedisMemory
 
 __all__ = [
     "GROUP_RECORDS",
@@ -144,6 +145,7 @@ class LogUpdate:
         is_reset: Whether the log has lost commits that the hub had seen, and has gone on without them.
         is_written: Whether the change that the hub asked for was a write.
         is_fenced: Whether that change was refused altogether, because the hub has lost its lease.
+        memory: If ``is_measured``, the server's use of its memory limit after the change, or None if it has no limit.
     """
 
     head: LogHead
@@ -156,6 +158,8 @@ class LogUpdate:
     is_reset: bool = False
     is_written: bool = False
     is_fenced: bool = False
+    is_measured: bool = False
+    memory: RedisMemory | None = None
 
 
 @runtime_checkable

@@ -341,6 +341,8 @@ class SharedStore(TopicStore):
                 self.on_deposed()
             self.apply(result)
         changes, self._writing, self.commit_started = self._writing, Changes(), None
+        if isinstance(result, LogUpdate) and result.is_measured:
+            self.retention.on_measured(result.memory)
         if change is not None and (changes.topics or changes.records):
             self._idle_since = None if self._next.topics else self._clock.monotonic()
         if change is not None and not is_committed:
