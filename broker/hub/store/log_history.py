@@ -280,8 +280,8 @@ class LogHistory(StoreListener):
             seek(offset)
 
     def issue(self, token: Token) -> Token:
-        """Return a reader's token with the store's present version."""
-        return token._replace(issued=self.version)
+        """Return a reader's token with the store's present incarnation and version."""
+        return token._replace(incarnation=self._incarnations.current, issued=self.version)
 
     def confirm(self, then: Callable[[], object]) -> None:
         """Call ``then`` once all removals so far are committed, and the version has risen past them.
