@@ -13,18 +13,26 @@ import secrets
 import threading
 import time
 from collections.abc import Callable, Coroutine, Mapping, Sequence, Set
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 import orjson
 
 from broker.hub.store import BLOCK_OFFSETS, LogPage, PlainPage, StoredRun, StoreError, StoreLost, StoreState
 from broker.hub.store.confirmed_commit import ConfirmedCommitFile
 from broker.hub.store.redis_commits import DONE, POLL_INTERVAL, Committer
-from broker.hub.store.redis_encoding import commit_steps, flatten, parse_eras, parse_news, place_runs, restore_steps
+from broker.hub.store.redis_encoding import (
+    commit_steps,
+    flatten,
+    parse_eras,
+    parse_news,
+    place_runs,
+    position_in,
+    restore_steps,
+)
 from broker.hub.store.redis_history import History, pairs
 from broker.hub.store.redis_memory import RedisMemory
 from broker.hub.store.redis_migration import Migration
-from broker.hub.store.redis_recovery import Step, Vote, has_diverged, next_step
+from broker.hub.store.redis_recovery import Step, Vote, end_of_era, has_diverged, next_step
 from broker.hub.store.redis_replicas import Commit
 from broker.hub.store.redis_scripts import COMMIT, CONFIRM, HEARTBEAT, OPEN, POLL, PREFIX, RESUME, VOTE, limits
 from broker.hub.store.shared_log import Era, LogChange, LogHead, LogSnapshot, LogUpdate
@@ -50,6 +58,19 @@ MEASURED_SHARE: Final = 1 / 256
 """The share of Redis's ``maxmemory`` that a hub adds between two measurements of its memory, plus one commit."""
 RUN_OVERHEAD: Final = 1_024
 """Approximate bytes that Redis needs for a run beyond those of its events."""
+
+
+class _Poll(NamedTuple):
+    """The ``news`` after a version. They become an update only if they are confirmed.
+
+    Attributes:
+        is_whole: Whether the log was in order at the first attempt, and so during any read just before.
+        is_confirmed: Whether enough replicas have the news.
+    """
+
+    news: Any
+    is_whole: bool
+    is_confirmed: bool
 
 
 class RedisStore:
@@ -81,7 +102,9 @@ class RedisStore:
         self._thread.start()
         self.loaded = LogUpdate(LogHead(), ())
         self._head, self._eras = LogHead(), list[Era]()
-        """The log as of the last update."""
+        """The log as of the last update. A recovery adds its era at once."""
+        self._confirmed = self._position
+        """The era and the version of the last update."""
         self._ends: dict[str, tuple[int, int]] = {}
         """The ``created_offset`` and the next index of each topic, as of the last update."""
         self._followed = TopicTrie()
@@ -212,7 +235,7 @@ class RedisStore:
             async with asyncio.timeout(STOP_TIMEOUT):
                 while tail and time.monotonic() < give_up_at:
                     try:
-                        is_settled = (await self._poll(self._head.version))[1]
+                        is_settled = (await self._poll(self._head.version)).is_whole
                     except (RedisFails, StoreError):
                         is_settled = False
                     if not is_settled or self._committer.replicas.may_be_failing_over(time.monotonic()):
@@ -238,17 +261,19 @@ class RedisStore:
     async def _commit(self, change: LogChange) -> LogUpdate:
         if self._unconfirmed is not None:
             await self._confirm(self._unconfirmed)
-        if time.monotonic() >= self._heartbeat_due:
-            self._hubs = {hub.decode() for hub in await self._server.execute(script(HEARTBEAT, [], self._hub))}
-            self._heartbeat_due = time.monotonic() + HEARTBEAT_INTERVAL
+        is_due = time.monotonic() >= self._heartbeat_due
         if not (steps := commit_steps(change, secrets.token_hex(8))) and not change.must_write:
-            return await self._update((await self._poll(self._head.version))[0])
+            is_due |= self._committer.is_failing or (change.must_be_current and self._committer.required() > 0)
+            poll = self._heartbeat if is_due else self._poll_confirmed
+            return await self._update((await poll(self._head.version)).news)
+        if is_due:
+            await self._heartbeat(self._head.version)
         while self._committer.must_delay():
             await asyncio.sleep(POLL_INTERVAL)
             await self._poll(self._head.version)
         reply = await self._write(change, steps)
         if reply[0] != DONE:
-            update = await self._update((await self._poll(self._head.version))[0])
+            update = await self._update((await self._poll_confirmed(self._head.version)).news)
             update.is_fenced = True
             return update
         _, news, version, offset, at, starts = reply
@@ -263,7 +288,7 @@ class RedisStore:
         blocks = max((run.offsets[-1] // BLOCK_OFFSETS + 1 for run in change.runs), default=0)
         arguments = self._unconfirmed = [change.at, blocks, *limits(), *flatten(steps)]
         self._attempt += 1
-        while True:
+        while not self._is_reset:  # after a reset, the change refers to indexes that belong to other events
             first = *self._position, self._hub, self._life, self._attempt, change.term, self._head.version
             reply = await self._committer.write(
                 script(COMMIT, [], *first, *arguments),
@@ -273,8 +298,7 @@ class RedisStore:
                 self._unconfirmed = None
                 return reply
             await self._on_refusal(reply[0])
-            if self._is_reset:  # the change refers to indexes that the log has given to other events
-                raise StoreLost(f"{self._server.name} has lost some of its confirmed writes")
+        raise StoreLost(f"{self._server.name} has lost some of its confirmed writes")
 
     async def _confirm(self, arguments: Sequence[Argument]) -> None:
         """Find out whether a failed commit is in the log. If so, wait for the replicas and keep it for a failover."""
@@ -288,21 +312,41 @@ class RedisStore:
                 return
             await self._on_refusal(reply[0])
 
-    async def _poll(self, since: int) -> tuple[Any, bool]:
-        """Return the news after a version, and whether the log was in order at the first attempt."""
-        is_first = True
-        while (reply := await self._committer.poll(script(POLL, [], *self._position, since)))[0] != DONE:
+    async def _poll(self, since: int) -> _Poll:
+        """Read the news after a version, without waiting for the replicas."""
+        is_whole = True
+        while True:
+            reply, is_replicated = await self._committer.poll(script(POLL, [], *self._position, since))
+            if reply[0] == DONE:
+                return _Poll(reply[1], is_whole, is_replicated or position_in(reply[1]) == self._confirmed)
             await self._on_refusal(reply[0])
-            is_first = False
-        return reply[1], is_first
+            is_whole = False
+
+    async def _heartbeat(self, since: int, *, is_whole: bool = True) -> _Poll:
+        """Read the news after a version with a confirmed write, which also tells the other hubs that this one runs."""
+        while True:
+            reply = await self._committer.write(script(HEARTBEAT, [], *self._position, since, self._hub))
+            if reply[0] == DONE:
+                break
+            await self._on_refusal(reply[0])
+            is_whole = False
+        _, news, hubs = reply
+        self._hubs, self._heartbeat_due = {hub.decode() for hub in hubs}, time.monotonic() + HEARTBEAT_INTERVAL
+        return _Poll(news, is_whole, is_confirmed=True)
+
+    async def _poll_confirmed(self, since: int) -> _Poll:
+        poll = await self._poll(since)
+        return poll if poll.is_confirmed else await self._heartbeat(since, is_whole=poll.is_whole)
 
     async def _check_read(self) -> tuple[bool, LogUpdate | None]:
         """Return whether the log was whole during the last read, and the update that belongs to that read.
 
-        There is none after a failed commit, whose events it would get acknowledged although no replica may have them.
+        While writes fail there may be none, so that replays go on without the replicas.
         """
-        news, is_valid = await self._poll(self._head.version)
-        return is_valid, await self._update(news) if is_valid and self._unconfirmed is None else None
+        is_failing = self._committer.is_failing and not self._is_reset
+        poll = await (self._poll if is_failing else self._poll_confirmed)(self._head.version)
+        is_usable = poll.is_whole and poll.is_confirmed and (self._unconfirmed is None or self._is_reset)
+        return poll.is_whole, await self._update(poll.news) if is_usable else None
 
     # Updates.
 
@@ -336,6 +380,7 @@ class RedisStore:
         self._writers = news[2] or self._writers
         update.eras, update.is_reset = eras, self._is_reset
         self._head, self._eras, self._must_reload, self._is_reset = update.head, eras, False, False
+        self._confirmed = self._position
         return update
 
     async def _fetch(self, counts: Mapping[str, int], end: int) -> dict[str, list[StoredRun]]:
@@ -356,8 +401,8 @@ class RedisStore:
             version = int(await self._server.execute(("HGET", history.key("head"), "version")) or 0)
             topics, records = await history.topics(), await history.records("records")
             sequences = await history.sequences(list(topics))
-            news, is_valid = await self._poll(version)
-            if is_valid and len(news) > 1:
+            news, is_whole, _ = await self._poll_confirmed(version)
+            if is_whole and len(news) > 1:
                 break
         update = parse_news(news)
         for (topic, publisher, epoch), one in sequences.items():
@@ -440,8 +485,10 @@ class RedisStore:
         has_lost = has_diverged(eras, *self._position)
         if self._eras and (not is_restored if has_lost is None else has_lost):
             log.error("%s has lost confirmed writes, and has gone on without this hub", self._server.name)
-            self._committer.tail.clear()
+            self._committer.tail.discard_after(0)
             self._head, self._must_reload, self._is_reset = LogHead(), True, True
+        elif (end := end_of_era(eras, self._position[0])) is not None:
+            self._committer.tail.discard_after(end)  # a commit that was never confirmed
         self._eras, self._heartbeat_due = eras, 0.0
 
 

@@ -59,6 +59,8 @@ class Committer:
         self.replicas, self.tail = Replicas(replicas), Tail(max_tail_bytes)
         self._checks: list[Command] | None = None
         """The commands that follow each write to check the server; None at first and after a failure."""
+        self.is_failing = False
+        """Whether a write has failed, and none has been confirmed since."""
         self._hides_settings = False
         self._is_replicated = False
         """Whether a replica confirmed the last write."""
@@ -76,6 +78,7 @@ class Committer:
         if self._ignores_replicas:
             return await self._server.execute(command)
         checks, self._checks = self._checks or await self._choose_checks(), None
+        was_failing, self.is_failing = self.is_failing, True
         async with self._server.connection() as connection:
             reply, info, *settings = await self._server.exchange(connection, [command, *checks])
             status = self._observe(info)
@@ -87,17 +90,25 @@ class Committer:
                 self._check_settings(settings[0])
             if reply[0] == DONE:
                 await self._wait_for_replicas(connection)
-        self._checks = checks
+        self._checks, self.is_failing = checks, was_failing and reply[0] != DONE
         return reply
 
-    async def poll(self, command: Command) -> Any:
-        """Run a read that is `DONE` only if the primary has all commits, and release those that every replica has."""
-        if not self.tail:
-            return await self._server.execute(command)
+    async def poll(self, command: Command) -> tuple[Any, bool]:
+        """Run a read, and return its reply and whether enough replicas have all that it has seen.
+
+        The reply must be `DONE` only if the primary has all commits. Those that every replica has are released.
+        """
+        if not (self.tail or self.required()):
+            return await self._server.execute(command), True
         reply, info = await self._server.execute_all([command, _REPLICATION])
-        if reply[0] == DONE and b"role:master" in info:
-            self._release(self._observe(info))
-        return reply
+        if reply[0] != DONE or b"role:master" not in info:
+            return reply, False
+        self._release(status := self._observe(info))
+        return reply, sum(offset >= status.offset for offset in status.replicas) >= self.required()
+
+    def required(self) -> int:
+        """Return the number of replicas that must confirm a write now."""
+        return self.replicas.required(time.monotonic())
 
     def must_delay(self) -> bool:
         """Return whether the next commit must wait, because the tail is full during what may be a failover."""
@@ -162,7 +173,7 @@ class Committer:
     async def _wait_for_replicas(self, connection: AbstractConnection) -> None:
         """Wait until enough replicas have the connection's writes. Raises StoreError after `REPLICATION_TIMEOUT`."""
         deadline = time.monotonic() + REPLICATION_TIMEOUT
-        while required := self.replicas.required(time.monotonic()):
+        while required := self.required():
             [confirmed] = await self._server.exchange(connection, [("WAIT", required, int(POLL_INTERVAL * 1000))])
             self.replicas.on_waited(confirmed, time.monotonic())
             if confirmed >= required:

@@ -23,6 +23,7 @@ __all__ = [
     "parse_eras",
     "parse_news",
     "place_runs",
+    "position_in",
     "restore_steps",
 ]
 
@@ -82,6 +83,12 @@ def encode_era(era: Era) -> bytes:
 def parse_eras(entries: Iterable[bytes]) -> list[Era]:
     fields = (entry.split(b" ", 3) for entry in entries)
     return [Era(id.decode(), int(version), int(offset), orjson.loads(rules)) for id, version, offset, rules in fields]
+
+
+def position_in(news: Any) -> tuple[str, int]:
+    """Return the log's era and version in a script's reply."""
+    era, _, version, *_ = news[0]
+    return era.decode(), int(version)
 
 
 def parse_news(news: Any) -> LogUpdate:

@@ -7,13 +7,14 @@ missing for good, the hub that knows most restores everything but the events. re
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence, Set
 from enum import Enum
 from typing import Final, NamedTuple
 
 from broker.hub.store.shared_log import Era
 
-__all__ = ["Step", "Vote", "has_diverged", "next_step"]
+__all__ = ["Step", "Vote", "end_of_era", "has_diverged", "next_step"]
 
 VOTE_TIMEOUT: Final = 10.0
 """Seconds without progress for which a recovery waits for a hub's vote or commit. It waits as long again for the hub
@@ -64,7 +65,12 @@ def next_step(
     return Step.WAIT if waited < 2 * VOTE_TIMEOUT else Step.RESUME
 
 
+def end_of_era(eras: Sequence[Era], era: str) -> float | None:
+    """Return the last version of an era: infinity if it has not ended, and None if the log does not know it."""
+    ends = (*(one.version for one in eras[1:]), math.inf)
+    return next((end for one, end in zip(eras, ends, strict=False) if one.id == era), None)
+
+
 def has_diverged(eras: Sequence[Era], era: str, version: int) -> bool | None:
     """Return whether a log has gone on without a version of an era, or None if it does not know that era."""
-    at = next((at for at, one in enumerate(eras) if one.id == era), None)
-    return None if at is None else at + 1 < len(eras) and version > eras[at + 1].version
+    return None if (end := end_of_era(eras, era)) is None else version > end

@@ -177,6 +177,7 @@ class Tail:
         """Return those of the commits `after` a version that follow it with no other hub's commit in between."""
         return [commit for at, commit in enumerate(self.after(version), version + 1) if commit.version == at]
 
-    def clear(self) -> None:
-        self._entries.clear()
-        self._size = 0
+    def discard_after(self, version: float) -> None:
+        """Forget the commits beyond a version, from which the log has gone on without them."""
+        while self._entries and self._entries[-1].commit.version > version:
+            self._size -= self._entries.pop().size

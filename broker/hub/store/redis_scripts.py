@@ -138,17 +138,25 @@ return life
 """
 """Takes a hub's NodeId, and returns the id of its process, which stops earlier ones from writing."""
 
-HEARTBEAT: Final = f"""#!lua flags=allow-oom{COMMON}
-if not redis.call('HGET', HEAD, 'recovery') then
-  for _, hub in ipairs(call('ZRANGE', key('hubs'), '-inf', now() - {HUB_TIMEOUT * 1000}, 'BYSCORE')) do
-    call('ZREM', key('hubs'), hub)
-    if hub ~= ARGV[1] then call('HDEL', key('writers'), hub) end
+HEARTBEAT: Final = f"""#!lua flags=allow-oom{COMMON}{_NEWS}
+local era, known, since, hub = unpack(ARGV)
+local refusal = gate(era, known)
+if refusal then return {{refusal}} end
+call('ZADD', key('hubs'), now(), hub)
+local seen, running = call('ZRANGE', key('hubs'), 0, -1, 'WITHSCORES'), {{}}
+for at = 1, #seen, 2 do
+  if math.abs(now() - seen[at + 1]) < {HUB_TIMEOUT * 1000} then
+    running[#running + 1] = seen[at]
+  else
+    call('ZREM', key('hubs'), seen[at])
+    call('HDEL', key('writers'), seen[at])
   end
 end
-call('ZADD', key('hubs'), now(), ARGV[1])
-return call('ZRANGE', key('hubs'), 0, -1)
+return {{'done', news(since, {{}}), running}}
 """
-"""Takes a hub's NodeId, and returns those of all running hubs."""
+"""A `POLL` that is a write, so that the caller can wait until the replicas have its news. It also takes a hub's NodeId,
+and returns those of all running hubs. No hub times out before a recovery has waited for it, however long Redis was
+away."""
 
 POLL: Final = f"""#!lua flags=no-writes{COMMON}{_NEWS}
 local refusal = gate(ARGV[1], ARGV[2])

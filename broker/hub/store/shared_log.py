@@ -3,6 +3,8 @@
 A hub asks for changes, and the log decides their order: it gives events their indexes and offsets, and drops those that
 it already has. Every commit, of any hub, raises the log's *version* by one. The result of each operation says what has
 changed since the version that the hub knew, so all hubs learn of their own changes and of the others' in the same way.
+
+A hub learns only of changes that are as safe as its own confirmed commits. So it may acknowledge whatever it knows.
 """
 
 from __future__ import annotations
@@ -116,6 +118,7 @@ class LogChange:
         rules: If given, the hub's rules for which topics are stored.
         is_loss: Whether to record a loss of unknown extent.
         must_write: Whether to raise the version even if nothing else changes.
+        must_be_current: Whether even a poll must make sure that the log has not gone on at another server.
     """
 
     runs: list[StoredRun] = field(default_factory=list)
@@ -133,6 +136,7 @@ class LogChange:
     rules: Mapping[str, bool] | None = None
     is_loss: bool = False
     must_write: bool = False
+    must_be_current: bool = False
 
 
 @dataclass(slots=True)
@@ -173,6 +177,9 @@ class SharedLog(StoreReader, Protocol):
 
     def load(self) -> StoreState:
         """Open the log, and return everything in it except the events."""
+
+    def has_seen_replicas(self) -> bool:
+        """Return whether another server may take over the log."""
 
     def follow(self, patterns: Mapping[str, bool]) -> None:
         """Start or stop including the events of the topics that match some patterns in updates."""

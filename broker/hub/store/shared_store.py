@@ -113,6 +113,11 @@ class SharedStore(TopicStore):
         return self._has_other_hubs()
 
     @property
+    def may_be_behind(self) -> bool:
+        """Whether the log may have commits that this hub has not seen. A server that is cut off lists no other hub."""
+        return self.has_other_hubs() or self._log.has_seen_replicas()
+
+    @property
     def capability(self) -> str:
         return f"log/{self.log_head.id:x}"
 
@@ -260,7 +265,7 @@ class SharedStore(TopicStore):
     @property
     def is_committing(self) -> bool:
         """Whether any hub may have events that this one has not seen committed."""
-        return self.has_other_hubs() or super().is_committing
+        return self.may_be_behind or super().is_committing
 
     # Polls and commits. A commit without changes is a poll.
 
@@ -325,6 +330,7 @@ class SharedStore(TopicStore):
             changes.records = {key: None for key in changes.records if key[0] != GROUP_RECORDS}
         change.records = {key: self._records.get(key) for key in changes.records}
         change.term = self.term if any(kind == GROUP_RECORDS for kind, _ in change.records) else ""
+        change.must_be_current = bool(changes.waiters)
         self._alarm.cancel()
         self._writing, self._next, self._change, self._due = changes, Changes(), LogChange(), None
         return change

@@ -109,7 +109,7 @@ class SharedTopics(Topics):
     def _enqueue(self, request: SubscribeRequest) -> None:
         store, peer = self.store, request.peer
         is_needed = request.since is not None and any(any_durable(store.rules, one) for one in request.patterns)
-        if not (is_needed and store.has_other_hubs()) or (store.failure and not request.settle):
+        if not (is_needed and store.may_be_behind) or (store.failure and not request.settle):
             super()._enqueue(request)
         elif (size := self._waiting_bytes.get(peer, 0)) > MAX_WAITING_BYTES:
             self._sessions.close(peer, CloseCode.LIMIT, "too many subscribe requests wait for the hub's store")
