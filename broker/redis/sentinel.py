@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
+import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from redis.asyncio import ConnectionPool
 from redis.exceptions import AuthenticationError, RedisError, ResponseError
@@ -21,10 +23,30 @@ POLL_INTERVAL: Final = 0.25
 """Seconds between two questions to Sentinel for the primary's address."""
 ANSWER_TIMEOUT: Final = 1.0
 """Seconds for which a sentinel's answer is awaited."""
+ANSWER_LIFE: Final = 3.0
+"""Seconds for which the last answer of a slow sentinel still counts."""
 STRAGGLER_TIMEOUT: Final = 0.1
 """Seconds for which the other sentinels' answers are awaited once one has named a primary."""
 
 Address = tuple[str, int]
+
+
+class _Answer(NamedTuple):
+    """What one sentinel knew of the primary, no earlier than the monotonic time ``asked_at``.
+
+    Attributes:
+        epoch: Rises with each failover.
+        is_down, is_replacing: Whether the sentinel cannot reach that primary, and whether it leads a failover from it.
+        replicas, sentinels: How many of each it knows, including itself.
+    """
+
+    asked_at: float
+    epoch: int
+    primary: Address
+    is_down: bool
+    is_replacing: bool
+    replicas: int
+    sentinels: int
 
 
 class Sentinels:
@@ -43,10 +65,31 @@ class Sentinels:
             ConnectionPool(host=host, port=port, **options).make_connection()  # type: ignore[no-untyped-call]
             for host, port in addresses
         ]
-        self._questions: dict[Any, asyncio.Task[tuple[int, Address] | Exception]] = {}
+        self._questions: dict[Any, asyncio.Task[_Answer | Exception]] = {}
         """The latest question on each connection to a sentinel."""
+        self._answers: dict[Any, _Answer] = {}
+        """The latest answer on each of those connections, however old."""
         self._primary: Address | None = None
         self._polling: asyncio.Task[None] | None = None
+
+    @property
+    def endorsed_at(self) -> float:
+        """The latest monotonic time at which too many sentinels backed the primary for the others to replace it.
+
+        It is infinite if they know no replica to promote.
+        """
+        if not any(one.replicas for one in self._answers.values()):
+            return math.inf
+        current = [one for one in self._answers.values() if one.primary == self._primary]
+        times = sorted(one.asked_at for one in current if not one.is_down)
+        needed = (len(self._connections) + 1) // 2
+        is_replacing = any(one.is_replacing and one.asked_at > time.monotonic() - ANSWER_LIFE for one in current)
+        return -math.inf if is_replacing or len(times) < needed else times[-needed]
+
+    @property
+    def unlisted(self) -> int:
+        """The number of the primary's sentinels whose addresses were not given."""
+        return max([0, *(one.sentinels - len(self._connections) for one in self._answers.values())])
 
     async def discover_master(self, _name: str) -> Address:
         """Return the primary's address, and follow it from now on. Raises a RedisError if no sentinel names one."""
@@ -84,7 +127,9 @@ class Sentinels:
                 break
         answers = [one.result() for one in questions if one.done()]
         if found := [one for one in answers if not isinstance(one, Exception)]:
-            return max(found, key=lambda one: (one[0], one[1] == self._primary))[1]
+            if 2 * len(found) <= len(questions):  # these few may have missed a failover
+                found = list(self._answers.values())
+            return max(found, key=lambda one: (one.epoch, one.primary == self._primary)).primary
         reasons = "; ".join(
             f"{connection.host}:{connection.port}: {str(error) or f'no answer within {ANSWER_TIMEOUT:g} s'}"
             for connection, error in zip(self._connections, answers, strict=True)
@@ -92,15 +137,27 @@ class Sentinels:
         refused = all(isinstance(one, AuthenticationError) for one in answers)
         raise (AuthenticationError if refused else RedisConnectionError)(f"no sentinel names a primary ({reasons})")
 
-    async def _ask(self, connection: Any) -> tuple[int, Address] | Exception:
-        """Return one sentinel's config epoch and its address of the primary, or the reason why it gave none."""
+    async def _ask(self, connection: Any) -> _Answer | Exception:
+        """Return one sentinel's answer, or the reason why it gave none."""
+        asked_at = time.monotonic()
         # The second command names the promoted server immediately; the first does so only when the failover has ended.
         commands = [("SENTINEL", "MASTER", self._name), ("SENTINEL", "GET-MASTER-ADDR-BY-NAME", self._name)]
         try:
             async with asyncio.timeout(ANSWER_TIMEOUT):
                 await connection.send_packed_command(connection.pack_commands(commands), check_health=False)
                 state, address = [await connection.read_response() for _ in commands]
-            return int(state[state.index(b"config-epoch") + 1]), (address[0].decode(), int(address[1]))
+            fields = dict(zip(state[::2], state[1::2], strict=True))
+            flags = fields[b"flags"].split(b",") if address == [fields[b"ip"], fields[b"port"]] else []
+            answer = self._answers[connection] = _Answer(
+                asked_at=asked_at,
+                epoch=int(fields[b"config-epoch"]),
+                primary=(address[0].decode(), int(address[1])),
+                is_down=b"s_down" in flags,
+                is_replacing=b"failover_in_progress" in flags,
+                replicas=int(fields[b"num-slaves"]),
+                sentinels=int(fields[b"num-other-sentinels"]) + 1,
+            )
+            return answer
         except (RedisError, OSError, ValueError, TypeError, LookupError) as error:
             await connection.disconnect(nowait=True)
             if isinstance(error, ResponseError) and "unknown command" in str(error):

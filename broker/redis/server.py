@@ -219,9 +219,9 @@ class Server:
         self._owns_pool = isinstance(where, str)
         if isinstance(where, str):
             self.name = f"Redis at {redact_url(where)}"
-            self._pool, self._sentinels = _open_pool(where, self._on_switch)
+            self._pool, self.sentinels = _open_pool(where, self._on_switch)
         else:
-            self.name, self._pool, self._sentinels = "Redis", where.connection_pool, None
+            self.name, self._pool, self.sentinels = "Redis", where.connection_pool, None
         self._loans: set[asyncio.Timeout] = set()
         """For each borrowed connection, the timeout by which a failover interrupts its user."""
         # Before 5.3, redis-py requires a command name that it does not use. Later versions warn if they get one.
@@ -294,7 +294,7 @@ class Server:
 
     async def _follow_primary(self, connection: Any) -> None:
         """Reconnect an idle connection that leads to a former primary."""
-        if self._sentinels and (connection.host, connection.port) != await self._sentinels.discover_master(""):
+        if self.sentinels and (connection.host, connection.port) != await self.sentinels.discover_master(""):
             await connection.disconnect(nowait=True)
             await connection.connect()
 
@@ -304,7 +304,7 @@ class Server:
                 loan.reschedule(0)
 
     async def aclose(self) -> None:
-        if self._sentinels is not None:
-            await self._sentinels.aclose()
+        if self.sentinels is not None:
+            await self.sentinels.aclose()
         if self._owns_pool:
             await asyncio.gather(self._pool.disconnect(), return_exceptions=True)

@@ -9,6 +9,7 @@ This module knows nothing of the keys. A command replies with a list that begins
 from __future__ import annotations
 
 import logging
+import math
 import re
 import time
 from collections.abc import Callable
@@ -56,12 +57,14 @@ class Committer:
     def __init__(self, server: Server, *, unsafe: bool, replicas: int | None, max_tail_bytes: int) -> None:
         self._server, self._unsafe = server, unsafe
         self._ignores_replicas = unsafe and replicas is None
-        self.replicas, self.tail = Replicas(replicas), Tail(max_tail_bytes)
+        sentinels = None if self._ignores_replicas else server.sentinels
+        self.replicas = Replicas(replicas, lambda: sentinels.endorsed_at if sentinels else math.inf)
+        self.tail = Tail(max_tail_bytes)
         self._checks: list[Command] | None = None
         """The commands that follow each write to check the server; None at first and after a failure."""
         self.is_failing = False
         """Whether a write has failed, and none has been confirmed since."""
-        self._hides_settings = False
+        self._warnings: set[str] = set()
         self._is_replicated = False
         """Whether a replica confirmed the last write."""
 
@@ -88,6 +91,7 @@ class Committer:
                 self._release(status)
             if settings:
                 self._check_settings(settings[0])
+                self._check_failover(status)
             if reply[0] == DONE:
                 await self._wait_for_replicas(connection)
         self._checks, self.is_failing = checks, was_failing and reply[0] != DONE
@@ -130,13 +134,10 @@ class Committer:
             return [_REPLICATION]
         if len(list(pairs(await self._execute_if_allowed(_GET_SETTINGS) or []))) == len(_SAFE_SETTINGS):
             return [_REPLICATION, _GET_SETTINGS]
-        if not self._hides_settings:
-            self._hides_settings = True
-            log.warning(
-                "%s does not show its settings through CONFIG GET. Unless it has `appendonly yes` and `appendfsync "
-                "always`, acknowledged events are only as safe as its replicas",
-                self._server.name,
-            )
+        self._warn_once(
+            "does not show its settings through CONFIG GET. Unless it has `appendonly yes` and `appendfsync always`, "
+            "acknowledged events are only as safe as its replicas"
+        )
         return [_REPLICATION, ("INFO", "memory")]
 
     async def _execute_if_allowed(self, command: Command) -> Any:
@@ -165,6 +166,27 @@ class Committer:
         if wrong:
             raise StoreError(f"{self._server.name} may lose confirmed writes: set {', '.join(wrong)}\n{_UNSAFE_HINT}")
 
+    def _check_failover(self, status: ReplicationStatus) -> None:
+        """Warn if a primary that is cut off from its replicas would go on confirming writes."""
+        if not status.replicas or self.replicas.configured:
+            return
+        if self.replicas.configured == 0:
+            advice = "remove `store.replicas = 0`"
+        elif status.needs_replica:
+            return
+        elif self._server.sentinels is None:
+            advice = "set `min-replicas-to-write 1` on every Redis server, or `store.replicas = 1`"
+        elif self._server.sentinels.unlisted:
+            advice = "list every sentinel in `store.engine`, or set `min-replicas-to-write 1` on every Redis server"
+        else:
+            return
+        self._warn_once(f"loses acknowledged events if it fails over while its primary is cut off: {advice}")
+
+    def _warn_once(self, text: str) -> None:
+        if text not in self._warnings:
+            self._warnings.add(text)
+            log.warning("%s %s", self._server.name, text)
+
     def _observe(self, info: bytes) -> ReplicationStatus:
         status = ReplicationStatus.parse(info)
         self.replicas.observe(status, time.monotonic())
@@ -180,9 +202,12 @@ class Committer:
                 self._is_replicated = True
                 return
             if time.monotonic() >= deadline:
+                advice = f"repair the replicas, or set store.replicas to {confirmed}"
+                if self.replicas.is_in_doubt(time.monotonic()):
+                    advice = "too few sentinels back this primary, so another may have replaced it; check the network"
                 raise StoreError(
                     f"{confirmed} of the {required} required replica(s) of {self._server.name} confirmed a write "
-                    f"within {REPLICATION_TIMEOUT:g} s: repair the replicas, or set store.replicas to {confirmed}"
+                    f"within {REPLICATION_TIMEOUT:g} s: {advice}"
                 )
             self._observe(*await self._server.exchange(connection, [_REPLICATION]))
         if self._is_replicated:

@@ -12,6 +12,7 @@ import logging
 import math
 import re
 from collections import deque
+from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from broker.redis.server import Command
@@ -24,6 +25,8 @@ FAILOVER_TIME: Final = 10.0
 """Seconds for which a missing replica is taken as the sign of a failover in progress, which may delay commits."""
 FORGET_TIME: Final = 60.0
 """Seconds after which a disconnected replica no longer counts, so that the tail is not kept for it."""
+ENDORSEMENT_TIME: Final = 2.0
+"""Seconds for which the sentinels' word counts that the primary is not being replaced."""
 WORD_OVERHEAD: Final = 48
 """Approximate bytes of memory that each word of a kept command takes beyond its bytes. Its strings are shared."""
 
@@ -39,12 +42,14 @@ class ReplicationStatus(NamedTuple):
         former_id: The id of the stream that it followed before it was promoted.
         offset: The end of its stream.
         replicas: The offset that each online replica has confirmed.
+        needs_replica: Whether it has a ``min-replicas-to-write``.
     """
 
     id: bytes
     former_id: bytes
     offset: int
     replicas: list[int]
+    needs_replica: bool = False
 
     @classmethod
     def parse(cls, info: bytes) -> ReplicationStatus:
@@ -54,31 +59,45 @@ class ReplicationStatus(NamedTuple):
             fields.get(b"master_replid2", b""),
             int(fields.get(b"master_repl_offset", 0)),
             [int(offset) for offset in _ONLINE.findall(info)],
+            b"min_slaves_good_slaves:" in info,
         )
 
 
 class Replicas:
-    """Tracks how many replicas a Redis primary should have. ``configured`` is ``store.replicas``."""
+    """Tracks how many replicas a Redis primary should have.
 
-    def __init__(self, configured: int | None) -> None:
-        self._configured = configured
+    Args:
+        configured: The setting ``store.replicas``.
+        endorsed_at: Returns when the sentinels last ruled out a failover, or infinity if there are none.
+    """
+
+    def __init__(self, configured: int | None, endorsed_at: Callable[[], float] = lambda: math.inf) -> None:
+        self.configured, self._endorsed_at = configured, endorsed_at
         self._primary: bytes | None = None
-        self._online = 0
+        self._online, self._needs_replica = 0, False
         self.expected = 0
         """The number of replicas that a failover may choose from, including recently disconnected ones."""
         self.ever_seen = False
         self._fewer_since = self._unconfirmed_since = math.inf
+        self._disconnected_at = -math.inf
 
     def observe(self, status: ReplicationStatus, now: float) -> None:
         """Update the counts from the primary's status."""
         if status.id != self._primary and status.former_id == self._primary:  # a replica has become the primary
-            self.expected, self._fewer_since = max(0, self.expected - 1), math.inf
-        self._primary, self._online = status.id, len(status.replicas)
+            self.expected = max(0, self.expected - 1)
+            self._fewer_since = self._unconfirmed_since = math.inf
+        if len(status.replicas) < self._online:
+            self._disconnected_at = now
+        self._primary, self._online, self._needs_replica = status.id, len(status.replicas), status.needs_replica
         self.ever_seen |= self._online > 0
-        if self._online >= self.expected or now - self._fewer_since >= FORGET_TIME:
+        if self._online >= self.expected or (now - self._fewer_since >= FORGET_TIME and not self.is_in_doubt(now)):
             self.expected, self._fewer_since = self._online, math.inf
         else:
             self._fewer_since = min(self._fewer_since, now)
+
+    def is_in_doubt(self, now: float) -> bool:
+        """Return whether the sentinels may be replacing the primary, or may have done so."""
+        return self._endorsed_at() < max(now - ENDORSEMENT_TIME, self._disconnected_at)
 
     def on_waited(self, confirmed: int, now: float) -> None:
         """Record how many replicas had confirmed a commit when a wait for them ended."""
@@ -88,11 +107,15 @@ class Replicas:
         """Return the number of replicas that must confirm a commit.
 
         By default it is 1, unless the primary has no replica and none is expected, or none has confirmed anything for
-        `FAILOVER_TIME`. So removing the last replica does not stop the hub for good.
+        `FAILOVER_TIME`. So removing the last replica does not stop the hub for good. While the primary is in doubt it
+        is all of them, because only that shows that none has been promoted.
         """
-        if self._configured is not None:
-            return self._configured
-        return int(self._online > 0 or (self.expected > 0 and now - self._unconfirmed_since < FAILOVER_TIME))
+        if self.configured is not None:
+            return self.configured
+        if self.is_in_doubt(now):
+            return max(1, self.expected)
+        is_awaited = self.expected > 0 and now - self._unconfirmed_since < FAILOVER_TIME
+        return int(self._online > 0 or self._needs_replica or is_awaited)
 
     def may_be_failing_over(self, now: float) -> bool:
         """Return whether a replica has disconnected so recently that it may be the next primary."""
