@@ -28,6 +28,7 @@ holds the caller's token (first argument)."""
 
 _ACQUIRE: Final = """#!lua flags=allow-oom
 local token = redis.call('GET', KEYS[1])
+if redis.call('PTTL', KEYS[1]) > 2 * ARGV[2] then redis.call('PEXPIRE', KEYS[1], ARGV[2]) end -- the clock went back
 if token and token:match('^%S+') ~= ARGV[1]:match('^%S+') then return token end
 redis.call('SET', KEYS[1], ARGV[1], 'PX', ARGV[2])
 return ARGV[1]

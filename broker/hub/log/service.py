@@ -85,7 +85,7 @@ class LogService(Component, StoreListener):
     ) -> None:
         self._transport, self._sessions, self._topics, self._history = transport, sessions, topics, history
         self._cluster, self._limits, self._metrics, self._scheduler = cluster, limits, metrics, scheduler
-        self._store, self._starts = topics.store, Starts(topics, history, clock)
+        self._store, self._starts = topics.store, Starts(topics, history)
         self._serials = itertools.count(1)
         self._readers: dict[int, LogReader] = {}
         self._index = topics.log_subscriptions

@@ -19,7 +19,6 @@ from broker.protocol.topics.patterns import matches
 from broker.protocol.topics.positions import parse_since
 from broker.protocol.topics.times import StartTime
 from broker.protocol.wire import CloseCode
-from broker.runtime.clock import Clock
 
 __all__ = ["Search", "Starts"]
 
@@ -30,8 +29,8 @@ Search = Callable[[Callable[[], None]], None]
 class Starts:
     """Places new readers in the log."""
 
-    def __init__(self, topics: Topics, history: LogHistory, clock: Clock) -> None:
-        self._topics, self._store, self._history, self._clock = topics, topics.store, history, clock
+    def __init__(self, topics: Topics, history: LogHistory) -> None:
+        self._topics, self._store, self._history = topics, topics.store, history
 
     def place(self, reader: LogReader, since: Any) -> Search | None:
         """Start a reader immediately if no read is needed, and otherwise return the search that will.
@@ -55,7 +54,7 @@ class Starts:
             start = history.at_start(patterns)
             reader.start(start._replace(unknown=start.unknown or self._unknown_history(patterns)), {})
         elif time := StartTime.from_wire(since):
-            at = time.resolve(self._clock.time())
+            at = time.resolve(self._store.now.date())
             reader.fields["gap"] = self._unknown_history(patterns)
             return lambda done: history.at_time(at, patterns, started(done))
         elif is_log_position(since):

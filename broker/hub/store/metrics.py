@@ -49,7 +49,7 @@ class StoreMetrics(Collector):
             (
                 "clock_jumped",
                 "1 while the store distrusts the system clock after a jump, otherwise 0.",
-                store.now.jumped_at is not None,
+                store.now.is_distrusted,
             ),
         ):
             yield GaugeMetricFamily(f"broker_store_{name}", text, value=float(value))

@@ -35,6 +35,7 @@ from broker.hub.store.redis_migration import Migration
 from broker.hub.store.redis_recovery import Step, Vote, end_of_era, has_diverged, next_step
 from broker.hub.store.redis_replicas import Commit
 from broker.hub.store.redis_scripts import COMMIT, CONFIRM, HEARTBEAT, OPEN, POLL, PREFIX, RESUME, VOTE, limits
+from broker.hub.store.shared_clock import LogClock, uptime
 from broker.hub.store.shared_log import Era, LogChange, LogHead, LogSnapshot, LogUpdate
 from broker.protocol.topics.trie import TopicTrie
 from broker.redis.server import Argument, Command, RedisFails, Server, script
@@ -100,7 +101,7 @@ class RedisStore:
         """The thread that runs the Redis client's private event loop, because a storage engine's methods block and that
         client is asynchronous."""
         self._thread.start()
-        self.loaded = LogUpdate(LogHead(), ())
+        self.loaded, self.clock = LogUpdate(LogHead(), ()), LogClock(self._server.name)
         self._head, self._eras = LogHead(), list[Era]()
         """The log as of the last update. A recovery adds its era at once."""
         self._confirmed = self._position
@@ -325,12 +326,14 @@ class RedisStore:
     async def _heartbeat(self, since: int, *, is_whole: bool = True) -> _Poll:
         """Read the news after a version with a confirmed write, which also tells the other hubs that this one runs."""
         while True:
-            reply = await self._committer.write(script(HEARTBEAT, [], *self._position, since, self._hub))
+            asked_at = uptime()
+            reply = await self._committer.write(script(HEARTBEAT, [], *self._position, since, self._hub, self.clock.now()))
             if reply[0] == DONE:
                 break
             await self._on_refusal(reply[0])
             is_whole = False
-        _, news, hubs = reply
+        _, news, hubs, reading, jump = reply
+        self.clock.on_read(reading / 1000, jump / 1000, asked_at)
         self._hubs, self._heartbeat_due = {hub.decode() for hub in hubs}, time.monotonic() + HEARTBEAT_INTERVAL
         return _Poll(news, is_whole, is_confirmed=True)
 

@@ -128,6 +128,21 @@ local function writer(hub)
   return tonumber(life or 0), tonumber(allowed or 0), tonumber(attempt or 0), tonumber(version or 0)
 end
 """
+# Returns the log's time and how far the server's date is ahead of it, in milliseconds. The time leaps forward only as far
+# as both the server and the hub say, and never back. At the first reading, the newest event decides between those two.
+_CLOCK: Final = f"""
+local function clock(estimate)
+  local date, last, jump, newest = now(), unpack(call('HMGET', HEAD, 'time', 'jump', 'at'))
+  local time = date - (jump or 0)
+  if not last or math.abs(time - last) > {MAX_STEP * 1000} then
+    last = last or math.min(newest and math.floor(newest * 1000) or time, math.max(time, estimate))
+    time = math.max(last, math.min(time, estimate))
+    if math.abs(date - time) <= {MAX_STEP * 1000} then time = date end
+  end
+  call('HSET', HEAD, 'time', int(time), 'jump', int(date - time))
+  return time, date - time
+end
+"""
 
 OPEN: Final = f"""#!lua flags=allow-oom{COMMON}{_WRITER}
 local found = call('HGET', HEAD, 'format')
@@ -138,8 +153,8 @@ return life
 """
 """Takes a hub's NodeId, and returns the id of its process, which stops earlier ones from writing."""
 
-HEARTBEAT: Final = f"""#!lua flags=allow-oom{COMMON}{_NEWS}
-local era, known, since, hub = unpack(ARGV)
+HEARTBEAT: Final = f"""#!lua flags=allow-oom{COMMON}{_NEWS}{_CLOCK}
+local era, known, since, hub, estimate = unpack(ARGV)
 local refusal = gate(era, known)
 if refusal then return {{refusal}} end
 call('ZADD', key('hubs'), now(), hub)
@@ -152,11 +167,11 @@ for at = 1, #seen, 2 do
     call('HDEL', key('writers'), seen[at])
   end
 end
-return {{'done', news(since, {{}}), running}}
+return {{'done', news(since, {{}}), running, clock(math.floor(estimate * 1000))}}
 """
-"""A `POLL` that is a write, so that the caller can wait until the replicas have its news. It also takes a hub's NodeId,
-and returns those of all running hubs. No hub times out before a recovery has waited for it, however long Redis was
-away."""
+"""A `POLL` that is a write, so that the caller can wait until the replicas have its news. It also takes a hub's NodeId
+and its estimate of the log's time, and returns all running hubs and the log's clock. No hub times out before a recovery
+has waited for it, however long Redis was away."""
 
 POLL: Final = f"""#!lua flags=no-writes{COMMON}{_NEWS}
 local refusal = gate(ARGV[1], ARGV[2])
@@ -347,7 +362,7 @@ call('HSET', key('votes'), ARGV[4], ARGV[5])
 for at = 6, #ARGV, 2 do call('HSET', key('seen'), ARGV[at], ARGV[at + 1]) end
 local id, version, progress = unpack(call('HMGET', HEAD, 'recovery', 'version', 'progress'))
 local votes, seen = call('HGETALL', key('votes')), call('HGETALL', key('seen'))
-return {{id, tonumber(version), now() - progress, votes, seen, call('ZRANGE', key('hubs'), 0, -1)}}
+return {{id, tonumber(version), math.abs(now() - progress), votes, seen, call('ZRANGE', key('hubs'), 0, -1)}}
 """
 """Begins a recovery if one is needed, and records a hub's vote and the commits that it has seen (redis_recovery.py).
 Takes the hub's era and version, a random id, its NodeId, its vote, and pairs of an attempt and its version."""

@@ -15,6 +15,7 @@ from typing import Final, NamedTuple, Protocol, TypeVar, runtime_checkable
 
 from broker.hub.store import SequenceRow, StoredRun, StoreReader, StoreState, TopicRow
 from broker.hub.store.redis_memory import RedisMemory
+from broker.hub.store.shared_clock import LogClock
 
 __all__ = [
     "GROUP_RECORDS",
@@ -172,6 +173,7 @@ class SharedLog(StoreReader, Protocol):
     failure is a StoreError. After StoreLost, call `restore`."""
 
     persistent: bool
+    clock: LogClock
     loaded: LogUpdate
     """The log's head and eras as of `load`. It is a reset if the log lacks commits of the hub's previous run."""
 

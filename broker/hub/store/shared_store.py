@@ -20,6 +20,7 @@ import orjson
 from broker.hub.store import StoredRun, StoreError, StoreLost, StoreReader, StoreState, TopicRow
 from broker.hub.store.blocks import assign_offsets
 from broker.hub.store.by_time import LATE_RECORD
+from broker.hub.store.shared_clock import SharedTimeline
 from broker.hub.store.shared_log import (
     GROUP_RECORDS,
     MISSED_RECORDS,
@@ -30,7 +31,6 @@ from broker.hub.store.shared_log import (
 )
 from broker.hub.store.shared_topic import SharedTopic
 from broker.hub.store.stored_topic import StoredTopic
-from broker.hub.store.timeline import JUMPS_RECORD
 from broker.hub.store.topic_store import LOSS_RECORD, Changes, OpenedStore, TopicStore
 from broker.protocol.topics.retention import RetentionPolicy
 from broker.protocol.topics.ring import Ring
@@ -86,7 +86,7 @@ class SharedStore(TopicStore):
         self._rows_at_start = opened.state.topics
         self._change = LogChange(must_write=True)
         """The deletions, gaps and the like for the next commit."""
-        super().__init__(opened, *args, **kwargs)
+        super().__init__(opened, *args, make_timeline=partial(SharedTimeline, self._log.clock), **kwargs)
         self._change.rules = self.rules
         self.apply: Callable[[LogUpdate], None]
         """Applies an update to the hub's topics. It calls `adopt_records` and then `finish_update`."""
@@ -243,10 +243,6 @@ class SharedStore(TopicStore):
         assert isinstance(topic, SharedTopic)
         topic.freed[topic.first] = topic.freed.get(topic.first, 0) + size
         super().on_trimmed(topic, size)
-
-    def put(self, kind: str, key: str, value: Any) -> None:
-        if (kind, key) != JUMPS_RECORD or not self.has_other_hubs():  # it would apply to the others' events too
-            super().put(kind, key, value)
 
     def record_gap(self, topic: str) -> None:
         """Record in the log that an unknown number of a topic's events will never be in it."""

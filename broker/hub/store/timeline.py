@@ -108,6 +108,11 @@ class Timeline:
         correcting."""
         return bool(self._earlier)
 
+    @property
+    def is_distrusted(self) -> bool:
+        """Whether the system clock has jumped to a date that may be wrong."""
+        return self.jumped_at is not None
+
     def begin(self) -> None:
         """Record in the store that a new run of the hub begins, so that corrections for earlier runs' clock jumps are
         not applied to its events.
@@ -144,14 +149,9 @@ class Timeline:
         needs_row = self._dates or (self._earlier and self._earlier[-1][1])
         self._save([*self._earlier, (self._start, self._dates)] if needs_row else self._earlier or None)
 
-    def from_date(self, date: float) -> float:
-        """Convert a past system time to the time scale of stored events, which ignores jumps of the system clock.
-
-        After a jump, ``date`` may have been read before or after it. Of the two possible results, the later one that is
-        not in the future is preferred.
-        """
-        candidates, latest = (date, date - self.jump), self() + MAX_STEP
-        return max((one for one in candidates if one <= latest), default=min(candidates))
+    def date(self) -> float:
+        """Return the date by which the store interprets times that users give, in seconds since 1970."""
+        return self() + self.jump
 
     def correct_all(self, runs: list[StoredRun]) -> list[StoredRun]:
         """Do what `correct` does, for many rows."""

@@ -146,6 +146,7 @@ class TopicStore:
         get_watermark: Callable[[], int],
         after_callbacks: Callable[[], None],
         on_required: Callable[[str], None],
+        make_timeline: Callable[..., Timeline] = Timeline,
     ) -> None:
         engine, self._worker, state = opened
         self._engine = cast(StoreEngine, engine)  # a SharedStore overrides the methods that write
@@ -165,7 +166,7 @@ class TopicStore:
         """When the store was last found to have lost events that cannot be identified, in seconds since 1970; 0 for
         never."""
         self._listeners: list[StoreListener] = []
-        self.now: Timeline = Timeline(
+        self.now: Timeline = make_timeline(
             clock,
             state,
             save=lambda jumps: self.put(*JUMPS_RECORD, jumps),

@@ -73,7 +73,7 @@ class StartTimes:
 
     def look_up(self, request: SubscribeRequest, since: StartTime, done: Callable[[], None]) -> None:
         """Fill in a request's ``found`` and ``gap``, and call ``done``. A time in the future means now."""
-        now = self._clock.time()
+        now = self._store.now.date()
         time = min(since.resolve(now), now)
         at = bisect_left(self._batches, self._clock.monotonic() - (now - time), key=itemgetter(0))
         _, arrival, watermark = self._batches[at - 1] if at else (0.0, 0, 0)
@@ -81,7 +81,8 @@ class StartTimes:
         def with_offset(offset: int) -> None:
             states = [state for state in self._registry.matching(request.patterns) if state.stored]
             topics = {state.topic: _snapshot(state) for state in states}
-            self._store.query(lambda store: _find_starts(store, topics, offset, time), partial(finish, states))
+            stamp = time - self._store.now.jump
+            self._store.query(lambda store: _find_starts(store, topics, offset, stamp), partial(finish, states))
 
         def finish(states: list[TopicState], starts: dict[str, _Start]) -> None:
             known = {state: starts[state.topic] for state in states}
