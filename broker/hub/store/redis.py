@@ -123,6 +123,9 @@ class RedisStore:
         """Return whether Redis has had a replica since the hub started, so that it may fail over."""
         return self._committer.replicas.ever_seen
 
+    def has_other_writers(self) -> bool:
+        return len(self._hubs) > 1
+
     @property
     def dropped_commits(self) -> int:
         """The number of commits that the hub could not keep until every replica had them."""
@@ -485,12 +488,14 @@ class RedisStore:
         eras = await self._read_eras()
         if not eras:
             return
-        has_lost = has_diverged(eras, *self._position)
+        # An era that no replica confirmed may have vanished with its server, which loses nothing.
+        era = self._position[0] if end_of_era(eras, self._position[0]) is not None else self._confirmed[0]
+        has_lost = has_diverged(eras, era, self._head.version)
         if self._eras and (not is_restored if has_lost is None else has_lost):
             log.error("%s has lost confirmed writes, and has gone on without this hub", self._server.name)
             self._committer.tail.discard_after(0)
             self._head, self._must_reload, self._is_reset = LogHead(), True, True
-        elif (end := end_of_era(eras, self._position[0])) is not None:
+        elif (end := end_of_era(eras, era)) is not None:
             self._committer.tail.discard_after(end)  # a commit that was never confirmed
         self._eras, self._heartbeat_due = eras, 0.0
 

@@ -183,6 +183,9 @@ class SharedLog(StoreReader, Protocol):
     def has_seen_replicas(self) -> bool:
         """Return whether another server may take over the log."""
 
+    def has_other_writers(self) -> bool:
+        """Return whether other hubs were running when this one last found the log in order."""
+
     def follow(self, patterns: Mapping[str, bool]) -> None:
         """Start or stop including the events of the topics that match some patterns in updates."""
 

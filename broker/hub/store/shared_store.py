@@ -392,7 +392,8 @@ class SharedStore(TopicStore):
                 state.topics[name], sequences = topic.rows(self.log_head.version)
                 state.sequences |= sequences
         # A single hub can report exactly which events are lost. Another may have committed more than this one saw.
-        return LogSnapshot(state, max(self.now(), self.last_loss + 0.001) if self.has_other_hubs() else 0.0)
+        is_alone = not (self.has_other_hubs() or self._log.has_other_writers())
+        return LogSnapshot(state, 0.0 if is_alone else max(self.now(), self.last_loss + 0.001))
 
     def _prepare(self, read: Callable[[StoreReader], T]) -> Callable[[], Callable[[], T]]:
         run = self._job(partial(self._log.query, partial(read, self._reader)))
