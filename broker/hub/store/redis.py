@@ -34,11 +34,11 @@ from broker.hub.store.redis_memory import RedisMemory
 from broker.hub.store.redis_migration import Migration
 from broker.hub.store.redis_recovery import Step, Vote, end_of_era, has_diverged, next_step
 from broker.hub.store.redis_replicas import Commit
-from broker.hub.store.redis_scripts import COMMIT, CONFIRM, HEARTBEAT, OPEN, POLL, PREFIX, RESUME, VOTE, limits
+from broker.hub.store.redis_scripts import COMMIT, CONFIRM, HEARTBEAT, OPEN, POLL, PREFIX, RESUME, VOTE, limits, log_script
 from broker.hub.store.shared_clock import LogClock, uptime
 from broker.hub.store.shared_log import Era, LogChange, LogHead, LogSnapshot, LogUpdate
 from broker.protocol.topics.trie import TopicTrie
-from broker.redis.server import Argument, Command, RedisFails, Server, script
+from broker.redis.server import Argument, Command, RedisFails, Server
 
 __all__ = ["RedisStore"]
 
@@ -217,7 +217,7 @@ class RedisStore:
     async def _load(self) -> StoreState:
         await self._server.execute(("PING",))
         await self._committer.check_server()
-        if (life := await self._server.execute(script(OPEN, [], self._hub))) is None:
+        if (life := await self._server.execute(log_script(OPEN, self._hub))) is None:
             raise StoreError(f"{self._server.name} has its topics in a newer format: run the version that wrote it")
         self._life, recorded = life, self._commit_file.read() if self._commit_file else 0
         is_behind = await Migration(self._server, self._hub, recorded, self._commit).run()
@@ -295,7 +295,7 @@ class RedisStore:
         while not self._is_reset:  # after a reset, the change refers to indexes that belong to other events
             first = *self._position, self._hub, self._life, self._attempt, change.term, self._head.version
             reply = await self._committer.write(
-                script(COMMIT, [], *first, *arguments),
+                log_script(COMMIT, *first, *arguments),
                 keep=lambda reply: _repetition(reply[2], arguments),
             )
             if reply[0] in (DONE, b"fenced"):
@@ -308,7 +308,7 @@ class RedisStore:
         """Find out whether a failed commit is in the log. If so, wait for the replicas and keep it for a failover."""
         while True:
             reply = await self._committer.write(
-                script(CONFIRM, [], *self._position, self._hub, self._life, self._attempt),
+                log_script(CONFIRM, *self._position, self._hub, self._life, self._attempt),
                 keep=lambda reply: _repetition(reply[1], arguments) if reply[1] else None,
             )
             if reply[0] == DONE:
@@ -320,7 +320,7 @@ class RedisStore:
         """Read the news after a version, without waiting for the replicas."""
         is_whole = True
         while True:
-            reply, is_replicated = await self._committer.poll(script(POLL, [], *self._position, since))
+            reply, is_replicated = await self._committer.poll(log_script(POLL, *self._position, since))
             if reply[0] == DONE:
                 return _Poll(reply[1], is_whole, is_replicated or position_in(reply[1]) == self._confirmed)
             await self._on_refusal(reply[0])
@@ -330,7 +330,7 @@ class RedisStore:
         """Read the news after a version with a confirmed write, which also tells the other hubs that this one runs."""
         while True:
             asked_at = uptime()
-            reply = await self._committer.write(script(HEARTBEAT, [], *self._position, since, self._hub, self.clock.now()))
+            reply = await self._committer.write(log_script(HEARTBEAT, *self._position, since, self._hub, self.clock.now()))
             if reply[0] == DONE:
                 break
             await self._on_refusal(reply[0])
@@ -451,7 +451,7 @@ class RedisStore:
             offers = tail.after(version) if known else []
             vote = orjson.dumps(list(Vote(known, offers[0].version if offers else 0, attempt)))
             first = self._position[0], known, secrets.token_hex(8), self._hub, vote
-            if (reply := await self._server.execute(script(VOTE, [], *first, *seen))) is None:
+            if (reply := await self._server.execute(log_script(VOTE, *first, *seen))) is None:
                 break
             before, (recovery, version, waited, votes, versions, hubs) = version, reply
             versions, reached = {id.decode(): int(one) for id, one in pairs(versions)}, version
@@ -476,7 +476,7 @@ class RedisStore:
                     raise StoreLost(f"{self._server.name} has lost {what} of its confirmed writes")
                 steps = restore_steps(snapshot, self._head, self._eras)
             ids = secrets.token_hex(8), secrets.randbits(52)
-            await self._committer.write(script(RESUME, [], recovery, version, *ids, *flatten(steps)))
+            await self._committer.write(log_script(RESUME, recovery, version, *ids, *flatten(steps)))
         if repeated:
             log.warning(
                 "%s lacked %d confirmed commit(s), which the hub has written again", self._server.name, repeated
@@ -502,7 +502,7 @@ class RedisStore:
 
 def _repetition(version: int, arguments: Sequence[Argument]) -> Commit:
     """Return the commit that made a version, as it is run again: without the lease, which may have expired."""
-    return Commit(version, script(COMMIT, [], "", version - 1, "", 0, 0, "", 0, *arguments))
+    return Commit(version, log_script(COMMIT, "", version - 1, "", 0, 0, "", 0, *arguments))
 
 
 def _attempt_and_version(hub: bytes, entry: bytes) -> tuple[bytes, bytes]:

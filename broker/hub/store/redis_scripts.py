@@ -12,10 +12,10 @@ from broker.hub.store import BLOCK_OFFSETS, log_history
 from broker.hub.store.log_history import TOMBSTONE_RECORDS
 from broker.hub.store.shared_log import MISSED_RECORDS, LogHead
 from broker.hub.store.timeline import MAX_STEP
+from broker.redis.server import Argument, Command, script
 
 __all__ = [
     "COMMIT",
-    "COMMON",
     "CONFIRM",
     "FORMAT",
     "HEARTBEAT",
@@ -26,10 +26,12 @@ __all__ = [
     "RESUME",
     "VOTE",
     "limits",
+    "log_script",
 ]
 
 FORMAT: Final = 3
 PREFIX: Final = "broker:log"
+_KEYS: Final = [f"{PREFIX}:{name}" for name in ("head", "topics", "records", "log")]
 LEASE_KEY: Final = "broker:names:lease"
 """The expiring lock that the group coordinator holds."""
 MAX_CHANGES: Final = 50_000
@@ -40,15 +42,23 @@ HUB_TIMEOUT: Final = 15.0
 """Seconds without a heartbeat after which a recovery no longer waits for a hub."""
 
 
+def log_script(text: str, *arguments: Argument) -> Command:
+    """Return the command that runs one of these scripts, and declares the log's main keys.
+
+    The scripts find further keys in the data, such as those of the topics. So they have the flag ``no-cluster``.
+    """
+    return script(text, _KEYS, *arguments)
+
+
 def limits() -> tuple[int, int]:
     """Return the limits that a commit carries: the most listed changes, and the most tombstones."""
     return MAX_CHANGES, log_history.MAX_TOMBSTONES
 
 
 # Numbers are formatted by hand, because Lua and cjson print only 14 digits.
-COMMON: Final = f"""
+_COMMON: Final = f"""
 local function key(name, topic) return '{PREFIX}:' .. name .. (topic and ':' .. topic or '') end
-local HEAD, TOPICS, RECORDS, LOG = key('head'), key('topics'), key('records'), key('log')
+local HEAD, TOPICS, RECORDS, LOG = unpack(KEYS)
 local call, format = redis.call, string.format
 local function int(number) return format('%d', number) end
 local function now() local time = call('TIME'); return time[1] * 1000 + math.floor(time[2] / 1000) end
@@ -144,7 +154,7 @@ local function clock(estimate)
 end
 """
 
-OPEN: Final = f"""#!lua flags=allow-oom{COMMON}{_WRITER}
+OPEN: Final = f"""#!lua flags=no-cluster,allow-oom{_COMMON}{_WRITER}
 local found = call('HGET', HEAD, 'format')
 if found and found ~= '{FORMAT}' then return false end
 local life = math.max(writer(ARGV[1]) + 1, now())
@@ -153,7 +163,7 @@ return life
 """
 """Takes a hub's NodeId, and returns the id of its process, which stops earlier ones from writing."""
 
-HEARTBEAT: Final = f"""#!lua flags=allow-oom{COMMON}{_NEWS}{_CLOCK}
+HEARTBEAT: Final = f"""#!lua flags=no-cluster,allow-oom{_COMMON}{_NEWS}{_CLOCK}
 local era, known, since, hub, estimate = unpack(ARGV)
 local refusal = gate(era, known)
 if refusal then return {{refusal}} end
@@ -173,13 +183,13 @@ return {{'done', news(since, {{}}), running, clock(math.floor(estimate * 1000))}
 and its estimate of the log's time, and returns all running hubs and the log's clock. No hub times out before a recovery
 has waited for it, however long Redis was away."""
 
-POLL: Final = f"""#!lua flags=no-writes{COMMON}{_NEWS}
+POLL: Final = f"""#!lua flags=no-cluster,no-writes{_COMMON}{_NEWS}
 local refusal = gate(ARGV[1], ARGV[2])
 return refusal and {{refusal}} or {{'done', news(ARGV[3], {{}})}}
 """
 """Takes the era and the version that a hub knows, and the version after which it wants the changes."""
 
-CONFIRM: Final = f"""#!lua flags=allow-oom{COMMON}{_WRITER}
+CONFIRM: Final = f"""#!lua flags=no-cluster,allow-oom{_COMMON}{_WRITER}
 local refusal = gate(ARGV[1], ARGV[2])
 if refusal then return {{refusal}} end
 local life, _, attempt, version = writer(ARGV[3])
@@ -191,7 +201,7 @@ return {{'done', attempt == tonumber(ARGV[5]) and version or 0}}
 """Takes the first five arguments of a commit whose reply was lost. Returns its version, or 0 if it has not run and now
 never will. This is a write, so that the caller can wait for the replicas."""
 
-COMMIT: Final = f"""#!lua flags=allow-oom{COMMON}{_ERAS}{_NEWS}{_REMOVALS}{_WRITER}
+COMMIT: Final = f"""#!lua flags=no-cluster,allow-oom{_COMMON}{_ERAS}{_NEWS}{_REMOVALS}{_WRITER}
 local era, known, hub, life, attempt, term, since, at, blocks, max_changes, max_tombstones = unpack(ARGV, 1, 11)
 local version, base, newest_at, recovery = unpack(call('HMGET', HEAD, 'version', 'offset', 'at', 'recovery'))
 if era == '' then
@@ -349,7 +359,7 @@ reply has the index of each added run, or -1 if it was not added whole.
 A full Redis must take it, because it also carries the progress and the deletions that free memory. The hubs make their
 publishers wait instead."""
 
-VOTE: Final = f"""#!lua flags=allow-oom{COMMON}
+VOTE: Final = f"""#!lua flags=no-cluster,allow-oom{_COMMON}
 local recovery, server = unpack(call('HMGET', HEAD, 'recovery', 'server'))
 if gate(ARGV[1], ARGV[2]) ~= 'recover' then return false end
 if not recovery or server ~= server_id() then
@@ -367,7 +377,7 @@ return {{id, tonumber(version), math.abs(now() - progress), votes, seen, call('Z
 """Begins a recovery if one is needed, and records a hub's vote and the commits that it has seen (redis_recovery.py).
 Takes the hub's era and version, a random id, its NodeId, its vote, and pairs of an attempt and its version."""
 
-RESUME: Final = f"""#!lua flags=allow-oom{COMMON}{_ERAS}{_REMOVALS}
+RESUME: Final = f"""#!lua flags=no-cluster,allow-oom{_COMMON}{_ERAS}{_REMOVALS}
 local recovery, version = unpack(call('HMGET', HEAD, 'recovery', 'version'))
 if recovery ~= ARGV[1] or version ~= ARGV[2] then return {{'passed'}} end
 local restored, steps = nil, {{}}
