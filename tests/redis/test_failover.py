@@ -178,9 +178,60 @@ def test_by_default_commits_go_on_some_time_after_the_last_replica_is_gone(
     monkeypatch.setattr(f"{REPLICAS}.FAILOVER_TIME", 0.1)
     store.commit(appending(*RUNS))
     assert "has no replica now" in caplog.text
-    (strict := opened(replicas=1)).load()
     with pytest.raises(StoreError, match="0 of the 1 required"):
-        strict.commit(LogChange(must_write=True))
+        opened(replicas=1).load()
+
+
+def test_a_hub_learns_of_another_hubs_commit_only_once_a_replica_has_it(replicas, opened, monkeypatch):
+    monkeypatch.setattr(f"{ENGINE}.HEARTBEAT_INTERVAL", 3600)
+    (writer := opened()).load()
+    (reader := opened(hub="reader")).load()
+    with monkeypatch.context() as patch, replicas[0].frozen(), replicas[1].frozen():
+        patch.setattr(f"{COMMITS}.REPLICATION_TIMEOUT", 0.2)
+        for store, change in (writer, appending(*RUNS)), (reader, LogChange()):
+            with pytest.raises(StoreError, match="0 of the 1 required"):
+                store.commit(change)
+        assert reader.query(lambda: "an answer") == ("an answer", None)
+    assert poll(reader).topics["t"].next == RUNS[-1].end
+
+
+def test_a_primary_without_its_replicas_does_not_vouch_for_the_logs_end(replicas, opened, monkeypatch):
+    monkeypatch.setattr(f"{ENGINE}.HEARTBEAT_INTERVAL", 3600)
+    (store := opened()).load()
+    monkeypatch.setattr(f"{COMMITS}.REPLICATION_TIMEOUT", 0.2)
+    with replicas[0].frozen(), replicas[1].frozen():
+        poll(store)
+        with pytest.raises(StoreError, match="0 of the 1 required"):
+            store.commit(LogChange(must_be_current=True))
+
+
+def test_a_recovery_waits_for_every_hub_however_long_the_failover_took(server, replicas, opened, monkeypatch):
+    monkeypatch.setattr(f"{ENGINE}.HEARTBEAT_INTERVAL", 0)
+    (late := opened()).load()
+    (early := opened(hub="early")).load()
+    promote(server, replicas[0])
+    write_each(late, RUNS)
+    switch(server, replicas[0])
+    replicas[0].client.replicaof("127.0.0.1", server.port)
+    server.client.zadd("broker:log:hubs", {"h": 1})  # its last heartbeat was long ago
+    with ThreadPoolExecutor() as threads:
+        first = threads.submit(poll, early)
+        eventually(lambda: first.done() or server.client.exists("broker:log:votes"))
+        assert not poll(late).is_reset
+    assert stored(server) == len(RUNS)
+
+
+@pytest.mark.parametrize(
+    ("configured", "minimum", "named"),
+    [(None, 0, "min-replicas-to-write 1"), (0, 0, "store.replicas = 0"), (None, 1, None), (1, 0, None)],
+)
+def test_a_set_up_that_a_split_can_harm_starts_with_a_warning(
+    server, replicas, opened, caplog, configured, minimum, named
+):
+    server.client.config_set("min-replicas-to-write", minimum)
+    (store := opened(replicas=configured)).load()
+    write_each(store, RUNS)
+    assert [named in line for line in caplog.messages if "cut off" in line] == [True] * bool(named)
 
 
 @pytest.fixture
@@ -191,9 +242,30 @@ def sentinel(server, replicas, tmp_path):
         yield sentinel
 
 
+def url_of(sentinel):
+    return f"redis+sentinel://:{PASSWORD}@127.0.0.1:{sentinel.port}/m?sentinel_password={PASSWORD}"
+
+
+def test_commits_go_on_without_replicas_only_while_the_sentinels_back_the_primary(
+    server, replicas, sentinel, opened, monkeypatch
+):
+    monkeypatch.setattr(f"{REPLICAS}.FAILOVER_TIME", 0)
+    (store := opened(url_of(sentinel))).load()
+    with sentinel.frozen(), monkeypatch.context() as patch:
+        write_each(store, RUNS[:1])
+        for replica in replicas:
+            replica.kill()
+        eventually(lambda: not online(server))
+        patch.setattr(f"{COMMITS}.REPLICATION_TIMEOUT", 0.5)
+        with pytest.raises(StoreError, match="too few sentinels"):
+            write_each(store, RUNS[1:])
+    write_each(store, RUNS[1:])
+    assert stored_frames(store) == frames(RUNS)
+
+
 @pytest.mark.parametrize("fault", ["planned", "killed"])
 async def test_two_hubs_under_load_lose_nothing_in_a_sentinel_failover(hubs, server, sentinel, fault):
-    hubs.url = f"redis+sentinel://:{PASSWORD}@127.0.0.1:{sentinel.port}/m?sentinel_password={PASSWORD}"
+    hubs.url = url_of(sentinel)
     a = await hubs.start("a")
     b = await hubs.start("b", joins=a)
     ledger, handled, numbers, is_over = {"a": [], "b": []}, set(), count(), False

@@ -42,9 +42,9 @@ class Hubs:
             "BROKER_CLUSTER_URLS": ",".join(f"http://127.0.0.1:{port}" for port in ports),
         }
 
-    async def add(self):
+    async def add(self, **env):
         port = self._free.pop(0)
-        hub = self._start("hub", "--open", "--json", "--http", f"127.0.0.1:{port}", **self._env)
+        hub = self._start("hub", "--open", "--json", "--http", f"127.0.0.1:{port}", **self._env, **env)
         hub.port, hub.ready = port, await asyncio.to_thread(hub.row)
         self.running.append(hub)
         self._all.append(hub)

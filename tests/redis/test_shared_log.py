@@ -15,6 +15,7 @@ from broker.hub.groups.coordinator_proxy import WINDOW_BYTES
 from broker.hub.store import redis as engine
 from broker.hub.store import shared_store
 from broker.protocol.ticket import Ticket
+from broker.protocol.topics.sequence_table import EVICTION_BATCH, MAX_CURRENT_SEQUENCES, MAX_IDLE_SEQUENCES
 from tests.hub.store.contract import ANN, BOB, EPOCH
 from tests.redis.logs import appending, commit_elsewhere, event
 from tests.redis.rig import unsent_proxy_bytes
@@ -138,6 +139,36 @@ async def test_positions_of_one_hub_resume_exactly_at_a_hub_that_replaces_it(int
         async with spoke.subscribe("t.*", since=positions, carrier=carrier) as events:
             assert details(await take(events, 2)) == [1, 2]
             assert await events.settle(TIMEOUT) in EXACT
+
+
+async def test_a_position_that_a_reader_saves_after_redis_has_restarted_resumes_exactly(interchangeable, server):
+    async with interchangeable() as hub, connect(place(hub)) as spoke:
+        async with spoke.subscribe("t", carrier="log") as events:
+            await events.settle(TIMEOUT)
+            server.kill()
+            server.start()
+            await spoke.publish("t", "read", confirm=True)
+            assert (details(await take(events, 1)), await events.settle(TIMEOUT)) == (["read"], "complete")
+            positions = events.positions()
+        await spoke.publish("t", "unread", confirm=True)
+        async with spoke.subscribe("t", carrier="log", since=positions) as events:
+            assert (details(await take(events, 1)), await events.settle(TIMEOUT)) == (["unread"], "complete")
+
+
+async def test_a_publisher_that_the_log_has_forgotten_stores_nothing_twice_when_it_moves(interchangeable, server):
+    runs = MAX_CURRENT_SEQUENCES + MAX_IDLE_SEQUENCES + EVICTION_BATCH
+    async with interchangeable() as stays, interchangeable(), AsyncExitStack() as stack:
+        leaves = await stack.enter_async_context(interchangeable())
+        await until(lambda: len(leaves.router.sessions.hubs()) == 2)
+        async with connect(place(leaves)) as service, connect(place(stays)) as reader:
+            await service.publish("t", "done", confirm=True)
+            commit_elsewhere(server, appending(*(event("t", f"{number:064x}", 1) for number in range(runs))))
+            await until(lambda: not server.client.hscan("broker:log:sequences:t", 0, f"*{service.node_id}*", runs)[1])
+            async with reader.subscribe("t", carrier="log", since="last") as log:
+                await take(log, 1)
+                await stack.aclose()
+                await service.publish("t", "new", confirm=True)
+                assert details(await take(log, 1)) == ["new"]
 
 
 async def test_a_hub_answers_with_all_that_any_hub_has_acknowledged(three, monkeypatch):

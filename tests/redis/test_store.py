@@ -11,9 +11,10 @@ from broker.hub.store.blocks import frames_in_order
 from broker.hub.store.redis import RedisStore
 from broker.hub.store.redis_scripts import LEASE_KEY, PREFIX
 from broker.hub.store.shared_log import LogChange, LogSnapshot, Trim
+from tests.cli.processes import eventually
 from tests.hub.store.contract import ALL, ANN, BOB, EPOCH, RUNS, ReadContract, interleaved, run
 from tests.redis.logs import appending, frames, plant, stored_frames
-from tests.redis.servers import PASSWORD, RedisServer
+from tests.redis.servers import DURABLE, PASSWORD, RedisServer
 
 pytestmark = pytest.mark.system
 
@@ -164,6 +165,14 @@ def test_a_server_that_hides_its_replicas_is_refused(opened, server):
     with pytest.raises(StoreError, match=r"\+info.*\n.*store\.unsafe"):
         opened().load()
     opened(unsafe=True).load()
+
+
+def test_a_redis_cluster_with_one_shard_is_named_as_unsupported(opened, tmp_path):
+    with RedisServer(tmp_path / "shard", *DURABLE, "cluster-enabled yes", "cluster-port 0") as server:
+        server.client.execute_command("CLUSTER", "ADDSLOTSRANGE", 0, 16383)
+        eventually(lambda: server.client.cluster("INFO")["cluster_state"] == "ok")
+        with pytest.raises(StoreError, match="Redis Cluster is not supported"):
+            opened(server.url).load()
 
 
 def test_a_newer_format_is_refused_and_left_alone(opened, server):

@@ -3,11 +3,13 @@
 # ruff: noqa: F811 - fixtures of other files
 import asyncio
 import signal
+from contextlib import AsyncExitStack
 
 import pytest
 
 from tests import releases
 from tests.redis.test_hubs import at, handle, hubs  # noqa: F401 - a fixture
+from tests.redis.test_rolling_replacement import Hubs, Load
 from tests.redis.test_shared_log import EXACT
 from tests.rig import TIMEOUT, details, take
 
@@ -52,3 +54,26 @@ async def test_two_hubs_are_stopped_once_and_keep_all_events_groups_and_position
     hub.end(signal.SIGTERM)
     for name in "ad":
         assert await asyncio.to_thread(hubs.begin(name, **old).end) != 0
+
+
+async def test_hubs_with_a_shared_log_are_replaced_one_at_a_time(start, server, unused_tcp_port_factory):
+    cluster, old = Hubs(start, server, [unused_tcp_port_factory() for _ in range(3)]), releases.environment("76e1512")
+    ticket = (await cluster.add(**old)).ticket
+    await cluster.add(**old)
+    assert not server.client.hexists("broker:log:head", "time"), "the hubs are not of the earlier release"
+    async with AsyncExitStack() as stack:
+        await (load := Load(ticket, stack)).start()
+        for is_mixed in True, False:
+            await load.advance()
+            await cluster.add()
+            await cluster.end(cluster.running[0], signal.SIGTERM)
+            if is_mixed:  # both releases take part in one recovery
+                server.kill()
+                server.start()
+        await load.advance()
+        await load.finish()
+        await load.read("replay", since="start", carrier="log")
+        for name, verdict in (await load.verdicts()).items():
+            assert (load.lost(name), verdict.startswith(EXACT)) == ([], True), f"{name} says {verdict}"
+        assert set(load.received["replay"].values()) == {1}
+    assert cluster.tracebacks() == []

@@ -34,7 +34,18 @@ from broker.hub.store.redis_memory import RedisMemory
 from broker.hub.store.redis_migration import Migration
 from broker.hub.store.redis_recovery import Step, Vote, end_of_era, has_diverged, next_step
 from broker.hub.store.redis_replicas import Commit
-from broker.hub.store.redis_scripts import COMMIT, CONFIRM, HEARTBEAT, OPEN, POLL, PREFIX, RESUME, VOTE, limits, log_script
+from broker.hub.store.redis_scripts import (
+    COMMIT,
+    CONFIRM,
+    HEARTBEAT,
+    OPEN,
+    POLL,
+    PREFIX,
+    RESUME,
+    VOTE,
+    limits,
+    log_script,
+)
 from broker.hub.store.shared_clock import LogClock, uptime
 from broker.hub.store.shared_log import Era, LogChange, LogHead, LogSnapshot, LogUpdate
 from broker.protocol.topics.trie import TopicTrie
@@ -330,7 +341,9 @@ class RedisStore:
         """Read the news after a version with a confirmed write, which also tells the other hubs that this one runs."""
         while True:
             asked_at = uptime()
-            reply = await self._committer.write(log_script(HEARTBEAT, *self._position, since, self._hub, self.clock.now()))
+            reply = await self._committer.write(
+                log_script(HEARTBEAT, *self._position, since, self._hub, self.clock.now())
+            )
             if reply[0] == DONE:
                 break
             await self._on_refusal(reply[0])

@@ -1,6 +1,6 @@
 """Reads the log in Redis, which lies in keys under ``broker:log:``. redis_scripts.py writes them.
 
-head               the format, the fields of `LogHead`, the current era, the log's clock, and the server's replication id
+head               the format, the fields of `LogHead`, the current era, the clock, and the server's replication id
 eras               a list of all eras
 topics, records    hashes of JSON values
 runs:TOPIC         a stream of runs; an entry's id is the topic index after its run

@@ -138,7 +138,7 @@ local function writer(hub)
   return tonumber(life or 0), tonumber(allowed or 0), tonumber(attempt or 0), tonumber(version or 0)
 end
 """
-# Returns the log's time and how far the server's date is ahead of it, in milliseconds. The time leaps forward only as far
+# Returns the log's time and how far the server's date is ahead of it, in ms. The time leaps forward only as far
 # as both the server and the hub say, and never back. At the first reading, the newest event decides between those two.
 _CLOCK: Final = f"""
 local function clock(estimate)

@@ -53,3 +53,25 @@ def test_a_promoted_replica_is_not_waited_for():
         replicas.observe(status(*before), 0)
         replicas.observe(status(id=b"second", former=b"first"), 1)
         assert replicas.required(1) == required
+
+
+def test_all_replicas_are_needed_for_as_long_as_the_sentinels_do_not_back_the_primary():
+    replicas = Replicas(None, lambda: 0)
+    replicas.observe(status(1, 1), 0)
+    assert replicas.required(0) == 1
+    for now in 0.1, FAILOVER_TIME + 1, 2 * FORGET_TIME:
+        replicas.observe(status(), now)
+        replicas.on_waited(0, now)
+        assert replicas.required(now) == 2
+    assert Replicas(None, lambda: 0).required(now) == 1  # a hub that starts beside a primary that is cut off
+
+
+def test_a_primary_with_min_replicas_to_write_never_confirms_alone():
+    replicas = Replicas(None)
+    replicas.observe(ReplicationStatus.parse(b"connected_slaves:0\r\nmin_slaves_good_slaves:0\r\n"), 0)
+    assert replicas.required(2 * FORGET_TIME) == 1
+
+
+def test_a_commit_that_the_log_went_on_without_is_never_written_again():
+    (tail := tail_of(1, 2, 3)).discard_after(2)
+    assert missing(tail, 0) == [1, 2]
