@@ -77,7 +77,7 @@ async def handle(events, count):
     return handled
 
 
-async def test_redis_killed_or_full_nothing_is_acknowledged_and_then_all_is(hubs, server):
+async def test_redis_killed_nothing_is_acknowledged_and_then_all_is(hubs, server):
     hub = await hubs.start("a")
     async with at(hub) as spoke, spoke.subscribe("jobs") as live, spoke.subscribe("jobs", group="w") as work:
         await publish(spoke, range(10))
@@ -87,9 +87,9 @@ async def test_redis_killed_or_full_nothing_is_acknowledged_and_then_all_is(hubs
         assert details(await take(live, 20)) == list(range(20))
         server.start()
         await spoke.flush()
-        with server.full(), pytest.raises(CallTimeout):
-            await publish(spoke, range(20, 30), 0.5)
-        assert await handle(work, 30) == list(range(30))
+        await publish(spoke, range(20, 30))
+        with server.full():
+            assert await handle(work, 30) == list(range(30))
     hub.end(signal.SIGKILL)
     assert await history(await hubs.start("a"), 30) == (list(range(30)), "complete")
 

@@ -1,29 +1,39 @@
-"""A hub keeps acknowledging on a Redis whose ``maxmemory`` is reached before ``store.bytes``."""
+"""All hubs keep Redis within its ``maxmemory``, and what frees memory goes on however full it is."""
+
+# ruff: noqa: F811 - fixtures of other files
+import asyncio
+import math
+from contextlib import AsyncExitStack
 
 import pytest
 
 from broker import connect
+from broker.admin import Admin
+from broker.errors import CallTimeout
 from broker.hub.store.redis_memory import RedisMemory
-from tests.rig import TIMEOUT, MetricValues, a_hub, details, take
+from broker.hub.store.redis_scripts import LEASE_KEY
+from tests.redis.test_shared_log import admin_at, interchangeable, place  # noqa: F401 - a fixture
+from tests.rig import TIMEOUT, MetricValues, a_hub, details, take, until
 
+QUEUE = {"retention": {"jobs.>": {"until_acked": True}}}
 MIB = 1 << 20
 
 
 @pytest.mark.parametrize(
-    ("limit", "used", "stored", "waiting", "capacity"),
+    ("limit", "used", "stored", "capacity"),
     [
-        pytest.param(1000, 500, 100, 50, 400, id="there is free memory"),
-        pytest.param(1000, 960, 360, 100, 300, id="nearly full"),
-        pytest.param(1000, 1200, 450, 0, 300, id="full"),
-        pytest.param(1000, 1200, 450, 200, 250, id="full, with a backlog"),
-        pytest.param(1000, 9000, 400, 0, 100, id="filled by other clients"),
-        pytest.param(1, 100, 10, 0, 1.6, id="a mistyped limit"),
-        pytest.param(9000, 500, 100, 0, 2000, id="store.bytes is the limit"),
+        pytest.param(1000, 500, 100, 400, id="there is free memory"),
+        pytest.param(1000, 960, 360, 300, id="nearly full"),
+        pytest.param(1000, 1200, 450, 300, id="full"),
+        pytest.param(math.inf, 1200, 450, 2000, id="no limit"),
+        pytest.param(1000, 9000, 400, 100, id="filled by other clients"),
+        pytest.param(1, 100, 10, 1.6, id="a mistyped limit"),
+        pytest.param(9000, 500, 100, 2000, id="store.bytes is the limit"),
     ],
 )
-def test_the_capacity_follows_the_memory(limit, used, stored, waiting, capacity):
+def test_the_capacity_follows_the_memory(limit, used, stored, capacity):
     memory = RedisMemory(limit * MIB, used * MIB)
-    assert memory.capacity(stored=stored * MIB, waiting=waiting * MIB, max_bytes=2000 * MIB) == int(capacity * MIB)
+    assert memory.capacity(stored=stored * MIB, max_bytes=2000 * MIB) == int(capacity * MIB)
 
 
 @pytest.mark.system
@@ -38,3 +48,71 @@ async def test_the_oldest_events_make_way_when_redis_is_full(server, tmp_path, c
         assert MetricValues(hub)("store_bytes") > MIB // 2
         async with app.subscribe("t", since="last") as events:
             assert details(await take(events, 1))[0][0] == 399
+
+
+def used_share(server):
+    memory = server.client.info("memory")
+    return (memory["used_memory"] - memory["mem_not_counted_for_evict"]) / memory["maxmemory"]
+
+
+async def burst(app, topic, count):
+    for number in range(count):
+        await app.publish(topic, [topic, number, "x" * 10_000], timeout=60)
+    await app.flush(60)
+
+
+async def until_blocked(hubs, caplog):
+    await until(lambda: caplog.text.count("publishers must wait") == len(hubs))
+    await until(lambda: not any(MetricValues(hub)("store_waiting_bytes") for hub in hubs))
+    assert all(MetricValues(hub)("store_blocked_publishers") for hub in hubs)
+
+
+@pytest.mark.system
+@pytest.mark.timeout(120)
+async def test_bursts_at_three_hubs_leave_room_for_other_topics_and_workers(server, interchangeable, caplog):
+    server.client.config_set("maxmemory", 12 * MIB)
+    async with AsyncExitStack() as stack:
+        hubs = [await stack.enter_async_context(interchangeable(topics=QUEUE)) for _ in range(3)]
+        *apps, other = [await stack.enter_async_context(connect(place(hub))) for hub in (*hubs, hubs[1])]
+        bursts = asyncio.gather(*(burst(app, f"jobs.{at}", 600) for at, app in enumerate(apps)))
+        stack.callback(bursts.cancel)
+        await until_blocked(hubs, caplog)
+        assert used_share(server) < 0.95
+        await other.publish("logs", 1, confirm=True, timeout=TIMEOUT)
+        done = set()
+        other.on("jobs.*", group="w", concurrency=8)(lambda event: done.add(tuple(event.detail[:2])))
+        await bursts
+        await until(lambda: len(done) == 1_800)
+
+
+@pytest.mark.system
+@pytest.mark.timeout(120)
+async def test_publishers_wait_while_no_coordinator_deletes_events(server, interchangeable, caplog):
+    server.client.config_set("maxmemory", 6 * MIB)
+    async with interchangeable() as hub, connect(hub.ticket) as app:
+        server.client.set(LEASE_KEY, "somebody else")
+        await until(lambda: "lost its lease" in caplog.text)
+        publishing = asyncio.create_task(burst(app, "logs", 1_000))
+        await until_blocked([hub], caplog)
+        assert used_share(server) < 1.05
+        server.client.delete(LEASE_KEY)
+        await publishing
+
+
+@pytest.mark.system
+@pytest.mark.timeout(120)
+async def test_only_publishers_wait_at_hubs_that_start_on_a_full_redis(server, interchangeable):
+    async with interchangeable(topics=QUEUE) as hub, connect(hub.ticket) as app:
+        await burst(app, "jobs.a", 3)
+    server.client.set("foreign", bytes(8 * MIB))
+    server.client.config_set("maxmemory", 8 * MIB)
+    async with interchangeable(topics=QUEUE), interchangeable(topics=QUEUE) as hub, admin_at(hub) as app:
+        with pytest.raises(CallTimeout, match="maxmemory"):
+            await app.publish("logs", 1, confirm=True, timeout=1.5)
+        async with app.subscribe("hub.dead.w") as letters, app.subscribe("jobs.a", group="w") as jobs:
+            await (await take(jobs, 1))[0].ack()
+            (await take(jobs, 1))[0].reject()
+            await take(letters, 1)
+        assert (await Admin(app).purge("jobs.>", force=True))["events"] == 3
+        server.client.delete("foreign")
+        await app.flush(TIMEOUT)

@@ -1,11 +1,12 @@
 """Works out how many bytes of events fit into a Redis that has a ``maxmemory``. It does no I/O.
 
-Redis needs several bytes for each byte of small events, so ``store.bytes`` alone does not keep it from filling up. A
-full Redis refuses commits, and nothing would ever be deleted.
+Redis needs several bytes for each byte of small events, so ``store.bytes`` alone does not keep it from filling up.
+Commits are exempt from ``maxmemory``, so the hubs must keep to it themselves.
 """
 
 from __future__ import annotations
 
+import math
 import re
 from typing import Final, NamedTuple
 
@@ -23,29 +24,26 @@ _FIELDS: Final = re.compile(rb"^(maxmemory|used_memory|mem_not_counted_for_evict
 
 
 class RedisMemory(NamedTuple):
-    """Redis's ``maxmemory``, and the bytes that count towards it."""
+    """Redis's ``maxmemory``, which is infinite if it has none, and the bytes that count towards it."""
 
-    limit: int
+    limit: float
     used: int
 
     @classmethod
-    def parse(cls, info: bytes) -> RedisMemory | None:
-        """Read the reply to ``INFO memory``. Return None if Redis has no limit."""
+    def parse(cls, info: bytes) -> RedisMemory:
+        """Read the reply to ``INFO memory``."""
         fields = {name: int(value) for name, value in _FIELDS.findall(info)}
         used = fields.get(b"used_memory", 0) - fields.get(b"mem_not_counted_for_evict", 0)
-        return cls(limit, used) if (limit := fields.get(b"maxmemory")) else None
+        return cls(fields.get(b"maxmemory") or math.inf, used)
 
-    def capacity(self, *, stored: int, waiting: int, max_bytes: int) -> int:
+    def capacity(self, *, stored: int, max_bytes: int) -> int:
         """Return the most bytes of events that the store may hold.
 
         Args:
             stored: The bytes of the events that are in Redis.
-            waiting: The bytes of uncommitted events. A full Redis takes only a commit that deletes as much as it adds.
             max_bytes: The setting ``store.bytes``.
         """
-        usable = int(self.limit * USABLE_SHARE)
+        usable = self.limit * USABLE_SHARE
         fitting = stored + usable - self.used if self.used <= usable else stored * usable // self.used
-        if self.used >= self.limit:
-            fitting = min(fitting, stored - waiting)
-        retained = int(min(max_bytes, max(self.limit, MIN_PLAUSIBLE_LIMIT)) * RETAINED_SHARE)
-        return min(max_bytes, max(retained, fitting))
+        retained = min(max_bytes, max(self.limit, MIN_PLAUSIBLE_LIMIT)) * RETAINED_SHARE
+        return int(min(max_bytes, max(retained, fitting)))

@@ -66,7 +66,6 @@ class _Store(Protocol):
     topics: dict[str, StoredTopic]
     now: Timeline
     size: int
-    waiting_bytes: int
 
     @property
     def freeing_bytes(self) -> int: ...
@@ -104,6 +103,10 @@ class Retention:
         self.consumption = Consumption(store.topics)
         self._capacity = max_bytes
         """The most bytes that the store may hold, given the free disk space at the last check."""
+        self._full_at = math.inf
+        """The bytes of stored events at which Redis reaches its ``maxmemory``, by the last measurement."""
+        self.can_block = policies.has_protection
+        """Whether there is a limit at which publishers must wait."""
         self.space_limit = "the disk (store.free_bytes)"
         """The name, for messages, of the limit that the store has reached while `is_disk_short`."""
         self._shortened = set(policies.shortened)
@@ -163,12 +166,15 @@ class Retention:
                 self.wake(URGENT_INTERVAL)
 
     def on_measured(self, memory: RedisMemory | None) -> None:
-        """Adopt a measurement of Redis's memory, which is None if that has no limit."""
-        store = self._store
-        self._capacity, self.space_limit = self._max_bytes, "Redis's memory (maxmemory)"
-        if memory is not None:
-            stored = store.size + store.freeing_bytes
-            self._capacity = memory.capacity(stored=stored, waiting=0, max_bytes=self._max_bytes)
+        """Adopt a measurement of Redis's memory. If that has failed (None), the last one stays in force."""
+        if memory is None:
+            return
+        self._capacity = memory.capacity(stored=self._engine_bytes, max_bytes=self._max_bytes)
+        self._full_at = self._engine_bytes + memory.limit - memory.used
+        self.can_block = self.policies.has_protection or memory.limit < math.inf
+        self.space_limit = "Redis's memory (maxmemory)"
+        if self.is_active and self.is_disk_short and self._find_shortage():
+            self.wake(URGENT_INTERVAL)
 
     def forget(self, topic: StoredTopic) -> None:
         """Drop a topic that is being deleted."""
@@ -241,6 +247,15 @@ class Retention:
         """Whether the store's capacity is set by the engine's free space rather than by ``store.bytes``."""
         return self._capacity < self._max_bytes
 
+    @property
+    def free_memory(self) -> float:
+        """An estimate of the bytes that Redis has left below its ``maxmemory``; infinite without such a limit."""
+        return self._full_at - self._engine_bytes
+
+    @property
+    def _engine_bytes(self) -> int:
+        return self._store.size + self._store.freeing_bytes
+
     def _protected_excess(self) -> int:
         return self.consumption.protected_bytes - int(self.protected_limit * HEADROOM_SHARE)
 
@@ -272,14 +287,14 @@ class Retention:
 
         def on_read(found: tuple[list[list[StoredRun]], dict[str, StoredRun | None], _Space]) -> None:
             oldest, first_rows, free = found
-            self._reading, size_on_disk = False, self._store.size + self._store.freeing_bytes
+            self._reading = False
             for name, run in first_rows.items():
                 if topics.get(name) is unread[name]:
                     self._on_first_row(unread[name], run)
             for (topic, _, stored), runs in zip(selected, oldest, strict=True):
                 if topics.get(topic.name) is topic and self.is_active:
                     self._trim(topic, runs, stored, shortage)
-            self._finish_step(free, size_on_disk)
+            self._finish_step(free)
 
         self._reading, self._step_again = True, False
         self._store.query(read, on_read)
@@ -316,7 +331,7 @@ class Retention:
             self._shortened.discard(name)
             self._unchecked.discard(name)
 
-    def _finish_step(self, free: _Space, size_on_disk: int) -> None:
+    def _finish_step(self, free: _Space) -> None:
         store = self._store
         if self._unchecked and self._unchecked.isdisjoint(self._soon) and self._unchecked.isdisjoint(self._unread):
             self._unchecked.clear()
@@ -324,10 +339,9 @@ class Retention:
             self._report_overdue()
         self._capacity = self._max_bytes
         if isinstance(free, RedisMemory):
-            self._capacity = free.capacity(stored=size_on_disk, waiting=store.waiting_bytes, max_bytes=self._max_bytes)
-            self.space_limit = "Redis's memory (maxmemory)"
+            self.on_measured(free)
         elif free is not None:
-            self._capacity = min(self._max_bytes, max(MIN_RETAINED_BYTES, size_on_disk + free))
+            self._capacity = min(self._max_bytes, max(MIN_RETAINED_BYTES, self._engine_bytes + free))
         is_short = self._find_shortage() is not None
         if self._soon or self._unread or is_short or self._step_again:
             self.wake(0)

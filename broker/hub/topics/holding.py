@@ -1,5 +1,5 @@
-"""Makes publishers wait while the store cannot take their events: it is full of work that ``until_acked`` protects, or
-its commits are more than ``store.waiting_bytes`` behind.
+"""Makes publishers wait while the store cannot take their events: it is full of work that ``until_acked`` protects,
+Redis is out of memory, or its commits are more than ``store.waiting_bytes`` behind.
 
 Such events are *held*: not stored, delivered or acknowledged, so their publisher's send buffer fills and it waits. A
 later event of the same connection is held too if it has the topic or the ordering key of a held one. All others pass.
@@ -37,6 +37,9 @@ log = logging.getLogger("broker.hub")
 
 HELD_SHARE: Final = 0.25
 """The most bytes of held events, as a share of ``store.waiting_bytes``."""
+UNCOMMITTED_SHARE: Final = 0.125
+"""The share of Redis's free memory that a hub's uncommitted events may take. The other hubs count on the same memory,
+and Redis needs several bytes for each byte of small events."""
 EVENT_OVERHEAD: Final = 256
 """Bytes that each held event counts beyond its frame."""
 MAX_BLOCKED: Final = 10_000
@@ -51,6 +54,7 @@ NOTICE_INTERVAL: Final = 5.0
 LOG_INTERVAL: Final = 60.0
 """Minimum seconds between log warnings that publishers wait."""
 BEHIND: Final = "the hub's store is behind by more than store.waiting_bytes"
+NO_MEMORY: Final = "Redis has no room for more events (maxmemory); raise the limit, free its memory, or purge a topic"
 REMEDY: Final = "start or add workers of a consumer group, raise the limit, or purge the topic"
 
 
@@ -139,10 +143,7 @@ class Holding(Component, Collector):
         self._topics, self._store, self._retention = topics, topics.store, topics.store.retention
         self._sessions, self._scheduler, self._clock, self._throttle = sessions, scheduler, clock, throttle
         self._max_waiting_bytes, self._max_bytes = waiting_bytes, int(waiting_bytes * HELD_SHARE)
-        self._has_protection = self._retention.policies.has_protection
         self._queues: dict[int, _Queue] = {}
-        self.is_active = self._has_protection
-        """Whether events must be passed to `admit` even while the store's commits keep up."""
         self._bytes = self._discarded = 0
         self._admitted_bytes = 0
         """Bytes of the events admitted in this batch, which the store has not counted yet."""
@@ -151,14 +152,22 @@ class Holding(Component, Collector):
 
     # Whether there is capacity.
 
+    @property
+    def is_active(self) -> bool:
+        """Whether events must be passed to `admit` even while the store's commits keep up."""
+        return self._retention.can_block or bool(self._queues)
+
     def _is_stored(self, topic: str) -> bool:
         return topic in self._store.topics or self._store.policy_for(topic) is not None
 
-    def _obstacle(self, topic: str) -> str:
+    def _obstacle(self, topic: str, memory_share: float = UNCOMMITTED_SHARE) -> str:
         """Return why the store cannot take another event of a topic now, or an empty string if it can."""
         if self._retention.is_protected(topic) and (limit := self._reached_limit(topic)):
             return f"{topic} is retained until acknowledged (until_acked), and {limit}; {REMEDY}"
-        is_behind = self._store.waiting_bytes + self._admitted_bytes > self._max_waiting_bytes
+        uncommitted = self._store.waiting_bytes + self._admitted_bytes
+        if uncommitted >= self._retention.free_memory * memory_share and self._is_stored(topic):
+            return NO_MEMORY
+        is_behind = uncommitted > self._max_waiting_bytes
         is_behind |= self._store.has_too_many_topics and topic not in self._store.topics
         return BEHIND if is_behind and self._is_stored(topic) else ""
 
@@ -221,7 +230,7 @@ class Holding(Component, Collector):
         check_topic(topic)
         if queue is None:
             queue = self._queues[session.peer] = _Queue(session, now := self._clock.monotonic())
-            self.is_active, self._interval, self._due = True, MIN_POLL_INTERVAL, now + MIN_POLL_INTERVAL
+            self._interval, self._due = MIN_POLL_INTERVAL, now + MIN_POLL_INTERVAL
             self._scheduler.schedule_flush(self)
         if self._bytes + event.cost <= self._max_bytes and not queue.follows_discarded(event):
             queue.append(event)
@@ -248,7 +257,7 @@ class Holding(Component, Collector):
         Raises:
             TopicError: The topic's name is invalid.
         """
-        if not (obstacle := self._obstacle(topic)):
+        if not (obstacle := self._obstacle(topic, memory_share=1)):  # it cannot wait for the next commit
             self._count_admitted(topic, size)
             return True
         self._discarded += 1
@@ -284,7 +293,6 @@ class Holding(Component, Collector):
     def _forget(self, peer: int) -> None:
         if (queue := self._queues.pop(peer, None)) is not None:
             self._bytes -= sum(event.cost for event in queue.events)
-            self.is_active = self._has_protection or bool(self._queues)
 
     # Releasing.
 
@@ -371,7 +379,7 @@ class Holding(Component, Collector):
     def collect(self) -> Iterator[Metric]:
         yield GaugeMetricFamily(
             "broker_store_blocked_publishers",
-            "Connections whose events wait, unacknowledged, because the store is full of until_acked events or behind.",
+            "Connections whose events wait, unacknowledged, because the store is full or behind.",
             value=len(self._queues),
         )
         yield GaugeMetricFamily(

@@ -95,16 +95,17 @@ RULES: Final = (
         summary="{value:publisher} must wait for the store of {hub}",
         runbook="""
             The hub does not accept or acknowledge some publishers' events, because topics with
-            [`until_acked`](retention.md#keeping-work-until-it-is-acknowledged) have reached a limit, or because commits
-            are more than `store.waiting_bytes` behind. No acknowledged event is lost, but publishers time out.
+            [`until_acked`](retention.md#keeping-work-until-it-is-acknowledged) have reached a limit, Redis has reached
+            its `maxmemory`, or commits are more than `store.waiting_bytes` behind. No acknowledged event is lost, but
+            publishers time out.
 
             The hub's log names the topic and the limit. `broker ls TICKET groups` shows which group is behind. Start or
             add its workers, delete a group that is no longer used, raise the limit, or
             [purge the topic](retention.md#purging-a-topic). Publishing resumes by itself.
             """,
         console=Console(
-            "Topics with until_acked have reached a limit, or the disk is too slow. The log says which. Add workers, "
-            "raise the limit, or purge the topic.",
+            "Topics with until_acked have reached a limit, Redis is full, or the disk is too slow. The log says which. "
+            "Add workers, raise the limit, or purge the topic.",
             "topics",
         ),
     ),
