@@ -200,6 +200,10 @@ fuzz: setup $(FUZZ_STAMP) $(CARGO_FUZZ)  ## Fuzz each target for SECONDS=60 (ARG
 chaos: setup system-packages  ## Run every fault scenario of broker/lab/scenarios.toml in network namespaces (ARGS="--seed 7")
 	.venv/bin/broker lab chaos $(ARGS)
 
+.PHONY: campaign
+campaign: setup system-packages  ## Run pairs of faults against three hubs on Redis for an hour (ARGS="--seed 7", --help)
+	.venv/bin/python -m tests.faults.storm.cluster $(ARGS)
+
 .PHONY: fifty
 fifty: setup system-packages  ## Check that 50 nodes in containers lose nothing at 20 events/s each (Docker, 4 processors, 6 GB)
 	.venv/bin/python -m pytest -m large $(ARGS)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import shutil
 import signal
 import socket
@@ -12,6 +13,8 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 
 import redis
 
+PROGRAM = os.environ.get("REDIS_SERVER", "redis-server")
+"""The server program, also for sentinels. The variable can name another, such as ``valkey-server``."""
 PASSWORD = "open-sesame"
 DURABLE = ("appendonly yes", "appendfsync always")
 
@@ -43,7 +46,7 @@ class RedisServer:
         lines = ["bind 127.0.0.1", f"port {self.port}", f"requirepass {PASSWORD}", "logfile log", *self._settings]
         own = [] if self._sentinel else ['save ""', f"masterauth {PASSWORD}", "repl-diskless-sync-delay 0"]
         (self.folder / "redis.conf").write_text("\n".join([*lines, *own, ""]))
-        command = ["redis-server", "redis.conf", *["--sentinel"] * self._sentinel]
+        command = [PROGRAM, "redis.conf", *["--sentinel"] * self._sentinel]
         self.process = subprocess.Popen(command, cwd=self.folder)
         while True:
             assert self.process.poll() is None, (self.folder / "log").read_text()

@@ -1,0 +1,143 @@
+"""Executes the plan of one seed. campaign.py starts it in a new network namespace and an empty working directory."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+import sys
+import time
+from collections.abc import Awaitable, Callable
+from functools import partial
+from pathlib import Path
+
+from tests.faults.storm.cluster.checker import check_records
+from tests.faults.storm.cluster.clients import (
+    Backlog,
+    Clients,
+    Ended,
+    Fleet,
+    Publisher,
+    Reader,
+    publish_briefly,
+    replay,
+)
+from tests.faults.storm.cluster.faults import Injection
+from tests.faults.storm.cluster.plan import Plan, Round, draw
+from tests.faults.storm.cluster.servers import Cluster, poll
+from tests.faults.storm.publisher import pause
+from tests.faults.storm.records import Record, read
+
+LEDGER = Path("ledger.ndjson")
+
+
+class Storm:
+    def __init__(self, plan: Plan, clients: Clients) -> None:
+        self._plan, self._clients, self._cluster = plan, clients, clients.cluster
+        self._fleet, self._backlog = Fleet(clients), Backlog(clients)
+        kinds = ("stream", "log", "group")
+        self._homes = {Reader(clients, kind): hub for hub in self._cluster.hubs for kind in kinds}
+        self._roamers = [Reader(clients, kind) for kind in kinds[:2]]
+        """Readers that resume from saved positions during the faults too."""
+        self._calm = asyncio.Event()
+
+    async def run(self) -> None:
+        clients = self._clients
+        async with clients.deadline("the cluster to start"):
+            await self._cluster.start()
+            clients.spawn(self._cluster.follow_primary())
+            if self._plan.has("fill with backlog"):
+                await self._backlog.create_groups()
+            readers = (*self._homes, *self._roamers)
+            await asyncio.gather(self._fleet.start(), *(one.open(self._homes.get(one)) for one in readers))
+        for one in self._plan.rounds:
+            await self._round(one)
+            if check_records(read(LEDGER)).faults:
+                return
+        async with clients.deadline("complete receipts"):
+            await self._fleet.finish()
+
+    async def _round(self, plan: Round) -> None:
+        clients, cluster = self._clients, self._cluster
+        async with clients.deadline("the round to start"):
+            await asyncio.gather(poll(cluster.is_whole), *(hub.start() for hub in cluster.hubs))
+            # Those of earlier rounds stay connected, with events that they could send again.
+            publishers = [await Publisher.at(clients, hub) for hub in cluster.hubs]
+            await asyncio.gather(*(one.burst() for one in publishers))
+            coordinator = await poll(cluster.coordinator)
+        load = self._start_load(publishers)
+        await asyncio.sleep(1)
+        clients.record("round", plan=str(plan), may_lose=plan.may_lose, may_be_unknown=plan.may_be_unknown)
+        await self._inject(plan, publishers, coordinator)
+        await self._backlog.work_off()
+        async with clients.deadline("acknowledgements after the faults"):
+            await asyncio.gather(*(publish_briefly(clients, hub) for hub in cluster.running_hubs))
+            self._calm.set()
+            await asyncio.wait(load)
+        await self._read_everything()
+
+    def _start_load(self, publishers: list[Publisher]) -> list[asyncio.Task[None]]:
+        self._calm.clear()
+        load = [
+            *(one.run(self._calm) for one in publishers),
+            *(self._repeat(3, partial(publish_briefly, self._clients, hub)) for hub in self._cluster.hubs),
+            *(self._repeat(2, one.ask) for one in self._homes),
+            *(self._repeat(2, one.move, one.ask) for one in self._roamers),
+            self._repeat(2, self._fleet.ask),
+        ]
+        return list(map(self._clients.spawn, load))
+
+    async def _repeat(self, interval: float, *steps: Callable[[], Awaitable[object]]) -> None:
+        while not self._calm.is_set():
+            for step in steps:
+                await pause(self._calm, self._clients.rng.uniform(0, 2 * interval))
+                await step()
+
+    async def _inject(self, plan: Round, publishers: list[Publisher], coordinator: str) -> None:
+        clients, running = self._clients, []
+        pair = [Injection(fault, self._cluster, self._backlog, coordinator) for fault in plan.faults]
+        for one, seconds in zip(pair, (plan.gap, plan.hold), strict=True):
+            clients.record("fault", fault=one.fault.kind, machine=one.machine, date=time.strftime("%X"))
+            running.append(clients.spawn(one.run()))
+            await asyncio.sleep(seconds)
+        if plan.must_progress:
+            async with clients.deadline("acknowledgements while a healthy hub can store"):
+                await asyncio.gather(*(one.publish() for one in publishers))
+            clients.record("progress")
+        clients.record("repairing")
+        for one in pair:
+            asyncio.get_running_loop().call_later(one.fault.lingers, one.over.set)
+        async with clients.deadline("the servers to come back"):
+            await asyncio.wait(running)
+            await poll(self._cluster.is_whole)
+        clients.record("repaired")
+
+    async def _read_everything(self) -> None:
+        clients, hubs = self._clients, self._cluster.running_hubs
+        await asyncio.gather(self._fleet.ask(), *(one.settle() for one in (*self._homes, *self._roamers)))
+        async with clients.deadline("readers to resume and replay"):
+            await asyncio.gather(*(one.move(hub) for one, hub in self._homes.items()))
+            await asyncio.gather(
+                *(one.settle() for one in self._homes),
+                *(replay(clients, kind, hub) for hub in hubs for kind in ("log", "stream")),
+            )
+
+
+async def main(plan: Plan) -> None:
+    record = Record(LEDGER)
+    cluster = Cluster(plan, Path.cwd(), record)
+    try:
+        async with asyncio.TaskGroup() as tasks:
+            await Storm(plan, Clients(cluster, record, random.Random(plan.seed), tasks)).run()
+            raise Ended  # cancels the clients
+    except* Ended:
+        pass
+    finally:
+        for server in cluster.servers:
+            server.check()
+            server.close()
+
+
+if __name__ == "__main__":
+    logging.basicConfig(level=logging.WARNING, format="%(asctime)s %(message)s")
+    asyncio.run(main(draw(*map(int, sys.argv[1:]))))
