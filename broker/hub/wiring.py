@@ -48,6 +48,7 @@ from broker.hub.reports.receipts import ReceiptService
 from broker.hub.reports.reports import ReportHandler
 from broker.hub.reports.roster import RosterFile
 from broker.hub.reports.savings import GossipSavings
+from broker.hub.reports.shared_roster import SharedRoster
 from broker.hub.router import Router
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
@@ -217,6 +218,10 @@ class HubRouter(Router):
         )  # fmt: skip
         topics.on_events_missed = history.record_gap
         log = LogService(transport, sessions, topics, history, cluster, limits, metrics, scheduler, clock)
+        shared_roster = None
+        if isinstance(topic_store, SharedStore):  # before the first commit, so that no spoke finds an unrecorded hub
+            has_secret = config.cluster.secret is not None
+            shared_roster = SharedRoster(config.name, topic_store, cluster, clock, has_secret=has_secret)
         topics.restore(opened, saved_state)
         metrics.registry.register(StoreMetrics(topic_store, clock))
         self.datagrams = DatagramForwarder(transport, subscriptions, limits, metrics, sessions)
@@ -237,7 +242,7 @@ class HubRouter(Router):
             sessions, topics, limits, swarm_messages, self.throttle, holding, rng,
             default_max_block=config.topics.max_block,
             on_hub_event=forwarding.on_event if forwarding else swarm_messages.relayed,
-            on_subscribe=lambda: receipts.on_subscribe(),
+            on_subscribe=lambda session: receipts.on_subscribe(session),
             on_unsubscribe=lambda session, patterns: receipts.on_unsubscribe(session, patterns),
         )  # fmt: skip
 
@@ -258,6 +263,8 @@ class HubRouter(Router):
         def on_hub_registered(session: Session, name: str | None) -> None:
             cluster_calls.on_hub_registered(session, name)
             presence.on_hub_registered(session)
+            if shared_roster:
+                shared_roster.on_hub_registered(session.node_id, name)
             if forwarding:
                 forwarding.on_hub_registered(session)
 
@@ -304,8 +311,9 @@ class HubRouter(Router):
         self.shortcuts: ShortcutGrants = ShortcutGrants(config, sessions, calls, self.introductions, metrics, scheduler)
         receipts: ReceiptService = ReceiptService(
             sessions, subscriptions, admission, queries, operations, listings, metrics, scheduler, clock,
-            restarted=saved_state.port is not None, file=roster,
+            restarted=saved_state.port is not None, file=roster, shared=shared_roster,
         )  # fmt: skip
+        self.receipts = receipts
         savings = GossipSavings(sessions, topics, swarms, metrics, clock)
         metrics.registry.register(savings)
         TopicHistory(topics, admission, operations)

@@ -1,7 +1,7 @@
 """The operation ``hub.receipts``, which lists for a published event which subscribers have it and which do not.
 
-The subscribers' reported positions are kept in memory only. The list of who subscribes to what survives a restart
-(roster.py). In a cluster, the hub that is asked merges the lists of all hubs.
+`ReceiptService` owns the list of who subscribes to what at this hub. A copy survives a restart (roster.py) and, on
+Redis, the hub itself (shared_roster.py). In a cluster, the hub that is asked merges the lists of all hubs.
 """
 
 from __future__ import annotations
@@ -24,8 +24,9 @@ from broker.hub.calls.listings import Listings, rows_from_dict
 from broker.hub.calls.operations import HubOperations
 from broker.hub.cluster_queries import UNLIMITED, Answers, ClusterQueries, KeyedRows, Row
 from broker.hub.component import Component, Scheduler
-from broker.hub.metrics.metrics import HubMetrics
+from broker.hub.metrics.metrics import HubMetrics, Limit
 from broker.hub.reports.roster import Roster, RosterFile, Subscriber
+from broker.hub.reports.shared_roster import SharedRoster, SubscriberRecord
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
 from broker.protocol.liveness import Liveness
@@ -45,8 +46,13 @@ OBSERVER: Final = "observer"
 RESTART_GRACE: Final = 45.0
 """Seconds after a hub crash for which ``hub.receipts`` marks its answers as partial, because subscribers that were not
 saved may still be reconnecting. It covers a spoke's longest backoff and one attempt."""
+MIN_SAVE_INTERVAL: Final = 0.1
 SAVE_INTERVAL: Final = 5.0
-"""The minimum seconds between writes of the file that lists the subscribers."""
+"""The longest pause between writes of the file that lists the subscribers, in seconds."""
+SAVE_RATE: Final = 1_000
+"""Patterns written to that file per second, which makes the pause shorter for a short list."""
+STORED_SEQUENCES: Final = 4
+"""The number of a subscriber's most recently reported sequences whose positions go into its record on Redis."""
 EXPIRY_INTERVAL: Final = 60.0
 """Seconds between sweeps of the data for delivery receipts, which remove expired subscriber positions and offline
 subscribers."""
@@ -87,27 +93,44 @@ class ReceiptService(Component):
         *,
         restarted: bool,
         file: RosterFile | None,
+        shared: SharedRoster | None,
     ) -> None:
         self._sessions, self._subscriptions, self._admission = sessions, subscriptions, admission
-        self._queries = queries
+        self._queries, self._shared = queries, shared
         self._served: tuple[_Query, list[tuple[str, Row]]] | None = None
         """The rows that another hub fetched last, so that a long list is not built again for each of its pages."""
         self._listings, self._metrics, self._scheduler, self._clock = listings, metrics, scheduler, clock
-        self._positions, self._departures = PositionTable(), Departures()
+        self._positions, self._departures = PositionTable(), Departures(on_removed=self._note_change)
         self._expire_at = clock.monotonic() + EXPIRY_INTERVAL
         self._file, self._save_at = file, clock.monotonic()
         roster = Roster() if file is None else file.load()
         self._changed = roster.final  # the file must not stay final while this hub runs
-        self._reconnecting_until = clock.monotonic() + (RESTART_GRACE if restarted and not roster.final else 0.0)
-        for subscriber in roster.subscribers:
-            age = 0.0 if subscriber.offline_since is None else max(clock.time() - subscriber.offline_since, 0.0)
-            self._count_evictions(
-                self._departures.restore(
-                    subscriber.node_id, subscriber.name, subscriber.patterns, clock.monotonic() - age
-                )
-            )
+        has_crashed = not roster.final and (restarted or (shared is not None and shared.has_crashed))
+        self._reconnecting_until = clock.monotonic() + (RESTART_GRACE if has_crashed else 0.0)
+        self._restore(roster.subscribers, clock.time())
+        if shared is not None:
+            shared.attach(self)
         operations.add(RECEIPTS, "Report which subscribers have received an event", self._answer)
         queries.serve("receipts", self._answer_hub)
+
+    def _restore(self, subscribers: Iterable[Subscriber], unix_now: float) -> None:
+        now = self._clock.monotonic()
+        for one in subscribers:
+            age = 0.0 if one.offline_since is None else max(unix_now - one.offline_since, 0.0)
+            self._count_evictions(self._departures.restore(one.node_id, one.name, one.patterns, now - age))
+            self._note_change(one.node_id)
+
+    def adopt(self, node_id: str, record: SubscriberRecord, unix_now: float) -> None:
+        """List a subscriber of a hub that has left, or of this hub's previous run."""
+        now = self._clock.monotonic()
+        self._restore(record.subscriptions, unix_now)
+        had_topic = partial(self._departures.includes, node_id, now=now)
+        self._count_evictions(self._positions.adopt(node_id, record.received, had_topic, now), "receipt_positions")
+
+    def export(self, node_id: str, unix_now: float) -> SubscriberRecord | None:
+        """Return what another hub needs to list a NodeId, or None if it is no subscriber."""
+        listed = self._roster(unix_now, only=node_id).subscribers
+        return SubscriberRecord(listed, self._positions.newest(node_id, STORED_SEQUENCES)) if listed else None
 
     def record(self, session: Session, row: SequenceReport, now: float) -> None:
         """Record, for delivery receipts, how far a subscriber reports having received one publisher's events on
@@ -126,9 +149,10 @@ class ReceiptService(Component):
         lingers = any(self._subscriptions.count_matching(peer, topic) for peer in others)
         return lingers or self._departures.includes(session.node_id, topic, now)
 
-    def on_subscribe(self) -> None:
+    def on_subscribe(self, session: Session) -> None:
         """Schedule a save of the subscriber list, because a connection has new patterns."""
-        self._note_change()
+        if _is_listed(session):
+            self._note_change(session.node_id)
 
     def on_unsubscribe(self, session: Session, patterns: Iterable[str]) -> None:
         """Remember the patterns from which a connection has just unsubscribed, so that delivery receipts can still list
@@ -138,7 +162,7 @@ class ReceiptService(Component):
         self._count_evictions(
             self._departures.on_unsubscribe(session.node_id, session.name, patterns, self._clock.monotonic())
         )
-        self._note_change()
+        self._note_change(session.node_id)
 
     def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
         if _is_listed(session):
@@ -147,16 +171,18 @@ class ReceiptService(Component):
                 self._departures.on_disconnect(session.node_id, session.name, patterns, self._clock.monotonic())
             )
             if session.node_id in self._departures:  # including by patterns that it has just unsubscribed from
-                self._note_change()
+                self._note_change(session.node_id)
 
-    def _note_change(self) -> None:
+    def _note_change(self, node_id: str) -> None:
+        if self._shared is not None:
+            self._shared.note_change(node_id, is_known=node_id in self._departures or node_id in self._sessions.by_node)
         if self._file is not None and not self._changed:
             self._changed = True
             self._scheduler.schedule_flush(self)
 
-    def _count_evictions(self, evicted: int) -> None:
+    def _count_evictions(self, evicted: int, limit: Limit = "offline_subscribers") -> None:
         for _ in range(evicted):
-            self._metrics.record_limit("offline_subscribers")
+            self._metrics.record_limit(limit)
 
     def flush(self, now: float) -> float:
         return min(self._expire_at, self._save_at) if self._changed else self._expire_at
@@ -169,25 +195,34 @@ class ReceiptService(Component):
             self._departures.expire(now)
             self._changed |= self._file is not None and self._file.failing
         if self._file is not None and self._changed and now >= self._save_at:
-            self._save_at = now + SAVE_INTERVAL
+            self._save_at = now + MIN_SAVE_INTERVAL
             if not self._file.busy:
-                self._changed = False
-                self._file.save(self._roster(final=False))
+                self._changed, roster = False, self._roster(self._clock.time())
+                self._save_at += min(sum(len(one.patterns) for one in roster.subscribers) / SAVE_RATE, SAVE_INTERVAL)
+                self._file.save(roster)
+
+    def hand_over(self) -> None:
+        """Put the final list of a stopping hub into the shared log's next commit."""
+        for session in self._sessions.values():
+            if self._subscriptions.patterns(session.peer):
+                self.on_subscribe(session)
+        if self._shared is not None and self._clock.monotonic() >= self._reconnecting_until:
+            self._shared.close()
 
     def stop(self) -> None:
         if self._file is not None:
-            self._file.save(self._roster(final=self._clock.monotonic() >= self._reconnecting_until))
+            self._file.save(self._roster(self._clock.time(), final=self._clock.monotonic() >= self._reconnecting_until))
 
-    def _roster(self, *, final: bool) -> Roster:
+    def _roster(self, unix_now: float, *, final: bool = False, only: str | None = None) -> Roster:
         """Return the subscriber list to save. Connected subscribers come last, so that the next hub process evicts them
         last."""
-        now, unix_now = self._clock.monotonic(), self._clock.time()
+        now = self._clock.monotonic()
         subscribers = [
             Subscriber(node_id, departure.name, tuple(patterns), unix_now - (now - departure.at))
-            for node_id, departure, patterns in self._departures.offline(now)
+            for node_id, departure, patterns in self._departures.offline(now, only)
         ]
         capacity = MAX_DEPARTURES
-        for session in self._sessions.values():
+        for session in (self._sessions if only is None else self._sessions.by_node.get(only, {})).values():
             patterns = self._subscriptions.patterns(session.peer)
             if patterns and _is_listed(session):
                 saved = tuple(islice(patterns, min(capacity, MAX_PATTERNS)))
@@ -203,18 +238,24 @@ class ReceiptService(Component):
                 f"receipts of {query.topic!r} are only for administrators and NodeIds that may publish to that topic"
             )
         author = query.author or caller
-        if not self._queries.other_hubs():
+        required = self._required_hubs(query)
+        if not required and not self._queries.other_hubs():
             reason = "restarted" if now < self._reconnecting_until else None
             return self._output(query, input, self._rows(query, author, now), reason)
         request = {"topic": query.topic, "epoch": query.epoch, "seq": query.seq, "last": query.last, "author": author}
-        merge = partial(self._merge, query, input, author)
+        merge = partial(self._merge, query, input, author, required)
         return self._queries.ask("receipts", request, merge, max_rows=UNLIMITED, max_bytes=UNLIMITED)
 
+    def _required_hubs(self, query: _Query) -> dict[str, str | None]:
+        return self._shared.required_hubs(query.max_offline, self._admission.policy.deny) if self._shared else {}
+
     def _output(self, query: _Query, input: Any, rows: dict[str, Row], reason: str | None) -> Row:
+        banned = self._admission.policy.deny
+        rows = {node_id: row for node_id, row in rows.items() if node_id not in banned}
         page = {} if query.summary else self._listings.answer(rows_from_dict(rows), input)
         return {"counts": Counter(row["status"] for row in rows.values()), "partial": reason, **page}
 
-    def _merge(self, query: _Query, input: Any, author: str, answers: Answers) -> Row:
+    def _merge(self, query: _Query, input: Any, author: str, required: dict[str, str | None], answers: Answers) -> Row:
         """Return the output of ``hub.receipts`` for the whole cluster."""
         now, by_node = self._clock.monotonic(), dict[str, list[Row]]()
         # max_offline applies after the merge: however long ago a subscriber left one hub, it is not late at the next.
@@ -228,6 +269,12 @@ class ReceiptService(Component):
             if query.max_offline is None or row["offline_for"] is None or row["offline_for"] < query.max_offline
         }
         restarted = now < self._reconnecting_until or any(one.info["restarted"] for one in answers.by_hub.values())
+        # A hub that was required at the start still is: the hub that took over may have answered before it did so.
+        asked = answers.by_hub.keys() | {hub["node_id"] for hub in answers.unanswered}
+        for hub, name in (required | self._required_hubs(query)).items():
+            if hub not in asked:
+                why = "failed" if hub == self._queries.own_id else "unreachable"
+                answers.unanswered.append({"node_id": hub, "name": name or hub[:10], "reason": why})
         reason = "cluster" if answers.unanswered else "restarted" if restarted else None
         return self._output(query, input, rows, reason) | {"unanswered": answers.unanswered}
 

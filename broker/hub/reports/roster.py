@@ -9,10 +9,10 @@ import logging
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, Literal
+from typing import Annotated, Final, Literal
 
 import orjson
-from pydantic import ValidationError
+from pydantic import AfterValidator, ValidationError
 
 from broker.errors import TopicError
 from broker.protocol.topics.patterns import check_pattern
@@ -26,6 +26,14 @@ log = logging.getLogger("broker.hub")
 ROSTER_FILE: Final = "subscribers.json"
 
 
+def _valid_pattern(pattern: str) -> str:
+    try:
+        check_pattern(pattern)
+    except TopicError as error:
+        raise ValueError(str(error)) from None
+    return pattern
+
+
 @dataclass(frozen=True, slots=True)
 class Subscriber:
     """One NodeId's saved subscription patterns. ``offline_since`` is a Unix time, or None if it was connected when
@@ -33,7 +41,7 @@ class Subscriber:
 
     node_id: str
     name: str
-    patterns: tuple[str, ...]
+    patterns: tuple[Annotated[str, AfterValidator(_valid_pattern)], ...]
     offline_since: float | None
 
 
@@ -66,11 +74,9 @@ class RosterFile:
         """Return the saved list of subscribers, or an empty one if its file is missing or damaged."""
         try:
             roster: Roster = type_adapter(Roster).validate_json(self._path.read_bytes())
-            for pattern in {pattern for subscriber in roster.subscribers for pattern in subscriber.patterns}:
-                check_pattern(pattern)
         except FileNotFoundError:
             return Roster()
-        except (OSError, ValidationError, TopicError) as error:
+        except (OSError, ValidationError) as error:
             reason = describe_validation_error(error) if isinstance(error, ValidationError) else error
             log.warning("receipts will not list earlier subscribers: %s cannot be read: %s", self._path, reason)
             return Roster()

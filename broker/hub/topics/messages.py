@@ -55,7 +55,7 @@ class TopicMessages(Component):
         holding: Takes the events that must wait for the store.
         default_max_block: Backpressure budget, in seconds, of a subscriber that requests none.
         on_hub_event: Takes an event that another hub has sent.
-        on_subscribe: Called after a spoke has subscribed.
+        on_subscribe: Called after a spoke has subscribed to a new pattern.
         on_unsubscribe: Called with the patterns that a spoke has unsubscribed from.
     """
 
@@ -71,7 +71,7 @@ class TopicMessages(Component):
         *,
         default_max_block: float,
         on_hub_event: Callable[[Session, Message, bytes], None],
-        on_subscribe: Callable[[], None],
+        on_subscribe: Callable[[Session], None],
         on_unsubscribe: Callable[[Session, list[str]], None],
     ) -> None:
         self._on_hub_event = on_hub_event
@@ -202,6 +202,7 @@ class TopicMessages(Component):
         supports_begin, again = BEGIN in session.registration.capabilities, request.again
         if PENDING in session.registration.capabilities:
             self.topics.lagging.supports_pending.add(session.peer)
+        is_new = not all(self.topics.subscriptions.is_subscribed(session.peer, one) for one in patterns)
         refused = self.topics.subscribe(
             session.peer,
             patterns,
@@ -217,7 +218,8 @@ class TopicMessages(Component):
         for pattern, error in refused:
             self._sessions.send_error(session.peer, error.code, str(error), pattern)
         self._gossip.subscribed(session, patterns)
-        self._after_subscribe()
+        if is_new:
+            self._after_subscribe(session)
         self.topics.reservations.on_resubscribed(session.node_id)
 
     def allowed_patterns(self, session: Session, patterns: list[str]) -> list[str]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final, NamedTuple
 
 from broker.protocol.reports.positions import MAX_AGE
@@ -35,11 +35,11 @@ class Departure(NamedTuple):
 class Departures:
     """Remembers ended subscriptions by NodeId and pattern, so that delivery receipts can list offline subscribers.
 
-    An entry stays when its subscriber returns.
+    An entry stays when its subscriber returns. ``on_removed`` is called with the NodeId of an expired or evicted one.
     """
 
-    def __init__(self, capacity: int = MAX_DEPARTURES) -> None:
-        self._capacity, self._size = capacity, 0
+    def __init__(self, capacity: int = MAX_DEPARTURES, on_removed: Callable[[str], None] = lambda _: None) -> None:
+        self._capacity, self._size, self._on_removed = capacity, 0, on_removed
         self._by_node: OrderedDict[str, dict[str, Departure]] = OrderedDict()
         self._by_pattern: dict[str, set[str]] = {}
         self._patterns = TopicTrie()
@@ -67,14 +67,16 @@ class Departures:
     def restore(self, node_id: str, name: str, patterns: Iterable[str], at: float) -> int:
         """Record the subscription patterns of a subscriber that has been offline since the time ``at``; return the
         number of older entries evicted."""
-        return self._add(node_id, patterns, Departure(name, at, at + MAX_AGE))
+        known, departure = self._by_node.get(node_id, {}), Departure(name, at, at + MAX_AGE)
+        newer = [pattern for pattern in patterns if known.get(pattern, departure).expires <= departure.expires]
+        return self._add(node_id, newer, departure)
 
-    def offline(self, now: float) -> Iterator[tuple[str, Departure, list[str]]]:
+    def offline(self, now: float, only: str | None = None) -> Iterator[tuple[str, Departure, list[str]]]:
         """Yield the NodeId, the record of the disconnect and the subscription patterns of each subscriber remembered as
-        having disconnected."""
-        for node_id, known in self._by_node.items():
+        having disconnected, or ``only`` of one."""
+        for node_id in self._by_node if only is None else (only,):
             patterns: dict[Departure, list[str]] = {}
-            for pattern, departure in known.items():
+            for pattern, departure in self._by_node.get(node_id, {}).items():
                 if departure.expires > now + UNSUBSCRIBE_GRACE:
                     patterns.setdefault(departure, []).append(pattern)
             yield from ((node_id, departure, group) for departure, group in patterns.items())
@@ -128,3 +130,4 @@ class Departures:
         if not self._by_pattern[pattern]:
             del self._by_pattern[pattern]
             self._patterns.remove(pattern)
+        self._on_removed(node_id)

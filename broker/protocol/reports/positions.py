@@ -6,12 +6,14 @@ When a bound forces the table to forget, an event is never wrongly reported as r
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Callable, Iterable
+from itertools import islice
 from typing import Final, Literal, NamedTuple
 
 from broker.protocol.reports.message import MAX_LOST_RANGES, SequenceReport
 from broker.protocol.topics.tracker import Range, add_range
 
-__all__ = ["MAX_AGE", "MAX_POSITIONS", "Outcome", "PositionTable", "ReportedPosition", "SequenceKey"]
+__all__ = ["MAX_AGE", "MAX_POSITIONS", "Outcome", "PositionTable", "Received", "ReportedPosition", "SequenceKey"]
 
 MAX_POSITIONS: Final = 100_000
 """The most records of what one subscriber has received from one publisher on one topic that the hub keeps for delivery
@@ -22,6 +24,8 @@ disconnects."""
 
 SequenceKey = tuple[str, str, str]
 """The topic, publisher and epoch that identify a sequence of events."""
+Received = tuple[SequenceKey, tuple[Range, ...]]
+"""The events of one sequence that a subscriber has."""
 Outcome = Literal["received", "missed", "late"]
 
 
@@ -87,15 +91,36 @@ class PositionTable:
             returning: The NodeId has subscribed to the topic before. Events before ``row.first`` may then have been
                 published while it was offline, so they count as missed.
         """
+        known = self.get(node_id, row[:3]) or ReportedPosition(1 if returning else row.first, 0, ())
+        return self._set(node_id, row[:3], known.merged(row), now)
+
+    def newest(self, node_id: str, count: int) -> tuple[Received, ...]:
+        """Return what a subscriber has of the ``count`` sequences that it has reported last."""
+        positions = self._subscribers.get(node_id, _Subscriber()).positions
+        return tuple((key, positions[key].received) for key in islice(reversed(positions), count))
+
+    def adopt(self, node_id: str, received: Iterable[Received], had_topic: Callable[[str], bool], now: float) -> int:
+        """Add what a subscriber had received at another hub, and return the number of records evicted.
+
+        It is no longer late for a topic that it had there.
+        """
+        here, evicted = self._subscribers.get(node_id, _Subscriber()).positions, 0
+        for key, ranges in [*((key, ()) for key in here if had_topic(key[0])), *received]:
+            known = self.get(node_id, key) or ReportedPosition(1, 0, ())
+            merged = list(known.received)
+            for first, last in ranges:
+                add_range(merged, first, last)
+            position = ReportedPosition(1, known.settled, tuple(merged[-MAX_LOST_RANGES - 1 :]))
+            evicted += self._set(node_id, key, position, now)
+        return evicted
+
+    def _set(self, node_id: str, key: SequenceKey, position: ReportedPosition, now: float) -> bool:
         if (subscriber := self._subscribers.get(node_id)) is None:
             subscriber = self._subscribers[node_id] = _Subscriber()
         self._subscribers.move_to_end(node_id)
         subscriber.reported_at = now
-        key = row[:3]
-        if (known := subscriber.positions.get(key)) is None:
-            known = ReportedPosition(1 if returning else row.first, 0, ())
-            self._size += 1
-        subscriber.positions[key] = known.merged(row)
+        self._size += key not in subscriber.positions
+        subscriber.positions[key] = position
         subscriber.positions.move_to_end(key)
         if self._size <= self._capacity:
             return False

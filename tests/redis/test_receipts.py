@@ -1,0 +1,166 @@
+"""Receipts in a cluster on Redis whose hubs stop, die, return and are replaced."""
+
+import asyncio
+import signal
+from contextlib import asynccontextmanager
+from types import SimpleNamespace
+
+import pytest
+
+from broker import _gossip_ext as ext
+from broker import connect
+from broker.hub.reports import shared_roster
+from broker.protocol.ticket import Ticket
+from tests.redis.test_membership import SECRET, ask, at, hubs, linked, others  # noqa: F401 - hubs is a fixture
+from tests.rig import TIMEOUT, take, until
+
+# ruff: noqa: F811
+pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
+
+KEYS = {name: ext.generate_secret() for name in ("near", "far", "new")}
+
+
+@pytest.fixture(autouse=True)
+def quick_takeover(monkeypatch):
+    monkeypatch.setattr(shared_roster, "TAKEOVER_DELAY", 1.0)
+
+
+@pytest.fixture
+async def remote(start, server):
+    """A hub in a process of its own."""
+    env = {"BROKER_STORE_ENGINE": server.url, "BROKER_CLUSTER_SECRET": SECRET}
+    process = start("hub", "--open", "--http", "off", "--json", "--name", "remote", **env)
+    ticket = (await asyncio.to_thread(process.row))["ticket"]
+    return SimpleNamespace(ticket=ticket, node_id=Ticket.decode(ticket).node_id, signal=process.process.send_signal)
+
+
+@asynccontextmanager
+async def device(hub, name, **options):
+    ticket = Ticket(hub.node_id, Ticket.decode(hub.ticket).addrs).encode()
+    async with connect(ticket, name=name, secret=KEYS[name]) as spoke, spoke.subscribe("config", **options) as events:
+        await events.settle(TIMEOUT)
+        yield events
+
+
+async def visit(hub, name):
+    async with device(hub, name):
+        pass
+
+
+async def incomplete_until(operator, event, unanswered=(), **statuses):
+    """Wait for these receipts, and check that none before them is complete."""
+    async with asyncio.timeout(4 * TIMEOUT):
+        while True:
+            receipts = await operator.receipts("config", event, timeout=0.02)
+            assert not receipts.complete, receipts
+            listed = sorted((one.name, one.status) for one in receipts.subscribers)
+            if (listed, receipts.unanswered) == (sorted(statuses.items()), unanswered):
+                return
+
+
+def stored(hub, of=None):
+    keys = (key.split(" ") for key in hub.router.topics.store.records(shared_roster.KIND))
+    return {node_id for owner, node_id in keys if node_id and owner == (of or hub).node_id}
+
+
+async def test_a_scale_down_ends_complete_once_every_device_has_the_event(hubs, monkeypatch):
+    monkeypatch.setattr(shared_roster, "TAKEOVER_DELAY", 1000)  # an orderly stop needs none
+    a, b, c = await hubs.cluster(3)
+    await visit(c, "far")
+    async with at(a) as operator:
+        async with device(c, "near") as events:
+            event = await operator.publish("config", 1)
+            await take(events, 1)
+        for hub in (c, b):
+            await hubs.stop(hub)
+            await incomplete_until(operator, event, near="received", far="offline")
+        async with device(a, "far", since="last"):
+            assert await operator.receipts("config", event, timeout=TIMEOUT)
+
+
+async def test_a_device_that_moved_before_the_takeover_has_still_missed_the_event(hubs):
+    a, b = await hubs.cluster(2)
+    await visit(b, "far")
+    async with at(a) as operator, device(a, "near"):
+        event = await operator.publish("config", 1, confirm=True)
+        async with device(a, "far"):
+            assert await operator.receipts("config", await operator.publish("config", 2), timeout=TIMEOUT)
+            await hubs.stop(b)
+            await incomplete_until(operator, event, near="received", far="missed")
+
+
+async def test_a_new_hub_lists_a_device_that_subscribed_just_before_the_last_hub_was_killed(hubs, remote):
+    async with device(remote, "far"):
+        async with at(remote) as other:
+            await other.publish("other", 1, confirm=True)  # a commit
+        remote.signal(signal.SIGKILL)
+    hub = await hubs.start()
+    async with at(hub) as operator, device(hub, "near"):
+        event = await operator.publish("config", 1)
+        await incomplete_until(operator, event, near="received", far="offline")
+        await ask(hub, "hub.ban", {"node_id": ext.node_id(KEYS["far"])})
+        assert await operator.receipts("config", event, timeout=TIMEOUT)
+
+
+async def test_a_hub_that_returns_after_the_takeover_stores_its_subscribers_again(hubs, remote):
+    hub = await hubs.start(limits={"idle_timeout": 3})
+    await visit(remote, "far")
+    async with at(hub) as operator, device(hub, "near"):
+        remote.signal(signal.SIGSTOP)
+        try:
+            event = await operator.publish("config", 1)
+            await incomplete_until(operator, event, near="received", far="offline")
+            assert not stored(hub, remote)
+        finally:
+            remote.signal(signal.SIGCONT)
+        await until(lambda: stored(hub, remote))
+        await visit(remote, "new")
+        remote.signal(signal.SIGTERM)
+        await until(lambda: not stored(hub, remote), 4 * TIMEOUT)
+        await incomplete_until(operator, event, near="received", far="offline", new="offline")
+
+
+async def test_a_hub_without_redis_cannot_tell_whether_another_has_joined(hubs, server):
+    hub = await hubs.start(name="alone")
+    async with at(hub) as operator, device(hub, "near"):
+        event = await operator.publish("config", 1, confirm=True)
+        with server.frozen():
+            async with asyncio.timeout(TIMEOUT):
+                while (await operator.receipts("config", event, timeout=0)).unanswered != ("alone",):  # noqa: ASYNC110
+                    await asyncio.sleep(0.05)
+        assert await operator.receipts("config", event, timeout=TIMEOUT)
+
+
+async def test_a_hub_that_stored_nothing_is_missed_until_it_is_upgraded_or_banned(hubs, monkeypatch, tmp_path):
+    with monkeypatch.context() as patch:
+        patch.setattr("broker.hub.wiring.SharedRoster", lambda *args, **kwargs: None)
+        kept, gone = await asyncio.gather(hubs.start(name="kept", data=tmp_path / "kept"), hubs.start(name="gone"))
+    hub = await hubs.start()
+    await linked(hub, kept, gone)
+    await visit(kept, "far")
+    async with at(hub) as operator, device(hub, "near"):
+        await hubs.stop(kept, gone)
+        await until(lambda: not others(hub))
+        event = await operator.publish("config", 1)
+        assert await operator.receipts("config", event, timeout=TIMEOUT, max_offline=0)
+        await incomplete_until(operator, event, ("gone", "kept"), near="received")
+        await hubs.stop(await hubs.start(data=tmp_path / "kept"))
+        await incomplete_until(operator, event, ("gone",), near="received", far="offline")
+        await ask(hub, "hub.ban", {"node_id": gone.node_id})
+        await incomplete_until(operator, event, near="received", far="offline")
+
+
+async def test_events_change_no_record_and_an_expired_subscriber_leaves_none(hubs, monkeypatch):
+    monkeypatch.setattr("broker.hub.reports.receipts.EXPIRY_INTERVAL", 0.05)
+    monkeypatch.setattr("broker.protocol.reports.departures.UNSUBSCRIBE_GRACE", 0)
+    monkeypatch.setattr("broker.protocol.reports.departures.MAX_AGE", 0.5)
+    hub = await hubs.start()
+    async with at(hub) as operator, device(hub, "near") as events:
+        await until(lambda: stored(hub))
+        before = hub.router.topics.store.records(shared_roster.KIND)
+        for number in range(2):
+            event = await operator.publish("config", number, confirm=True)
+            await events.settle(TIMEOUT)
+            assert await operator.receipts("config", event, timeout=TIMEOUT)
+        assert hub.router.topics.store.records(shared_roster.KIND) == before
+    await until(lambda: not stored(hub))
