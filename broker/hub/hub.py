@@ -668,7 +668,7 @@ class Hub:
         """Return the addresses of the cluster's hubs, including this one, that are not known to be stopping."""
         router = self.router
         stopping = router.leaving.stopping_hubs()
-        others = [one for one in router.cluster.others.values() if one.node_id not in stopping]
+        others = [one for one in router.links.hubs_for_spokes() if one.node_id not in stopping]
         return [router.links.own_ticket, *others] if self.ready else others
 
     # Status and metrics.

@@ -27,9 +27,9 @@ from broker.protocol.wire import CloseCode
 
 __all__ = [
     "LENIENT", "AccessMessage", "AckListMessage", "AckMessage", "BeginMessage", "ClusterHubsMessage", "Contact", "Flag",
-    "FlushMessage", "HeadMessage",
-    "HubError", "InvitationMessage", "LeavingMessage", "LostMessage", "Mode", "PauseMessage", "PeerList",
-    "PendingMessage", "PingMessage", "PongMessage", "ProgressMessage", "RepairMessage", "ResumeMessage", "Schema",
+    "FlushMessage", "HeadMessage", "HubError", "InvitationMessage", "LeavingMessage", "LostMessage", "Mode",
+    "PauseMessage", "PeerList", "PendingMessage", "PingMessage", "PongMessage", "ProgressMessage", "RemovedMessage",
+    "RepairMessage", "ResumeMessage", "Schema",
     "SignedBatch", "StartsMessage", "SubscribeMessage", "SwarmStateMessage", "SyncMessage", "UnsubscribeMessage",
 ]  # fmt: skip
 
@@ -148,6 +148,14 @@ class ClusterHubsMessage(Schema):
     cannot read."""
     shuffle: Flag = False
     """Whether all hubs forward calls, so that spokes can fail over to different ones."""
+
+
+@dataclass(frozen=True)
+class RemovedMessage(Schema):
+    """A spoke's list of hubs, or in the hub's reply those of them that an administrator has removed."""
+
+    TYPE = "hub.removed"
+    hubs: Annotated[list[str], LENIENT] = field(default_factory=list)
 
 
 @dataclass(frozen=True)

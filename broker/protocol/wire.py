@@ -67,6 +67,8 @@ CALL_HEADERS: Final = "call.headers"
 """The capability of a hub that forwards the ``headers`` of a call to its provider."""
 LEAVING: Final = "hub.leaving"
 """The message with which a hub announces its orderly stop, and the capability of a peer that understands it."""
+REMOVED: Final = "hub.removed"
+"""The message with which a spoke asks which hubs have been removed, and the capability of a hub that answers it."""
 CLUSTER_SCOPE: Final = "realm"
 """The scope of an invite that admits another hub to the cluster."""
 

@@ -33,10 +33,10 @@ from broker.protocol.access.policy import MAX_ENTRIES
 from broker.protocol.calls.remote import CLUSTER_CALLS
 from broker.protocol.chunks import MORE, ChunkAssembler, split_message
 from broker.protocol.liveness import Liveness
-from broker.protocol.messages import Schema
+from broker.protocol.messages import RemovedMessage, Schema
 from broker.protocol.registration import HISTORY, parse
 from broker.protocol.ticket import Ticket
-from broker.protocol.wire import CLUSTER_CAPABILITY, CLUSTER_SCOPE, CloseCode
+from broker.protocol.wire import CLUSTER_CAPABILITY, CLUSTER_SCOPE, REMOVED, CloseCode
 from broker.runtime.clock import Clock
 
 __all__ = ["MAX_STATE_ENTRIES", "ClusterLinks"]
@@ -112,7 +112,7 @@ class ClusterLinks(Component):
         """Called when `shared_state` may have changed."""
         self.status = PeerStatus(cluster, sessions, clock, self._expected_hubs)
         self._history = HistoryExchange(sessions, swarms)
-        self.controls = {"hub.realm": self._on_state, HISTORY: self._history.on_message}
+        self.controls = {"hub.realm": self._on_state, HISTORY: self._history.on_message, REMOVED: self._on_removed}
 
     def start(self, join: Ticket | None = None) -> None:
         """Trust and dial the hubs that were in the cluster when this hub last ran. ``join`` is the ticket in the config
@@ -278,8 +278,16 @@ class ClusterLinks(Component):
     def on_registered(self, session: Session) -> None:
         """Send a spoke the addresses of the cluster's other hubs, for failover."""
         if self._cluster.has_other_hubs:
-            hubs = [one.place() for one in self._cluster.others.values()]
+            hubs = [one.place() for one in self.hubs_for_spokes()]
             self._sessions.send(session.peer, "hub.realm", {"hubs": hubs, "shuffle": self.do_all_forward_calls})
+
+    def hubs_for_spokes(self) -> list[Ticket]:
+        """Return the addresses of the other hubs, except those that an administrator has removed."""
+        return [one for one in self._cluster.others.values() if one.node_id not in self._admission.policy.deny]
+
+    def _on_removed(self, session: Session, detail: Any) -> None:
+        if removed := [one for one in RemovedMessage.read(detail).hubs if one in self._admission.policy.deny]:
+            self._sessions.send(session.peer, REMOVED, {"hubs": removed})
 
     @property
     def do_all_forward_calls(self) -> bool:
@@ -309,6 +317,7 @@ class ClusterLinks(Component):
         if (denied := self._admission.rules.deny) != self._denied:
             self._denied = denied
             self._dial_others()
+            self._send_hubs_to_spokes()
         if not self._cluster.adopting:
             self.broadcast_state()
 

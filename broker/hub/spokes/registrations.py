@@ -52,6 +52,7 @@ from broker.protocol.wire import (
     MANAGED_GOSSIP,
     PROTOCOL_VERSION,
     QUERIES,
+    REMOVED,
     SHARED_PRESENCE,
     SINCE_TIME,
     SYNC,
@@ -81,6 +82,7 @@ CAPABILITIES = (
     GROUPS_CAPABILITY,
     LOG_CAPABILITY,
     SINCE_TIME,
+    REMOVED,
     REPORTS,
     LEAVING,
 )

@@ -1,7 +1,8 @@
 """The loop that keeps a spoke connected: which hub it dials, when, and for how long.
 
 Dials overlap. The loop moves on from a hub that does not answer soon, but that dial goes on, so a slow link delays no
-failover and a quick failover cuts off no slow handshake. The first connection that opens ends all other dials.
+failover and a quick failover cuts off no slow handshake. The first connection that opens ends all other dials. The loop
+does not wait at all for hubs that the cluster no longer lists, since most of them are gone for good.
 
 With a cluster ticket, a `MemberSearch` runs beside the loop, and replaces the hubs that it dials.
 """
@@ -166,7 +167,8 @@ class HubDialler:
         """Use the result of a request for the member list, and dial immediately if it names a new hub."""
         known = self._link.hubs
         if hubs and self._link.conn is None:
-            if any(one.node_id not in known and one.node_id not in self._listed for one in hubs):
+            expected = set(known.dial_order()).difference(known.unlisted) | self._listed
+            if any(one.node_id not in expected for one in hubs):
                 self._restart()
             self._listed.update(one.node_id for one in hubs)
             known.on_member_list(hubs)
@@ -271,7 +273,7 @@ class HubDialler:
     async def _dial(self, ticket: Ticket) -> None:
         """Dial a hub unless a recent dial of it is in progress, and wait until it is time to move on."""
         link, timeout = self._link, self._link.options.dial_timeout
-        now = link.clock.monotonic()
+        now, is_listed = link.clock.monotonic(), ticket.node_id not in link.hubs.unlisted
         for overdue in [token for token, dial in self._dials.items() if now >= dial.overdue]:
             link.connector.cancel(overdue)
             del self._dials[overdue]
@@ -283,7 +285,8 @@ class HubDialler:
             self._dial_counts[ticket.node_id] += 1
             try:
                 limit = max(LONG_DIAL_TIMEOUT, 3 * timeout) if is_long else timeout
-                link.connector.dial(token, ticket, limit, hub_link=True)
+                # A hub's successor often has its address, and a search would interrupt the other dials.
+                link.connector.dial(token, ticket, limit, search=is_listed or is_long, hub_link=True)
             except ValueError as error:
                 self._fail(Unreachable(f"the ticket cannot be dialled: {error}"))
                 return
@@ -307,6 +310,8 @@ class HubDialler:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 while token in self._dials and link.conn is None and self._restart_delay is None:
+                    if dial.node_id in link.hubs.unlisted:
+                        return
                     if not (may_skip or self._is_hurried()):
                         await self._wait(seconds, lambda: token not in self._dials or self._is_hurried())
                         continue

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from pathlib import Path
 from random import Random
@@ -14,8 +14,10 @@ from typing import Any, Final
 from broker.discovery.address_book import AddressBook, combine
 from broker.discovery.ticket_file import TicketFile
 from broker.errors import TicketError
+from broker.protocol.log.messages import LOG_CAPABILITY
 from broker.protocol.registration import Registration
 from broker.protocol.ticket import ANYBODY, MAX_OTHERS, ClusterAddress, Ticket
+from broker.protocol.wire import REMOVED
 
 __all__ = ["KnownHubs"]
 
@@ -34,9 +36,10 @@ class KnownHubs:
     def __init__(self, book: Path | None) -> None:
         self._book = AddressBook(None if book is None else Path(book))
         self._hubs: dict[str, Ticket] = {}
-        """The ticket of each known hub by NodeId. The primary hub is the first, until a member list replaces them."""
-        self._is_primary_listed = True
-        """Whether the cluster still lists the primary hub. If not, it is kept as a last resort."""
+        """The ticket of each known hub by NodeId. The primary hub is the first, unless it has been removed."""
+        self.unlisted: list[str] = []
+        """The known hubs that the cluster no longer lists, but that may return. The last to go comes first."""
+        self._keeps_unlisted = True
         self._may_shuffle = False
         self._file: TicketFile | None = None
         self._ticket: Ticket | None = None
@@ -77,7 +80,7 @@ class KnownHubs:
         """Replace the hubs that the spoke can connect to with those that ``ticket`` names. ``file`` is the ticket file
         that it was read from, if any."""
         self._hubs = {one.node_id: one for one in (ticket, *ticket.others)}
-        self._ticket, self._file, self._is_primary_listed = ticket, file, True
+        self._ticket, self._file, self.unlisted = ticket, file, []
         self._invite = ticket.secret
         self._may_shuffle |= ticket.cluster is not None
 
@@ -97,13 +100,14 @@ class KnownHubs:
             self.set_ticket(ticket, self._file)
             return ticket
         # The same hub or cluster has moved. Its ticket may list fewer hubs than the cluster has announced.
-        announced = self._hubs
+        announced, unlisted = self._hubs, self.unlisted
         self.set_ticket(replace(ticket, secret=ticket.secret or self._invite), self._file)
         self._ticket = ticket
         for one in (ticket, *ticket.others) if not ticket.url else ():
             self._book.record(Ticket.at(one.place()))
+        listed, self.unlisted = [*self._hubs, *(one for one in announced if one not in unlisted)], unlisted
         self._hubs |= {node_id: one for node_id, one in announced.items() if node_id not in self._hubs}
-        self._hubs = dict(list(self._hubs.items())[:MAX_HUBS])
+        self._set_listed(listed)
         return ticket
 
     def invite_for(self, node_id: str) -> str | None:
@@ -122,7 +126,7 @@ class KnownHubs:
     def dial_order(self, lost: str | None = None, rng: Random | None = None) -> list[str]:
         """Return the NodeIds of all hubs in the order in which to dial them.
 
-        The primary hub comes first, unless it has left the cluster. After the connection to the hub ``lost`` has ended,
+        The primary hub comes first, and `unlisted` ones last. After the connection to the hub ``lost`` has ended,
         the order starts behind that hub instead, or is drawn from ``rng`` if the cluster allows that. With a
         cluster ticket, the order of the first connection is drawn too.
         """
@@ -132,13 +136,13 @@ class KnownHubs:
         if lost in order:
             after = order.index(lost) + 1
             order = order[after:] + order[:after]
-        return sorted(order, key=lambda one: one == self.primary and not self._is_primary_listed)
+        return [one for one in order if one not in self.unlisted] + self.unlisted
 
     def as_ticket(self) -> Ticket | None:
         """Return the spoke's ticket with all that is known of its hubs, or None before a ticket is set."""
         if self._ticket is None or self._ticket.url:
             return self._ticket
-        first, *others = self._hubs.values()
+        first, *others = (replace(self._hubs[one], secret=None, others=()) for one in self.dial_order())
         ticket = replace(first, others=tuple(others[:MAX_OTHERS]), message_bytes=self._ticket.message_bytes)
         return self.with_known_addresses(ticket)
 
@@ -159,7 +163,7 @@ class KnownHubs:
         return combine(Ticket(given.node_id), self._book.find(given.node_id), given)
 
     def on_cluster_update(self, hubs: Sequence[Any], sender: str, *, shuffle: bool = False) -> None:
-        """Replace the known hubs with the connected one, ``sender``, and the others that it announces. They are ignored
+        """Take as the cluster's hubs the connected one, ``sender``, and the others that it announces. They are ignored
         if the spoke connected by URL, since it cannot dial them. ``shuffle`` allows failover in random order."""
         if self.primary == ANYBODY:
             return
@@ -168,26 +172,43 @@ class KnownHubs:
             with contextlib.suppress(TicketError):  # skip entries in a format that this version cannot read
                 one = Ticket.at(entry)
                 announced[one.node_id] = one
-        listed = {sender, *announced}
-        self._is_primary_listed, self._may_shuffle = self.primary in listed, shuffle
-        self._hubs = {id: one for id, one in self._hubs.items() if id in listed or id == self.primary}
+        self._may_shuffle = shuffle
         for one in announced.values():
             if one.node_id == self.primary and one.node_id in self._hubs:
                 self._book.record(one)  # the spoke has failed over, and its first hub may have moved
             elif (known := self._hubs.get(one.node_id)) is not None:
                 # A hub of an earlier release passes on no host names.
                 self._hubs[one.node_id] = replace(one, hosts=one.hosts or known.hosts)
-            elif len(self._hubs) < MAX_HUBS:
+            else:
                 self._hubs[one.node_id] = one
+        self._set_listed([sender, *announced])
+        if not self._keeps_unlisted:
+            self.forget(self.unlisted)
 
     def on_member_list(self, hubs: Sequence[Ticket]) -> None:
-        """Replace the known hubs, including the primary one, with those of a list that the cluster has signed."""
-        self._hubs, self._is_primary_listed = {one.node_id: one for one in hubs}, True
+        """Take as the cluster's hubs those of a list that it has signed."""
+        self._hubs |= {one.node_id: one for one in hubs}
+        self._set_listed([one.node_id for one in hubs])
+
+    def _set_listed(self, listed: Sequence[str]) -> None:
+        """Make all other hubs `unlisted`. Beyond `MAX_HUBS`, forget those that went first, except the ticket's own."""
+        newly = [one for one in self._hubs if one not in self.unlisted]
+        self.unlisted = [one for one in (*newly, *self.unlisted) if one not in listed]
+        ranked = [one for one in dict.fromkeys((*listed, self.primary, *self.unlisted)) if one in self._hubs]
+        self.forget(ranked[MAX_HUBS:])
+
+    def forget(self, node_ids: Collection[str | None]) -> None:
+        """Stop dialling these hubs, until a list or a ticket names them again, unless no other would be left."""
+        self._hubs = {node_id: one for node_id, one in self._hubs.items() if node_id not in node_ids} or self._hubs
+        self.unlisted = [one for one in self.unlisted if one in self._hubs]
 
     def on_registered(self, node_id: str, registration: Registration, seen: str | None) -> None:
         """Save a known hub's announced addresses in the address book, preceded by ``seen``, the address at which it
         answered."""
-        self._is_primary_listed |= node_id == self.primary
+        self.unlisted = [one for one in self.unlisted if one != node_id]
+        # A hub of an earlier release reports no removals. Unless it has a shared log, it omits only removed hubs.
+        has_shared_log = any(one.startswith("log/") and one != LOG_CAPABILITY for one in registration.capabilities)
+        self._keeps_unlisted = has_shared_log or REMOVED in registration.capabilities
         addrs = tuple(dict.fromkeys((*([seen] if seen else ()), *registration.addrs)))
         if node_id in self._hubs and (addrs or registration.relays or registration.hosts):
             with contextlib.suppress(TicketError):

@@ -33,10 +33,10 @@ from broker.events import Event
 from broker.protocol.chunks import split_message
 from broker.protocol.codec import decode, encode
 from broker.protocol.gossip.references import EventReferences
-from broker.protocol.messages import MAX_PATTERNS_PER_MESSAGE, ClusterHubsMessage
+from broker.protocol.messages import MAX_PATTERNS_PER_MESSAGE, ClusterHubsMessage, RemovedMessage
 from broker.protocol.registration import check_registration, parse
 from broker.protocol.ticket import Ticket
-from broker.protocol.wire import HUB_TOPIC_PREFIXES, MAX_HUB_FRAME_BYTES, RESERVED_PREFIXES, CloseCode
+from broker.protocol.wire import HUB_TOPIC_PREFIXES, MAX_HUB_FRAME_BYTES, REMOVED, RESERVED_PREFIXES, CloseCode
 from broker.runtime.clock import Clock, TimerGroup
 from broker.runtime.ffi import Handler, SwarmHandler
 from broker.spoke.component import Acceptor, ConnectedHub, Control
@@ -111,7 +111,11 @@ class Link:
         self.timers = TimerGroup(clock)
         """The timers of the link and the components that need no other cancelling than by `close`."""
         self.configure(secret, options)
-        self.controls: Mapping[str, Control] = {"hub.register": self.on_register, "hub.realm": self._on_cluster_update}
+        self.controls: Mapping[str, Control] = {
+            "hub.register": self.on_register,
+            "hub.realm": self._on_cluster_update,
+            REMOVED: self._on_hubs_removed,
+        }
         self.peer_connections = PeerConnections(lambda: self.transport, PendingConnections(self._admit), clock, rng)
         self.references = EventReferences(ext.event_hash)
         self._bound: BoundTransport | None = None
@@ -133,7 +137,7 @@ class Link:
         """The calls that finish on the connection to a hub that the spoke has left, by request id."""
         self._coalesced: Callable[[], None] | None = None
         """The postponed callback that announces the spoke's changed operations to the hub (see `coalesce`), or None."""
-        self._registered = self._closing = False
+        self._registered = self._closing = self._hub_reports_removals = False
         self._change = asyncio.Event()
         self._failure: ConnectError | None = None
         self._dialler = HubDialler(self, lambda: listener.needs_fast_reconnect())
@@ -547,6 +551,9 @@ class Link:
         if not self._registered:
             self._registered, self._failure = True, None
             self.connects += 1
+            self._hub_reports_removals = REMOVED in hub.capabilities
+            if len(self.hubs) > 1:  # the only hub that is left of a cluster sends no list
+                self._ask_if_removed(self.hubs.dial_order())
             own = own_frame_limit(self.options)
             self.max_frame_bytes = min(own or MAX_HUB_FRAME_BYTES, hub.max_frame_bytes or self.options.max_frame_bytes)
             self.peer_frame_bytes = max(self.peer_frame_bytes, self.max_frame_bytes)
@@ -556,6 +563,14 @@ class Link:
     def _on_cluster_update(self, detail: Any) -> None:
         message = ClusterHubsMessage.read_leniently(detail)
         self.hubs.on_cluster_update(message.hubs, self.hub_node_id, shuffle=message.shuffle)
+        self._ask_if_removed(self.hubs.unlisted)
+
+    def _ask_if_removed(self, hubs: list[str]) -> None:
+        if hubs and self._hub_reports_removals:
+            self.control(REMOVED, {"hubs": hubs})
+
+    def _on_hubs_removed(self, detail: Any) -> None:
+        self.hubs.forget(set(RemovedMessage.read_leniently(detail).hubs) - {self.hub_node_id})
 
     # Connection state.
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from dataclasses import replace
 from pathlib import Path
 from random import Random
@@ -18,7 +19,7 @@ from broker.keys import save
 from broker.protocol.messages import ClusterHubsMessage
 from broker.protocol.registration import Registration
 from broker.protocol.ticket import Ticket
-from broker.spoke.link.hubs import KnownHubs
+from broker.spoke.link.hubs import MAX_HUBS, KnownHubs
 from tests.rig import FAST, TIMEOUT, Pkarr, a_hub, spokes, until
 from tests.spoke.link.rig import hub_link, hub_message_handlers
 
@@ -57,14 +58,43 @@ def announce(hubs: KnownHubs, sender: str, *others: str) -> None:
     hubs.on_cluster_update([{"id": one, "addrs": ["10.0.0.4:4"]} for one in others], sender)
 
 
-def test_each_update_replaces_the_other_hubs() -> None:
+def test_hubs_that_are_no_longer_listed_come_last_and_push_out_no_listed_one() -> None:
+    hubs, ids = KnownHubs(None), [f"{number + 1:064x}" for number in range(40)]
+    hubs.set_ticket(Ticket(HUB, ("10.0.0.1:1",), others=(Ticket(OTHER, ("10.0.0.2:2",)),)))
+    for replacement in ids:
+        announce(hubs, OTHER, replacement)
+        assert hubs.dial_order(OTHER)[:2] == [replacement, OTHER]
+    assert hubs.dial_order() == [OTHER, *ids[::-1][: MAX_HUBS - 2], HUB]
+
+
+@pytest.mark.parametrize(("capabilities", "is_kept"), [(("log/1",), False), (("log/1", "log/9f3a"), True)])
+def test_a_hub_that_an_earlier_release_omits_is_kept_only_on_a_shared_log(capabilities, is_kept) -> None:
     hubs = KnownHubs(None)
     hubs.set_ticket(Ticket(HUB, ("10.0.0.1:1",), others=(Ticket(OTHER, ("10.0.0.2:2",)),)))
-    for number in range(40):
-        announce(hubs, HUB, replacement := f"{number + 1:064x}")
-        assert hubs.dial_order() == [HUB, replacement]
+    hubs.on_registered(HUB, Registration(capabilities=capabilities), None)
     announce(hubs, HUB)
-    assert hubs.dial_order() == [HUB]
+    assert (OTHER in hubs) == is_kept
+
+
+async def test_a_spoke_forgets_a_hub_that_was_removed_while_it_was_offline() -> None:
+    removed, away = (Ticket(ext.node_id(ext.generate_secret()), ("127.0.0.1:9",)) for _ in range(2))
+    async with (
+        a_hub(admission={"deny": [removed.node_id]}) as hub,
+        connect(replace(Ticket.decode(hub.ticket), others=(removed, away)), timeout=TIMEOUT) as spoke,
+    ):
+        await until(lambda: hub_link(spoke).hubs.dial_order() == [hub.node_id, away.node_id])
+
+
+async def test_silent_hubs_that_are_no_longer_listed_do_not_delay_one_that_has_returned() -> None:
+    with socket.socket(type=socket.SOCK_DGRAM) as silent:
+        silent.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{silent.getsockname()[1]}"
+        gone = [Ticket(ext.node_id(ext.generate_secret()), (address,)) for _ in range(MAX_HUBS - 2)]
+        async with a_hub() as returned, a_hub() as hub, connect(hub.ticket, timeout=TIMEOUT) as spoke:
+            for listed in ([Ticket.decode(returned.ticket)], gone, []):
+                hub_message_handlers(spoke)["hub.realm"]({"hubs": [one.place() for one in listed]})
+            await hub.__aexit__(None, None, None)
+            await until(lambda: spoke.hub_node_id == returned.node_id, 15)
 
 
 def test_the_hub_of_the_ticket_is_dialled_last_while_the_cluster_does_not_list_it() -> None:
