@@ -678,7 +678,8 @@ class Hub:
             return "draining"
         if not self.ready or not self.ticket:
             return "starting or stopping"
-        return self._relay_watch.not_ready_reason() if self._relay_watch is not None else None
+        relays = self._relay_watch.not_ready_reason() if self._relay_watch is not None else None
+        return self.router.leaving.not_ready_reason or relays
 
     def _readiness_details(self) -> dict[str, Any]:
         relays = self._relay_watch.readiness_details() if self._relay_watch is not None else {}

@@ -49,6 +49,8 @@ class Session:
     events to the hub."""
     introduced: frozenset[str] = frozenset()
     """NodeIds to which the spoke reports direct connections that another hub, or an earlier run of this one, set up."""
+    may_move_unseen: bool = False
+    """Whether the spoke is trying hubs that this one cannot reach, and that therefore cannot report its arrival."""
     closing: bool = False
     """Whether the hub has closed the connection. Further frames from it are ignored."""
     connected_at: float = 0.0

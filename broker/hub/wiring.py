@@ -26,6 +26,7 @@ from broker.hub.cluster.calls import ClusterCalls
 from broker.hub.cluster.forwarding import EventForwarding
 from broker.hub.cluster.leaving import LeavingNotice
 from broker.hub.cluster.links import ClusterLinks
+from broker.hub.cluster.storing import StoreWatch
 from broker.hub.cluster_queries import ClusterQueries
 from broker.hub.cluster_state import Cluster
 from broker.hub.component import Component, Scheduler
@@ -272,19 +273,23 @@ class HubRouter(Router):
         dialling = self.dialling = Dialler(config, transport, endpoint, sessions, admission, book, clock, rng)
         self.registrations = Registrations(
             config, transport, endpoint, sessions, calls, admission, limits, dialling, swarms, clock,
-            addrs=addrs, accept_hub=lambda session, detail: self.links.on_register(session, detail),
+            addrs=addrs,
+            intercept=lambda *message: self.leaving.turns_away(*message) or self.links.on_register(*message),
             on_registered=partial(self.notify, Component.on_registered),
             on_hub_registered=on_hub_registered,
         )  # fmt: skip
         hosts = tuple(dict.fromkeys(filter(is_host, config.advertise)))
+        storing = StoreWatch(topic_store, sessions, self.coordinator, clock) if is_shared else None
         self.links: ClusterLinks = ClusterLinks(
             sessions, cluster, admission, dialling, self.registrations, swarms, clock,
             own_address=lambda: Ticket(cluster.hub, tuple(addrs()), config.relays, hosts=hosts),
-            on_change=on_cluster_changed,
+            on_change=on_cluster_changed, can_store=lambda: not (storing and storing.is_failing),
             join_refusal=lambda: NEEDS_SHARED_STORE if len(groups) and not cluster.shares_store else "",
         )  # fmt: skip
         metrics.registry.register(self.links.status)
-        self.leaving = LeavingNotice(sessions, scheduler)
+        self.leaving: LeavingNotice = LeavingNotice(
+            sessions, scheduler, clock, storing, self.links.status.expected_names
+        )
         silence = SilenceWatch(
             transport, sessions, clock,
             absent_after=config.limits.idle_timeout, is_draining=lambda: not_ready() == "draining",
@@ -347,7 +352,7 @@ class HubRouter(Router):
             swarms.linked,
             swarms.unshared,
             swarm_messages,
-            *filter(None, [forwarding]),
+            *filter(None, [forwarding, storing]),
             self.links,
             self.leaving,
             self.introductions,

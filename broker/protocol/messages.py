@@ -30,7 +30,8 @@ __all__ = [
     "FlushMessage", "HeadMessage", "HubError", "InvitationMessage", "LeavingMessage", "LostMessage", "Mode",
     "PauseMessage", "PeerList", "PendingMessage", "PingMessage", "PongMessage", "ProgressMessage", "RemovedMessage",
     "RepairMessage", "ResumeMessage", "Schema",
-    "SignedBatch", "StartsMessage", "SubscribeMessage", "SwarmStateMessage", "SyncMessage", "UnsubscribeMessage",
+    "SignedBatch", "StartsMessage", "StoringMessage", "SubscribeMessage", "SwarmStateMessage", "SyncMessage",
+    "UnsubscribeMessage",
 ]  # fmt: skip
 
 MAX_PATTERNS_PER_MESSAGE: Final = 10_000
@@ -160,11 +161,21 @@ class RemovedMessage(Schema):
 
 @dataclass(frozen=True)
 class LeavingMessage(Schema):
-    """A hub's notice that it is about to stop. A spoke that cannot move to another hub sends it back, empty."""
+    """A hub's notice that it is about to stop, or cannot store. A spoke that cannot move sends it back, empty."""
 
     TYPE = "hub.leaving"
     hubs: Annotated[list[str], LENIENT] = field(default_factory=list)
     """The NodeIds of the hubs to which a spoke should move."""
+    needs_store: Annotated[Flag, Field(alias="needsStore")] = False
+    """Whether the spoke should move only to a hub that can store."""
+
+
+@dataclass(frozen=True)
+class StoringMessage(Schema):
+    """A hub's report that it cannot write to the shared log, or another's reply that it can."""
+
+    TYPE = "hub.storing"
+    stores: Flag = False
 
 
 # Subscriptions.

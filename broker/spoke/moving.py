@@ -1,4 +1,4 @@
-"""Moves a spoke to another hub when its own announces an orderly stop (``hub.leaving``).
+"""Moves a spoke to another hub when its own is about to stop or cannot store (``hub.leaving``).
 
 The two connections overlap. The spoke registers at the new hub while it still works at the old one, and switches in one
 step when the new hub has answered. So no call finds it without a hub, and its operations always have a provider. The
@@ -64,19 +64,19 @@ class HubMover(Component):
             former.close()
 
     def _on_leaving(self, detail: Any) -> None:
-        if self._task is None:
-            hubs = LeavingMessage.read_leniently(detail).hubs
-            self._task = asyncio.create_task(self._move(hubs), name="broker-move")
+        if self._task is not None:
+            self._task.cancel()
+        self._task = asyncio.create_task(self._move(LeavingMessage.read_leniently(detail)), name="broker-move")
 
-    async def _move(self, hubs: list[str]) -> None:
+    async def _move(self, notice: LeavingMessage) -> None:
         """Try the hubs until one accepts the spoke, which cancels this task. If none does, tell the present hub not to
         wait."""
-        for ticket in self._tickets(hubs):
-            attempt = _Attempt(self._spoke, hubs, self._former)
+        for ticket in self._tickets(notice.hubs):
+            attempt = _Attempt(self._spoke, notice, self._former)
             with suppress(TimeoutError, ValueError, Closed):
                 async with asyncio.timeout(ATTEMPT_TIMEOUT):
                     await attempt.run(ticket)
-        log.info("hub %s is stopping, and this spoke has reached no other hub", self._link.hub_node_id[:10])
+        log.info("hub %s sends its spokes away, but this one has reached no other hub", self._link.hub_node_id[:10])
         self._link.control(LEAVING, {})
 
     def _tickets(self, hubs: list[str]) -> list[Ticket]:
@@ -91,11 +91,11 @@ class HubMover(Component):
 
 
 class _Attempt:
-    """One dial of another hub, which must be among ``hubs``. If that hub answers the spoke's registration, it becomes
+    """One dial of another hub, which ``notice`` must name. If that hub answers the spoke's registration, it becomes
     the spoke's hub, and the present one is added to ``former``."""
 
-    def __init__(self, spoke: MovingSpoke, hubs: list[str], former: set[FormerHub]) -> None:
-        self._spoke, self._link, self._hubs, self._former = spoke, spoke.link, hubs, former
+    def __init__(self, spoke: MovingSpoke, notice: LeavingMessage, former: set[FormerHub]) -> None:
+        self._spoke, self._link, self._notice, self._former = spoke, spoke.link, notice, former
         self._conn: int | None = None
         self._node_id = ""
         self._registration: dict[str, Any] = {}
@@ -120,14 +120,14 @@ class _Attempt:
     def on_opened(self, conn: int, node_id: str, token: int) -> None:
         link = self._link
         self._conn, self._node_id = conn, node_id
-        if node_id not in self._hubs:
+        if node_id not in self._notice.hubs:
             self._failed.set()
             return
         link.set_receive_limit(conn, transport_frame_limit(link.options))
         self._registration = self._spoke.registration()
         invite = link.hubs.invite_for(node_id)
         detail = self._registration if invite is None else {**self._registration, "invite": invite}
-        link.peer_connections.send(conn, [encode("hub.register", detail)])
+        link.peer_connections.send(conn, [encode("hub.register", {**detail, "needsStore": self._notice.needs_store})])
 
     def on_frames(self, conn: int, frames: list[bytes]) -> None:
         """Switch to the new hub if it has sent its registration. The link then handles these frames itself."""
@@ -143,7 +143,7 @@ class _Attempt:
         link.switch_to(conn, self._node_id)
         if (registration := self._spoke.registration()) != self._registration:
             link.control("hub.register", registration)
-        log.info("hub %s is stopping; moved to hub %s", left[:10], self._node_id[:10])
+        log.info("hub %s sends its spokes away; moved to hub %s", left[:10], self._node_id[:10])
 
     def on_drained(self, conn: int) -> None: ...
 

@@ -31,6 +31,7 @@ from broker.protocol.wire import (
     PROTOCOL_VERSION,
     REWIND,
     STARTS,
+    STORING,
 )
 from broker.runtime.batch_sizes import BatchSizes
 from broker.runtime.clock import Clock
@@ -78,6 +79,7 @@ CAPABILITIES: Final = (
     REWIND,
     STARTS,
     LEAVING,
+    STORING,
 )
 INVITE_BYTES: Final = 512
 """Bytes of the ``hub.register`` message that are reserved for an invite's secret."""

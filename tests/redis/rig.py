@@ -1,6 +1,29 @@
 """Access to hub internals for the Redis tests."""
 
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from unittest.mock import patch
+
+from broker.protocol.wire import CloseCode
+
 
 def unsent_proxy_bytes(hub):
     """Return the bytes from the group coordinator that a hub has not yet passed on to its members."""
     return sum(len(frame) for frames in hub.router.coordinator._unsent.values() for frame in frames)
+
+
+@contextmanager
+def partitioned(*hubs):
+    """Close the connections between hubs, and every new one before it has registered."""
+
+    def refuse(router, session, detail):
+        if is_hub := any(session.node_id == hub.node_id for hub in hubs):
+            router.close(session.peer, CloseCode.NORMAL, "partitioned")
+        return is_hub
+
+    with ExitStack() as stack:
+        for router in (hub.router for hub in hubs):
+            stack.enter_context(patch.object(router.links, "on_register", partial(refuse, router)))
+            for session in router.sessions.hubs():
+                refuse(router, session, None)
+        yield

@@ -77,7 +77,7 @@ class ClusterLinks(Component):
     """The hub component that maintains the connections to the cluster's other hubs.
 
     ``own_address`` returns this hub's NodeId and addresses. ``on_change`` is called when the cluster's state changes.
-    ``join_refusal`` returns why no further hub may join, or "".
+    ``join_refusal`` returns why no further hub may join, or "". ``can_store`` returns whether commits succeed.
     """
 
     def __init__(
@@ -93,7 +93,9 @@ class ClusterLinks(Component):
         own_address: Callable[[], Ticket],
         on_change: Callable[[], None],
         join_refusal: Callable[[], str],
+        can_store: Callable[[], bool],
     ) -> None:
+        self.can_store = can_store
         self._sessions, self._cluster, self._admission = sessions, cluster, admission
         self._dialling, self._registrations, self._swarms = dialling, registrations, swarms
         self._own_address, self._on_change, self._join_refusal = own_address, on_change, join_refusal

@@ -1,7 +1,8 @@
 """Lets the hubs of a cluster find each other through their shared Redis, and forget those that have left.
 
 Each hub renews a lease on a signed entry with its addresses. A hub has departed when its lease has ended and it has no
-link to this hub. A hub that never had a lease is of an earlier release, and stays. While Redis is away, nobody departs.
+link to this hub. A hub that never had a lease is of an earlier release, and stays. No lease expires for a hub that
+cannot store.
 
 The keys, under ``broker:cluster:CLUSTER_ID:``:
 
@@ -139,9 +140,10 @@ class Membership:
         while True:
             before, known = problem, set(self._cluster.others)
             try:
-                changes = await self._renew()
+                running, ended = await self._renew()
                 links.status.on_leases(self._entries.keys(), self._released, LEASE_SECONDS)
-                links.update_members(*changes)
+                # Leases also expire at a primary that the other hubs have left, but that confirms no write.
+                links.update_members(running, ended if links.can_store() else ended.intersection(self._released))
                 problem = "" if self._has_lease else CLUSTER_IS_FULL
             except RedisFails as error:
                 problem, self._expire_from = str(error), time.monotonic() + LEASE_SECONDS

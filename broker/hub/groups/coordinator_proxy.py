@@ -127,6 +127,10 @@ class CoordinatorProxy(Component):
         self._pending_changes: dict[int, Future[dict[str, Any]]] = {}
         self.controls = {TYPE: self._on_message}
 
+    def is_coordinated_by(self, hub: Session) -> bool:
+        """Return whether another hub claims to be the group coordinator."""
+        return self._links.get(hub.peer) in self._coordinators
+
     # This hub as the coordinator.
 
     def prepare_term(self) -> Callable[[StoreReader], dict[str, GroupRecords]]:

@@ -222,7 +222,8 @@ class PresenceTracker(Component, StoreListener):
             return
         if not timed_out:
             self._on_alive(session.node_id)  # a connection that did not time out was alive at its end
-        self._table.on_disconnected(session.node_id, self._now(), timed_out=timed_out)
+        moved = session.may_move_unseen and not timed_out
+        self._table.on_disconnected(session.node_id, self._now(), timed_out=timed_out, moved=moved)
         self._apply_changes()
 
     def _remove_connection(self, session: Session) -> bool:

@@ -55,6 +55,7 @@ from broker.protocol.wire import (
     REMOVED,
     SHARED_PRESENCE,
     SINCE_TIME,
+    STORING,
     SYNC,
     CloseCode,
 )
@@ -93,8 +94,8 @@ CLUSTER_CAPABILITIES = (CLUSTER_CAPABILITY, CLUSTER_CALLS, HISTORY, QUERIES, SHA
 class Registrations(Component):
     """The hub component that handles ``hub.register``, ``hub.ping`` and ``hub.error``.
 
-    ``addrs`` returns the hub's addresses. ``accept_hub`` sees each registration first and returns True if it has
-    handled it as another hub's. ``on_registered`` is called after each registration of a spoke, and
+    ``addrs`` returns the hub's addresses. ``intercept`` sees each registration first and returns True if it has
+    refused it or handled it as another hub's. ``on_registered`` is called after each registration of a spoke, and
     ``on_hub_registered`` after each of another hub, with that hub's name if it has one.
     """
 
@@ -112,13 +113,13 @@ class Registrations(Component):
         clock: Clock,
         *,
         addrs: Callable[[], list[str]],
-        accept_hub: Callable[[Session, Any], bool],
+        intercept: Callable[[Session, Any], bool],
         on_registered: Callable[[Session], None],
         on_hub_registered: Callable[[Session, str | None], None],
     ) -> None:
         self._endpoint, self._sessions, self._calls, self._admission = endpoint, sessions, calls, admission
         self._limits, self._dialler, self._swarms, self._transport = limits, dialler, swarms, transport
-        self._name, self._accept_hub, self._on_registered = config.name or UNNAMED, accept_hub, on_registered
+        self._name, self._intercept, self._on_registered = config.name or UNNAMED, intercept, on_registered
         self._addrs, self._hosts = addrs, tuple(dict.fromkeys(filter(is_host, config.advertise)))
         self._relays, self._clock, self._on_hub_registered = config.relays, clock, on_hub_registered
         self._max_block = min(config.topics.max_block, MAX_BLOCK_SECONDS)
@@ -140,7 +141,7 @@ class Registrations(Component):
                 self._admission.claim(session.node_id, secret)
             else:
                 self._admission.redeem(session.node_id, secret)
-        if self._accept_hub(session, detail):
+        if self._intercept(session, detail):
             if session.is_hub:
                 name = session.registration.name
                 self._on_hub_registered(session, None if name == UNNAMED else name)
@@ -186,7 +187,8 @@ class Registrations(Component):
         # The home relay comes first. The others are where the hub goes if that fails, and a ticket may lack them.
         home = self._endpoint.relay_urls()
         others = [url for url in self._relays if url not in map(relay_url, home)]
-        for_hubs = *CLUSTER_CAPABILITIES, *filter(None, [self._swarms.topics.store.capability])
+        shared_log = self._swarms.topics.store.capability
+        for_hubs = *CLUSTER_CAPABILITIES, *((shared_log, STORING) if shared_log else ())
         registration = Registration(
             operations=self._calls.operations_of(HUB),
             name=self._name,

@@ -87,6 +87,8 @@ class _PendingWill:
     due: float
     timed_out_at: float | None = None
     checks_left: int = 1
+    moved: bool = False
+    """Whether the spoke has left for an unreachable hub, so that its will waits until no hub is missing."""
 
 
 class PresenceTable:
@@ -143,7 +145,7 @@ class PresenceTable:
             version = self._next_version(node_id, now)
             self._put(PresenceRecord(node_id, version, self._hub, Status.CONNECTED, now.wall, *announced), now)
 
-    def on_disconnected(self, node_id: str, now: Now, *, timed_out: bool) -> None:
+    def on_disconnected(self, node_id: str, now: Now, *, timed_out: bool, moved: bool = False) -> None:
         """Start the will's delay for a spoke whose last connection to this hub has ended, unless it has moved."""
         del self._local[node_id]
         self._doubted.pop(node_id, None)
@@ -151,6 +153,7 @@ class PresenceTable:
             record = self.online[node_id]
             self._put(record._replace(status=Status.DISCONNECTED, changed=now.wall), now)
             self.pending[node_id] = _PendingWill(now.monotonic + record.after, now.monotonic if timed_out else None)
+            self.pending[node_id].moved = moved
 
     def on_goodbye(self, node_id: str, now: Now) -> None:
         """Declare a spoke offline, without a will, whose last connection to this hub has announced a normal close."""
@@ -293,6 +296,8 @@ class PresenceTable:
         self, record: PresenceRecord, pending: _PendingWill, now: Now, surroundings: Surroundings, *, has_links: bool
     ) -> bool:
         """Return whether a spoke is more likely to be out of this hub's reach than dead."""
+        if pending.moved and len(self.peers.reachable) + surroundings.older_hubs < surroundings.cluster_size:
+            return True
         is_isolated = not has_links and not surroundings.hears_anyone
         if record.hub != self._hub:
             is_minority = 2 * (len(self.peers.reachable) + surroundings.older_hubs) < surroundings.cluster_size

@@ -775,15 +775,15 @@ class Hub extends EventTarget {
     return Object.assign(socket, { onmessage: ({ data }) => onMessage(this.#link.parse(data), data), onclose, onerror });
   }
   // Answer hub.leaving as broker/spoke/moving.py does: register at one of `hubs`, and switch when that has answered.
-  #move(hubs, attempts = MOVE_ATTEMPTS) {
+  #move({ hubs = [], needsStore }, attempts = MOVE_ATTEMPTS) {
     if (!attempts) return this.#send("hub.leaving", {});
     const socket = this.#route.open(this.#endpoint, hubs);
-    const retry = () => { this.#endMove(); this.#move(hubs, attempts - 1); }, timer = setTimeout(retry, MOVE_TIMEOUT);
+    const retry = () => { this.#endMove(); this.#move({ hubs, needsStore }, attempts - 1); }, timer = setTimeout(retry, MOVE_TIMEOUT);
     const finish = () => { clearTimeout(timer); this.#endMove = null; };
     this.#endMove = () => { finish(); hangUp(socket); };
     let hubId;
     this.#attach(socket, ({ type, detail }) => {
-      if (type === "hub.challenge") return hubs.includes(hubId = detail.hub) ? this.#login(detail, socket) : retry();
+      if (type === "hub.challenge") return hubs.includes(hubId = detail.hub) ? this.#login(detail, socket, needsStore) : retry();
       if (type !== "hub.register") return;
       finish();
       this.#finishCalls(this.#socket);
@@ -852,14 +852,14 @@ class Hub extends EventTarget {
     this.#send("topic.sync", {});
   }
   #registration() {
-    const capabilities = ["topic.begin", "topic.pending", "hub.leaving", ...(this.#options.observer ? ["observer"] : [])];
+    const capabilities = ["topic.begin", "topic.pending", "hub.leaving", "hub.storing", ...(this.#options.observer ? ["observer"] : [])];
     return { name: this.#options.name, operations: [...this.#operations.values()], capabilities };
   }
-  async #login({ nonce }, socket) {
+  async #login({ nonce }, socket, needsStore) {
     const { host } = this.#route, { token, invite } = this.#options;
     const text = utf8(`iroh-broker websocket v1\0${nonce}${host}`);
     const login = host && (token ? { token } : { id: this.nodeId, host, signature: hex(await crypto.subtle.sign("Ed25519", this.#key, text)) });
-    this.#write(this.#encode("hub.register", { ...this.#registration(), login, invite }), socket);
+    this.#write(this.#encode("hub.register", { ...this.#registration(), login, invite, needsStore }), socket);
   }
   #onConnect({ maxFrameBytes, capabilities }) {
     const hasMoved = this.state === "open";
@@ -893,7 +893,7 @@ class Hub extends EventTarget {
     const error = () => failure(detail.code, detail.message, detail.details);
     switch (type) {
       case "hub.register": return this.state === "open" || this.#onConnect(detail);
-      case "hub.leaving": return this.#endMove || this.#move(detail.hubs ?? []);
+      case "hub.leaving": this.#endMove?.(); return this.#move(detail);
       case "call.requested": return this.#runHandler(detail);
       case "call.responded": return call?.push(detail.output);
       case "call.completed": return this.#calls.delete(id) && call.end();

@@ -1,0 +1,79 @@
+"""Finds out whether this hub can write to the shared log and, while it cannot, which other hubs can (``hub.storing``).
+
+Even an idle hub knows, because its store makes a confirmed write every few seconds.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Any, Final
+
+from broker.hub.component import Component
+from broker.hub.groups.coordinator_proxy import CoordinatorProxy
+from broker.hub.session import Session
+from broker.hub.sessions import Sessions
+from broker.hub.store.topic_store import TopicStore
+from broker.protocol.messages import StoringMessage
+from broker.protocol.wire import STORING
+from broker.runtime.clock import Clock
+
+__all__ = ["CHECK_INTERVAL", "StoreWatch"]
+
+CHECK_INTERVAL: Final = 0.5
+STALLED_AFTER: Final = 1.0
+"""Seconds after which a commit that has not ended counts as failing."""
+REPORT_LIFETIME: Final = 2.5
+"""Seconds for which another hub's report that it can store holds."""
+MOVE_AFTER: Final = 5.0
+"""Seconds for which another hub must have stored while this one could not, before it is sent spokes."""
+MOVE_AFTER_COMMON_OUTAGE: Final = 12.0
+"""The same if that hub could not store at first either. This one may take a reply timeout and a retry to follow it."""
+
+
+class StoreWatch(Component):
+    """The hub component that compares this hub's access to the shared log with that of the linked hubs."""
+
+    def __init__(self, store: TopicStore, sessions: Sessions, groups: CoordinatorProxy, clock: Clock) -> None:
+        self._store, self._sessions, self._groups, self._clock = store, sessions, groups, clock
+        self.controls = {STORING: self._on_message}
+        self.failing_since = math.inf
+        self._others: dict[str, tuple[float, float]] = {}
+        """For each hub that can store, the time from which it may be sent spokes, and that of its last report."""
+
+    @property
+    def is_failing(self) -> bool:
+        """Whether the last commit has failed, or the present one hangs."""
+        started = self._store.commit_started
+        return bool(self._store.failure) or (started is not None and self._clock.monotonic() > started + STALLED_AFTER)
+
+    def better_hubs(self) -> set[str]:
+        """Return the NodeIds of the hubs that have been storing for some time while this one could not."""
+        return {hub for hub, (due, last) in self._others.items() if due <= last}
+
+    def tick(self, now: float) -> None:
+        if not self.is_failing:
+            self.failing_since, self._others = math.inf, {}
+            return
+        self.failing_since = min(self.failing_since, now)
+        self._others = {hub: (due, last) for hub, (due, last) in self._others.items() if now < last + REPORT_LIFETIME}
+        for hub in self._sessions.hubs():
+            if STORING in hub.registration.capabilities:
+                self._sessions.send(hub.peer, STORING, {"stores": False})
+            elif self._groups.is_coordinated_by(hub):  # 0.3.0 does not report, but this shows that it renews a lease
+                self._on_report(hub.node_id, MOVE_AFTER_COMMON_OUTAGE)
+
+    def flush(self, now: float) -> float:
+        return now + CHECK_INTERVAL
+
+    def _on_message(self, session: Session, detail: Any) -> None:
+        if not session.is_hub:
+            self._sessions.deny_hub_message(session, STORING)
+        elif StoringMessage.read(detail).stores:
+            is_prompt = self._clock.monotonic() < self.failing_since + REPORT_LIFETIME
+            self._on_report(session.node_id, MOVE_AFTER if is_prompt else MOVE_AFTER_COMMON_OUTAGE)
+        elif not self.is_failing:
+            self._sessions.send(session.peer, STORING, {"stores": True})
+
+    def _on_report(self, hub: str, delay: float) -> None:
+        now = self._clock.monotonic()
+        self._others[hub] = self._others[hub][0] if hub in self._others else now + delay, now
