@@ -120,6 +120,9 @@ RULES: Final = (
             If the new date is correct, do nothing: stored events [keep their age](store.md). If it is wrong, correct
             the clock within a day and before the hub restarts. Otherwise the hub deletes those events of its earlier
             runs that are too old according to the wrong date.
+
+            On Redis, the dates of the hub and of Redis differ by over an hour. Events keep their age; correct the
+            clock that is wrong.
             """,
         console=Console(
             "If it is wrong, correct it within a day and before a restart. Otherwise the hub trusts it, and deletes "
