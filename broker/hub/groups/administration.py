@@ -159,7 +159,7 @@ def _rewind(
     groups: GroupManager, old: ConsumerGroup, to: str | float, cursor: int | None, starts: Starts
 ) -> dict[str, int]:
     """Rewind a consumer group: replace it by one that begins at ``starts``, without failed attempts or losses."""
-    now = groups.store.now() + groups.store.now.jump
+    now = groups.store.now.date()
     since = 0.0 if to == "start" else now if isinstance(to, str) else min(to, now)
     groups.delete(old)
     new = groups.create(old.name, old.patterns, starts, since, cursor, in_order=old.dispatcher.in_order)

@@ -385,7 +385,7 @@ class GroupManager(Component, StoreListener):
                 )
             if join.store or (start := StartTime.from_wire(join.time)) is None:
                 return False
-            members, time = self._starting.setdefault(join.name, set()), start.resolve(self._clock.time())
+            members, time = self._starting.setdefault(join.name, set()), start.resolve(self.store.now.date())
             on_found = partial(self._on_start_found, join, members, time)
             self.log.find_starts(self.log.topics_of(join.name, join.topics), time, on_found)
         if len(members) < MAX_MEMBERS:
@@ -397,7 +397,7 @@ class GroupManager(Component, StoreListener):
     ) -> None:
         if self._starting.get(join.name) is members:
             del self._starting[join.name]
-            self._create_new(join, starts, min(time, self._clock.time()), offset)
+            self._create_new(join, starts, min(time, self.store.now.date()), offset)
             for connection, member in sorted(members, key=lambda one: (one[0].node_id, one[1])):
                 connection.send([GroupStatus(member, code=REJOIN).frame()])
 
@@ -410,7 +410,7 @@ class GroupManager(Component, StoreListener):
         for pattern in join.topics:
             self.store.require(pattern)  # a store in memory takes up the topics' buffered events now
         starts = {topic: self._start_index(topic, join.since) for topic in self.log.topics_of(join.name, join.topics)}
-        self._create_new(join, starts, self._clock.time(), None)
+        self._create_new(join, starts, self.store.now.date(), None)
         for pattern in join.topics:
             self.store.release(pattern)
         if skipped := 0 if join.since else sum(start - topic.first for topic, start in starts.items()):

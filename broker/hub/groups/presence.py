@@ -130,7 +130,7 @@ class PresenceTracker(Component, StoreListener):
             max_online=MAX_PRESENT * (MAX_HUBS + 1), max_offline=MAX_PRESENT, offline_age=OFFLINE_AGE,
             failover=FAILOVER_TIME, reconnect=RECONNECT_TIME, stale_connection=absent_after + SILENCE_MARGIN,
         )  # fmt: skip
-        records = load_records(self._store, cluster, clock.time())
+        records = load_records(self._store, cluster, self._store.now.date())
         is_shared = cluster.has_other_hubs or any(one.version for one in records)
         self._table = PresenceTable(cluster.hub, limits, is_shared=is_shared)
         self._table.restore(records, self._now())
@@ -145,7 +145,7 @@ class PresenceTracker(Component, StoreListener):
             scheduler.schedule_flush(self)
 
     def _now(self) -> Now:
-        return Now(self._clock.monotonic(), self._clock.time())
+        return Now(self._clock.monotonic(), self._store.now.date())
 
     # This hub's spokes.
 
@@ -291,7 +291,7 @@ class PresenceTracker(Component, StoreListener):
             older = [one for one in self._sessions.hubs() if one.peer not in self._table.peers]
             size = 1 + sum(one not in self._admission.policy.deny for one in self._cluster.others)
             surroundings = Surroundings(size, len({one.node_id for one in older}), self._hears_anyone())
-            for node_id in self._table.tick(Now(now, self._clock.time()), surroundings):
+            for node_id in self._table.tick(Now(now, self._store.now.date()), surroundings):
                 for hub in older:
                     self._sessions.send(hub.peer, "hub.presence", {"missed": node_id})
         self._apply_changes()
@@ -467,7 +467,7 @@ class PresenceTracker(Component, StoreListener):
         return topic.startswith(PRESENCE_PREFIX) and topic.removeprefix(PRESENCE_PREFIX) not in self._table.online
 
     def _publish(self, topic: str, detail: Any, **meta: Any) -> None:
-        at = round(self._clock.time() * 1000)
+        at = round(self._store.now.date() * 1000)
         self._publisher.publish(topic, lambda own: encode(topic, detail, {**own, "ts": at, **meta}))
 
 
