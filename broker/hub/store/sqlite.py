@@ -30,7 +30,7 @@ from broker.hub.store.sqlite_format import (
     space_for_copy,
 )
 from broker.hub.store.sqlite_reader import SqliteReader
-from broker.hub.store.sqlite_space import empty_wal
+from broker.hub.store.sqlite_space import Ballast, empty_wal
 from broker.hub.store.sqlite_writer import SqliteWriter
 from broker.runtime.files import sync_directory, sync_file
 
@@ -86,6 +86,7 @@ class SqliteStore:
         """The format of the file, once it is open."""
         self._mode = "ro" if read_only else "rwc"
         self._wal, self._damaged = Path(f"{path.resolve()}-wal"), Path(f"{path.resolve()}.damaged")
+        self._ballast = Ballast(self._wal.parent)
         self._inodes: tuple[int | None, int | None] = None, None
         """The inodes of the open database and its write-ahead log."""
         self._refusing = False
@@ -97,8 +98,8 @@ class SqliteStore:
 
     @contextlib.contextmanager
     def _connection(self, advice: str = "") -> Iterator[sqlite3.Connection]:
-        """Yield the SQLite connection, opening it if necessary, and turn errors into StoreError. A failure closes it,
-        because its cached pages may not be on the disk.
+        """Yield the SQLite connection, opening it if necessary, and turn errors into StoreError. A failure other than
+        a full disk closes it, because its cached pages may not be on the disk.
 
         ``advice`` is appended to the error if the file is damaged.
         """
@@ -108,8 +109,10 @@ class SqliteStore:
             raise self._on_failure(error, advice) from None
 
     def _on_failure(self, error: Exception, advice: str = "") -> StoreError:
-        if self._inodes[0] in (None, _stat(self.path)[0]):  # else only this connection still has the file
-            self.close()
+        if self._db and self._inodes[0] and self.format == FORMAT and _is_full(error):
+            self._db.rollback()  # it stays open, because opening needs disk space
+        elif self._inodes[0] in (None, _stat(self.path)[0]):  # else only this connection still has the file
+            self._disconnect()
         return StoreError(f"{self.path.name}: {self._describe(error)}{advice if is_damage(error) else ''}")
 
     def _describe(self, error: Exception) -> str:
@@ -181,19 +184,45 @@ class SqliteStore:
 
     def write(self, batch: WriteBatch) -> None:
         def write(db: sqlite3.Connection) -> None:
-            if self._refusing:
-                self._check_files(db)
-            self._writer.write(db, batch)
+            self._run_with_room(db, batch, lambda: self._write_if_room(db, batch))
             self._check_files(db)
 
         self._run_with_repair(write)
+
+    def _write_if_room(self, db: sqlite3.Connection, batch: WriteBatch) -> None:
+        """Commit a batch, unless it fits only into the write-ahead log, which could then never be emptied."""
+        if self._refusing:
+            self._check_files(db)
+        if (size := sum(run.size for run in batch.runs)) > FULL_DISK:
+            growth = max(0, size - _unused_bytes(db))
+            if size + growth > self._free_bytes() + _stat(self._wal)[1]:
+                raise OSError(errno.ENOSPC, "database or disk is full")
+        self._writer.write(db, batch)
+
+    def _run_with_room(self, db: sqlite3.Connection, batch: WriteBatch, work: Callable[[], T]) -> T:
+        """Run ``work``. If the disk is full, free the space of a batch's trims and of unused pages, and try again."""
+        try:
+            return work()
+        except (sqlite3.Error, OSError) as error:
+            if not _is_full(error):
+                raise
+            db.rollback()
+            if not (batch.cuts or _unused_bytes(db)):
+                raise
+        held = self._ballast.size
+        self._ballast.release()
+        try:
+            self._writer.reclaim(db, batch)
+        finally:
+            self._ballast.grow(min(held, self._free_bytes()))
+        return work()
 
     def compact(self) -> bool:
         with self._connection() as db:
             # While another program reads the file, nothing can shrink, and the write-ahead log would only grow.
             if self._refusing or (_stat(self._wal)[1] > LARGE_WAL and not empty_wal(db)):
                 raise StoreError(f"{self.path.name} is in use by another program")
-            return self._writer.compactor.step(db)
+            return self._run_with_room(db, WriteBatch(), lambda: self._writer.compactor.step(db))
 
     # The files.
 
@@ -205,7 +234,7 @@ class SqliteStore:
         wal_inode, wal_bytes = _stat(self._wal)
         if wal_inode != self._inodes[1]:
             if empty_wal(db):  # into the database, which is still there
-                self.close()
+                self._disconnect()
             raise StoreError(f"{self._wal.name} was removed or replaced while the hub was running")
         # A checkpoint may need as much space as the log has. Without it the log could never be emptied.
         if wal_bytes > LARGE_WAL and wal_bytes > self._free_bytes() and not empty_wal(db):
@@ -230,7 +259,7 @@ class SqliteStore:
         try:
             missing = self._rewrite(db, keep=False)
         except StoreError as error:
-            self.close()
+            self._disconnect()
             raise StoreError(
                 f"{name} cannot be upgraded to format {FORMAT}: {error}\n"
                 "its data is unchanged, and the previous release can still use it"
@@ -274,7 +303,7 @@ class SqliteStore:
             if is_full and not is_damage(error):
                 raise self._no_space(needed if reached < needed else 2 * reached) from None
             raise
-        self.close()
+        self._disconnect()
         if keep or missing:
             with contextlib.suppress(OSError):  # some file systems have no hard links
                 self._damaged.unlink(missing_ok=True)
@@ -329,18 +358,27 @@ class SqliteStore:
         with self._connection() as db:
 
             def measure() -> int:
-                return self._free_bytes() + pragma(db, "freelist_count") * pragma(db, "page_size") - reserve
+                return self._free_bytes() + _unused_bytes(db) - reserve
 
+            self._ballast.grow((self._ballast.size + self._free_bytes()) // 2)
             if (free := measure()) >= 0:
                 return free
-            if not empty_wal(db):  # while a reader blocks that, deleting only makes the log longer
-                return None
+            try:
+                if not empty_wal(db):  # while a reader blocks that, deleting only makes the log longer
+                    return None
+            except sqlite3.Error as error:
+                if not _is_full(error):
+                    raise
             if measure() < 0 and self._damaged.exists():
                 log.warning("%s is deleted, because the disk has less free than store.free_bytes", self._damaged.name)
                 self._damaged.unlink()
             return measure()
 
     def close(self) -> None:
+        self._ballast.release()
+        self._disconnect()
+
+    def _disconnect(self) -> None:
         db, self._db, self._reader, self._inodes = self._db, None, None, (None, None)
         if db is not None:
             db.close()
@@ -406,6 +444,10 @@ def _connect(path: Path, mode: str) -> sqlite3.Connection:
             raise ValueError(f"its newest commits are in {path.name}-wal: copy both files to a writable directory")
         mode += "&immutable=1"
     return sqlite3.connect(f"{path.as_uri()}?mode={mode}", uri=True, isolation_level=None, check_same_thread=False)
+
+
+def _unused_bytes(db: sqlite3.Connection) -> int:
+    return pragma(db, "freelist_count") * pragma(db, "page_size")
 
 
 def _is_full(error: BaseException) -> bool:

@@ -7,14 +7,17 @@ written again, which packs them. Then free pages are cut off the file, except th
 from __future__ import annotations
 
 import contextlib
+import os
 import sqlite3
+import tempfile
 from collections.abc import Iterator
-from typing import Any, Final
+from pathlib import Path
+from typing import IO, Any, Final
 
 from broker.hub.store.damage import MAX_ROWID
 from broker.hub.store.sqlite_format import pragma
 
-__all__ = ["Compactor", "empty_wal"]
+__all__ = ["Ballast", "Compactor", "empty_wal", "shrink"]
 
 MAX_SPARE_BYTES: Final = 16 << 20
 """The most free space that the file keeps for new events."""
@@ -24,6 +27,33 @@ WASTE_SHARE: Final = 8
 """Rows are packed once deletions have left more than one in this many of the file's bytes unused inside pages."""
 STEP_ROWS, STEP_PAGES = 512, 1_024
 """The most rows that one step packs, and the most pages that it cuts off the file, so that commits do not wait long."""
+BALLAST_BYTES: Final = 8 << 20
+"""Disk space that is set aside for deleting on a full disk: 4 MiB for a pending checkpoint, and as much for a step."""
+
+
+class Ballast:
+    """Holds disk space in a file without a name, because SQLite needs some even to delete."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory, self.size = directory, 0
+        self._file: IO[bytes] | None = None
+
+    def grow(self, size: int) -> None:
+        """Hold ``size`` bytes, at most `BALLAST_BYTES`, if the disk has them."""
+        if (size := min(size, BALLAST_BYTES)) > self.size:
+            with contextlib.suppress(OSError):
+                self._file = self._file or tempfile.TemporaryFile(dir=self._directory, buffering=0)  # noqa: SIM115
+                if hasattr(os, "posix_fallocate"):
+                    os.posix_fallocate(self._file.fileno(), 0, size)
+                else:
+                    self._file.write(bytes(size - self.size))
+                self.size = size
+
+    def release(self) -> None:
+        """Return the space to the file system."""
+        if self._file is not None:
+            self._file.close()
+        self._file, self.size = None, 0
 
 
 class Compactor:
@@ -69,7 +99,7 @@ class Compactor:
                 return False
         if packing:
             self._packing = range(_pack(db, packing, page), packing.stop)
-        elif free <= spare or not _shrink(db, min(STEP_PAGES, free - spare)):
+        elif free <= spare or not shrink(db, min(STEP_PAGES, free - spare)):
             empty_wal(db)  # only this makes the files smaller
             return False
         self._spare_pages = spare
@@ -93,7 +123,7 @@ def _pack(db: sqlite3.Connection, offsets: range, page_size: int) -> int:
     return max(int(end), offsets.start + 1)
 
 
-def _shrink(db: sqlite3.Connection, pages: int) -> bool:
+def shrink(db: sqlite3.Connection, pages: int) -> bool:
     """Cut free pages off the file. Return False if it cannot shrink, because another program has turned that off."""
     before = pragma(db, "page_count")
     db.executescript(f"PRAGMA incremental_vacuum({pages})")  # `execute` frees one page

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import sqlite3
 import struct
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from functools import cache
 from itertools import chain
@@ -20,7 +21,7 @@ import orjson
 from broker.hub.store import BLOCK_BYTES, BLOCK_OFFSETS, StoredRun, WriteBatch, pack
 from broker.hub.store.damage import is_corrupt
 from broker.hub.store.sqlite_format import block_end, read_head
-from broker.hub.store.sqlite_space import Compactor
+from broker.hub.store.sqlite_space import Compactor, empty_wal, shrink
 
 __all__ = ["SqliteWriter"]
 
@@ -31,6 +32,8 @@ STATEMENT_ROWS: Final = (1, 4, 16, 64)
 in Python's cache with a copy of the last events that it wrote. SQLite before 3.32 allows 999 values in a statement."""
 STATEMENT_BYTES: Final = 16 * BLOCK_BYTES
 """Bytes of events at which an SQL statement takes no further row. They are copied twice while it runs."""
+SMALL_STEP: Final = 128
+"""The most rows or pages that a transaction deletes on a full disk. Each can add several pages to the log."""
 _CUT: Final = """
     json_each(?) CROSS JOIN run INDEXED BY run_by_place
     ON topic = key AND next > json_extract(value, '$[0]') AND next <= json_extract(value, '$[1]')
@@ -68,6 +71,38 @@ class SqliteWriter:
                     self._cut_unless_damaged(db, topic, indexes)
         for topic in batch.deleted:
             self._undeletable.pop(topic, None)
+
+    def reclaim(self, db: sqlite3.Connection, batch: WriteBatch) -> None:
+        """Commit only a batch's trims, in steps that need little disk space, and shrink the file.
+
+        A topic's row changes first, which hides the events that an interruption would leave behind.
+        """
+        added, removed = Counter[str](), dict[str, list[tuple[Any, ...]]]()
+        for run in batch.runs:
+            added[run.topic] += run.size
+        for key, sequence in batch.sequences.items():
+            if sequence:
+                removed.setdefault(key[0], []).append((sequence.removed, *key))
+        if not empty_wal(db):  # while a reader blocks that, deleting only makes the log longer
+            return
+        for topic, end in batch.cuts.items():
+            row = batch.topics[topic]
+            db.execute("BEGIN IMMEDIATE")
+            db.execute(
+                "UPDATE topic SET first = ?, size = ?, why = ?, removed_offset = ? WHERE topic = ?",
+                (row.first, row.size - added[topic], row.removal_reason, row.removed_offset, topic),
+            )
+            db.executemany(
+                "UPDATE sequence SET removed = ? WHERE topic = ? AND author = ? AND epoch = ?", removed.get(topic, ())
+            )
+            db.execute("COMMIT")
+            values = (orjson.dumps({topic: (self._undeletable.get(topic, 0), end)}).decode(),)
+            step = f"DELETE FROM run WHERE offset IN (SELECT offset FROM {_CUT} LIMIT {SMALL_STEP})"
+            with self.compactor.deleting(db, _CUT, values):
+                while db.execute(step, values).rowcount:
+                    empty_wal(db)
+        while shrink(db, SMALL_STEP):
+            empty_wal(db)
 
     def _commit(self, db: sqlite3.Connection, batch: WriteBatch, cuts: Cuts) -> None:
         stored_head, self._head = read_head(db) if self._head is None else self._head, None
