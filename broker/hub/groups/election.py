@@ -12,11 +12,14 @@ from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import aclosing, asynccontextmanager
 from typing import Final, TypeVar
 
+import orjson
+
 from broker.errors import ConfigError
 from broker.hub.cluster_state import Cluster
 from broker.hub.groups.coordinator_proxy import CoordinatorProxy
 from broker.hub.store import StoreReader
 from broker.hub.store.opening import wait_until_stored
+from broker.hub.store.policies import SETTINGS_RECORD
 from broker.hub.store.redis_scripts import LEASE_KEY
 from broker.hub.store.shared_log import MISSED_RECORDS
 from broker.hub.store.shared_store import SharedStore
@@ -146,6 +149,8 @@ class _Election(StoreListener):
     def on_updated(self, created: Sequence[str], records: Collection[tuple[str, str]]) -> None:
         if self._store.term and any(kind == MISSED_RECORDS for kind, _ in records):
             self._report_missed()
+        if SETTINGS_RECORD in records:
+            self._store.retention.policies.warn_if_different(orjson.loads(self._store.record(SETTINGS_RECORD) or "{}"))
 
     def _report_missed(self) -> None:
         for topic in self._store.take_missed():

@@ -72,6 +72,19 @@ class Policies:
         start."""
         return {"keep": {pattern: one and list(one) for pattern, one in self._rules.items()}, **self.limits._asdict()}
 
+    def warn_if_different(self, record: Mapping[str, Any]) -> None:
+        """Warn about each setting that differs in the `record` of another hub on the same log."""
+        own, keys = (
+            self.record(),
+            {"keep": "topics.retention", "bytes": "store.bytes", "most_topics": "topics.max_topics"},
+        )
+        if different := [key for field, key in keys.items() if record.get(field, own[field]) != own[field]]:
+            log.warning(
+                "another hub on this Redis has started with a different %s. The group coordinator deletes events by "
+                "its own config, so give all hubs the same",
+                " and ".join(different),
+            )
+
     def has_rule(self, topic: str) -> bool:
         """Return whether a topic has an explicit retention policy, from a rule or as one of the hub's own topics,
         rather than the default one."""
