@@ -22,9 +22,11 @@ from broker.hub.calls.listings import Listings, concatenate_rows, rows_from_dict
 from broker.hub.calls.operations import HubOperations
 from broker.hub.cluster_queries import Answers, ClusterQueries, KeyedRows, Row
 from broker.hub.cluster_state import Cluster
+from broker.hub.groups.log import GroupLog
 from broker.hub.sessions import Sessions
 from broker.hub.spokes.dialling import Dialler
 from broker.hub.store.purge import PURGE_INPUT, Purge, PurgeRequest
+from broker.hub.store.stored_topic import StoredTopic
 from broker.hub.topics.topics import Topics
 from broker.protocol.registration import Kind
 from broker.protocol.ticket import Ticket
@@ -73,6 +75,7 @@ def add_admin_operations(
     cluster: Cluster,
     queries: ClusterQueries,
     topics: Topics,
+    groups: GroupLog,
     *,
     disconnect: Callable[[str, str], int],
     ticket: Callable[[str | None], Ticket],
@@ -175,8 +178,10 @@ def add_admin_operations(
         return listing
 
     def purge(request: PurgeRequest, _: str) -> Any:
-        names = [state.topic for state in topics.matching([request.topic]) if state.stored]
-        return Purge(topics.store, request, names).result
+        def stored() -> list[StoredTopic]:
+            return [state.stored for state in topics.matching([request.topic]) if state.stored]
+
+        return Purge(topics.store, request, stored, groups.read_progress).result
 
     def add(
         id: str,

@@ -6,9 +6,10 @@ import contextlib
 import pytest
 
 from broker import connect, keys
+from broker.admin import Admin
 from tests.hub.store.test_no_silent_deletion import prompt_retention, retention_has_run  # noqa: F401 - a fixture
 from tests.hub.store.test_until_acked import publish_apart, retained, rules
-from tests.redis.test_shared_log import hub_on  # noqa: F401 - a fixture
+from tests.redis.test_shared_log import admin_at, hub_on, interchangeable  # noqa: F401 - fixtures
 from tests.rig import TIMEOUT, details, spokes, take, until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
@@ -37,3 +38,26 @@ async def test_the_hub_that_takes_over_has_deleted_only_finished_jobs(hub_on, tm
                 taken = await take(events, 6)
                 await taken[-1].ack()
                 assert (details(taken), await events.settle(TIMEOUT)) == (list(range(3, 9)), "complete")
+
+
+@pytest.mark.parametrize("topics", [rules(), {}], ids=["until_acked", "default"])
+async def test_a_purge_at_any_hub_counts_what_the_slowest_group_loses(interchangeable, topics):
+    async with (
+        interchangeable(topics=topics) as a,
+        interchangeable(topics=topics) as b,
+        admin_at(a) as near,
+        admin_at(b) as far,
+    ):
+        for topic, app in (("jobs.a", near), ("jobs.b", far)):
+            await publish_apart(near, range(10), topic)
+            for count in (3, 7):
+                async with near.subscribe(topic, group=f"{topic[-1]}{count}", since="start") as events:
+                    await (await take(events, count))[-1].ack()
+            await near.publish(topic, 10, confirm=True)
+            purged = await Admin(app).purge(topic, force=True)
+            assert (purged["events"], purged["unacknowledged"]) == (11, 8)
+
+
+async def test_a_hub_with_other_limits_is_reported_with_their_keys(interchangeable, caplog):
+    async with interchangeable(topics=rules()), interchangeable(topics={"max_topics": 5}):
+        await until(lambda: "a different topics.retention and topics.max_topics." in caplog.text)

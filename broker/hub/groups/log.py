@@ -12,14 +12,15 @@ from broker.hub.groups.loading import locate, unfold_all
 from broker.hub.store import LogPage, StoredRun, StoreReader, TopicRow
 from broker.hub.store.blocks import in_log_order
 from broker.hub.store.log_history import LogHistory
+from broker.hub.store.purge import Progress
 from broker.hub.store.topic_store import StoredTopic, StoreListener
 from broker.hub.topics.topics import Topics
 from broker.protocol.codec import decode, new_tuple
 from broker.protocol.groups.dispatcher import Reread
 from broker.protocol.groups.group import KIND, ConsumerGroup, TopicBounds
 from broker.protocol.groups.progress import LogRead
-from broker.protocol.groups.records import CURSOR, Deleted, GroupRecords, by_group, forget_deleted, unfold
-from broker.protocol.groups.tracks import EventRun, TopicProgress
+from broker.protocol.groups.records import CURSOR, Deleted, GroupRecords, TopicRecord, by_group, forget_deleted, unfold
+from broker.protocol.groups.tracks import EventRun, IndexRanges, TopicProgress
 from broker.protocol.wire import DEAD_LETTER_PREFIX
 
 __all__ = ["GroupLog", "Starts", "bounds_of"]
@@ -132,6 +133,21 @@ class GroupLog(StoreListener):
         groups = by_group(self._store.records(KIND))
         rows = {name: _row_of(topic) for name, topic in self._store.topics.items()} if groups else {}
         return partial(unfold_all, groups, rows, self._history.deleted())
+
+    def read_progress(self, then: Callable[[Progress], object]) -> None:
+        """Pass the groups' progress to ``then``: the present one if this hub runs them, and otherwise the stored."""
+
+        def on_read(groups: dict[str, GroupRecords]) -> None:
+            def progress(topic: str) -> list[tuple[IndexRanges, int]]:
+                records = (TopicRecord(*one[topic]) for one in groups.values() if topic in one)
+                return [(IndexRanges(one.settled), one.end) for one in records]
+
+            then(progress)
+
+        if self._readers:
+            then(lambda topic: [(track.settled, track.end) for _, track in self.tracks_of(topic)])
+        else:
+            self._store.query(self.prepare_loading(), on_read)
 
     def refresh(self, name: str, records: GroupRecords, topics: Mapping[str, TopicBounds]) -> GroupRecords:
         """Return a group's unfolded records without the topics that were deleted while they were being read."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import math
 from collections import deque
+from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any, Final, NamedTuple
 
@@ -17,9 +18,10 @@ from broker.hub.store import StoredRun
 from broker.hub.store.retention import MAX_RUNS_PER_STEP, MAX_TOPICS_PER_STEP
 from broker.hub.store.stored_topic import StoredTopic
 from broker.hub.store.topic_store import TopicStore
+from broker.protocol.groups.tracks import IndexRanges
 from broker.protocol.topics.patterns import check_pattern
 
-__all__ = ["PURGE_INPUT", "Purge", "PurgeRequest"]
+__all__ = ["PURGE_INPUT", "Progress", "Purge", "PurgeRequest"]
 
 log = logging.getLogger("broker.hub")
 
@@ -35,6 +37,9 @@ PURGE_INPUT: Final = {
     },
     "required": ["topic"],
 }
+
+Progress = Callable[[str], list[tuple[IndexRanges, int]]]
+"""Returns, for each consumer group of a topic, the indexes that it has settled and the end of those that it gets."""
 
 
 class PurgeRequest(NamedTuple):
@@ -68,25 +73,37 @@ class PurgeRequest(NamedTuple):
 
 
 class Purge:
-    """One purge of the stored topics ``names``. It covers the events that the hub had received when it began.
+    """One purge of the ``topics``. It covers the events that the hub or its log had when it began.
+
+    It deletes the committed events without waiting for a commit, because on a full disk none succeeds before that.
 
     Attributes:
         result: The totals, once the deletion is committed; or ValidationFailed if nothing was deleted because that
             needs ``force``.
     """
 
-    def __init__(self, store: TopicStore, request: PurgeRequest, names: list[str]) -> None:
+    def __init__(
+        self,
+        store: TopicStore,
+        request: PurgeRequest,
+        topics: Callable[[], list[StoredTopic]],
+        read_progress: Callable[[Callable[[Progress], object]], None],
+    ) -> None:
         self._store, self._retention, self._request = store, store.retention, request
         store.now()
         self._before = request.before - store.now.jump
-        includes_own = request.topic.startswith("hub.")
-        topics = (store.topics[name] for name in names if includes_own or not name.startswith("hub."))
-        self._pending = deque((topic, topic.next) for topic in topics if topic.first < topic.next)
+        self._read_progress = read_progress
+        self._pending: deque[tuple[StoredTopic, int]] = deque()
         """The topics that are still to be purged, each with the index at which the purge ends."""
+        self._uncommitted: list[tuple[StoredTopic, int]] = []
+        """Those of them that need a second pass after the next commit."""
         self._purged: set[str] = set()
         self._events = self._bytes = self._unacknowledged = 0
         self.result: Future[dict[str, int]] = Future()
-        store.when_stored(self._check)
+        if store.has_other_hubs():  # the commit brings their news
+            store.when_stored(lambda: self._check(topics()))
+        else:
+            self._check(topics())
 
     def _exists(self, topic: StoredTopic) -> bool:
         return self._store.topics.get(topic.name) is topic
@@ -96,17 +113,19 @@ class Purge:
         is_protected = topic.policy.until_acked and not self._request.force
         return min(end, self._retention.first_needed(topic)) if is_protected else end
 
-    def _check(self) -> None:
+    def _check(self, topics: list[StoredTopic]) -> None:
         """Refuse the whole purge if it would reach a protected event, and otherwise begin it."""
-        needed = {
-            topic.name: limit
-            for topic, end in self._pending
-            if self._exists(topic) and (limit := self._limit(topic, end)) < end
-        }
+        includes_own = self._request.topic.startswith("hub.")
+        topics = [one for one in topics if one.first < one.next and (includes_own or not one.name.startswith("hub."))]
+        self._pending.extend((one, one.stored) for one in topics)
+        self._uncommitted = [(one, one.next) for one in topics if one.stored < one.next]
+        needed = {one.name: limit for one in topics if (limit := self._limit(one, one.next)) < one.next}
+        arrivals = {one.name: self._store.now() for one in topics if needed.get(one.name, -1) >= one.stored}
 
         def on_read(rows: dict[str, StoredRun | None]) -> None:
-            if not (names := sorted(name for name, run in rows.items() if run and run.at < self._before)):
-                self._step()
+            arrivals.update((name, run.at) for name, run in rows.items() if run)
+            if not (names := sorted(name for name, at in arrivals.items() if at < self._before)):
+                self._read_progress(self._step)
                 return
             others = f" and {len(names) - 1} more topic(s)" if len(names) > 1 else ""
             message = (
@@ -117,7 +136,7 @@ class Purge:
 
         self._store.query(lambda store: store.rows_at(needed, None), on_read)
 
-    def _step(self) -> None:
+    def _step(self, progress: Progress) -> None:
         if not self._pending:
             self._store.when_stored(self._finish)
             return
@@ -126,17 +145,19 @@ class Purge:
 
         def on_read(oldest: list[list[StoredRun]]) -> None:
             for (topic, end), runs in zip(selected, oldest, strict=True):
-                if self._exists(topic) and self._trim(topic, runs, self._limit(topic, end)):
+                if self._exists(topic) and self._trim(
+                    topic, runs, self._limit(topic, min(end, topic.stored)), progress
+                ):
                     self._pending.append((topic, end))
-            self._step()
+            self._step(progress)
 
         self._store.query(lambda store: [store.oldest(*first, MAX_RUNS_PER_STEP) for first in firsts], on_read)
 
-    def _trim(self, topic: StoredTopic, runs: list[StoredRun], end: int) -> bool:
+    def _trim(self, topic: StoredTopic, runs: list[StoredRun], end: int, progress: Progress) -> bool:
         """Delete a topic's events before the index ``end`` from among its oldest rows, and return whether more may
         follow."""
         first, size, has_more = topic.first, topic.size, len(runs) == MAX_RUNS_PER_STEP
-        needed, is_consumed = self._retention.first_needed(topic), self._retention.consumption.is_consumed(topic.name)
+        needed = self._retention.first_needed(topic)
         for run in runs:
             if run.start >= end or run.at >= self._before:
                 has_more = False
@@ -147,13 +168,18 @@ class Purge:
             self._purged.add(topic.name)
             self._events, self._bytes = self._events + topic.first - first, self._bytes + size - topic.size
             self._retention.removed[REASON] += topic.first - first
-            lost = self._retention.on_trimmed(topic, size - topic.size)
-            self._unacknowledged += lost if is_consumed else max(topic.first - needed, 0)
+            missing = (settled.count_missing(first, min(topic.first, last)) for settled, last in progress(topic.name))
+            self._unacknowledged += max(missing, default=max(topic.first - needed, 0))
+            self._retention.on_trimmed(topic, size - topic.size)
             self._retention.on_consumed(topic.name)
             self._retention.review(topic)
         return has_more
 
     def _finish(self) -> None:
+        if self._uncommitted:
+            self._pending, self._uncommitted = deque(self._uncommitted), []
+            self._read_progress(self._step)
+            return
         log.warning(
             "purged %d event(s) of %d topic(s) that match %s; %d were unacknowledged",
             *(self._events, len(self._purged), self._request.topic, self._unacknowledged),

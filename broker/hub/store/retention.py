@@ -117,7 +117,6 @@ class Retention:
         reason."""
         self._unacknowledged = Counter[str]()
         """Deleted events that a consumer group had not acknowledged, by group; not logged yet."""
-        self._most_unacknowledged = 0
         self._unchecked = set(stored)
         """The topics whose events from before the hub's start have not all been checked against their retention policy
         yet."""
@@ -232,7 +231,6 @@ class Retention:
         """Note for the log that a consumer group had not acknowledged some deleted events."""
         if events:
             self._unacknowledged[group] += events
-            self._most_unacknowledged = max(self._most_unacknowledged, events)
             self.wake()
 
     # The periodic check.
@@ -415,15 +413,12 @@ class Retention:
             self.on_trimmed(topic, size - topic.size)
         self._on_checked(topic.name)
 
-    def on_trimmed(self, topic: StoredTopic, size: int) -> int:
-        """Have the store commit the deletion of ``size`` bytes of a topic's oldest events, and return the most of those
-        events that one consumer group had not acknowledged."""
-        self._most_unacknowledged = 0
+    def on_trimmed(self, topic: StoredTopic, size: int) -> None:
+        """Have the store commit the deletion of ``size`` bytes of a topic's oldest events."""
         self.consumption.on_resized(topic)
         if topic.first == topic.next:
             self.consumption.on_advanced(topic)
         self._store.on_trimmed(topic, size)
-        return self._most_unacknowledged
 
     def _count_removed(self, topic: StoredTopic, count: int, reason: str) -> None:
         self.removed[reason] += count
