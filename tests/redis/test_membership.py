@@ -14,6 +14,7 @@ from broker.hub.cluster.secret import ClusterSecret
 from broker.hub.cluster_state import MAX_HUBS
 from broker.protocol.ticket import Ticket
 from tests.rig import FAST, TIMEOUT, a_hub, details, take, until
+from tests.spoke.link.rig import hub_link
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
 
@@ -98,6 +99,16 @@ async def test_hubs_that_start_together_form_a_cluster_and_forget_one_that_stops
         await publisher.publish("t", 2)
         assert details(await take(events, 1)) == [2]
         assert a.router.cluster.generation("t") == b.router.cluster.generation("t") == 1  # nobody was banned
+
+
+async def test_a_spoke_keeps_a_hub_that_has_left_until_its_own_hub_denies_it(hubs):
+    staying, gone = await hubs.cluster(2)
+    async with at(staying) as spoke:
+        await hubs.stop(gone)
+        await until(lambda: hub_link(spoke).hubs.unlisted == [gone.node_id])
+        admission = staying.config.admission.model_copy(update={"deny": (gone.node_id,)})
+        staying.reload(staying.config.model_copy(update={"admission": admission}))
+        await until(lambda: gone.node_id not in hub_link(spoke).hubs)
 
 
 async def test_a_killed_hub_expires(hubs, start, server):
