@@ -288,7 +288,7 @@ class HubRouter(Router):
         )  # fmt: skip
         metrics.registry.register(self.links.status)
         self.leaving: LeavingNotice = LeavingNotice(
-            sessions, scheduler, clock, storing, self.links.status.expected_names
+            sessions, scheduler, clock, storing, self.links.status.expected_names, presence.expect
         )
         silence = SilenceWatch(
             transport, sessions, clock,

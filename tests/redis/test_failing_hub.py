@@ -5,13 +5,14 @@ import select
 import socket
 import socketserver
 import threading
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 import aiohttp
 import pytest
 
 from broker import Will, connect
 from broker.hub.cluster import leaving, membership, storing
+from broker.hub.groups import presence
 from broker.protocol.ticket import Ticket
 from tests.redis.rig import partitioned
 from tests.redis.servers import DURABLE, RedisServer
@@ -29,6 +30,7 @@ DECISION_TIME = 3.5
 def short_delays(monkeypatch):
     monkeypatch.setattr(storing, "MOVE_AFTER", 0.5)
     monkeypatch.setattr(leaving, "TRY_UNREACHABLE_AFTER", 0.5)
+    monkeypatch.setattr(presence, "FAILOVER_TIME", 2.0)
     monkeypatch.setattr(leaving, "RETRY_INTERVAL", 0.5)
 
 
@@ -166,6 +168,21 @@ async def test_a_spoke_crosses_a_partition_only_to_a_hub_that_stores_and_its_wil
         async with at(cut) as reader, reader.subscribe("jobs.*", since="start", carrier="log") as logged:
             await reader.publish("jobs.0", 2)
             assert details(await take(logged, 3)) == [0, 1, 2]
+
+
+@pytest.mark.parametrize("is_partitioned", [False, True])
+async def test_a_spoke_that_came_moved_and_closed_is_offline_after_the_recovery(pair, is_partitioned):
+    cut, healthy = pair
+    with partitioned(cut, healthy) if is_partitioned else nullcontext():
+        cut.route.refuse()
+        async with with_will(cut) as spoke:
+            await spoke.publish("jobs.0", 0, confirm=True)
+        await recovered(cut)
+    await linked(cut, healthy)
+    async with at(cut) as reader:
+        await reader.publish("jobs.0", 1, confirm=True)
+        async with reader.subscribe("hub.presence.*", since="last", carrier="log") as events:
+            assert not (await take(events, 1))[0].detail["online"]
 
 
 async def test_while_redis_confirms_nothing_nobody_moves_and_no_hub_is_forgotten(pair, server, tmp_path, monkeypatch):

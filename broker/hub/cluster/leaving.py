@@ -30,7 +30,7 @@ TRY_UNREACHABLE_AFTER: Final = 8.0
 """Seconds without a store after which spokes try the unreachable hubs. Those would publish their wills after 16 s."""
 RETRY_INTERVAL: Final = 5.0
 """Seconds after which a spoke that could not move is told again."""
-UNCHECKED_INTERVAL: Final = 30.0
+UNCHECKED_INTERVAL: Final = 15.0
 """Seconds between two moves of a 0.3.0 spoke to an unreachable hub, which cannot turn it away and may send it back."""
 CANNOT_STORE: Final = "this hub cannot write to its store, and sends its spokes to hubs that can"
 
@@ -48,9 +48,10 @@ class LeavingNotice(Component):
         clock: Clock,
         store: StoreWatch | None,
         members: Callable[[], Iterable[str]],
+        on_turned_away: Callable[[str], None],
     ) -> None:
         self._sessions, self._scheduler, self._clock = sessions, scheduler, clock
-        self._store, self._members = store, members
+        self._store, self._members, self._on_turned_away = store, members, on_turned_away
         self.not_ready_reason: str | None = None
         self._hubs: list[str] = []
         """The hubs to which spokes are sent because this one cannot store."""
@@ -111,6 +112,7 @@ class LeavingNotice(Component):
         """Close the connection of a spoke that registers for a store which fails here too; return whether it did."""
         if self._store and self._store.is_failing and isinstance(detail, dict) and detail.get("needsStore"):
             self._sessions.close(session.peer, CloseCode.NORMAL, "this hub cannot write to its store either")
+            self._on_turned_away(session.node_id)
         return session.closing
 
     def flush(self, now: float) -> float | None:

@@ -125,6 +125,8 @@ class PresenceTracker(Component, StoreListener):
 
         Each maps to the statistics of its connections to this hub at that moment. A change shows that it is alive.
         """
+        self._unstored: set[str] = set()
+        """The spokes with a change at this hub that is not in the shared log yet."""
         self._last_runs: dict[str, str] = self._store.records(LAST_RUN)
         limits = PresenceLimits(
             max_online=MAX_PRESENT * (MAX_HUBS + 1), max_offline=MAX_PRESENT, offline_age=OFFLINE_AGE,
@@ -296,6 +298,11 @@ class PresenceTracker(Component, StoreListener):
                     self._sessions.send(hub.peer, "hub.presence", {"missed": node_id})
         self._apply_changes()
 
+    def expect(self, node_id: str) -> None:
+        """Postpone the will of a spoke that has been turned away, and will try again."""
+        if (pending := self._table.pending.get(node_id)) is not None:
+            pending.due = max(pending.due, self._clock.monotonic() + 2 * FAILOVER_TIME)
+
     def _hears_anyone(self) -> bool:
         return any(one.registered and one.liveness is Liveness.RESPONSIVE for one in self._sessions.values())
 
@@ -328,10 +335,16 @@ class PresenceTracker(Component, StoreListener):
                 return
 
     def _apply(self, change: Change, *, catching_up: bool) -> None:
+        node_id, before, record = change.node_id, change.before, change.after
         is_logged = change.is_merged and self._store.is_shared and not self._store.has_outsiders  # by the other hub
+        has_left = before is not None and (before.hub, before.status) == (self._cluster.hub, Status.DISCONNECTED)
+        if node_id in self._unstored or (catching_up and has_left):
+            is_logged = False  # this hub's earlier change may reach the log after that one
         if not is_logged:
             store_change(self._store, self._cluster.hub, change, is_shared=self._table.is_shared)
-        node_id, before, record = change.node_id, change.before, change.after
+            if self._store.is_shared and node_id not in self._unstored:
+                self._unstored.add(node_id)
+                self._store.when_stored(partial(self._unstored.discard, node_id))
         if record is None:
             return
         is_new = before is None and PRESENCE_PREFIX + node_id not in self._topics.by_name
