@@ -177,6 +177,7 @@ async def test_a_spoke_that_came_moved_and_closed_is_offline_after_the_recovery(
         cut.route.refuse()
         async with with_will(cut) as spoke:
             await spoke.publish("jobs.0", 0, confirm=True)
+            await until(lambda: spoke.node_id not in cut.router.sessions.by_node)
         await recovered(cut)
     await linked(cut, healthy)
     async with at(cut) as reader:
