@@ -91,8 +91,6 @@ async def test_a_device_that_moved_before_the_takeover_has_still_missed_the_even
 
 async def test_a_new_hub_lists_a_device_that_subscribed_just_before_the_last_hub_was_killed(hubs, remote):
     async with device(remote, "far"):
-        async with at(remote) as other:
-            await other.publish("other", 1, confirm=True)  # a commit
         remote.signal(signal.SIGKILL)
     hub = await hubs.start()
     async with at(hub) as operator, device(hub, "near"):

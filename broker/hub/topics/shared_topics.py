@@ -106,10 +106,17 @@ class SharedTopics(Topics):
 
     # Subscribe requests. One for past events is answered once the hub has all that any hub had acknowledged before.
 
+    def _needs_log(self, request: SubscribeRequest) -> bool:
+        is_stored = any(any_durable(self.store.rules, one) for one in request.patterns)
+        return request.since is not None and is_stored and self.store.may_be_behind
+
+    def _must_wait(self, request: SubscribeRequest) -> bool:
+        return request.settle and self._needs_log(request)
+
     def _enqueue(self, request: SubscribeRequest) -> None:
         store, peer = self.store, request.peer
-        is_needed = request.since is not None and any(any_durable(store.rules, one) for one in request.patterns)
-        if not (is_needed and store.may_be_behind) or (store.failure and not request.settle):
+        # Any settle waits briefly for a commit, which stores the subscriber for receipts.
+        if not (self._must_wait(request) if store.failure else request.settle or self._needs_log(request)):
             super()._enqueue(request)
         elif (size := self._waiting_bytes.get(peer, 0)) > MAX_WAITING_BYTES:
             self._sessions.close(peer, CloseCode.LIMIT, "too many subscribe requests wait for the hub's store")
@@ -129,7 +136,7 @@ class SharedTopics(Topics):
         waiting, self._waiting = self._waiting, []
         self._is_looking &= look is None
         for needed, request in waiting:
-            if (request.settle if look is None else needed > look) and request.peer in self._waiting_bytes:
+            if (self._must_wait(request) if look is None else needed > look) and request.peer in self._waiting_bytes:
                 self._waiting.append((needed, request))
             elif request.peer in self._waiting_bytes:
                 self._waiting_bytes[request.peer] -= request.size
