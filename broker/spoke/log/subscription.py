@@ -43,8 +43,10 @@ class LogSubscription(Subscription):
     def verdict(self) -> str:
         if self._ended:
             return self._last_verdict
-        if self.progress.lost:  # a number is given only if it is exact
-            return "unknown" if self.progress.unknown_reason else f"lost({self.progress.lost})"
+        if self.progress.unknown_reason:  # never hidden by `pending`, because positions() has passed it already
+            return "unknown"
+        if self.progress.lost:
+            return f"lost({self.progress.lost})"
         if not (self._is_settled() or self.handshake.unknown_reason):  # that is set if the hub has ended it
             return "pending"
         return "unknown" if self.why else "complete"
