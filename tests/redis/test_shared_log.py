@@ -233,6 +233,29 @@ async def test_a_publisher_that_moves_keeps_its_order_across_topics(interchangea
                 assert details(await take(log, 1)) == [1]
 
 
+async def test_a_hub_that_a_publisher_has_left_stores_its_events_in_order(three, server, monkeypatch):
+    (old, new, _), (reader, *_) = three
+    secret = bytes(range(32))
+
+    def send(peer, *events):
+        for topic, seq in events:
+            peer.send(topic, [topic, seq], meta={"author": peer.endpoint.node_id, "epoch": EPOCH, "seq": seq})
+
+    async with reader.subscribe("t.*") as live, reader.subscribe("t.*", carrier="log") as log:
+        assert await live.settle(TIMEOUT) == await log.settle(TIMEOUT) == "complete"
+        server.kill()
+        monkeypatch.setattr(new.router.topics.store, "on_appended", lambda *_, **__: None)
+        async with a_peer(place(old), secret=secret) as peer:
+            send(peer, ("t.a", 1), ("t.b", 1))
+            await take(live, 2)
+        await until(lambda: peer.endpoint.node_id not in old.router.sessions.by_node)
+        async with a_peer(place(new), secret=secret) as peer:
+            send(peer, ("t.a", 1), ("t.b", 1), ("t.a", 2))
+            await take(live, 1)
+            server.start()
+            assert details(await take(log, 2)) == [["t.a", 1], ["t.b", 1]]
+
+
 async def test_a_gossip_topic_has_the_same_events_at_every_hub(interchangeable):
     config = {"topics": {"carrier": "gossip"}}
     async with interchangeable(**config) as one, interchangeable(**config) as other:

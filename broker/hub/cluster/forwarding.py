@@ -200,9 +200,12 @@ class EventForwarding(Component):
             self._gossip.accept_relayed(session, topic, origin, frame)
             return
         publisher, epoch, seq = origin
+        if state.publishers.get((publisher, epoch)) in self._sessions:
+            return  # it is moving: to this hub, where it resends in its own order, or away, and the log will deliver
         if seq == (following := state.ring.newest(publisher, epoch) + 1):
-            state.publishers.pop((publisher, epoch), None)  # it may have moved away from this hub
             topics.accept_forwarded(state, publisher, epoch, seq, [frame])
+            if session.peer in self._links and (sequence := state.ring.sequences.get(publisher, epoch)):
+                sequence.on_forwarded(seq)
         elif seq > following:
             self._ask(session.peer, _Resend(topic, publisher, epoch, following))
 

@@ -158,7 +158,7 @@ class RedisStore:
         update = self._run(self._commit(change))
         self._bytes_until_measurement -= sum(run.size + RUN_OVERHEAD for run in change.runs)
         if change.trims or self._bytes_until_measurement < 0 or time.monotonic() >= self._measurement_due:
-            update.memory, update.is_measured = self.free_space(0), True
+            update.memory = self.free_space(0)
             self._bytes_until_measurement = update.memory.limit * MEASURED_SHARE if update.memory else math.inf
             self._measurement_due = time.monotonic() + HEARTBEAT_INTERVAL
         return update

@@ -150,7 +150,7 @@ class LogUpdate:
         is_reset: Whether the log has lost commits that the hub had seen, and has gone on without them.
         is_written: Whether the change that the hub asked for was a write.
         is_fenced: Whether that change was refused altogether, because the hub has lost its lease.
-        memory: If ``is_measured``, the server's use of its memory limit after the change, or None if it has no limit.
+        memory: The server's use of its memory after the change, if that was measured.
     """
 
     head: LogHead
@@ -163,7 +163,6 @@ class LogUpdate:
     is_reset: bool = False
     is_written: bool = False
     is_fenced: bool = False
-    is_measured: bool = False
     memory: RedisMemory | None = None
 
 

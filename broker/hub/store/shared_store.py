@@ -227,6 +227,11 @@ class SharedStore(TopicStore):
         if self.is_required(topic.name):
             self.poll_soon()
 
+    def delay_adoption(self) -> None:
+        """Leave forwarded events to their hubs for another `ADOPTION_DELAY`, unless they crowd out this hub's own."""
+        if self.waiting_bytes < self._max_waiting_bytes / 2:
+            self._healthy_since = self.now()
+
     @property
     def _owns_all(self) -> bool:
         return self.has_outsiders or not self.has_other_hubs()
@@ -343,7 +348,7 @@ class SharedStore(TopicStore):
                 self.on_deposed()
             self.apply(result)
         changes, self._writing, self.commit_started = self._writing, Changes(), None
-        if isinstance(result, LogUpdate) and result.is_measured:
+        if isinstance(result, LogUpdate) and result.memory:
             self.retention.on_measured(result.memory)
         if change is not None and (changes.topics or changes.records):
             self._idle_since = None if self._next.topics else self._clock.monotonic()

@@ -28,7 +28,7 @@ class SharedTopic(StoredTopic):
         self.freed: dict[int, int] = {}
         """The bytes of each of this hub's trims that the log lacks yet, by the first index that it left."""
         self.publishers: Collection[tuple[str, str]] = ()
-        """The sequences that are published at this hub, which appends them to the log."""
+        """The sequences that have been published at this hub."""
         self._seen: list[tuple[int, float]] = []
         """Arrival numbers, each with a time by which the tentative events up to it had arrived."""
 
@@ -64,18 +64,19 @@ class SharedTopic(StoredTopic):
     def runs_to_append(self, change: LogChange, *, owns_all: bool, adopt_before: float) -> Iterator[StoredRun]:
         """Yield the tentative events that this hub appends, with arrival numbers as their ``offsets``.
 
-        Those are its own publishers', and any that another hub has failed to append since ``adopt_before``. Call
-        `note_arrivals` first.
+        Those are all that publishers have sent to it, and any that another hub has failed to append since
+        ``adopt_before``. Only the former are in their publisher's order across topics. Call `note_arrivals` first.
         """
         ring, begin = self.ring, self.stored
         arrivals = ring.arrivals(begin, ring.next_index)
         for start, sequence, first, all_frames in ring.runs(begin, BLOCK_OFFSETS, MAX_RUN_BYTES):
             at, publisher, epoch = start - begin, sequence.publisher, sequence.epoch
-            if not (owns_all or (publisher, epoch) in self.publishers):
-                if self._time_of(arrivals[at]) > adopt_before:
-                    continue
+            is_own = owns_all or (publisher, epoch) in self.publishers
+            count = max(0, sequence.newest_direct + 1 - first) if is_own else 0
+            if count < len(all_frames) and self._time_of(arrivals[at + count]) <= adopt_before:
                 change.adopted.add(self.name)
-            for frames, size, ttl in by_ttl(all_frames):
+                count = len(all_frames)
+            for frames, size, ttl in by_ttl(all_frames[:count]) if count else ():
                 end = at + (events := len(frames))
                 expires = 0.0 if ttl is None else self._time_of(arrivals[end - 1]) + ttl
                 row = self.name, 0, publisher, epoch, first, events, size, 0, 0.0, expires, frames, arrivals[at:end]

@@ -93,12 +93,12 @@ class SharedTopics(Topics):
 
     def on_publisher_head(self, peer: int, publisher: str, head: ProgressMessage) -> None:
         state, key = self.by_name.get(head.topic), (publisher, head.epoch)
-        if state and state.ingress.is_direct and key not in state.publishers and isinstance(state.stored, SharedTopic):
-            sequence = state.ring.sequences.get(*key)
-            if sequence and sequence.stored < sequence.newest and head.first <= sequence.stored + 1:
+        if state and isinstance(state.stored, SharedTopic) and (sequence := state.ring.sequences.get(*key)):
+            kept, sequence.forwarded = max(sequence.stored, sequence.newest_direct), None
+            if state.ingress.is_direct and head.first <= kept + 1 <= sequence.newest:
                 # Its former hub forwarded these topic by topic. They are resent in the order in which it published.
                 self.lagging.flush_topic(state)
-                state.stored.ring.forget_tentative(sequence)
+                state.stored.ring.forget_after(sequence, kept)
                 self.lagging.on_reordered()
         super().on_publisher_head(peer, publisher, head)
         if state and state.stored:  # any tentative events of the publisher that remain are now this hub's to append

@@ -113,6 +113,7 @@ class RingSequence:
         last_evicted_index: The topic index of its newest event that has left the ring, or -1.
         removed, stored: In a durable topic, the store has the numbers after ``removed`` and up to ``stored``.
         watermark: In a durable topic, the last watermark that the hub issued before the newest stored event.
+        forwarded: On a shared log, the latest consecutive numbers that came from the hub which should append them.
     """
 
     __slots__ = (
@@ -122,6 +123,7 @@ class RingSequence:
         "dirty",
         "epoch",
         "first",
+        "forwarded",
         "indexes",
         "last_evicted_index",
         "newest",
@@ -137,10 +139,20 @@ class RingSequence:
         self.dirty = False
         self.indexes: deque[int] = deque()
         self.last_evicted_index, self.watermark = -1, 0
+        self.forwarded: range | None = None
         self._first_watermark = -1
         """The last watermark before the sequence's first event, once that is removed; otherwise -1."""
         self._removals: array[int] | None = None
         """Pairs of a watermark and the highest removed number that arrived before the next watermark, oldest first."""
+
+    @property
+    def newest_direct(self) -> int:
+        """The number after which all the events that the hub has were forwarded by another hub."""
+        return self.forwarded.start - 1 if self.forwarded and self.newest in self.forwarded else self.newest
+
+    def on_forwarded(self, seq: int) -> None:
+        """Record that another hub has forwarded the next event."""
+        self.forwarded = range(self.forwarded.start if self.forwarded and seq - 1 in self.forwarded else seq, seq + 1)
 
     def on_removed(self, first: int, last: int, watermark: int) -> None:
         """Record that the store has removed the events ``first`` to ``last``, which arrived after ``watermark``."""

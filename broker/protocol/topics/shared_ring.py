@@ -120,10 +120,10 @@ class SharedRing(Ring):
                 self.sequences.on_emptied(sequence)
         self._evict_to_capacity()
 
-    def forget_tentative(self, sequence: RingSequence) -> None:
-        """Remove a sequence's tentative events, so that they are accepted again when they are resent."""
-        self.put_back([one for one in self.take_tentative() if one.sequence is not sequence])
-        sequence.newest = sequence.stored
+    def forget_after(self, sequence: RingSequence, seq: int) -> None:
+        """Remove a sequence's tentative events after ``seq``, so that they are accepted again when they are resent."""
+        self.put_back([one for one in self.take_tentative() if one.sequence is not sequence or one.seq <= seq])
+        sequence.newest = seq
 
     def _put(self, sequence: RingSequence, seq: int, frame: bytes, arrival: int) -> None:
         if not sequence.indexes:
