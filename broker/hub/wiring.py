@@ -279,7 +279,9 @@ class HubRouter(Router):
             on_hub_registered=on_hub_registered,
         )  # fmt: skip
         hosts = tuple(dict.fromkeys(filter(is_host, config.advertise)))
-        storing = StoreWatch(topic_store, sessions, self.coordinator, clock) if is_shared else None
+        storing = (
+            StoreWatch(topic_store, sessions, self.coordinator, clock) if isinstance(topic_store, SharedStore) else None
+        )
         self.links: ClusterLinks = ClusterLinks(
             sessions, cluster, admission, dialling, self.registrations, swarms, clock,
             own_address=lambda: Ticket(cluster.hub, tuple(addrs()), config.relays, hosts=hosts),

@@ -12,7 +12,7 @@ from broker.hub.component import Component
 from broker.hub.groups.coordinator_proxy import CoordinatorProxy
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
-from broker.hub.store.topic_store import TopicStore
+from broker.hub.store.shared_store import SharedStore
 from broker.protocol.messages import StoringMessage
 from broker.protocol.wire import STORING
 from broker.runtime.clock import Clock
@@ -33,7 +33,7 @@ MOVE_AFTER_COMMON_OUTAGE: Final = 12.0
 class StoreWatch(Component):
     """The hub component that compares this hub's access to the shared log with that of the linked hubs."""
 
-    def __init__(self, store: TopicStore, sessions: Sessions, groups: CoordinatorProxy, clock: Clock) -> None:
+    def __init__(self, store: SharedStore, sessions: Sessions, groups: CoordinatorProxy, clock: Clock) -> None:
         self._store, self._sessions, self._groups, self._clock = store, sessions, groups, clock
         self.controls = {STORING: self._on_message}
         self.failing_since = math.inf
@@ -72,6 +72,7 @@ class StoreWatch(Component):
             is_prompt = self._clock.monotonic() < self.failing_since + REPORT_LIFETIME
             self._on_report(session.node_id, MOVE_AFTER if is_prompt else MOVE_AFTER_COMMON_OUTAGE)
         elif not self.is_failing:
+            self._store.delay_adoption()  # that hub still has its publishers' events, in their order
             self._sessions.send(session.peer, STORING, {"stores": True})
 
     def _on_report(self, hub: str, delay: float) -> None:
