@@ -36,6 +36,12 @@ def test_the_capacity_follows_the_memory(limit, used, stored, capacity):
     assert memory.capacity(stored=stored * MIB, max_bytes=2000 * MIB) == int(capacity * MIB)
 
 
+@pytest.mark.parametrize(("limit", "deletes"), [(1, False), (20, True), (24, False)])
+def test_the_overhead_of_topics_counts_only_near_a_plausible_limit(limit, deletes):
+    capacity = RedisMemory(limit * MIB, 20 * MIB).capacity(stored=MIB, max_bytes=2000 * MIB, topics=3_000)
+    assert (capacity < MIB) == deletes
+
+
 @pytest.mark.system
 @pytest.mark.timeout(120)
 async def test_the_oldest_events_make_way_when_redis_is_full(server, tmp_path, caplog):
@@ -97,6 +103,19 @@ async def test_publishers_wait_while_no_coordinator_deletes_events(server, inter
         assert used_share(server) < 1.05
         server.client.delete(LEASE_KEY)
         await publishing
+
+
+@pytest.mark.system
+@pytest.mark.timeout(120)
+async def test_small_events_on_many_topics_neither_overfill_redis_nor_keep_it_full(server, interchangeable, caplog):
+    server.client.config_set("maxmemory", 8 * MIB)
+    async with interchangeable(topics=QUEUE) as hub, connect(hub.ticket) as app:
+        for number in range(2_000):
+            await app.publish(f"jobs.{number}", number)
+        await until_blocked([hub], caplog)
+        assert used_share(server) < 1
+        app.on("jobs.*", group="w", concurrency=64)(lambda event: None)
+        await app.flush(60)
 
 
 @pytest.mark.system

@@ -54,6 +54,10 @@ class Consumption:
         """Return whether some consumer group is known to consume a topic."""
         return self.first_unfinished is not None and self.first_unfinished(topic) is not None
 
+    def count_filled(self) -> int:
+        """Return the number of topics that have stored events."""
+        return len(self.spare) + len(self.spare_protected) + len(self.awaited) + len(self._pinned)
+
     def find_finished(self, *, protected: bool) -> str | None:
         """Return a protected or an unprotected topic that its groups have finished, or None."""
         names = self._advanced[protected]

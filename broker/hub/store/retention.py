@@ -168,7 +168,8 @@ class Retention:
         """Adopt a measurement of Redis's memory. If that has failed (None), the last one stays in force."""
         if memory is None:
             return
-        self._capacity = memory.capacity(stored=self._engine_bytes, max_bytes=self._max_bytes)
+        topics = self.consumption.count_filled()
+        self._capacity = memory.capacity(stored=self._engine_bytes, max_bytes=self._max_bytes, topics=topics)
         self._full_at = self._engine_bytes + memory.limit - memory.used
         self.can_block = self.policies.has_protection or memory.limit < math.inf
         self.space_limit = "Redis's memory (maxmemory)"

@@ -15,6 +15,7 @@ import logging
 import math
 from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
@@ -24,6 +25,7 @@ from broker.errors import TopicError
 from broker.hub.component import Component, Scheduler
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
+from broker.hub.store.redis_memory import RUN_OVERHEAD, TOPIC_OVERHEAD
 from broker.hub.topics.state import TopicState
 from broker.hub.topics.topics import Topics
 from broker.protocol.messages import RewindMessage
@@ -38,8 +40,8 @@ log = logging.getLogger("broker.hub")
 HELD_SHARE: Final = 0.25
 """The most bytes of held events, as a share of ``store.waiting_bytes``."""
 UNCOMMITTED_SHARE: Final = 0.125
-"""The share of Redis's free memory that a hub's uncommitted events may take. The other hubs count on the same memory,
-and Redis needs several bytes for each byte of small events."""
+"""The share of Redis's free memory that a hub's uncommitted events may take. The other hubs count on the same
+memory."""
 EVENT_OVERHEAD: Final = 256
 """Bytes that each held event counts beyond its frame."""
 MAX_BLOCKED: Final = 10_000
@@ -147,6 +149,9 @@ class Holding(Component, Collector):
         self._bytes = self._discarded = 0
         self._admitted_bytes = 0
         """Bytes of the events admitted in this batch, which the store has not counted yet."""
+        self._overhead = 0
+        """An estimate of the bytes that Redis will need for the uncommitted events, beyond their own."""
+        self._last_topic = ""
         self._interval, self._due, self._logged_at = MIN_POLL_INTERVAL, 0.0, -math.inf
         self.controls = {REWIND: self._on_rewind}
 
@@ -165,7 +170,7 @@ class Holding(Component, Collector):
         if self._retention.is_protected(topic) and (limit := self._reached_limit(topic)):
             return f"{topic} is retained until acknowledged (until_acked), and {limit}; {REMEDY}"
         uncommitted = self._store.waiting_bytes + self._admitted_bytes
-        if uncommitted >= self._retention.free_memory * memory_share and self._is_stored(topic):
+        if uncommitted + self._overhead >= self._retention.free_memory * memory_share and self._is_stored(topic):
             return NO_MEMORY
         is_behind = uncommitted > self._max_waiting_bytes
         is_behind |= self._store.has_too_many_topics and topic not in self._store.topics
@@ -209,6 +214,14 @@ class Holding(Component, Collector):
         if self._is_stored(topic):
             self._admitted_bytes += size
             self._scheduler.dirty.setdefault(self)
+            if topic != self._last_topic and self._retention.free_memory < math.inf:
+                self._last_topic, stored = topic, self._store.topics.get(topic)
+                overhead = RUN_OVERHEAD if stored and stored.first < stored.next else TOPIC_OVERHEAD
+                self._add_overhead(overhead)
+                self._store.when_stored(partial(self._add_overhead, -overhead))
+
+    def _add_overhead(self, size: int) -> None:
+        self._overhead += size
 
     # Incoming events.
 
