@@ -8,7 +8,7 @@ harm if two hubs take over, or if the hub was only cut off: it writes its record
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, Literal, Protocol, TypeVar
 
@@ -170,7 +170,7 @@ class SharedRoster(StoreListener):
     def _hub(self, hub: str) -> _HubRecord:
         return self._read(hub, "", _HubRecord) or _HubRecord()
 
-    def _read(self, hub: str, node_id: str, schema: type[T]) -> T | None:
+    def _read(self, hub: str, node_id: str, schema: Callable[..., T]) -> T | None:
         try:
             record: T = type_adapter(schema).validate_json(self._store.record((KIND, f"{hub} {node_id}")) or b"")
         except ValidationError:

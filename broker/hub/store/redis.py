@@ -46,10 +46,11 @@ from broker.hub.store.redis_scripts import (
     limits,
     log_script,
 )
-from broker.hub.store.shared_clock import LogClock, uptime
+from broker.hub.store.shared_clock import LogClock
 from broker.hub.store.shared_log import Era, LogChange, LogHead, LogSnapshot, LogUpdate
 from broker.protocol.topics.trie import TopicTrie
 from broker.redis.server import Argument, Command, RedisFails, Server
+from broker.runtime.clock import SystemClock
 
 __all__ = ["RedisStore"]
 
@@ -112,7 +113,7 @@ class RedisStore:
         """The thread that runs the Redis client's private event loop, because a storage engine's methods block and that
         client is asynchronous."""
         self._thread.start()
-        self.loaded, self.clock = LogUpdate(LogHead(), ()), LogClock(self._server.name)
+        self.loaded, self.clock = LogUpdate(LogHead(), ()), LogClock(self._server.name, SystemClock())
         self._head, self._eras = LogHead(), list[Era]()
         """The log as of the last update. A recovery adds its era at once."""
         self._confirmed = self._position
@@ -340,7 +341,7 @@ class RedisStore:
     async def _heartbeat(self, since: int, *, is_whole: bool = True) -> _Poll:
         """Read the news after a version with a confirmed write, which also tells the other hubs that this one runs."""
         while True:
-            asked_at = uptime()
+            asked_at = self.clock.uptime()
             reply = await self._committer.write(
                 log_script(HEARTBEAT, *self._position, since, self._hub, self.clock.now())
             )

@@ -7,13 +7,12 @@ every few seconds, and counts on from there with its monotonic clock.
 from __future__ import annotations
 
 import logging
-import time
 from typing import Any, Final
 
 from broker.hub.store.timeline import MAX_STEP, Timeline
 from broker.runtime.clock import SystemClock
 
-__all__ = ["LogClock", "SharedTimeline", "uptime"]
+__all__ = ["LogClock", "SharedTimeline"]
 
 log = logging.getLogger("broker.hub")
 
@@ -23,16 +22,12 @@ MAX_SKEW: Final = 5.0
 """Seconds by which the dates of the hub and the server may differ without a warning."""
 
 
-def uptime() -> float:
-    """Return a monotonic time that goes on while the machine is suspended."""
-    return time.monotonic() + SystemClock.suspended()
-
-
 class LogClock:
     """One hub's estimate of the log's time, which any thread may read. Until the first reading it is the hub's date."""
 
-    def __init__(self, server: str) -> None:
-        self._server, self._origin = server, time.time() - uptime()
+    def __init__(self, server: str, clock: SystemClock) -> None:
+        self._server, self._clock = server, clock
+        self._origin = clock.time() - self.uptime()
         self.jump = 0.0
         """Seconds by which the server's date is ahead of the log's time."""
         self._skew = 0.0
@@ -42,14 +37,18 @@ class LogClock:
         """Whether the dates of the hub and the server are so far apart that one of them must have jumped."""
         return abs(self._skew) > MAX_STEP
 
+    def uptime(self) -> float:
+        """Return a monotonic time that goes on while the machine is suspended."""
+        return self._clock.monotonic() + self._clock.suspended()
+
     def now(self) -> float:
-        date, estimate = time.time(), self._origin + uptime()
+        date, estimate = self._clock.time(), self._origin + self.uptime()
         return date if abs(date - estimate) < PRECISION else estimate
 
     def on_read(self, reading: float, jump: float, asked_at: float) -> None:
         """Correct the estimate by as little as a reading requires that was requested at the `uptime` ``asked_at``."""
-        self._origin, self.jump = min(max(self._origin, reading - uptime()), reading - asked_at), jump
-        before, self._skew = self._skew, time.time() - self.now() - jump
+        self._origin, self.jump = min(max(self._origin, reading - self.uptime()), reading - asked_at), jump
+        before, self._skew = self._skew, self._clock.time() - self.now() - jump
         if abs(self._skew) > MAX_SKEW >= abs(before):
             log.warning(
                 "this hub's clock differs by %+.0f s from that of %s, by which events are dated: correct the wrong one",
