@@ -89,6 +89,11 @@ def test_every_job_of_a_full_queue_is_done():
     assert not faults(queued, row("job done", job=1), emptied)
 
 
+@pytest.mark.parametrize(("stored", "distinct", "fails"), [(3, 3, False), (4, 3, True), (2, 2, True), (3, 2, True)])
+def test_a_crowded_topic_has_each_event_once(stored, distinct, fails):
+    assert bool(faults(row("crowd", published=3, stored=stored, distinct=distinct))) == fails
+
+
 def test_a_permitted_loss_excuses_no_standstill_or_crash():
     rows = row("stuck", waiting="a verdict"), row("died", process="hub0", error="status 1")
     assert faults(*rows, may_lose=True) == {"work does not resume", "a server died"}

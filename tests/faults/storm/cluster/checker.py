@@ -131,6 +131,10 @@ class _Checker:
                 self._fault("log: readers disagree", row, differing[0])
             self._log = list(reader.got)
 
+    def _on_crowd(self, row: Row) -> None:
+        if not (row["published"] == row["stored"] == row["distinct"] or self._may_lose):
+            self._fault("a crowded topic does not have each event once", row, row)
+
     def _on_job_queued(self, row: Row) -> None:
         self._jobs.add(row["job"])
 

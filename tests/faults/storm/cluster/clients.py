@@ -16,12 +16,15 @@ from broker.errors import BrokerError, CallError, ConnectError
 from tests.faults.storm.cluster.servers import MAXMEMORY, Cluster, Hub
 from tests.faults.storm.publisher import pause
 from tests.faults.storm.records import Record
+from tests.rig import a_peer
 
 OPTIONS = SpokeOptions(backoff_most=1.0, gossip=False, direct=False)
 ORDERS = "orders.*"
 DEADLINE = 120.0
 """Seconds after which work that has not resumed counts as stuck."""
 JOB_BYTES = 40_000
+CROWD = 5_400
+"""More runs of publishers than a hub remembers for one topic."""
 
 
 class Clients:
@@ -199,6 +202,33 @@ class Fleet:
         for topic in self._keys:
             while not await self._ask(topic):  # noqa: ASYNC110 - each answer is recorded
                 await asyncio.sleep(0.5)
+
+
+class Crowd:
+    """A topic on which a service at each hub has published, and after them so many others that they are forgotten."""
+
+    def __init__(self, clients: Clients) -> None:
+        self._clients = clients
+
+    async def start(self) -> None:
+        hubs = self._clients.cluster.hubs
+        for hub in hubs:
+            service = await self._clients.connect("service", hub)
+            await service.publish("crowd", hub.name, confirm=True)
+        async with service.subscribe("crowd", carrier="log", since="start") as events, a_peer(hubs[0].address) as peer:
+            for run in range(CROWD):
+                peer.send("crowd", run, meta={"author": peer.endpoint.node_id, "epoch": f"{run:016}", "seq": 1})
+                while run % 200 == 199 and (await anext(events)).detail != run:
+                    pass
+
+    async def read(self) -> None:
+        spoke, details = await self._clients.connect("crowd reader"), []
+        await spoke.publish("crowd", "end", confirm=True)
+        async with spoke.subscribe("crowd", carrier="log", since="start") as events:
+            while (detail := (await anext(events)).detail) != "end":
+                details.append(detail)
+        published = CROWD + len(self._clients.cluster.hubs)
+        self._clients.record("crowd", published=published, stored=len(details), distinct=len(set(details)))
 
 
 class Backlog:

@@ -139,6 +139,8 @@ class Plan:
     rounds: tuple[Round, ...]
     has_data: bool
     """Whether the hubs have data directories, and so keep their identities across a restart."""
+    has_crowd: bool
+    """Whether a topic has had more publishers than a hub remembers. The hubs then have small rings too."""
 
     def has(self, *kinds: str) -> bool:
         return any(fault.kind in kinds for one in self.rounds for fault in one.faults)
@@ -151,7 +153,10 @@ def draw(seed: int, only: int | None = None) -> Plan:
     rounds = [_round(rng, setup) for _ in range(ROUNDS)]
     # A loss or an `unknown` stays, and would excuse later rounds. So the strict rounds come first.
     rounds.sort(key=lambda one: (one.may_lose, one.may_be_unknown))
-    return Plan(seed, setup, tuple(rounds if only is None else [rounds[only]]), rng.random() < 0.5)
+    # A crowd's events are so many that a full Redis would have retention delete some.
+    fills = any(fault.kind.startswith("fill") for one in rounds for fault in one.faults)
+    has_data, has_crowd = rng.random() < 0.5, rng.random() < 0.25 and not fills
+    return Plan(seed, setup, tuple(rounds if only is None else [rounds[only]]), has_data, has_crowd)
 
 
 def _round(rng: random.Random, setup: str) -> Round:
@@ -168,4 +173,5 @@ def _round(rng: random.Random, setup: str) -> Round:
     second = fault(Effect.PRIMARY if is_aimed else Effect.NONE, first.kind)
     is_cut = any(one.kind in ("cut primary machine", "cut both replicas") for one in (first, second))
     hold = rng.choice((1, 7, LONG, LONG) if is_cut else (0.5, 2, 7, 7, 12))
-    return Round(setup, (first, second), rng.choice((0, 0.3, 0.6, 1.5, 4)), hold)
+    gap = rng.choice((0, 0.3, 0.6, 1.5, LONG if first.kind == "cut both replicas" else 4))
+    return Round(setup, (first, second), gap, hold)

@@ -11,10 +11,10 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
 
-from tests.faults.storm.cluster.checker import check_records
 from tests.faults.storm.cluster.clients import (
     Backlog,
     Clients,
+    Crowd,
     Ended,
     Fleet,
     Publisher,
@@ -26,7 +26,7 @@ from tests.faults.storm.cluster.faults import Injection
 from tests.faults.storm.cluster.plan import Plan, Round, draw
 from tests.faults.storm.cluster.servers import Cluster, poll
 from tests.faults.storm.publisher import pause
-from tests.faults.storm.records import Record, read
+from tests.faults.storm.records import Record
 
 LEDGER = Path("ledger.ndjson")
 
@@ -48,12 +48,15 @@ class Storm:
             clients.spawn(self._cluster.follow_primary())
             if self._plan.has("fill with backlog"):
                 await self._backlog.create_groups()
+            if self._plan.has_crowd:
+                await Crowd(clients).start()
             readers = (*self._homes, *self._roamers)
             await asyncio.gather(self._fleet.start(), *(one.open(self._homes.get(one)) for one in readers))
         for one in self._plan.rounds:
             await self._round(one)
-            if check_records(read(LEDGER)).faults:
-                return
+        if self._plan.has_crowd:
+            async with clients.deadline("a replay of the crowded topic"):
+                await Crowd(clients).read()
         async with clients.deadline("complete receipts"):
             await self._fleet.finish()
 

@@ -201,6 +201,8 @@ class Cluster:
             config["store_replicas"] = "2"
         if self._plan.has("fill with backlog"):  # or else retention may delete orders to make room
             config["topics_retention"] = '{"backlog": {"until_acked": true}, "orders.*": {"until_acked": true}}'
+        if self._plan.has_crowd:
+            config["topics_ring_events"] = "64"
         return config
 
     async def follow_primary(self) -> None:
