@@ -3,7 +3,7 @@
 import pytest
 
 from tests.faults.storm.cluster.checker import check_records
-from tests.faults.storm.cluster.plan import KINDS, Fault, Round, draw
+from tests.faults.storm.cluster.plan import KINDS, LONG, Fault, Round, draw
 
 READERS = ("stream", "log", "group")
 
@@ -112,10 +112,12 @@ def test_seeds_repeat_and_reach_every_fault_on_every_setup():
         ("lone", "lose disk", "step hub clock", ["may_lose", "may_be_unknown"]),
         ("sentinel", "cut hub from redis", "kill replica", ["must_progress"]),
         ("sentinel", "cut primary machine", "kill hub", ["may_be_unknown"]),
+        ("sentinel", "cut both replicas", "kill primary", []),
+        ("sentinel", "cut both replicas", "kill primary machine", ["may_lose", "may_be_unknown"]),
         ("all-replicas", "planned failover", "kill hub", ["may_be_unknown"]),
         ("one-address", "planned failover", "kill hub", ["may_lose", "may_be_unknown", "must_progress"]),
     ],
 )
 def test_what_a_round_permits_and_requires(setup, first, second, expected):
-    one = Round(setup, (Fault(first), Fault(second)))
+    one = Round(setup, (Fault(first), Fault(second)), gap=LONG)
     assert [name for name in ("may_lose", "may_be_unknown", "must_progress") if getattr(one, name)] == expected

@@ -109,7 +109,7 @@ class _Checker:
     def _on_verdict(self, row: Row) -> None:
         reader, kind, verdict = self._reader(row), row["kind"], row["verdict"]
         if _is_complete(verdict):
-            self.findings.counts[f"{kind} complete"] += 1
+            self.findings.counts[f"{kind} complete"] += bool(row["asked"])
             if missing := sorted(set(self._missing(reader, row["asked"])) - reader.excused):
                 self._fault(f"{kind}: false complete", row, f"lacks {len(missing)}: {missing}")
         elif verdict != "pending":

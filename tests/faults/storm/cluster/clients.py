@@ -128,6 +128,7 @@ class Reader:
         self._reading.cancel()
         if self._kind != "group":
             self._since = self._events.positions()
+            self._record("verdict", asked=0, verdict=self._events.verdict, why=self._events.why, saved=self._since)
         await self._spoke.close()
 
     async def move(self, hub: Hub | None = None) -> None:
@@ -215,7 +216,10 @@ class Crowd:
         for hub in hubs:
             service = await self._clients.connect("service", hub)
             await service.publish("crowd", hub.name, confirm=True)
-        async with service.subscribe("crowd", carrier="log", since="start") as events, a_peer(hubs[0].address) as peer:
+        async with (
+            service.subscribe("crowd", carrier="log", since="start") as events,
+            a_peer(hubs[0].address, bind="0.0.0.0:0") as peer,
+        ):
             for run in range(CROWD):
                 peer.send("crowd", run, meta={"author": peer.endpoint.node_id, "epoch": f"{run:016}", "seq": 1})
                 while run % 200 == 199 and (await anext(events)).detail != run:

@@ -24,6 +24,7 @@ class Effect(Flag):
     REPLICA = auto()
     SENTINEL = auto()
     LAGGING_PROMOTED = auto()  # the old primary goes on confirming writes through the other replica
+    UNREPLICATED = auto()  # no replica for so long that hubs with default settings have gone on without
     DISK_LOST = auto()
     STALLS = auto()  # some publishers may have to wait until it is over
 
@@ -36,7 +37,7 @@ class Setup(NamedTuple):
 
 SETUPS = {
     "lone": Setup(1, Effect.DISK_LOST),
-    "sentinel": Setup(3, None),
+    "sentinel": Setup(3, Effect.UNREPLICATED | Effect.PRIMARY | Effect.HUB_FAILS),
     "all-replicas": Setup(3, None),  # Sentinel, with store.replicas = 2
     "one-address": Setup(1, Effect.HUB_FAILS | Effect.LAGGING_PROMOTED),  # with min-replicas-to-write 1
 }
@@ -105,7 +106,9 @@ class Round:
 
     @property
     def effects(self) -> Effect:
-        return self.faults[0].effects | self.faults[1].effects
+        first, second = self.faults
+        is_alone = first.kind == "cut both replicas" and self.gap >= LONG
+        return first.effects | second.effects | (Effect.UNREPLICATED if is_alone else Effect.NONE)
 
     @property
     def may_lose(self) -> bool:
