@@ -16,6 +16,8 @@ from tests.faults.storm.cluster.plan import KINDS, SETUPS, Plan, draw
 from tests.faults.storm.records import read
 
 SEED_TIMEOUT = 900.0
+OWN_SHARED_MEMORY = ("unshare", "--mount", "sh", "-c", 'mount -t tmpfs none /dev/shm && exec "$@"', "sh")
+"""A command prefix. Under libfaketime, a killed process leaves files in /dev/shm that are named after its pid."""
 
 
 @dataclass
@@ -43,7 +45,7 @@ def run_seed(seed: int, only: int | None, folder: Path) -> Result:
     command = [sys.executable, "-m", f"{__package__}.runner", str(seed), *[str(only)] * (only is not None)]
     with closing(Namespace(folder)) as namespace:
         try:
-            failed = namespace.start(command, log="clients").wait(SEED_TIMEOUT)
+            failed = namespace.start([*OWN_SHARED_MEMORY, *command], log="clients").wait(SEED_TIMEOUT)
         except subprocess.TimeoutExpired:
             failed = True
     findings = check_records(read(ledger))

@@ -91,7 +91,7 @@ class Server:
             while self.is_running:  # noqa: ASYNC110 - a Popen cannot be awaited
                 await asyncio.sleep(0.05)
             self.check(0, -signal.SIGKILL, -signal.SIGTERM, 130)
-            self._forget()
+            self._process = None
             self._record("down", process=self.name)
             if wipe:
                 shutil.rmtree(self._folder, ignore_errors=True)
@@ -103,14 +103,6 @@ class Server:
 
     def close(self) -> None:
         self._namespace.close()
-        self._forget()
-
-    def _forget(self) -> None:
-        """Remove what libfaketime leaves of a killed process, and would trip over when the pid is used again."""
-        if self._process is not None and "LD_PRELOAD" in self._env:
-            for name in ("faketime_shm", "sem.faketime_sem"):
-                Path(f"/dev/shm/{name}_{self._process.pid}").unlink(missing_ok=True)
-        self._process = None
 
 
 class Redis(Server):
@@ -157,7 +149,6 @@ class Hub(Server):
                     self.node_id = node_id
                     return
                 await asyncio.sleep(0.1)
-            self._forget()
             self._record("not started", process=self.name, output=output.read_text())
             await asyncio.sleep(1)
 
