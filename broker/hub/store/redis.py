@@ -30,7 +30,7 @@ from broker.hub.store.redis_encoding import (
     restore_steps,
 )
 from broker.hub.store.redis_history import History, pairs
-from broker.hub.store.redis_memory import RedisMemory
+from broker.hub.store.redis_memory import RUN_OVERHEAD, RedisMemory
 from broker.hub.store.redis_migration import Migration
 from broker.hub.store.redis_recovery import Step, Vote, end_of_era, has_diverged, next_step
 from broker.hub.store.redis_replicas import Commit
@@ -69,8 +69,6 @@ STOP_LAG_TIMEOUT: Final = 2.0
 """Seconds that a stopping hub waits for its commits to reach every replica, if nothing points to a failover."""
 MEASURED_SHARE: Final = 1 / 256
 """The share of Redis's ``maxmemory`` that a hub adds between two measurements of its memory, plus one commit."""
-RUN_OVERHEAD: Final = 1_024
-"""Approximate bytes that Redis needs for a run beyond those of its events."""
 
 
 class _Poll(NamedTuple):

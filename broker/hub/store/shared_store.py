@@ -51,6 +51,8 @@ doubles while they are not there."""
 ADOPTION_DELAY: Final = 30.0
 """Seconds after which a hub appends forwarded events that their own hub has not. A publisher that is alive resends them
 sooner, and only that keeps their order across topics."""
+FORWARDED_SHARE: Final = 1 / 16
+"""The share of ``store.waiting_bytes``, or of Redis's free memory, up to which such events may wait for longer."""
 SPARE_TOPICS: Final = 1_024
 """How many topics beyond twice ``topics.max_topics`` a hub takes while it waits for the leader to evict some."""
 FINISHED_RECORDS: Final = "finished"
@@ -229,7 +231,7 @@ class SharedStore(TopicStore):
 
     def delay_adoption(self) -> None:
         """Leave forwarded events to their hubs for another `ADOPTION_DELAY`, unless they crowd out this hub's own."""
-        if self.waiting_bytes < self._max_waiting_bytes / 2:
+        if self.waiting_bytes < FORWARDED_SHARE * min(self._max_waiting_bytes, self.retention.free_memory):
             self._healthy_since = self.now()
 
     @property
