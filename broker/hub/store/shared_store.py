@@ -51,8 +51,10 @@ doubles while they are not there."""
 ADOPTION_DELAY: Final = 30.0
 """Seconds after which a hub appends forwarded events that their own hub has not. A publisher that is alive resends them
 sooner, and only that keeps their order across topics."""
+MAX_COMMIT_INTERVAL: Final = 5.0
+"""Seconds between two commits or polls from which the log or this hub has stalled, so that this delay begins again."""
 FORWARDED_SHARE: Final = 1 / 16
-"""The share of ``store.waiting_bytes``, or of Redis's free memory, up to which such events may wait for longer."""
+"""The share of ``store.waiting_bytes``, or of Redis's free memory, up to which forwarded events may wait longer."""
 SPARE_TOPICS: Final = 1_024
 """How many topics beyond twice ``topics.max_topics`` a hub takes while it waits for the leader to evict some."""
 FINISHED_RECORDS: Final = "finished"
@@ -106,7 +108,7 @@ class SharedStore(TopicStore):
         """The topics whose deletion this hub has asked for."""
         self._poll_alarm, self._poll_delay = Alarm(self._clock, self._poll), POLL_INTERVAL
         self._is_reachable, self._must_restore, self._must_reload = True, False, False
-        self._healthy_since = self.now()
+        self._healthy_since = self._built_at = self.now()
         self.retention.is_active, self.retention.on_advanced = False, self._share_progress
         self._late_at_start = list(orjson.loads(self._records.get(LATE_RECORD, b"[]")))
         self._adopt_head(self._log.loaded)
@@ -316,6 +318,9 @@ class SharedStore(TopicStore):
         for listener in reversed(self._listeners):
             listener.on_commit_starting()
         changes, change, now, owns_all = self._next, self._change, self.now(), self._owns_all
+        if self.failure or now - self._built_at > MAX_COMMIT_INTERVAL:  # the other hubs may have waited too
+            self._healthy_since = now
+        self._built_at = now
         adopt_before = now - ADOPTION_DELAY if now - ADOPTION_DELAY >= self._healthy_since else -math.inf
         for topic in list(self._awaited):
             topic.note_arrivals(now)
@@ -377,7 +382,7 @@ class SharedStore(TopicStore):
 
     def _on_committed(self, changes: Changes, change: LogChange) -> None:
         if self.failure:
-            self.failure, self._healthy_since = "", self.now()
+            self.failure = ""
             log.warning("the store has recovered and accepts events again")
         self.evicting.difference_update(change.deletions)
         for topic in self._existing(changes.topics):
