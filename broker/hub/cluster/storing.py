@@ -22,8 +22,10 @@ __all__ = ["CHECK_INTERVAL", "StoreWatch"]
 CHECK_INTERVAL: Final = 0.5
 STALLED_AFTER: Final = 1.0
 """Seconds after which a commit that has not ended counts as failing."""
-REPORT_LIFETIME: Final = 2.5
-"""Seconds for which another hub's report that it can store holds."""
+PROMPT_REPORT: Final = 2.5
+"""Seconds after a failure within which another hub's report shows that it was not affected."""
+REPORT_LIFETIME: Final = 10.0
+"""Seconds for which another hub's report that it can store holds. A busy hub or link leaves gaps between them."""
 MOVE_AFTER: Final = 5.0
 """Seconds for which another hub must have stored while this one could not, before it is sent spokes."""
 MOVE_AFTER_COMMON_OUTAGE: Final = 12.0
@@ -48,14 +50,15 @@ class StoreWatch(Component):
 
     def better_hubs(self) -> set[str]:
         """Return the NodeIds of the hubs that have been storing for some time while this one could not."""
-        return {hub for hub, (due, last) in self._others.items() if due <= last}
+        oldest = self._clock.monotonic() - REPORT_LIFETIME
+        return {hub for hub, (due, last) in self._others.items() if max(due, oldest) <= last}
 
     def tick(self, now: float) -> None:
         if not self.is_failing:
             self.failing_since, self._others = math.inf, {}
             return
         self.failing_since = min(self.failing_since, now)
-        self._others = {hub: (due, last) for hub, (due, last) in self._others.items() if now < last + REPORT_LIFETIME}
+        self._others = {hub: times for hub, times in self._others.items() if hub in self._sessions.by_node}
         for hub in self._sessions.hubs():
             if STORING in hub.registration.capabilities:
                 self._sessions.send(hub.peer, STORING, {"stores": False})
@@ -69,7 +72,7 @@ class StoreWatch(Component):
         if not session.is_hub:
             self._sessions.deny_hub_message(session, STORING)
         elif StoringMessage.read(detail).stores:
-            is_prompt = self._clock.monotonic() < self.failing_since + REPORT_LIFETIME
+            is_prompt = self._clock.monotonic() < self.failing_since + PROMPT_REPORT
             self._on_report(session.node_id, MOVE_AFTER if is_prompt else MOVE_AFTER_COMMON_OUTAGE)
         elif not self.is_failing:
             self._store.delay_adoption()  # that hub still has its publishers' events, in their order
