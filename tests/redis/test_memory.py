@@ -135,3 +135,18 @@ async def test_only_publishers_wait_at_hubs_that_start_on_a_full_redis(server, i
         assert (await Admin(app).purge("jobs.>", force=True))["events"] == 3
         server.client.delete("foreign")
         await app.flush(TIMEOUT)
+
+
+@pytest.mark.system
+async def test_other_topics_keep_their_events_when_redis_shrinks_below_a_queue(interchangeable, server):
+    async with interchangeable(topics=QUEUE) as hub, connect(place(hub)) as app:
+        await app.publish("orders", "kept", confirm=True)
+        await burst(app, "jobs.a", 800)
+        await burst(app, "logs", 20)
+        server.client.config_set("maxmemory", int(server.client.info("memory")["used_memory"] / 0.95))
+        await until(lambda: MetricValues(hub)("store_removed_total", why="room"))
+        removed = MetricValues(hub)("store_removed_total", why="room")
+        await burst(app, "logs", 20)
+        await until(lambda: MetricValues(hub)("store_removed_total", why="room") > removed + 10)
+        async with app.subscribe("orders", since="start") as events:
+            assert await events.settle(TIMEOUT) == "complete"

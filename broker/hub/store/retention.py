@@ -38,6 +38,8 @@ URGENT_INTERVAL: Final = 0.02
 """Seconds until the next retention check when publishers may have to wait for the space that it frees."""
 PROTECTED_SHARE: Final = 0.9
 """The share of the store that protected topics may fill. The rest lets the other topics go on."""
+OTHER_SHARE: Final = 0.01
+"""The share of the store that the other topics keep even if it has shrunk below what the protected ones hold."""
 HEADROOM_SHARE: Final = 0.9
 """The share of a byte limit from which protected topics lose acknowledged events, so that their publishers do not
 wait for that at the limit itself."""
@@ -301,7 +303,7 @@ class Retention:
     def _find_shortage(self) -> _Shortage | None:
         """Return which topics must give up events for lack of space, or None if none must or none can."""
         topics, consumption = self._store.topics, self.consumption
-        excess = self._store.size - self._capacity
+        excess = self._store.size - max(self._capacity, consumption.protected_bytes + int(self._capacity * OTHER_SHARE))
         for wanted, indexes in (
             (self._protected_excess(), [consumption.spare_protected]),
             (excess, [consumption.spare, consumption.spare_protected]),
