@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final, Literal
 
-from broker.errors import ExecutionFailed, HubAway, OperationNotFound
+from broker.errors import CallTimeout, ExecutionFailed, HubAway, OperationNotFound
 from broker.protocol.reports.message import RECEIPTS
 from broker.spoke.calls.client import CallClient
 from broker.spoke.reports.reporter import Reporter
@@ -103,6 +103,9 @@ async def fetch_receipts(
                 waits = may_answer or any(receipt.status in ("behind", "offline") for receipt in receipts.subscribers)
                 if expired or not waits:
                     return receipts
+        except CallTimeout:  # a hub that is busy with this very broadcast
+            if now() >= deadline:
+                raise
         except HubAway as error:
             if expired or not error.retryable:
                 raise
