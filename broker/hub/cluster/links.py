@@ -112,7 +112,9 @@ class ClusterLinks(Component):
         """The hubs of an earlier release, which forward no calls."""
         self.on_state_changed: Callable[[], None] = lambda: None
         """Called when `shared_state` may have changed."""
-        self.status = PeerStatus(cluster, sessions, clock, self._expected_hubs)
+        self.status = PeerStatus(
+            cluster, sessions, clock, self._expected_hubs, lambda hub: hub in admission.policy.deny
+        )
         self._history = HistoryExchange(sessions, swarms)
         self.controls = {"hub.realm": self._on_state, HISTORY: self._history.on_message, REMOVED: self._on_removed}
 

@@ -45,7 +45,15 @@ class PeerStatus(Collector):
     """The state of this hub's connections to the other hubs. ``expected`` returns the NodeIds of those that should be
     connected."""
 
-    def __init__(self, cluster: Cluster, sessions: Sessions, clock: Clock, expected: Callable[[], list[str]]) -> None:
+    def __init__(
+        self,
+        cluster: Cluster,
+        sessions: Sessions,
+        clock: Clock,
+        expected: Callable[[], list[str]],
+        is_retired: Callable[[str], bool] = lambda hub: False,
+    ) -> None:
+        self._is_retired = is_retired
         self._cluster, self._sessions, self._clock, self._expected = cluster, sessions, clock, expected
         self._outages: dict[str, _Outage] = {}
         self._departures = Departures()
@@ -177,7 +185,7 @@ class PeerStatus(Collector):
             _Peer(hub, cluster.names.get(hub), "connected" if hub in connected else "unreachable")
             for hub in self._expected()
         ]
-        lost = self._departures.lost
+        lost = {hub: one for hub, one in self._departures.lost.items() if not self._is_retired(hub)}
         return members + [_Peer(hub, one.name, "lost") for hub, one in lost.items() if hub not in cluster.others]
 
     @staticmethod
