@@ -70,6 +70,8 @@ class Committer:
 
     async def check_server(self) -> None:
         """Raise StoreError if the server may lose confirmed writes, or does not let the hub see its replicas."""
+        if self._unsafe:
+            self._warn_once("is not checked for settings that lose acknowledged events, because of `store.unsafe`")
         await self.write(("PING",))
 
     async def write(self, command: Command, keep: Callable[[Any], Commit | None] = lambda reply: None) -> Any:
