@@ -51,7 +51,7 @@ class PeerStatus(Collector):
         sessions: Sessions,
         clock: Clock,
         expected: Callable[[], list[str]],
-        is_retired: Callable[[str], bool] = lambda hub: False,
+        is_retired: Callable[[str], bool],
     ) -> None:
         self._is_retired = is_retired
         self._cluster, self._sessions, self._clock, self._expected = cluster, sessions, clock, expected
