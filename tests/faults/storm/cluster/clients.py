@@ -60,11 +60,11 @@ class Clients:
                 yield
         except TimeoutError:
             self.record("stuck", waiting=what)
-            raise Ended from None
+            raise Stuck from None
 
 
-class Ended(Exception):
-    """The storm is over, and the ledger says how it went."""
+class Stuck(Exception):
+    """A deadline has passed, and the ledger says which."""
 
 
 class Publisher:

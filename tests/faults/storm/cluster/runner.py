@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import random
 import sys
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -15,10 +17,10 @@ from tests.faults.storm.cluster.clients import (
     Backlog,
     Clients,
     Crowd,
-    Ended,
     Fleet,
     Publisher,
     Reader,
+    Stuck,
     publish_briefly,
     replay,
 )
@@ -129,16 +131,13 @@ class Storm:
 async def main(plan: Plan) -> None:
     record = Record(LEDGER)
     cluster = Cluster(plan, Path.cwd(), record)
-    try:
-        async with asyncio.TaskGroup() as tasks:
+    async with asyncio.TaskGroup() as tasks:
+        with suppress(Stuck):
             await Storm(plan, Clients(cluster, record, random.Random(plan.seed), tasks)).run()
-            raise Ended  # cancels the clients
-    except* Ended:
-        pass
-    finally:
         for server in cluster.servers:
             server.check()
             server.close()
+        os._exit(0)  # the ledger is complete, and clients of a stuck cluster may never finish closing
 
 
 if __name__ == "__main__":
