@@ -53,10 +53,10 @@ class Clients:
             await asyncio.sleep(0.5)
 
     @asynccontextmanager
-    async def deadline(self, what: str) -> AsyncIterator[None]:
+    async def deadline(self, what: str, seconds: float = DEADLINE) -> AsyncIterator[None]:
         """Record that the storm is stuck, and end it, if the block takes too long."""
         try:
-            async with asyncio.timeout(DEADLINE):
+            async with asyncio.timeout(seconds):
                 yield
         except TimeoutError:
             self.record("stuck", waiting=what)

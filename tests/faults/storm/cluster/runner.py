@@ -31,6 +31,8 @@ from tests.faults.storm.publisher import pause
 from tests.faults.storm.records import Record
 
 LEDGER = Path("ledger.ndjson")
+START_DEADLINE = 300.0
+"""Seconds for a step that starts hubs. One start has taken 95 s on two cores with a load average of 45."""
 
 
 class Storm:
@@ -45,7 +47,7 @@ class Storm:
 
     async def run(self) -> None:
         clients = self._clients
-        async with clients.deadline("the cluster to start"):
+        async with clients.deadline("the cluster to start", START_DEADLINE):
             await self._cluster.start()
             clients.spawn(self._cluster.follow_primary())
             if self._plan.has("fill with backlog"):
@@ -64,7 +66,7 @@ class Storm:
 
     async def _round(self, plan: Round) -> None:
         clients, cluster = self._clients, self._cluster
-        async with clients.deadline("the round to start"):
+        async with clients.deadline("the round to start", START_DEADLINE):
             await asyncio.gather(poll(cluster.is_whole), *(hub.start() for hub in cluster.hubs))
             # Those of earlier rounds stay connected, with events that they could send again.
             publishers = [await Publisher.at(clients, hub) for hub in cluster.hubs]
@@ -112,7 +114,7 @@ class Storm:
         clients.record("repairing")
         for one in pair:
             asyncio.get_running_loop().call_later(one.fault.lingers, one.over.set)
-        async with clients.deadline("the servers to come back"):
+        async with clients.deadline("the servers to come back", START_DEADLINE):
             await asyncio.wait(running)
             await poll(self._cluster.is_whole)
         clients.record("repaired")
