@@ -14,7 +14,6 @@ ROUNDS = {
     (43, 0): ("lone", "fill with backlog", "restart primary"),
 }
 """The set-up and the faults, by seed and round."""
-AT_ONCE = 2
 EXERCISED = ("repaired", "acknowledged", "stream complete", "log complete", "group complete", "devices return")
 
 
@@ -28,7 +27,7 @@ def test_the_seeds_still_draw_these_rounds():
 @pytest.mark.system
 @pytest.mark.timeout(SEED_TIMEOUT)
 def test_a_cluster_on_redis_keeps_what_it_acknowledges(tmp_path_factory):
-    with ThreadPoolExecutor(AT_ONCE) as pool:
+    with ThreadPoolExecutor(len(ROUNDS)) as pool:
         runs = [pool.submit(run_seed, *chosen, tmp_path_factory.mktemp("seed")) for chosen in ROUNDS]
     results = [run.result() for run in runs]
     assert not any(result.findings.faults for result in results), "\n".join(map(str, results))

@@ -80,7 +80,9 @@ class Publisher:
 
     async def publish(self) -> None:
         rng, record = self._clients.rng, self._clients.record
-        event, topic, key = (self.name, next(self._numbers)), f"orders.{rng.randrange(3)}", rng.choice("ab")
+        event, key = (self.name, next(self._numbers)), rng.choice("ab")
+        # Its first event begins a topic, where no earlier event shields one with a wrong date from retention.
+        topic = f"orders.{rng.randrange(3) if event[1] else self.name}"
         record("publishing", event=event, topic=topic, key=key)
         await self.spoke.publish(topic, event, key=key, confirm=True, timeout=10 * DEADLINE)
         record("acknowledged", event=event, hub=(self.spoke.hub_node_id or "")[:10])
