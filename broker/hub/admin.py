@@ -22,10 +22,9 @@ from broker.hub.calls.listings import Listings, concatenate_rows, rows_from_dict
 from broker.hub.calls.operations import HubOperations
 from broker.hub.cluster_queries import Answers, ClusterQueries, KeyedRows, Row
 from broker.hub.cluster_state import Cluster
-from broker.hub.groups.log import GroupLog
 from broker.hub.sessions import Sessions
 from broker.hub.spokes.dialling import Dialler
-from broker.hub.store.purge import PURGE_INPUT, Purge, PurgeRequest
+from broker.hub.store.purge import PURGE_INPUT, Progress, Purge, PurgeRequest
 from broker.hub.store.stored_topic import StoredTopic
 from broker.hub.topics.topics import Topics
 from broker.protocol.registration import Kind
@@ -75,7 +74,7 @@ def add_admin_operations(
     cluster: Cluster,
     queries: ClusterQueries,
     topics: Topics,
-    groups: GroupLog,
+    read_progress: Callable[[Callable[[Progress], object]], None],
     *,
     disconnect: Callable[[str, str], int],
     ticket: Callable[[str | None], Ticket],
@@ -181,7 +180,7 @@ def add_admin_operations(
         def stored() -> list[StoredTopic]:
             return [state.stored for state in topics.matching([request.topic]) if state.stored]
 
-        return Purge(topics.store, request, stored, groups.read_progress).result
+        return Purge(topics.store, request, stored, read_progress).result
 
     def add(
         id: str,

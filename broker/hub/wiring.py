@@ -305,7 +305,7 @@ class HubRouter(Router):
             transport, sessions, calls, topics, operations, queries, clock, log.count_waiting
         )
         add_admin_operations(
-            operations, listings, sessions, admission, dialling, cluster, queries, topics, groups.log,
+            operations, listings, sessions, admission, dialling, cluster, queries, topics, groups.log.read_progress,
             disconnect=self.kick, ticket=ticket,
         )  # fmt: skip
         self.introductions = Introductions(

@@ -146,6 +146,8 @@ class Holding(Component, Collector):
         self._sessions, self._scheduler, self._clock, self._throttle = sessions, scheduler, clock, throttle
         self._max_waiting_bytes, self._max_bytes = waiting_bytes, int(waiting_bytes * HELD_SHARE)
         self._queues: dict[int, _Queue] = {}
+        self.blocked = self._queues.keys()
+        """The connections with held events. While there are any, all events must be passed to `admit`."""
         self._bytes = self._discarded = 0
         self._admitted_bytes = 0
         """Bytes of the events admitted in this batch, which the store has not counted yet."""
@@ -156,11 +158,6 @@ class Holding(Component, Collector):
         self.controls = {REWIND: self._on_rewind}
 
     # Whether there is capacity.
-
-    @property
-    def is_active(self) -> bool:
-        """Whether events must be passed to `admit` even while the store's commits keep up."""
-        return self._retention.can_block or bool(self._queues)
 
     def _is_stored(self, topic: str) -> bool:
         return topic in self._store.topics or self._store.policy_for(topic) is not None

@@ -122,7 +122,8 @@ class TopicMessages(Component):
             if meta is not None and "ttl" in meta and ttl_of(meta) is not None:
                 self._store_for_ttl(session, topic)
             if meta is not None and meta.get("author") == session.node_id and _has_sequence_number(meta):
-                if (self._store.full or self._holding.is_active) and not self._holding.admit(
+                may_wait = self._store.full or self._store.retention.can_block or self._holding.blocked
+                if may_wait and not self._holding.admit(
                     session, HeldEvent(topic, meta["epoch"], meta["seq"], _key_hash(meta), frame)
                 ):
                     return
