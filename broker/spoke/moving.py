@@ -27,6 +27,8 @@ log = logging.getLogger("broker.spoke")
 
 ATTEMPT_TIMEOUT: Final = 4.0
 """Seconds that one hub has to accept a moving spoke before the next is tried. A drain lasts 10 s by default."""
+MAX_ATTEMPT_TIMEOUT: Final = 32.0
+"""Seconds up to which that time doubles when a hub that cannot store asks again, so that a slow link gets through."""
 URL_ATTEMPTS: Final = 5
 """How often a URL is dialled in the hope that a load balancer picks another hub."""
 CONFIRM_TIMEOUT: Final = 1.0
@@ -41,8 +43,10 @@ class HubMover(Component):
         self.controls = {LEAVING: self._on_leaving}
         self._task: asyncio.Task[None] | None = None
         self._former: set[FormerHub] = set()
+        self._retry_timeout = ATTEMPT_TIMEOUT
 
     def on_hub_disconnected(self) -> None:
+        self._retry_timeout = ATTEMPT_TIMEOUT
         if self._task is not None:
             self._task.cancel()
             self._task = None
@@ -71,11 +75,13 @@ class HubMover(Component):
     async def _move(self, notice: LeavingMessage) -> None:
         """Try the hubs until one accepts the spoke, which cancels this task. If none does, tell the present hub not to
         wait."""
+        timeout = self._retry_timeout if notice.needs_store else ATTEMPT_TIMEOUT
         for ticket in self._tickets(notice.hubs):
             attempt = _Attempt(self._spoke, notice, self._former)
             with suppress(TimeoutError, ValueError, Closed):
-                async with asyncio.timeout(ATTEMPT_TIMEOUT):
-                    await attempt.run(ticket)
+                async with asyncio.timeout(timeout):
+                    await attempt.run(ticket, timeout)
+        self._retry_timeout = min(2 * timeout, MAX_ATTEMPT_TIMEOUT)
         log.info("hub %s sends its spokes away, but this one has reached no other hub", self._link.hub_node_id[:10])
         self._link.control(LEAVING, {})
 
@@ -101,13 +107,13 @@ class _Attempt:
         self._registration: dict[str, Any] = {}
         self._failed = asyncio.Event()
 
-    async def run(self, ticket: Ticket) -> None:
+    async def run(self, ticket: Ticket, timeout: float) -> None:
         """Return when the attempt has failed. A success cancels the calling task."""
         link, connections = self._link, self._link.peer_connections
         token = connections.expect(self)
         try:
             # A search for the right address would replace the socket, and so end the present connection.
-            link.connector.dial(token, ticket, ATTEMPT_TIMEOUT, search=False, hub_link=True)
+            link.connector.dial(token, ticket, timeout, search=False, hub_link=True)
             await self._failed.wait()
         finally:
             if link.connector.cancel(token):

@@ -14,6 +14,7 @@ from broker import Will, connect
 from broker.hub.cluster import leaving, membership, storing
 from broker.hub.groups import presence
 from broker.protocol.ticket import Ticket
+from broker.spoke import moving
 from tests.redis.rig import partitioned
 from tests.redis.servers import DURABLE, RedisServer
 from tests.redis.test_membership import at, hubs, linked, others  # noqa: F401 - a fixture
@@ -93,6 +94,14 @@ def with_will(hub):
 async def recovered(hub):
     hub.route.mend()
     await until(lambda: not hub.router.topics.store.failure and not hub.router.leaving.not_ready_reason)
+
+
+async def test_a_spoke_moves_although_connecting_takes_longer_than_its_first_attempt(pair, monkeypatch):
+    monkeypatch.setattr(moving, "ATTEMPT_TIMEOUT", 0.0005)
+    cut, healthy = pair
+    async with at(cut) as spoke:
+        cut.route.refuse()
+        await until(lambda: spoke.hub_node_id == healthy.node_id, 3 * TIMEOUT)
 
 
 @pytest.mark.parametrize("fault", [Route.refuse, Route.hold])

@@ -128,6 +128,7 @@ class LeavingNotice(Component):
                 self._hubs = [hub for hub in self._members() if hub not in linked]
         if reason and not self.not_ready_reason:
             log.warning(reason)
+            self._notified.clear()  # spokes may still be dialling the unreachable hubs
         self.not_ready_reason = reason
         self._resting = {spoke: until for spoke, until in self._resting.items() if now < until}
         for session in self._sessions.values() if self._hubs else ():
