@@ -14,8 +14,10 @@ from broker.hub.cluster.secret import ClusterSecret
 from broker.hub.groups.coordinator_proxy import WINDOW_BYTES
 from broker.hub.store import redis as engine
 from broker.hub.store import shared_store
+from broker.hub.store.redis_scripts import LEASE_KEY
 from broker.protocol.ticket import Ticket
 from broker.protocol.topics.sequence_table import EVICTION_BATCH, MAX_CURRENT_SEQUENCES, MAX_IDLE_SEQUENCES
+from broker.redis import lease
 from tests.hub.store.contract import ANN, BOB, EPOCH
 from tests.redis.logs import appending, commit_elsewhere, event
 from tests.redis.rig import unsent_proxy_bytes
@@ -254,6 +256,20 @@ async def test_a_hub_that_a_publisher_has_left_stores_its_events_in_order(three,
             await take(live, 1)
             server.start()
             assert details(await take(log, 2)) == [["t.a", 1], ["t.b", 1]]
+
+
+async def test_a_coordinator_whose_lease_ended_early_stops_before_it_sees_later_events(
+    interchangeable, server, monkeypatch
+):
+    monkeypatch.setattr(lease, "TERM_SECONDS", 3600)  # so that no renewal tells it
+    async with interchangeable() as old, interchangeable() as new, connect(place(new)) as spoke:
+        former, store = old.router.topics.store, new.router.topics.store
+        assert former.term
+        server.client.delete(LEASE_KEY)  # as when Redis's clock steps forward
+        await until(lambda: store.term)
+        await spoke.publish("t", 1, confirm=True)
+        await until(lambda: "t" in former.topics and former.topics["t"].stored)
+        assert not former.term
 
 
 async def test_a_gossip_topic_has_the_same_events_at_every_hub(interchangeable):

@@ -35,6 +35,9 @@ T = TypeVar("T")
 
 POLL_INTERVAL: Final = 0.25
 """Seconds between attempts to acquire the lease, and between the leader's reports of its groups to the other hubs."""
+TERM_RECORD: Final = ("coordinator", "term")
+"""The (kind, key) of the record with which a leader begins. A lease can end early, as when Redis's clock steps, and
+this stops its holder before that sees, and so dispatches, any later event."""
 
 
 @asynccontextmanager
@@ -132,6 +135,7 @@ class _Election(StoreListener):
             self._store.set_term("")
 
     async def _begin(self, holding: asyncio.Task[None]) -> None:
+        self._store.put(*TERM_RECORD, self.lease.token)
         await self._read(lambda _: None)  # the hub now has the last records of the previous leader
         unfolded = await self._read(self._proxy.prepare_term())
         if self._holding is holding:
@@ -147,6 +151,8 @@ class _Election(StoreListener):
         return await answers.get()
 
     def on_updated(self, created: Sequence[str], records: Collection[tuple[str, str]]) -> None:
+        if self._store.term and TERM_RECORD in records:
+            self._step_down()
         if self._store.term and any(kind == MISSED_RECORDS for kind, _ in records):
             self._report_missed()
         if SETTINGS_RECORD in records:
