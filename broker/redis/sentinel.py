@@ -105,7 +105,9 @@ class Sentinels:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        await asyncio.gather(*(one.disconnect(nowait=True) for one in self._connections), return_exceptions=True)
+        with contextlib.suppress(TimeoutError):  # TLS needs a round trip to close, and the event loop may end next
+            async with asyncio.timeout(ANSWER_TIMEOUT):
+                await asyncio.gather(*(one.disconnect() for one in self._connections), return_exceptions=True)
 
     async def _poll(self) -> None:
         while True:
