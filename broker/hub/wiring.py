@@ -218,7 +218,7 @@ class HubRouter(Router):
             lambda patterns: [state.stored for state in topics.matching(patterns) if state.stored], rng,
         )  # fmt: skip
         topics.on_events_missed = history.record_gap
-        log = LogService(transport, sessions, topics, history, cluster, limits, metrics, scheduler, clock)
+        log = LogService(transport, sessions, topics, history, cluster, limits, metrics, scheduler)
         shared_roster = None
         if isinstance(topic_store, SharedStore):  # before the first commit, so that no spoke finds an unrecorded hub
             has_secret = config.cluster.secret is not None

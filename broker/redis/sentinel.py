@@ -32,7 +32,7 @@ Address = tuple[str, int]
 
 
 class _Answer(NamedTuple):
-    """What one sentinel knew of the primary, no earlier than the monotonic time ``asked_at``.
+    """One sentinel's view of the primary, which is no older than the monotonic time ``asked_at``.
 
     Attributes:
         epoch: Rises with each failover.

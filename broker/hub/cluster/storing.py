@@ -29,7 +29,7 @@ REPORT_LIFETIME: Final = 10.0
 MOVE_AFTER: Final = 5.0
 """Seconds for which another hub must have stored while this one could not, before it is sent spokes."""
 MOVE_AFTER_COMMON_OUTAGE: Final = 12.0
-"""The same if that hub could not store at first either. This one may take a reply timeout and a retry to follow it."""
+"""Seconds that replace `MOVE_AFTER` if both hubs had failed, since this one may need a timeout and a retry."""
 
 
 class StoreWatch(Component):

@@ -38,7 +38,6 @@ from broker.protocol.log.messages import (
 )
 from broker.protocol.topics.patterns import check_pattern
 from broker.protocol.topics.retention import any_durable
-from broker.runtime.clock import Clock
 from broker.transport import TOPICS, Transport
 
 __all__ = ["LogService"]
@@ -81,7 +80,6 @@ class LogService(Component, StoreListener):
         limits: NodeLimits,
         metrics: HubMetrics,
         scheduler: Scheduler,
-        clock: Clock,
     ) -> None:
         self._transport, self._sessions, self._topics, self._history = transport, sessions, topics, history
         self._cluster, self._limits, self._metrics, self._scheduler = cluster, limits, metrics, scheduler

@@ -74,10 +74,8 @@ class Policies:
 
     def warn_if_different(self, record: Mapping[str, Any]) -> None:
         """Warn about each setting that differs in the `record` of another hub on the same log."""
-        own, keys = (
-            self.record(),
-            {"keep": "topics.retention", "bytes": "store.bytes", "most_topics": "topics.max_topics"},
-        )
+        own = self.record()
+        keys = {"keep": "topics.retention", "bytes": "store.bytes", "most_topics": "topics.max_topics"}
         if different := [key for field, key in keys.items() if record.get(field, own[field]) != own[field]]:
             log.warning(
                 "another hub on this Redis has started with a different %s. The group coordinator deletes events by "

@@ -96,7 +96,7 @@ class Purge:
         self._pending: deque[tuple[StoredTopic, int]] = deque()
         """The topics that are still to be purged, each with the index at which the purge ends."""
         self._uncommitted: list[tuple[StoredTopic, int]] = []
-        """Those of them that need a second pass after the next commit."""
+        """The topics with uncommitted events, which need a second pass after the next commit."""
         self._purged: set[str] = set()
         self._events = self._bytes = self._unacknowledged = 0
         self.result: Future[dict[str, int]] = Future()

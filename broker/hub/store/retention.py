@@ -166,10 +166,8 @@ class Retention:
             if policy.until_acked and (topic.size > _byte_limit(topic) or self._protected_excess() > 0):
                 self.wake(URGENT_INTERVAL)
 
-    def on_measured(self, memory: RedisMemory | None) -> None:
-        """Adopt a measurement of Redis's memory. If that has failed (None), the last one stays in force."""
-        if memory is None:
-            return
+    def on_measured(self, memory: RedisMemory) -> None:
+        """Adopt a measurement of Redis's memory."""
         topics = self.consumption.count_filled()
         self._capacity = memory.capacity(stored=self._engine_bytes, max_bytes=self._max_bytes, topics=topics)
         self._full_at = self._engine_bytes + memory.limit - memory.used

@@ -56,7 +56,7 @@ NOTICE_INTERVAL: Final = 5.0
 LOG_INTERVAL: Final = 60.0
 """Minimum seconds between log warnings that publishers wait."""
 BEHIND: Final = "the hub's store is behind by more than store.waiting_bytes"
-NO_MEMORY: Final = "Redis has no room for more events (maxmemory); raise the limit, free its memory, or purge a topic"
+NO_MEMORY: Final = "Redis has too little free memory (maxmemory); raise the limit, free its memory, or purge a topic"
 REMEDY: Final = "start or add workers of a consumer group, raise the limit, or purge the topic"
 
 
