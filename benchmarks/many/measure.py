@@ -101,7 +101,8 @@ class _Round:
 
         await publisher.request({"do": "start"})
         await asyncio.sleep(interval * WINDOW_EVENTS)
-        result["delivery_cpu_us"] = cpu.lap()["all"] / (WINDOW_EVENTS * clients) * 1e6
+        idle_seconds = result["idle_cpu_percent"] / 100 * interval * WINDOW_EVENTS
+        result["delivery_cpu_us"] = (cpu.lap()["all"] - idle_seconds) / (WINDOW_EVENTS * clients) * 1e6
 
         hub.process.terminate()
         await asyncio.wait_for(hub.process.wait(), EXIT_TIMEOUT)

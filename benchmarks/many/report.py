@@ -20,7 +20,7 @@ LINES = {
     "Hub CPU time per client: first connect; coming back": "{connect_cpu_ms:.2f} ms; {back_cpu_ms:.2f} ms",
     "Hub memory per client: idle; after the restart": "{kib_per_client:.0f} KiB; {kib_per_client_after:.0f} KiB",
     "Idle hub, share of one core": "{idle_cpu_percent:.1f} %",
-    "Hub CPU time per delivery": "{delivery_cpu_us:.0f} µs",
+    "Hub CPU time per delivery, above idle": "{delivery_cpu_us:.0f} µs",
     "Delivery delay: p50; p99": "{delivery_p50_ms:.0f} ms; {delivery_p99_ms:.0f} ms",
     "Missed events": "{missing:,}",
     "Verdicts: complete; repaired; pending; unknown; lost": (

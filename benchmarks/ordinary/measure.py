@@ -83,6 +83,7 @@ def summarise(turns: Sequence[Figure]) -> Figure:
         for name in ("per_second", "p50_ms", "p99_ms", "wall_seconds"):
             summary[f"{name}_turns"] = values = [round(turn[name], 3) for turn in measured]
             summary[name] = median(values)
-        roles = measured[0]["cpu_us"]
-        summary["cpu_us"] = {role: round(median(turn["cpu_us"][role] for turn in measured), 2) for role in roles}
+        for name, digits in (("cpu_us", 2), ("switches", 4)):
+            roles = measured[0][name]
+            summary[name] = {role: round(median(turn[name][role] for turn in measured), digits) for role in roles}
     return summary | {"load": [round(one, 2) for one in os.getloadavg()]}

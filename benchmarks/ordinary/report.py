@@ -30,9 +30,12 @@ def tables(figures: Sequence[Figure]) -> Iterator[Table]:
     for name, row in rows.items():
         some = next(iter(row.values()))
         errors = [f"{NAMES[system]}: {text}" for system, one in row.items() if (text := describe_errors(one))]
-        results = [_result(row[system], row.get("ours")) if system in row else "" for system in systems]
-        unit = "per s" if some["result"] == RATE else "ms"
-        comparison.append((name, some["description"], unit, *results, "; ".join(errors) or "ok"))
+        lines = {some["result"]: (name, some["description"])}
+        if name.endswith("-paced"):
+            lines["p99_ms"] = ("", "Its 99th percentile")
+        for key, labels in lines.items():
+            results = [_result(key, row[system], row.get("ours")) if system in row else "" for system in systems]
+            comparison.append((*labels, "per s" if key == RATE else "ms", *results, "; ".join(errors) or "ok"))
         cpu.append((name, *(_cpu(row.get(system, {})) for system in systems)))
     title = f"Ordinary use on {next(iter(next(iter(rows.values())).values()))['loop']}"
     yield Table(title, ("Row", "Workload", "Unit", *names, "Delivery"), comparison)
@@ -43,9 +46,8 @@ def _number(value: float) -> str:
     return f"{float(f'{value:.3g}'):,.0f}" if value >= 100 else f"{value:.3g}"
 
 
-def _result(figure: Figure, ours: Figure | None) -> str:
+def _result(key: str, figure: Figure, ours: Figure | None) -> str:
     """Format a median. Ours has its range, and a peer's has our speed relative to it if both delivered everything."""
-    key = figure["result"]
     if key not in figure:
         return "failed"
     text, turns = _number(figure[key]), figure[f"{key}_turns"]

@@ -114,13 +114,18 @@ def first(turn: Turn, messages: int) -> Result:
         return time.monotonic() - began
 
     run_program(-1)  # writes the bytecode that an installed package has
-    server, before = CpuMeter(turn.server.pid), _children_cpu_seconds()
+    server_switches = turn.count_switches()["server"]
+    server, before = CpuMeter(turn.server.pid), resource.getrusage(resource.RUSAGE_CHILDREN)
     delays = [run_program(id) for id in range(messages)]
-    cpu_seconds = {"server": server.lap()["all"], "program": _children_cpu_seconds() - before}
-    stored = _read_back(turn, messages, 1).inboxes["subscriber"]
-    return _result(
-        Measurement(sum(delays), messages, cpu_seconds, {}, delays, True), count_errors(stored, 1, messages, 1)
-    )
+    after = resource.getrusage(resource.RUSAGE_CHILDREN)
+    program_seconds = after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
+    cpu_seconds = {"server": server.lap()["all"], "program": program_seconds}
+    switches = {
+        "server": turn.count_switches()["server"] - server_switches,
+        "program": after.ru_nvcsw - before.ru_nvcsw,
+    }
+    measured = Measurement(sum(delays), messages, cpu_seconds, switches, {}, delays, True)
+    return _result(measured, count_errors(_read_back(turn, messages, 1).inboxes["subscriber"], 1, messages, 1))
 
 
 def _topics(count: int, publisher: int = 0) -> list[str]:
@@ -145,17 +150,13 @@ def _read_back(turn: Turn, messages: int, topics: int) -> Measurement:
     return turn.measure([], [turn.spawn("subscriber", partial(roles.replay, pattern=_pattern(topics)))], messages)
 
 
-def _children_cpu_seconds() -> float:
-    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
-    return usage.ru_utime + usage.ru_stime
-
-
 def _result(measured: Measurement, errors: dict[str, int]) -> Result:
     return {
         "per_second": measured.received / measured.seconds,
         "p50_ms": percentile(measured.delays, 50) * 1e3,
         "p99_ms": percentile(measured.delays, 99) * 1e3,
         "cpu_us": {role: seconds / max(measured.received, 1) * 1e6 for role, seconds in measured.cpu_seconds.items()},
+        "switches": {role: count / max(measured.received, 1) for role, count in measured.switches.items()},
         **errors,
         "failures": [] if measured.is_complete else ["timed out"],
     }

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 import time
+from collections import Counter
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 from multiprocessing.connection import wait
 from pathlib import Path
@@ -24,6 +26,7 @@ POLL_SECONDS = 0.01
 SETTLE_SECONDS = 0.1
 """The wait before a measurement, for connections to fall idle, and after it, for duplicates to arrive."""
 COLLECT_TIMEOUT = 30.0
+VOLUNTARY_SWITCHES = re.compile(r"^voluntary_ctxt_switches:\s+(\d+)", re.MULTILINE)
 READY_LINES = ("Server is ready", "Ready to accept connections")
 """What nats-server and redis-server log once they have loaded their data."""
 
@@ -35,6 +38,8 @@ class Measurement(NamedTuple):
     received: int
     cpu_seconds: dict[str, float]
     """By role, including ``server``."""
+    switches: dict[str, int]
+    """Voluntary context switches by role: how often its threads went to sleep."""
     inboxes: dict[str, list[list[int]]]
     """The ids in each inbox, by role."""
     delays: list[float]
@@ -107,6 +112,7 @@ class Turn:
         self.wait_until_ready()
         time.sleep(SETTLE_SECONDS)
         everyone = self._participants
+        switches_before = self.count_switches()
         meters = [("server", CpuMeter(self.server.pid)), *((one.name, CpuMeter(one.pid)) for one in everyone)]
         began = time.monotonic()
         for one in everyone:
@@ -119,6 +125,7 @@ class Turn:
         cpu_seconds: dict[str, float] = {}
         for name, meter in meters:
             cpu_seconds[name] = cpu_seconds.get(name, 0) + meter.lap()["all"]
+        switches = {name: count - switches_before[name] for name, count in self.count_switches().items()}
         time.sleep(SETTLE_SECONDS)
         inboxes: dict[str, list[list[int]]] = {}
         delays: list[float] = []
@@ -127,7 +134,16 @@ class Turn:
             inboxes.setdefault(one.name, []).extend(records.inboxes)
             delays += records.delays
         self._kill_participants()
-        return Measurement(ended - began, received, cpu_seconds, inboxes, delays, is_complete)
+        return Measurement(ended - began, received, cpu_seconds, switches, inboxes, delays, is_complete)
+
+    def count_switches(self) -> Counter[str]:
+        """Return the voluntary context switches of all living threads so far, by role."""
+        counts = Counter[str]()
+        for name, pid in (("server", self.server.pid), *((one.name, one.pid) for one in self._participants)):
+            for thread in Path(f"/proc/{pid}/task").iterdir():
+                with suppress(OSError):  # the thread has ended meanwhile
+                    counts[name] += int(VOLUNTARY_SWITCHES.findall((thread / "status").read_text())[0])
+        return counts
 
     def _wait(self, condition: Callable[[], Any]) -> bool:
         """Wait for ``condition``, and return False at the deadline. Raise RuntimeError if a process exits."""

@@ -28,7 +28,7 @@ def test_each_id_must_arrive_once_and_in_order_for_its_publisher_and_topic(ids, 
 
 def result(system, key, *values, missing=0):
     clean = {"per_second": 1, "p50_ms": 1, "p99_ms": 1, "wall_seconds": 1, "doubled": 0, "faults": 0, "failures": []}
-    turns = [clean | {key: value, "missing": missing, "cpu_us": {"server": value}} for value in values]
+    turns = [clean | {key: value, "missing": missing, "cpu_us": {"server": value}, "switches": {}} for value in values]
     row = {"figure": "ordinary", "row": key, "description": "", "result": key, "loop": "asyncio", "system": system}
     return row | summarise(turns or [{"failures": ["the server exited"]}])
 
