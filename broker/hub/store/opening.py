@@ -103,8 +103,11 @@ def _create_sqlite_engine(directory: Path) -> StoreEngine:
 
 
 async def wait_until_stored(store: TopicStore) -> None:
-    """Wait until the store has committed everything given to it so far, for at most `FINAL_COMMIT_TIMEOUT`. Return
-    immediately if the store is failing or not persistent."""
+    """Wait until the store of a stopping hub has committed everything, for at most `FINAL_COMMIT_TIMEOUT`.
+
+    Return immediately if the store is failing or not persistent. Events that still arrive are not gathered.
+    """
+    store.gathers = False
     if store.persistent and not store.failure:
         done = asyncio.Event()
         store.when_stored(done.set)
