@@ -264,7 +264,7 @@ def _metrics() -> HubMetrics:
     return HubMetrics("fuzz", topic_labels=2, operation_labels=2, gauges=cast("Any", HubGauges))
 
 
-def router_on(endpoint: Any, config: HubConfig, clock: ManualClock) -> HubRouter:
+def router_on(endpoint: Any, config: HubConfig, clock: ManualClock, **options: Any) -> HubRouter:
     """Build a complete hub router on a fake endpoint, with a fixed random seed."""
     rng = Random(0)
     return HubRouter(
@@ -277,6 +277,7 @@ def router_on(endpoint: Any, config: HubConfig, clock: ManualClock) -> HubRouter
         rng=rng,
         sign=lambda _message: bytes(64),
         ticket=lambda secret: Ticket(NODES[0], secret=secret),
+        **options,
     )
 
 

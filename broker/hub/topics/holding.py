@@ -63,6 +63,8 @@ REMEDY: Final = "start or add workers of a consumer group, raise the limit, or p
 class Throttle(Protocol):
     """Delays incoming events for lack of outgoing bandwidth. gossip/throttle.py implements it."""
 
+    is_direct: bool
+
     @property
     def waiting(self) -> Container[str]:
         """The publishers whose events must all pass through `ingest`, to stay in order."""

@@ -89,7 +89,7 @@ class SharedTopics(Topics):
         """Deliver consecutive events that were published at another hub."""
         if len(state.pending) > state.replicated:  # only the last pending events count as this hub's own
             self.lagging.flush_topic(state)
-        self._ingress.extend(state, publisher, epoch, seq, frames, replicated=True)
+        self.ring_ingress.extend(state, publisher, epoch, seq, frames, replicated=True)
 
     def on_publisher_head(self, peer: int, publisher: str, head: ProgressMessage) -> None:
         state, key = self.by_name.get(head.topic), (publisher, head.epoch)
