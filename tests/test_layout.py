@@ -193,7 +193,7 @@ def test_importing_the_package_does_not_load_the_hub() -> None:
 
 
 def test_the_command_line_loads_the_hub_only_for_commands_that_need_it() -> None:
-    look = "import sys, broker.cli.app; print(*sys.modules)"
+    look = "import sys, broker.cli.app; broker.cli.app.build_app(); print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", look], cwd=ROOT, check=True, capture_output=True, text=True).stdout
     assert "broker.cli.store" in loaded.split()
     assert {"broker.hub", "aiohttp"}.isdisjoint(loaded.split())

@@ -21,6 +21,7 @@ def main(args: Sequence[str] | None = None) -> int:
     from broker.cli import app
 
     if owns_process:
+        app.build_app(*args[:1])  # imports the command
         gc.freeze()
         gc.enable()
     return app.main(args)

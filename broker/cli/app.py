@@ -11,42 +11,20 @@ import os
 import sys
 import traceback
 from collections.abc import Sequence
+from importlib import import_module
 from typing import Annotated, Any
 
 import typer
 from rich.console import Console
 
-from broker.cli import (
-    admit,
-    bench,
-    bridge,
-    call,
-    check,
-    demo,
-    doctor,
-    group,
-    hub,
-    key,
-    lab,
-    ls,
-    monitoring,
-    pub,
-    purge,
-    relay,
-    serve,
-    store,
-    sub,
-    ticket,
-)
 from broker.cli.conversions import ConvertingCommand
 from broker.cli.image import Command
 from broker.cli.output import error_lines, print_stderr
 from broker.cli.running import INTERRUPTED
 from broker.cli.usage import ParserError, describe_usage_error
 from broker.errors import BrokerError, CallError, CallTimeout, HubAway, Refused
-from broker.version import VERSION
 
-__all__ = ["app", "main"]
+__all__ = ["build_app", "main"]
 
 TIMED_OUT = 3
 ADVICE = {
@@ -63,22 +41,25 @@ COMMANDS_WITH_TIMEOUT = ("call", "pub")
 
 HELP = {"help_option_names": ["-h", "--help"]}
 
-app = typer.Typer(
-    name="broker",
-    help="Run and use a message hub for RPC, publish/subscribe and work queues. Try `broker demo`.",
-    no_args_is_help=True,
-    pretty_exceptions_enable=False,
-    context_settings=HELP,
-)
+PANELS = {
+    **dict.fromkeys(("hub", "relay", "demo", "serve", "bridge"), "Run"),
+    **dict.fromkeys(("call", "pub", "sub", "ls"), "Use"),
+    **dict.fromkeys(("group", "purge", "invite", "ban", "unban", "kick"), "Administer"),
+    **dict.fromkeys(("bench", "check", "doctor", "monitoring", "store", "key", "ticket", "lab"), "Tools"),
+}
+"""The commands, each with its section of the help."""
+MODULES = dict.fromkeys(("invite", "ban", "unban", "kick"), "admit")
+"""The modules that do not have the name of their command."""
 
 
 def _version(value: bool) -> None:
     if value:
+        from broker.version import VERSION
+
         sys.stdout.write(f"broker {VERSION}\n")
         raise typer.Exit
 
 
-@app.callback()
 def root(
     _: Annotated[
         bool, typer.Option("--version", callback=_version, is_eager=True, help="Show the version and exit.")
@@ -87,50 +68,45 @@ def root(
     """Declare the options that come before the command name."""
 
 
-# The options of `hub` and `relay` are config keys, so the config loader reads their variables. The variables of other
-# commands are BROKER_<COMMAND>_<OPTION>.
-app.command(cls=ConvertingCommand, rich_help_panel="Run", context_settings=HELP)(hub.hub)
-app.command(cls=ConvertingCommand, rich_help_panel="Run", context_settings=HELP)(relay.relay)
-for command, panel in (
-    (demo.demo, "Run"),
-    (serve.serve, "Run"),
-    (bridge.bridge, "Run"),
-    (call.call, "Use"),
-    (pub.pub, "Use"),
-    (sub.sub, "Use"),
-    (ls.ls, "Use"),
-    (group.group, "Administer"),
-    (purge.purge, "Administer"),
-    (admit.invite, "Administer"),
-    (admit.ban, "Administer"),
-    (admit.unban, "Administer"),
-    (admit.kick, "Administer"),
-    (bench.bench, "Tools"),
-    (check.check, "Tools"),
-    (doctor.doctor, "Tools"),
-    (monitoring.monitoring, "Tools"),
-    (store.store, "Tools"),
-):
-    settings = {"auto_envvar_prefix": f"BROKER_{command.__name__.upper()}", **HELP}
-    app.command(cls=Command, rich_help_panel=panel, context_settings=settings)(command)
-# The old name of `broker group`.
-app.command("name", cls=ConvertingCommand, hidden=True, context_settings={"auto_envvar_prefix": "BROKER_NAME", **HELP})(
-    group.group
-)
-for registered in (*key.app.registered_commands, *ticket.app.registered_commands):
-    registered.cls = ConvertingCommand
-app.add_typer(key.app, rich_help_panel="Tools")
-app.add_typer(ticket.app, rich_help_panel="Tools")
-for registered in lab.app.registered_commands:
-    registered.cls = Command
-app.add_typer(lab.app, rich_help_panel="Tools")
+def build_app(command: str | None = None) -> typer.Typer:
+    """Assemble the command line. If ``command`` is a known name, the other commands are not even imported."""
+    app = typer.Typer(
+        name="broker",
+        help="Run and use a message hub for RPC, publish/subscribe and work queues. Try `broker demo`.",
+        callback=root,
+        no_args_is_help=True,
+        pretty_exceptions_enable=False,
+        context_settings={"obj": build_app, **HELP},  # variables.py needs the options of all commands
+    )
+    for name in [command] if command in PANELS else PANELS:
+        module, panel = import_module(f"broker.cli.{MODULES.get(name, name)}"), PANELS[name]
+        if name in ("key", "ticket", "lab"):
+            for registered in module.app.registered_commands:
+                registered.cls = Command if name == "lab" else ConvertingCommand
+            app.add_typer(module.app, rich_help_panel=panel)
+        elif name in ("hub", "relay"):  # their options are config keys, so the config loader reads their variables
+            app.command(cls=ConvertingCommand, rich_help_panel=panel, context_settings=HELP)(getattr(module, name))
+        else:
+            settings = {"auto_envvar_prefix": f"BROKER_{name.upper()}", **HELP}
+            app.command(cls=Command, rich_help_panel=panel, context_settings=settings)(getattr(module, name))
+        if name == "group":  # under its old name too
+            settings = {"auto_envvar_prefix": "BROKER_NAME", **HELP}
+            app.command("name", cls=ConvertingCommand, hidden=True, context_settings=settings)(module.group)
+    return app
+
+
+def __getattr__(name: str) -> typer.Typer:
+    """Provide ``app``, the command line with all commands."""
+    if name == "app":
+        return build_app()
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
 def main(args: Sequence[str] | None = None) -> int:
     """Run a ``broker`` command line, by default that of this process, and return its exit status."""
     args = list(sys.argv[1:] if args is None else args)
     try:
-        status = app(args=list(args), prog_name="broker", standalone_mode=False)
+        status = build_app(*args[:1])(args=list(args), prog_name="broker", standalone_mode=False)
         sys.stdout.flush()
         return status if isinstance(status, int) else 0
     except BaseException as error:

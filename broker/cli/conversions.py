@@ -13,7 +13,6 @@ from typing import Any, Final, get_type_hints
 import typer
 
 from broker.cli.options import CommandWithOldFlags
-from broker.config.paths import expand_home
 from broker.protocol.units import parse_duration, parse_size
 
 __all__ = ["ConvertingCommand"]
@@ -46,5 +45,7 @@ class ConvertingCommand(CommandWithOldFlags):
         ):  # text is passed on as it is
             return str(parse(text)).removesuffix(".0")
         if text.startswith("~") and get_type_hints(self.callback).get(option.name) in (Path, Path | None):
+            from broker.config.paths import expand_home
+
             return str(expand_home(Path(text)))
         return text

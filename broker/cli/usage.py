@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Any
 
 import typer
-from pydantic import ValidationError
+from pydantic_core import ValidationError
 
 __all__ = ["ParserError", "describe_usage_error"]
 

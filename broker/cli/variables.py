@@ -12,6 +12,8 @@ import re
 from collections.abc import Iterator
 from typing import Any, Final
 
+import typer
+
 from broker.config import ENVIRONMENT_PREFIX, HubConfig, describe_keys
 from broker.config.loading import spellings
 
@@ -28,6 +30,9 @@ MIN_SIMILARITY: Final = 0.75
 
 def warn_of_mistyped_variables(context: Any) -> None:
     """Log a warning for each variable that no command reads, but that resembles one. ``context`` is typer's."""
+    given = {one for one in os.environ if one.upper().startswith(ENVIRONMENT_PREFIX)}.difference(OTHER_VARIABLES)
+    if not given:  # the rest loads every command
+        return
     from broker.relay_server import RELAY_PREFIX, RelayConfig
 
     settings = [
@@ -36,11 +41,9 @@ def warn_of_mistyped_variables(context: Any) -> None:
         for one in describe_keys(model, prefix)
         for spelling in spellings(model, one.key)
     ]
-    known = [*settings, *OTHER_VARIABLES, *_option_variables(context.find_root().command)]
-    for variable, value in sorted(os.environ.items()):
-        if not variable.upper().startswith(ENVIRONMENT_PREFIX) or variable in known:
-            continue
-        if KUBERNETES_SERVICE.fullmatch(variable) or value.startswith(("tcp://", "udp://")):
+    known = [*settings, *OTHER_VARIABLES, *_option_variables(typer.main.get_command(context.obj()))]
+    for variable in sorted(given.difference(known)):
+        if KUBERNETES_SERVICE.fullmatch(variable) or os.environ[variable].startswith(("tcp://", "udp://")):
             continue
         if (meant := _closest(variable, settings, known)) is not None:
             log.warning("%s is not a setting, so it is ignored; did you mean %s?", variable, meant)
