@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from broker.protocol.codec import Message
 from broker.protocol.groups.messages import key_of
 from broker.protocol.headers import event_headers
-from broker.protocol.values import convert_to
+from broker.runtime.user_types import convert_to
 
 __all__ = ["Event"]
 

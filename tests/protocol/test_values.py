@@ -17,7 +17,8 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from broker.protocol import values
 from broker.protocol.codec import encode
-from broker.protocol.values import convert_to, dumps, loads
+from broker.protocol.values import dumps, loads
+from broker.runtime.user_types import convert_to
 from tests.protocol.test_codec import json, nested
 
 

@@ -13,7 +13,7 @@ topics/inherited.py derives from the reports what subscribers are told.
 from __future__ import annotations
 
 import logging
-from dataclasses import dataclass, field, replace
+from dataclasses import field, replace
 from typing import Any, Literal
 
 from broker.errors import FrameError, TopicError
@@ -31,7 +31,6 @@ __all__ = ["HistoryExchange"]
 log = logging.getLogger("broker.hub")
 
 
-@dataclass(frozen=True)
 class _HistoryMessage(Schema):
     """One message of the ``hub.history`` exchange, by which two hubs tell each other on which topics they may lack past
     events.

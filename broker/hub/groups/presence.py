@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
-from dataclasses import dataclass
 from functools import partial
 from typing import Annotated, Any, Final
 
@@ -76,7 +75,6 @@ TIMED_OUT: Final = "idle timeout"
 """The start of the close reason that all transports give for a connection that timed out."""
 
 
-@dataclass(frozen=True)
 class _HubPresenceMessage(Schema):
     """The message with which a hub asks whether a spoke has moved to another, if either does not share presence.
 

@@ -12,14 +12,14 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, Literal, Protocol, TypeVar
 
-from pydantic import ValidationError
+from pydantic_core import ValidationError
 
 from broker.hub.cluster_state import Cluster
 from broker.hub.reports.roster import Subscriber
 from broker.hub.store.shared_store import SharedStore
 from broker.hub.store.topic_store import StoreListener
 from broker.protocol.reports.positions import MAX_AGE, Received
-from broker.protocol.values import type_adapter
+from broker.protocol.schema import validator
 from broker.runtime.clock import Clock
 
 __all__ = ["SharedRoster", "SubscriberRecord"]
@@ -172,7 +172,7 @@ class SharedRoster(StoreListener):
 
     def _read(self, hub: str, node_id: str, schema: Callable[..., T]) -> T | None:
         try:
-            record: T = type_adapter(schema).validate_json(self._store.record((KIND, f"{hub} {node_id}")) or b"")
+            record: T = validator(schema).validate_json(self._store.record((KIND, f"{hub} {node_id}")) or b"")
         except ValidationError:
             return None
         return record

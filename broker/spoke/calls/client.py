@@ -28,11 +28,11 @@ from broker.errors import (
 )
 from broker.protocol.calls import caller
 from broker.protocol.codec import request_id_of
-from broker.protocol.values import convert_to
 from broker.protocol.wire import CALL_HEADERS, PROBE_REQUEST
 from broker.runtime.clock import Alarm
 from broker.runtime.loop import batch_writes, push
 from broker.runtime.owner_loop import OwnerLoop
+from broker.runtime.user_types import convert_to
 from broker.spoke.calls.server import RunningHandler
 from broker.spoke.component import Component, ConnectedHub
 from broker.spoke.link.link import Link

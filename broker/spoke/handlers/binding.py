@@ -10,15 +10,17 @@ import dataclasses
 import inspect
 import logging
 import re
+import sys
 from collections.abc import Callable
 from inspect import Parameter, Signature
 from types import SimpleNamespace
 from typing import Any, get_origin, get_type_hints, is_typeddict
 
-from pydantic import BaseModel, PydanticUserError, TypeAdapter, ValidationError
+from pydantic_core import ValidationError
 
 from broker.events import Event
 from broker.protocol.values import describe_validation_error, validate_value
+from broker.runtime.user_types import IMPORT_LOCK
 from broker.spoke.handlers.call import Call
 from broker.spoke.handlers.decorators import is_decorated, passes_arguments_on
 from broker.spoke.handlers.function import HandlerFunction
@@ -123,11 +125,16 @@ def _payload_reader(function: HandlerFunction, parameter: Parameter, hint: Any) 
             log.warning(message, function.name, parameter.name, hint)
         return None
     name = " or ".join(kind.__name__ for kind in kinds)
-    try:
-        adapter: TypeAdapter[Any] = TypeAdapter(hint)
-    except PydanticUserError:
-        log.warning("%s: %s gets the Event, because %s cannot be built from JSON", function.name, parameter.name, name)
-        return None
+    with IMPORT_LOCK:
+        from pydantic import PydanticUserError, TypeAdapter
+
+        try:
+            adapter: TypeAdapter[Any] = TypeAdapter(hint)
+        except PydanticUserError:
+            log.warning(
+                "%s: %s gets the Event, because %s cannot be built from JSON", function.name, parameter.name, name
+            )
+            return None
 
     def read(event: Event) -> Any:
         try:
@@ -143,7 +150,8 @@ def _is_model(kind: Any) -> bool:
     identity in it."""
     if not isinstance(kind, type) or issubclass(kind, Call | Event):
         return False
-    return issubclass(kind, BaseModel) or dataclasses.is_dataclass(kind)
+    base_model = getattr(sys.modules.get("pydantic.main"), "BaseModel", ())  # no model exists before it is loaded
+    return issubclass(kind, base_model) or dataclasses.is_dataclass(kind)
 
 
 def _resolve(function: HandlerFunction, parameter: Parameter) -> Any:

@@ -1,0 +1,44 @@
+"""Loads pydantic when a program first uses a type of its own (docs/decisions/0043)."""
+
+from __future__ import annotations
+
+import os
+import threading
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+
+from pydantic_core import ValidationError
+
+from broker.protocol.values import describe_validation_error, validate_value
+
+if TYPE_CHECKING:
+    from pydantic import TypeAdapter
+
+__all__ = ["IMPORT_LOCK", "convert_to"]
+
+T = TypeVar("T")
+
+IMPORT_LOCK: Final = threading.RLock()
+"""Held while pydantic is imported or builds a schema, which imports more of it.
+
+A fork waits for this lock. Otherwise the child would wait for ever for a half-imported module.
+"""
+os.register_at_fork(before=IMPORT_LOCK.acquire, after_in_parent=IMPORT_LOCK.release, after_in_child=IMPORT_LOCK.release)
+
+
+def convert_to(kind: type[T], value: Any) -> T:
+    """Convert a decoded JSON value to ``kind``, which may be any type that pydantic supports. Raises ValueError."""
+    try:
+        return cast("T", validate_value(_type_adapter(cast("Any", kind)), value))
+    except ValidationError as error:
+        name = getattr(kind, "__name__", None) or str(kind)
+        raise ValueError(f"{value!r:.60} is not a valid {name}: {describe_validation_error(error)}") from None
+
+
+@lru_cache(maxsize=1_024)
+def _type_adapter(kind: Any) -> TypeAdapter[Any]:
+    """Return a cached pydantic adapter for a type. Creating one takes a thousand times as long as using it."""
+    with IMPORT_LOCK:
+        from pydantic import TypeAdapter
+
+        return TypeAdapter(kind)
