@@ -1,11 +1,9 @@
-"""The number of Python function calls that an event costs the hub, which must not grow or depend on the subscribers.
+"""The number of Python function calls that an event costs the hub does not depend on the subscribers.
 
-These tests use an endpoint without a network (tests/fuzz/endpoint.py). `make bench ARGS=cost` measures time.
+The endpoint has no network (tests/fuzz/endpoint.py). `make budget` limits the number itself.
 """
 
 from __future__ import annotations
-
-import pytest
 
 from broker.config import HubConfig
 from broker.protocol.codec import encode
@@ -15,8 +13,6 @@ from tests.fuzz.endpoint import FakeEndpoint
 from tests.fuzz.hub import router_on
 
 BATCH = 16
-MAX_CALLS_PER_EVENT = 9.5
-"""Functions an event, in batches of BATCH with their acknowledgement. Measured: 9.0, of which 6 run for each event."""
 PUBLISHER = 1
 
 
@@ -50,14 +46,6 @@ async def calls_per_batch(subscribers: int) -> int:
         router.stop()
 
 
-@pytest.fixture
-async def functions() -> dict[int, int]:
-    return {subscribers: await calls_per_batch(subscribers) for subscribers in (1, 10, 100)}
-
-
-async def test_the_work_in_python_does_not_depend_on_the_number_of_subscribers(functions: dict[int, int]) -> None:
+async def test_the_work_in_python_does_not_depend_on_the_number_of_subscribers() -> None:
+    functions = {subscribers: await calls_per_batch(subscribers) for subscribers in (1, 10, 100)}
     assert len(set(functions.values())) == 1, functions
-
-
-async def test_function_calls_per_event_stay_within_the_limit(functions: dict[int, int]) -> None:
-    assert functions[10] / BATCH <= MAX_CALLS_PER_EVENT
