@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging  # noqa: F401 - so that a fork takes its lock, which imports need, only after IMPORT_LOCK
 import os
 import threading
 from functools import lru_cache

@@ -14,15 +14,14 @@ from broker.protocol.messages import AckMessage
 
 async def main():
     received = asyncio.Queue()
-    async with broker.connect(sys.argv[1]) as spoke:
+    async with broker.connect(sys.argv[1]) as spoke, spoke.subscribe("news") as news:
         @spoke.on("news")
         async def on_news(event: broker.Event):
             received.put_nowait(event)
 
-        news = await spoke.subscribe("news")
         await spoke.publish("news", datetime.timedelta(days=1))
         await spoke.flush()
-        print((await anext(news)).detail, (await received.get()).detail, bool(await spoke.call("hub.spokes")))
+        print((await anext(aiter(news))).detail, (await received.get()).detail, bool(await spoke.call("hub.spokes")))
 
 asyncio.run(main())
 with contextlib.suppress(broker.errors.FrameError):
@@ -39,7 +38,7 @@ class Order:
 
 def take(order: Order) -> None: ...
 def read(): broker.Event("orders", {"id": 1}, {}).read(Order)
-def offer(): broker.Spoke().operation(id="orders.take")(take)
+def offer(): broker.Spoke().operation(take)
 def listen(): broker.Spoke().on("orders")(take)
 """
 
@@ -68,7 +67,7 @@ print(os.wait()[1])
 def output_of(program, *args):
     command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", program, *args]
     done = subprocess.run(command, capture_output=True, text=True, timeout=50)
-    assert (done.returncode, done.stderr) == (0, "")
+    assert (done.returncode, done.stderr) == (0, ""), done.stderr
     return done.stdout.split()
 
 
