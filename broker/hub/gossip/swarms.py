@@ -406,6 +406,9 @@ class SwarmManager(Component):
         """Yield each topic that uses gossip or could move to it, with the object that chooses its delivery mode and
         with its current traffic."""
         enough = len(self.directory.peers.sessions) >= MIN_SUBSCRIBERS
+        match = self.topics.subscriptions.match
+        if not (self.by_topic or (enough and any(len(match(topic)) >= MIN_SUBSCRIBERS for topic in rates))):
+            return  # none can move, and weighing a thousand busy topics would hold up their events
         for topic, events in rates.items():
             state = self.topics.by_name[topic]
             if (swarm := self.by_topic.get(topic)) is not None:
@@ -421,9 +424,8 @@ class SwarmManager(Component):
                 selector = ModeSelector("auto", self._budget)
             else:
                 continue
-            subscribers = self.topics.subscriptions.match(topic)
             capable = sum(
-                self.directory.is_managed(peer) and self.directory.may_join(peer, topic) for peer in subscribers
+                self.directory.is_managed(peer) and self.directory.may_join(peer, topic) for peer in match(topic)
             )
             size = state.ring.bytes / max(len(state.ring), 1)
             yield topic, selector, TopicLoad(subscribers=capable, events=events, bytes=events * size)

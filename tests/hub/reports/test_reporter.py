@@ -11,7 +11,7 @@ from broker import Published, Spoke, SpokeOptions
 from broker.errors import OperationNotFound
 from broker.protocol.codec import encode
 from broker.protocol.reports.message import MAX_ROWS, REPORTS, SubscriberReport
-from broker.protocol.reports.tally import MAX_REPORT_BURST, QUIET_DELAY
+from broker.protocol.reports.tally import MAX_CHECK_INTERVAL, MAX_REPORT_BURST, QUIET_DELAY
 from broker.protocol.ticket import Ticket
 from broker.protocol.wire import BEGIN
 from broker.spoke.link.network import BoundTransport
@@ -87,6 +87,27 @@ async def test_under_steady_load_there_is_a_report_every_few_seconds(gap):
         assert 60 / max(reporter.INTERVAL) - 2 <= len(hub.reports()) <= 60 / min(reporter.INTERVAL) + MAX_REPORT_BURST
         hub.run(max(reporter.INTERVAL))
         assert sum(row.counts.stream_events for report in hub.reports() for row in report.sequences) == seq
+
+
+@pytest.mark.parametrize("events", [30, 90, 170])
+async def test_a_report_soon_follows_a_long_burst(events):
+    async with a_subscriber() as hub:
+        for seq in range(1, events + 1):
+            hub.events(seq)
+            hub.run(0.01)
+        hub.run(QUIET_DELAY + MAX_CHECK_INTERVAL)
+        assert [row.last for report in hub.reports() for row in report.sequences] == [events]
+
+
+async def test_while_events_flow_a_large_report_is_sent_in_parts():
+    async with a_subscriber() as hub:
+        for number in range(200):
+            hub.events(1, topic=f"t{number}")
+        for seq in range(1, 350):
+            hub.events(seq)
+            hub.run(0.01)
+        assert max(len(report.sequences) for report in hub.reports()) == reporter.PART_SEQUENCES
+        assert len({row.topic for report in hub.reports() for row in report.sequences}) == 201
 
 
 async def test_nothing_beyond_a_gap_is_claimed_until_the_gap_is_repaired_or_lost():
