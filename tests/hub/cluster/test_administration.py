@@ -177,6 +177,18 @@ async def test_receipts_cover_the_cluster_and_are_not_complete_without_a_hub(tmp
         assert (listed.returncode, listed.stderr.count("hub west is unreachable")) == (0, 1)
 
 
+async def test_receipts_for_a_range_need_its_last_event_at_another_hub_too(tmp_path):
+    async with east_and_west(tmp_path) as (east, west), connect(only(east)) as publisher:
+        async with connect(only(west), secret=ext.generate_secret()) as device, device.subscribe("news") as events:
+            await events.settle()
+            first = await publisher.publish("news", 1)
+            assert await publisher.receipts("news", first, timeout=TIMEOUT)
+        last = await publisher.publish("news", 2, confirm=True)
+        assert len((await publisher.receipts("news", first)).received) == 1
+        receipts = await publisher.receipts("news", first, last)
+        assert (len(receipts.subscribers), len(receipts.received), receipts.complete) == (1, 0, False)
+
+
 async def test_a_subscriber_that_was_offline_is_not_late_at_its_next_hub(tmp_path):
     secret = ext.generate_secret()
     async with east_and_west(tmp_path) as (east, west), connect(only(east)) as publisher:

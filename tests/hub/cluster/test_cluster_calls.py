@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from broker import Hub, keys
+from broker.config import AccessConfig
 from broker.errors import AccessDenied, ExecutionFailed, OperationNotFound
 from broker.protocol.codec import encode
 from broker.protocol.ticket import Ticket
@@ -112,6 +113,20 @@ async def test_the_callers_permissions_apply_and_only_hubs_announce_providers(tm
         for type in ("hub.offers", "call.returned"):
             spoke.send(type, {"spoke": 1, "operations": {"t.open": "query"}, "requestId": "1"})
             await spoke.receive("hub.error", code="ACCESS_DENIED")
+
+
+async def test_other_hubs_learn_that_a_provider_may_no_longer_offer_an_operation(tmp_path):
+    def offering(pattern):
+        return {"access": AccessConfig(default=["app"], scopes={"app": {"offer": [pattern]}})}
+
+    async with (
+        cluster(tmp_path, offering("t.>"), offering("t.>")) as (one, two),
+        a_peer(only(two), operations=("t.kept", "t.withdrawn")),
+    ):
+        await knows(one, "t.withdrawn")
+        two.reload(two.config.model_copy(update=offering("t.kept")))
+        await knows(one, "t.withdrawn", providers=0)
+        assert one.router.calls.count_providers("t.kept") == 1
 
 
 async def test_a_local_provider_wins_unless_it_is_busier(tmp_path):

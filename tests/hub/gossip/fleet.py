@@ -49,6 +49,11 @@ class Fleet:
             conn, "hub.register", name=str(conn), operations=[], protocol=1, capabilities=capabilities, **place
         )
 
+    def disconnect(self, conn: int) -> None:
+        self.endpoint.disconnect(conn)
+        self.router.closed(conn, None, "idle timeout", False)
+        self.router.batch_done(1)
+
     def send(self, conn: int, frames: list[bytes]) -> None:
         self.router.frames(conn, frames)
         self.router.batch_done(1)

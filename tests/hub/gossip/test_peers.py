@@ -4,6 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
+from broker.hub.gossip.peers import DISCONNECT_GRACE
+from broker.protocol import wire
+from tests.hub.gossip.fleet import Fleet, node
 from tests.hub.gossip.rig import GossipPeer, a_gossip_peer, gossip_peers
 from tests.rig import a_hub, until
 
@@ -58,3 +63,20 @@ async def test_a_spoke_that_claims_a_swarm_gets_the_peer_list_even_if_there_is_n
         x.request_peer_list()
         await answered(x)
         assert len(lists(x)) == 1, "once a connection"
+
+
+@pytest.mark.parametrize("returns_to", ["this hub", "another hub"])
+async def test_only_a_spoke_that_stays_away_is_removed_after_the_grace_period(returns_to: str) -> None:
+    fleet, returning, absent, listener = Fleet(), 1, 2, 50
+    fleet.connect(listener, wire.GOSSIP)
+    fleet.send_message(listener, "topic.swarm", topic="b", generation=1, joined=True)  # to be sent the whole list
+    fleet.disconnect(returning)
+    fleet.disconnect(absent)
+    fleet.run(1.0)
+    if returns_to == "this hub":
+        fleet.connect(returning, wire.GOSSIP)
+    else:
+        fleet.router.swarms.directory.peers.on_remote_peers(node(200), [node(returning)], [], False, fleet.clock.now)
+    fleet.run(DISCONNECT_GRACE + 1.0, step=1.0)
+    removed = [one for message in fleet.received(listener, "hub.peers") for one in message["detail"]["remove"]]
+    assert removed == [node(absent)]

@@ -69,6 +69,16 @@ async def test_a_legacy_spoke_is_invited_only_once_gossip_is_asked_for() -> None
     assert "mode" not in invitation
 
 
+async def test_the_hub_feeds_three_neighbours_in_a_swarm_that_began_on_standby() -> None:
+    fleet = Fleet()
+    fleet.stand_by()
+    children = {node(conn) for conn in MEMBERS if fleet.place(conn)["parent"] == fleet.endpoint.node_id}
+    assert len(children) == 3
+    assert set(fleet.swarm.peers) == children
+    fleet.burst()
+    assert set(fleet.swarm.peers) == children
+
+
 async def test_an_unused_standby_swarm_ends() -> None:
     fleet = Fleet()
     fleet.stand_by()

@@ -82,6 +82,17 @@ async def test_finished_topics_are_evicted_first_and_ruled_or_awaited_ones_last(
         assert row(hub)["lost"] == 0
 
 
+async def test_an_evicted_topic_gives_back_its_share_of_the_protected_bytes(tmp_path):
+    async with stage(data=tmp_path, topics={"max_topics": 2, **rules()}) as (hub, admin):
+        await publish(admin, padded([0]), "jobs.large")
+        await handle(admin, 1, "jobs.>")
+        assert MetricValues(hub)("store_protected_bytes") > len(PAD)
+        for topic in ("jobs.a", "jobs.b"):
+            await publish(admin, [0], topic)
+        await until(lambda: "jobs.large" not in hub.router.topics.store.topics)
+        assert 0 < MetricValues(hub)("store_protected_bytes") < len(PAD)
+
+
 async def test_protected_jobs_outlive_their_age_without_a_group_and_without_the_config(tmp_path, set_clock):
     async with stage(data=tmp_path, topics=rules(age=DAY)) as (hub, admin):
         await publish_apart(admin, range(3), "jobs.a")
