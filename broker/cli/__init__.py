@@ -24,4 +24,7 @@ def main(args: Sequence[str] | None = None) -> int:
         app.build_app(*args[:1])  # imports the command
         gc.freeze()
         gc.enable()
-    return app.main(args)
+    status = app.main(args)
+    if owns_process and args[:1] != ["serve"]:  # a served program may have objects to finalize
+        gc.freeze()  # for the modules that the command has loaded since
+    return status

@@ -286,6 +286,8 @@ def split_commas(values: list[str] | None) -> list[str]:
 
 def relay_urls(options: list[str] | None) -> tuple[str, ...]:
     """Return the normalised URLs of ``--relay``; each value may be a comma-separated list. Raises UsageError."""
+    if not options:  # the config models are slow to import
+        return ()
     from broker.config.values import relay_setting
 
     try:

@@ -1,4 +1,4 @@
-"""pydantic is loaded only for a program's own types, and loading it late is safe."""
+"""Programs and commands import only what they use, and loading pydantic late is safe."""
 
 import asyncio
 import subprocess
@@ -85,3 +85,11 @@ def test_a_child_that_is_forked_while_a_thread_loads_pydantic_can_use_it(use):
 @pytest.mark.slow
 def test_the_first_type_can_be_used_at_exit():
     assert output_of(FIRST_USES + "atexit.register(lambda: (read(), offer(), listen(), print('done')))") == ["done"]
+
+
+@pytest.mark.slow
+async def test_a_client_command_loads_neither_other_commands_nor_the_config():
+    program = "import sys, broker.cli; assert broker.cli.main() == 0; print(*sys.modules)"
+    async with a_hub() as hub:
+        loaded = await asyncio.to_thread(output_of, program, "pub", hub.ticket, "news", "1")
+    assert {"broker.cli.pub", "broker.cli.lab", "broker.config"}.intersection(loaded) == {"broker.cli.pub"}
