@@ -5,12 +5,15 @@ Every row has a line of its own, and all rows are measured at the same time. doc
 
 from __future__ import annotations
 
+import math
 import os
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
 import time
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -19,8 +22,8 @@ from typing import Annotated, Final, Literal
 
 import typer
 
-from benchmarks.line import FLOWS, Line
 from broker.errors import UsageError
+from broker.lab.access_link import AccessLink
 from broker.lab.authority import Authority
 from broker.lab.internet import Internet, Lan, Nat, sweep
 from broker.lab.network import check_privileges
@@ -31,6 +34,13 @@ ROUND_TRIP: Final = 0.05
 START_TIMEOUT: Final = 60.0
 MB_A_DAY: Final = 86_400 / 1e6
 """The megabytes a day that one byte a second makes."""
+FLOWS: Final = ("relay", "https", "discovery", "direct", "punching")
+"""The kinds of traffic: connections to a relay, short HTTPS requests to it, its address discovery over UDP, UDP to a
+public address of a peer, and UDP to a private one, which only hole punching sends."""
+ETHERNET_HEADER_BYTES: Final = 14
+IPV4: Final = b"\x08\x00"
+MAX_REQUEST_SECONDS: Final = 3.0
+"""A TCP connection that is used for no longer than this counts as an HTTPS request."""
 
 SPOKE: Final = """
 import asyncio, sys, broker
@@ -86,6 +96,45 @@ ROWS: Final = {
 }
 
 
+class Line(AccessLink):
+    """An access link that counts bytes by flow. The kernel has segmented its packets, as it does for a wire."""
+
+    def __init__(self, relay: str) -> None:
+        super().__init__(rtt=ROUND_TRIP, kbit=math.inf)
+        self._relay = socket.inet_aton(relay)
+        self._packets: list[tuple[float, str | frozenset[bytes], int]] = []
+
+    def rates(self, since: float, until: float) -> dict[str, float]:
+        """Return the bytes per second of each flow between two monotonic times: whole IPv4 packets, both directions."""
+        packets = list(self._packets)
+        first = {flow: at for at, flow, _ in reversed(packets)}
+        last = {flow: at for at, flow, _ in packets}
+        totals = Counter[str]()
+        for at, flow, size in packets:
+            if since <= at < until:
+                if not isinstance(flow, str):
+                    flow = "https" if last[flow] - first[flow] <= MAX_REQUEST_SECONDS else "relay"
+                totals[flow] += size
+        return {flow: totals[flow] / (until - since) for flow in FLOWS}
+
+    def _on_frame(self, frame: bytes) -> None:
+        if frame[ETHERNET_HEADER_BYTES - 2 : ETHERNET_HEADER_BYTES] != IPV4:
+            return
+        packet = frame[ETHERNET_HEADER_BYTES:]
+        protocol, source, destination = packet[9], packet[12:16], packet[16:20]
+        flow: str | frozenset[bytes]
+        if protocol == socket.IPPROTO_TCP:
+            ports = packet[(packet[0] & 0x0F) * 4 :]
+            flow = frozenset((source + ports[:2], destination + ports[2:4]))
+        elif protocol != socket.IPPROTO_UDP:
+            return  # the bridges' own IGMP, and ICMP errors, which the emulated routers make up
+        elif self._relay in (source, destination):
+            flow = "discovery"
+        else:
+            flow = "punching" if destination.startswith(bytes((192, 168))) else "direct"
+        self._packets.append((time.monotonic(), flow, len(packet)))
+
+
 class IdleLab:
     """A relay, and the hubs and spokes of some rows. :func:`idle_lab` creates it."""
 
@@ -113,9 +162,8 @@ class IdleLab:
         for hub in hubs:
             self.wait_for_log(hub, "hub1" if hub == "public" else "is reachable")
         for name, row in rows.items():
-            self.lans[name] = self.internet.add_lan(f"nat-{name}", row.nat, name)
-            line = Line(self.internet, f"nat-{name}", [self._relay], ROUND_TRIP)
-            self.lines[name] = self._cleanup.enter_context(line)
+            self.lines[name] = Line(self._relay)
+            self.lans[name] = self.internet.add_lan(f"nat-{name}", row.nat, name, link=self.lines[name])
             if row.hub is None:
                 self._start_hub(name, relay=True, metered=row.metered)
             else:

@@ -86,6 +86,10 @@ class AccessLink:
         if not self.is_down and way.busy_until - now <= self._queue:
             way.busy_until = max(way.busy_until, now) + len(frame) / self._bytes_per_second
             way.frames.append((way.busy_until + self._delay, frame))
+            self._on_frame(frame)
+
+    def _on_frame(self, frame: bytes) -> None:
+        """Do nothing; a subclass can count each frame that the link accepts. This runs in the link's thread."""
 
 
 def _create_device(name: str, cleanup: contextlib.ExitStack) -> int:

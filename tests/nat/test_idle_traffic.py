@@ -42,9 +42,9 @@ def test_idle_nodes_stay_within_their_traffic_budgets_and_recover_from_faults(tm
         assert {lab.state(name) for name in spokes} == {("direct", 1)}, logs()
 
         lab.lans["spoke-metered"].block_udp(lab.internet.address("nat-home"))
-        lab.lines["hub"].down = True
+        lab.lines["hub"].is_down = True
         time.sleep(OUTAGE)
-        lab.lines["hub"].down = False
+        lab.lines["hub"].is_down = False
 
         def metered_rates():
             return lab.lines["subscriber-metered"].rates(time.monotonic() - WINDOW, time.monotonic())
