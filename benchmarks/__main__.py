@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import importlib.util
 import os
+import subprocess
 import sys
 import tempfile
 from datetime import UTC, datetime
@@ -15,21 +16,24 @@ from typing import Annotated, Any
 import orjson
 import typer
 
-from benchmarks import durable, fleet, fleet_plot, selection, transports
+from benchmarks import fleet, fleet_plot, selection
+from benchmarks.build import check_same_build, warn_of_development_build
 from benchmarks.console import measure as measure_console
 from benchmarks.delivery import describe_errors
 from benchmarks.fleet_rows import BASIC_ROWS, ROWS
-from benchmarks.gossip import PARTS, GossipBench, build_bare
-from benchmarks.hub_cost import Bench
-from benchmarks.instructions import count_instructions
 from benchmarks.many import measure as many
 from benchmarks.ordinary import measure as ordinary
+from benchmarks.ordinary.report import TITLES
 from benchmarks.ordinary.rows import make_rows
-from benchmarks.processes import AGAINST_VARIABLE
+from benchmarks.ordinary.systems import SYSTEMS
+from benchmarks.processes import AGAINST_VARIABLE, KILL_WITH_PARENT
 from benchmarks.report import details, machine, markdown
 from benchmarks.selection import HEADLINE
-from benchmarks.servers import OURS, certificates, check_installed
+from benchmarks.servers import certificates, check_installed
 from benchmarks.thousand import measure as thousand
+from benchmarks.tuned import rows as tuned
+from benchmarks.tuned.gossip import build_bare
+from benchmarks.tuned.rows import GOSSIP_PARTS
 from broker.errors import UsageError
 
 RESULTS = Path(__file__).parent / "results"
@@ -40,7 +44,7 @@ FLEET_DEFAULTS = {
 }
 """The default rows, subscriber counts and systems of the fleet benchmarks. Without counts, each row has its own."""
 ALWAYS_SAVED = (HEADLINE, "thousand", "sweep")
-VERIFIED = ("ordinary", "many", "fleet", "thousand")
+VERIFIED = (*TITLES, "many", "fleet", "thousand")
 """The results whose delivery errors fail the run."""
 LOG_TAIL_CHARS = 6_000
 log = partial(print, file=sys.stderr, flush=True)
@@ -69,10 +73,12 @@ def main(
             metavar="[BENCHMARK]...",
             help=f"Benchmarks to run. Default: {', '.join(selection.DEFAULT)}. Only on request: "
             f"{', '.join(selection.ON_REQUEST)}. Parts of many: many-websocket, many-iroh. "
-            f"Rows of ordinary: {', '.join(make_rows())}.",
+            f"Rows of ordinary: {', '.join(make_rows())}. A row of any other table can be named too.",
         ),
     ] = None,
-    systems: Annotated[str, typer.Option(help="Comma-separated systems to compare.")] = "ours,nats,jetstream,redis",
+    systems: Annotated[
+        str, typer.Option(help=f"Comma-separated systems to compare: {', '.join(selection.SYSTEMS)}.")
+    ] = "ours,nats,jetstream,redis",
     loop: Annotated[
         str, typer.Option(help="Event loop of all clients in the ordinary rows: asyncio or uvloop.")
     ] = "asyncio",
@@ -103,7 +109,9 @@ def main(
     gossip_cost: Annotated[
         str, typer.Option(help="Numbers of spokes for measuring the hub's cost of gossip.")
     ] = "10,50,200",
-    gossip_parts: Annotated[str, typer.Option(help="Comma-separated parts of the gossip benchmark.")] = ",".join(PARTS),
+    gossip_parts: Annotated[str, typer.Option(help="Comma-separated parts of the gossip benchmark.")] = ",".join(
+        GOSSIP_PARTS
+    ),
     fleet_rows: Annotated[
         str,
         typer.Option(
@@ -132,15 +140,23 @@ def main(
     parts, names = gossip_parts.split(","), systems.split(",")
     try:
         rows = make_rows(_numbers(inflight), _numbers(subscribers or "100"), processes)
+        rows.update(tuned.hub_rows(_numbers(subscribers or "10,100"), processes, spokes or 1_000))
+        rows.update([*tuned.transport_rows(), *tuned.store_rows()])
+        for name, row in tuned.gossip_rows(_numbers(gossip_spokes), _numbers(gossip_cost)):
+            if name.removeprefix("gossip-").startswith(tuple(parts)):
+                rows[name] = row
         chosen = selection.select(figures or selection.DEFAULT, rows)
         rows = {name: row for name, row in rows.items() if name in chosen}
-        plan = ordinary.Plan(rows, selection.ordinary_systems(names), rounds, scale, loop)
+        selection.ordinary_systems(names)  # rejects unknown names
+        plan = ordinary.Plan(rows, names, rounds, scale, loop)
         if loop not in ordinary.LOOPS:
             raise ValueError(f"unknown loop {loop!r}; choose from {', '.join(ordinary.LOOPS)}")
-        if wrong := set(parts) - set(PARTS):
-            raise ValueError(f"unknown gossip part {', '.join(wrong)}; choose from {', '.join(PARTS)}")
-        if "before" in (*names, *fleet_systems.split(",")) and not (against and Path(against, "broker").is_dir()):
-            raise ValueError("the system `before` needs --against with the directory of another checkout")
+        if wrong := set(parts) - set(GOSSIP_PARTS):
+            raise ValueError(f"unknown gossip part {', '.join(wrong)}; choose from {', '.join(GOSSIP_PARTS)}")
+        if "before" in (*names, *fleet_systems.split(",")):
+            if not (against and Path(against, "broker").is_dir()):
+                raise ValueError("the system `before` needs --against with the directory of another checkout")
+            check_same_build(against)
         default_clients = {"websocket": 10_000, "iroh": 1_000 if "memory" in (figures or ()) else 5_000}
         cases = [
             many.Case(name, spokes or count) for name, count in default_clients.items() if f"many-{name}" in chosen
@@ -160,22 +176,23 @@ def main(
             raise SystemExit(str(error)) from None
         log(f"Skipping fleet: {error}")
         fleets = []
-    compared = {peer for row in rows.values() for peer in row.peers} | ({"nats"} if "native" in chosen else set())
-    check_installed(compared.intersection(plan.systems))
+    compared = {system for row in rows.values() for system in selection.systems_of(row, names)}
+    check_installed(SYSTEMS[system].server for system in compared)
     if "sweep" in chosen and importlib.util.find_spec("matplotlib") is None:
         raise SystemExit("sweep needs matplotlib: .venv/bin/python -m pip install --group pictures")
     if against:
         os.environ[AGAINST_VARIABLE] = str(Path(against).resolve())
-    bare = build_bare() if "gossip" in chosen else None
+    programs = {"bare_gossip": str(build_bare())} if "bare-gossip" in compared else {}
     results = Results(keep or next((name for name in ALWAYS_SAVED if name in chosen), ""))
     emit = results.emit
+    warn_of_development_build()
     emit(host := machine())
     log(f"load {host['load']}; other busy processes: {', '.join(host['others']) or 'none'}")
 
     with tempfile.TemporaryDirectory(prefix="broker-bench-") as name:
         directory = Path(name)
         (log_file := directory / "log").touch()
-        files = certificates(directory)
+        files = certificates(directory) | programs
         failed = ["an interrupted run"]
         try:
             if rows:
@@ -183,21 +200,11 @@ def main(
             for case in cases:
                 count = many_rounds or (1 if HEADLINE in chosen else rounds)
                 asyncio.run(many.measure(case, count, scale, directory, emit))
-            if bare is not None:
-                gossip = GossipBench(log_file, rounds, scale, emit)
-                asyncio.run(gossip.run(parts, _numbers(gossip_spokes), _numbers(gossip_cost), bare))
-            if "store" in chosen:
-                asyncio.run(durable.measure(directory, rounds, scale, emit))
             if "console" in chosen:
                 asyncio.run(measure_console(spokes or 1_000, rounds, emit))
-            if "transports" in chosen:
-                asyncio.run(transports.measure(files, log_file, rounds, emit))
-            bench, counts = Bench(files, directory, rounds, scale, emit), _numbers(subscribers or "10,100")
-            asyncio.run(
-                _measure_hub(bench, chosen, selection.worker_systems(names), counts, processes, spokes or 1_000)
-            )
-            for figure in count_instructions(directory) if "instructions" in chosen else ():
-                emit(figure)
+            if "instructions" in chosen:
+                command = [*KILL_WITH_PARENT, sys.executable, "-m", "benchmarks.work"]
+                subprocess.run(command, stdout=sys.stderr, check=True)
             for one in fleets:
                 asyncio.run((fleet.measure if one.figure == "fleet" else thousand.measure)(one, directory, emit, log))
             failed = [
@@ -235,21 +242,6 @@ def _plan_fleets(
             counts = _numbers(subscribers or all_counts) if subscribers or all_counts else []
             plans.append(fleet.Plan(name, scenarios, counts, peers, rounds, scale, parallel))
     return plans
-
-
-async def _measure_hub(
-    bench: Bench, chosen: set[str], systems: list[str], subscribers: list[int], processes: int, spokes: int
-) -> None:
-    ours = [name for name in systems if name in OURS]
-    if "native" in chosen:
-        for count in subscribers:
-            await bench.native(["bare", *systems], count, max(2_000, min(40_000, 2_000_000 // count)), processes)
-    if "cost" in chosen:
-        for system in ours:
-            # Thirty bursts per pass. Every pass counts the same work, and its duration is set by the pauses.
-            await bench.event_cost(system, (10, 100, 1_000), events=480, burst=16, pause=0.1)
-    if "scrape" in chosen:
-        await bench.scrape(ours, spokes, processes=4)
 
 
 def _numbers(text: str) -> list[int]:

@@ -21,6 +21,7 @@ from typing import NamedTuple
 import orjson
 from redis.asyncio import Redis
 
+from benchmarks.build import warn_of_development_build
 from benchmarks.processes import READY_TIMEOUT, CpuMeter, Process
 from broker import connect
 from broker.protocol.ticket import Ticket
@@ -126,4 +127,5 @@ async def main() -> None:
 
 
 if __name__ == "__main__":
+    warn_of_development_build()
     asyncio.run(main())

@@ -102,11 +102,7 @@ class Worker(Process):
     async def launch(cls, job: dict[str, Any], log: Path, timeout: float = READY_TIMEOUT) -> Self:
         """Start a worker for ``job`` and wait until it is ready. Its first message is stored in ``ready``."""
         pipe = asyncio.subprocess.PIPE
-        # `python -m` imports from the working directory first, which lets one run compare two checkouts.
-        directory = os.environ[AGAINST_VARIABLE] if job["system"] == "before" else None
-        namespace_prefix = ("ip", "netns", "exec", job["namespace"]) if "namespace" in job else ()
-        command = (*namespace_prefix, sys.executable, "-m", "benchmarks.worker")
-        worker = await cls.start(*command, log=log, stdin=pipe, stdout=pipe, cwd=directory)
+        worker = await cls.start(sys.executable, "-m", "benchmarks.worker", log=log, stdin=pipe, stdout=pipe)
         try:
             worker.ready = await worker.request(job, timeout)
         except BaseException:

@@ -6,7 +6,6 @@ import os
 import platform
 import shutil
 import subprocess
-from collections.abc import Iterable
 from datetime import UTC, datetime
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
@@ -14,17 +13,18 @@ from typing import Any
 
 import psutil
 
-from benchmarks import console, durable, fleet_report, gossip_report, instructions, transports
+from benchmarks import build, console, fleet_report
+from benchmarks.delivery import ERRORS
 from benchmarks.many import report as many_report
 from benchmarks.ordinary import report as ordinary_report
-from benchmarks.table import COLUMNS, SummaryRow, Table, format_ratio
+from benchmarks.ordinary.systems import SYSTEMS
+from benchmarks.table import COLUMNS, SummaryRow, Table
 from benchmarks.thousand import report as thousand_report
 
-__all__ = ["details", "machine", "markdown", "summary_rows"]
+__all__ = ["break_even", "details", "machine", "markdown", "summary_rows"]
 
 Figures = list[dict[str, Any]]
-GOSSIP_SYSTEMS = (*gossip_report.SUBSCRIBER_KINDS, "stream", "auto")
-"""The values of ``system`` in gossip results that were measured with our hub and spokes."""
+OURS = [name for name, system in SYSTEMS.items() if system.server == "hub" and name != "before"]
 
 
 def machine() -> dict[str, Any]:
@@ -46,6 +46,7 @@ def machine() -> dict[str, Any]:
         "nats-server": _command_output("nats-server", "--version"),
         "redis-server": _command_output("redis-server", "--version"),
         "commit": _command_output("git", "-C", str(Path(__file__).parent), "rev-parse", "--short", "HEAD"),
+        "warning": build.WARNING,
         "load": [round(one, 2) for one in os.getloadavg()],
         "others": _busy_processes(),
     }
@@ -84,94 +85,30 @@ def _busy_processes() -> list[str]:
     return [f"{name} {percent:.0f} %" for percent, name in sorted(busy, reverse=True)[:8]]
 
 
-def _find(figures: Figures, figure: str, system: str, **context: Any) -> dict[str, Any] | None:
-    for one in reversed(figures):
-        if (
-            one["figure"] == figure
-            and one["system"] == system
-            and all(one.get(key) == value for key, value in context.items())
-        ):
-            return one
-    return None
-
-
-OURS = ("driven", "threaded")
-NAMES = {
-    "driven": "ours, one thread",
-    "threaded": "ours, uvloop + thread",
-    "nats": "NATS + TLS",
-    "before": "ours, the other checkout",
-    "nats-asyncio": "NATS + TLS (asyncio loop)",
-    "bare": "the extension alone",
-}
-
-
 def summary_rows(figures: Figures) -> list[SummaryRow]:
-    """Return the summary table of a run. The last row counts the delivery errors of our systems in all benchmarks."""
-    rows = [*durable.summary_rows(figures), *console.summary_rows(figures)]
-
-    def compare(name: str, key: str, peer: str, figure: str, **context: Any) -> None:
-        theirs = _find(figures, figure, peer, **context)
-        for system in OURS:
-            ours = _find(figures, figure, system, **context)
-            if ours is None or theirs is None or not theirs[key]:
-                continue
-            result, baseline = f"{ours[key]:,.0f} ({NAMES[system]})", f"{theirs[key]:,.0f} ({NAMES[peer]})"
-            rows.append(SummaryRow(name, result, baseline, format_ratio(ours[key], theirs[key])))
-
-    for count in (10, 100, 1000):
-        for peer in ("nats", "bare"):
-            compare(f"deliveries/s, {count} native subscribers", "per_second", peer, "fanout-native", subscribers=count)
-    rows += instructions.summary_rows(figures)
-    rows += _cost_rows(figures)
-    rows += gossip_report.summary_rows(figures)
-    rows += transports.summary_rows(figures)
-    for one in figures:
-        if one["figure"] == "scrape":
-            name = f"ms that a scrape blocks the hub, {one['spokes']:,} spokes, {one['labels']} labels in use"
-            rows.append(SummaryRow(name, f"{one['held_ms']:.1f}, {one['series']:,} series ({NAMES[one['system']]})"))
-    errors = sum(
-        one.get("missing", 0) + one.get("doubled", 0) + one.get("faults", 0)
-        for one in figures
-        if one.get("system") in (*OURS, *GOSSIP_SYSTEMS, "ours")
-    )
-    if disconnected := sum(len(one.get("disconnected", ())) for one in figures if one.get("system") in OURS):
-        rows.append(SummaryRow("native subscribers that were disconnected", str(disconnected)))
-    rows.append(SummaryRow("events lost, duplicated or out of order in any run", str(errors)))
-    return rows
+    """Return the results that have no table of their own. The last row counts our delivery errors in all benchmarks."""
+    rows = list(console.summary_rows(figures))
+    costs = [one for one in figures if "event_bytes" in one]
+    for key, name in (("event_bytes", "bytes sent by the hub"), ("event_us", "hub CPU time")) if costs else ():
+        gossip, stream = ({one["spokes"]: one[key] for one in costs if one["system"] == s} for s in ("ours", "stream"))
+        rows.append(SummaryRow(f"{name}: gossip is cheaper from", break_even(gossip, stream)))
+    errors = sum(one.get(name, 0) for one in figures if one.get("system") in OURS for name in ERRORS)
+    return [*rows, SummaryRow("events lost, duplicated or out of order in any run", str(errors))]
 
 
-def _cost_rows(figures: Figures) -> Iterable[SummaryRow]:
-    """Yield rows that show how the hub's cost per event grows with the number of subscribers."""
-    for system in OURS:
-        costs = {
-            one["subscribers"]: one for one in figures if one["figure"] == "event-cost" and one["system"] == system
-        }
-        if len(costs) < 2:
-            continue
-        few, many = min(costs), max(costs)
-        baseline = f"{many} subscribers against {few}"
-        functions = []
-        for count in sorted(costs):
-            one = costs[count]
-            sizes = f"{min(one['events_per_batch']):g} to {max(one['events_per_batch']):g}"
-            functions.append(f"{count}: {one['functions_per_event']:g} (batches of {sizes})")
-        yield SummaryRow(
-            "Python function calls in the hub per event, by number of subscribers",
-            f"{', '.join(functions)} ({NAMES[system]})",
-            baseline,
-            format_ratio(costs[many]["functions_per_event"], costs[few]["functions_per_event"]),
-        )
-        for key, name in (("python_thread_cpu_us", "CPU us of the Python thread"), ("hub_cpu_us", "total hub CPU us")):
-            if key == "python_thread_cpu_us" and system == "driven":
-                continue  # in this mode the Python thread also runs the network
-            values = ", ".join(f"{count}: {costs[count][key]:.1f}" for count in sorted(costs))
-            yield SummaryRow(
-                f"{name} per event, by number of subscribers",
-                f"{values} ({NAMES[system]})",
-                baseline,
-                format_ratio(costs[many][key], costs[few][key]),
-            )
+def break_even(gossip: dict[int, float], stream: dict[int, float]) -> str:
+    """Describe the number of spokes from which streams cost more than gossip, by linear interpolation."""
+    counts = sorted(gossip.keys() & stream.keys())
+    previous = None
+    for count in counts:
+        excess = stream[count] - gossip[count]
+        if excess > 0:
+            if previous is None:
+                return f"{count} spokes or fewer"
+            last_count, last_excess = previous
+            return f"{last_count + (count - last_count) * -last_excess / (excess - last_excess):.0f} spokes"
+        previous = count, excess
+    return f"more than {counts[-1]} spokes" if counts else "nothing measured"
 
 
 def markdown(figures: Figures) -> str:
@@ -186,6 +123,7 @@ def markdown(figures: Figures) -> str:
         f"{head['nats-server']}, nats-py {head['nats-py']}; {head['redis-server'].split(' sha')[0]}, "
         f"redis-py {head['redis']} with "
         f"hiredis {head['hiredis']}; uvloop {head['uvloop']}.",
+        *([head["warning"]] if head.get("warning") else []),
         "",
     ]
     tables = [*ordinary_report.tables(figures), *many_report.tables(figures), *fleet_report.tables(figures)]
@@ -203,10 +141,7 @@ def details(figures: Figures) -> str:
             for key, value in one.items()
             if key not in hidden and not key.endswith("_turns")
         ]
-        bare = one["system"] == "bare" and one["figure"].startswith("gossip")
-        name = "bare iroh-gossip" if bare else NAMES.get(one["system"], one["system"])
-        if one["figure"] == "fleet":
-            name = fleet_report.label(one)
+        name = fleet_report.label(one) if one["figure"] == "fleet" else one["system"]
         rows.append((one["figure"], str(name), ", ".join(shown), str(one["load"][0])))
     return Table("All results", ("figure", "system", "result", "load"), rows).markdown()
 

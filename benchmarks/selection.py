@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
-from benchmarks.ordinary.measure import SYSTEMS
+from benchmarks.ordinary.rows import ORDINARY, Row
+from benchmarks.ordinary.systems import PEERS, VARIANTS
 
-__all__ = ["DEFAULT", "HEADLINE", "ON_REQUEST", "ordinary_systems", "select", "worker_systems"]
+__all__ = ["DEFAULT", "HEADLINE", "ON_REQUEST", "ordinary_systems", "select", "systems_of"]
 
 HEADLINE = "headline"
 """The run that gives the figures of the README: the ordinary rows, many and a shortened fleet."""
@@ -14,6 +15,8 @@ MANY = ("many-websocket", "many-iroh")
 DEFAULT = ("ordinary", "many", "native", "cost", "scrape", "store", "transports", "console", "instructions", "fleet")
 ON_REQUEST = (HEADLINE, "gossip", "thousand", "sweep")
 """gossip builds a Rust program, thousand needs 4 GB, and sweep overwrites a picture in the documentation."""
+TUNED = ("native", "cost", "scrape", "store", "transports", "gossip")
+SYSTEMS = (*VARIANTS, *PEERS)
 SYSTEM_ALIASES = {
     "driven": "ours",
     "threaded": "ours",
@@ -24,21 +27,23 @@ SYSTEM_ALIASES = {
 """Names that also choose an event loop. That applies only to native, cost and scrape."""
 
 
-def select(names: Iterable[str], rows: Collection[str]) -> set[str]:
-    """Return the benchmarks and ordinary ``rows`` that ``names`` stand for. Raise ValueError for an unknown name."""
+def select(names: Iterable[str], rows: Mapping[str, Row]) -> set[str]:
+    """Return the benchmarks and ``rows`` that ``names`` stand for. Raise ValueError for an unknown name."""
 
     def starting(prefix: str) -> list[str]:
         return [row for row in rows if row.startswith(prefix)]
 
+    ordinary = [name for name, row in rows.items() if row.table == ORDINARY]
     groups: dict[str, Iterable[str]] = {
-        HEADLINE: (HEADLINE, *rows, *MANY),
-        "ordinary": rows,
+        HEADLINE: (HEADLINE, *ordinary, *MANY),
+        ORDINARY: ordinary,
+        **{name: starting(name) for name in TUNED},
         "many": MANY,
         "calls": starting("routed"),
         "direct": starting("call"),
         "fanout": starting("fanout"),
         "memory": ("many-iroh",),
-        "kept": ("store", *starting("ack")),
+        "kept": (*starting("store"), *starting("ack")),
     }
     known = dict.fromkeys([*DEFAULT, *ON_REQUEST, *rows, *MANY, *groups])
     chosen: set[str] = set()
@@ -57,7 +62,9 @@ def ordinary_systems(names: Sequence[str]) -> list[str]:
     return systems
 
 
-def worker_systems(names: Sequence[str]) -> list[str]:
-    """Return the systems of native, cost and scrape, by their names in worker.py."""
-    kept = (name for name in names if name != "jetstream" and not name.startswith("redis"))
-    return list(dict.fromkeys("driven" if name == "ours" else name for name in kept))
+def systems_of(row: Row, names: Sequence[str]) -> list[str]:
+    """Return the systems that run ``row`` if ``--systems`` has ``names``."""
+    if row.table == ORDINARY:
+        return [name for name in ordinary_systems(names) if name in (*row.peers, *VARIANTS)]
+    named = ("ours" if name == "driven" else name for name in names)
+    return list(dict.fromkeys([*row.always, *(name for name in named if name in row.peers)]))

@@ -1,43 +1,16 @@
-"""Starts the brokers of a benchmark on loopback, with TLS certificates that are generated for the run."""
+"""The commands that run NATS and Redis on loopback, and the TLS certificates that are generated for a run."""
 
 from __future__ import annotations
 
-import asyncio
 import shutil
 import socket
 import subprocess
 from collections.abc import Iterable
-from contextlib import AsyncExitStack
 from pathlib import Path
-from typing import Any
 
-from benchmarks.processes import Process, Worker
+__all__ = ["certificates", "check_installed", "free_port", "nats_command", "redis_command"]
 
-__all__ = [
-    "OURS",
-    "Server",
-    "certificates",
-    "check_installed",
-    "free_port",
-    "nats_command",
-    "redis_command",
-    "start_server",
-]
-
-OURS = ("driven", "threaded", "threaded-asyncio", "before")
 PROGRAMS = {"nats": "nats-server", "jetstream": "nats-server", "redis": "redis-server"}
-
-
-class Server:
-    """A broker's process, and the settings that its clients need to connect."""
-
-    def __init__(self, process: Process, client_settings: dict[str, Any]) -> None:
-        self.process, self.client_settings = process, client_settings
-
-    @property
-    def worker(self) -> Worker:
-        assert isinstance(self.process, Worker)
-        return self.process
 
 
 def certificates(directory: Path) -> dict[str, str]:
@@ -45,9 +18,9 @@ def certificates(directory: Path) -> dict[str, str]:
     files = {name: str(directory / f"{name}.pem") for name in ("ca", "ca_key", "cert", "key", "request")}
     (directory / "extensions").write_text("subjectAltName=IP:127.0.0.1\n")
     key = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"]
-    last = ["-days", "2", "-extfile", str(directory / "extensions"), "-out", files["cert"]]
+    last = ["-days", "90", "-extfile", str(directory / "extensions"), "-out", files["cert"]]
     for command in (
-        ["req", "-x509", *key, "-subj", "/CN=bench CA", "-days", "2", "-keyout", files["ca_key"], "-out", files["ca"]],
+        ["req", "-x509", *key, "-subj", "/CN=bench CA", "-days", "90", "-keyout", files["ca_key"], "-out", files["ca"]],
         ["req", *key, "-subj", "/CN=127.0.0.1", "-keyout", files["key"], "-out", files["request"]],
         [
             "x509",
@@ -94,29 +67,3 @@ def redis_command(port: int, files: dict[str, str], data: Path | None = None) ->
         return command
     data.mkdir(exist_ok=True)
     return [*command, "--dir", str(data), "--appendonly", "yes", "--appendfsync", "always"]
-
-
-async def start_server(system: str, files: dict[str, str], directory: Path, stack: AsyncExitStack) -> Server:
-    """Start our hub as a worker, or core NATS, and wait until it accepts clients. ``stack`` stops it."""
-    log = directory / "log"
-    if system in (*OURS, "bare"):
-        worker = await Worker.launch({"system": system, "role": "hub"}, log)
-        stack.push_async_callback(worker.stop)
-        return Server(worker, {"ticket": worker.ready["ticket"]})
-    port = free_port()
-    process = await Process.start(*nats_command(port, files), log=log, stdout=asyncio.subprocess.DEVNULL)
-    stack.push_async_callback(process.stop)
-    await _wait_listening(port)
-    return Server(process, {"port": port, "ca": files["ca"]})
-
-
-async def _wait_listening(port: int) -> None:
-    async with asyncio.timeout(20):
-        while True:
-            try:
-                _, writer = await asyncio.open_connection("127.0.0.1", port)
-            except OSError:
-                await asyncio.sleep(0.05)
-            else:
-                writer.close()
-                return

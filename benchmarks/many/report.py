@@ -37,6 +37,7 @@ def tables(figures: Sequence[dict[str, Any]]) -> Iterator[Table]:
         (name, *(template.format_map(one) if "back_seconds" in one else "" for one in results))
         for name, template in LINES.items()
     ]
-    rows.append(("Delivery", *(describe_errors(one) or "ok" for one in results)))
+    if any(map(describe_errors, results)):
+        rows.append(("Delivery", *(describe_errors(one) or "ok" for one in results)))
     columns = (f"{one['clients']:,} over {TRANSPORTS[one['transport']]}" for one in results)
     yield Table("Many clients and a restart", ("Measurement", *columns), rows)

@@ -26,11 +26,14 @@ READY, RECEIVED, FINISHED, LAST_TIME = range(4)
 
 
 class Settings(NamedTuple):
-    """The interpreter settings that the clients of all systems share in a row."""
+    """The settings that a row gives to the processes of a turn."""
 
     loop: str
     gc_threshold: int | None
     """None leaves Python's default."""
+    carrier: str = ""
+    """The hub's ``topics.carrier``. An empty string leaves its default."""
+    embeds_hub: bool = False
 
 
 @dataclass
@@ -39,19 +42,26 @@ class Records:
 
     inboxes: list[list[int]] = field(default_factory=list)
     delays: list[float] = field(default_factory=list)
+    counts: list[int] = field(default_factory=list)
+    """The number of events at each subscriber that decodes nothing."""
+    ticket: str = ""
+    """The ticket of a participant that is a server."""
 
 
 class Context:
     """A role's access to its system, to the start signal and to the records. It exists in the forked process."""
 
     def __init__(self, client_class: type[Client], address: Address, counters: Any) -> None:
-        self._client_class, self._address, self._counters = client_class, address, counters
+        self._client_class, self.address, self._counters = client_class, address, counters
         self.records = Records()
         self.started = asyncio.Event()
+        self.probe: Any = None
+        """The object that answers ``Participant.ask``."""
+        self._clients: list[Client] = []  # keeps idle connections from being collected
 
     async def connect(self, *, direct: bool = True) -> Client:
-        client = self._client_class()
-        await client.connect(self._address, direct=direct)
+        self._clients.append(client := self._client_class())
+        await client.connect(self.address, direct=direct)
         return client
 
     def report_ready(self) -> None:
@@ -60,6 +70,17 @@ class Context:
     async def wait_for_start(self) -> None:
         self.report_ready()
         await self.started.wait()
+
+    async def serve_at(self, ticket: str = "") -> None:
+        """Report that this participant's server is ready, and wait for ever."""
+        self.records.ticket = ticket
+        self.report_ready()
+        await asyncio.Event().wait()
+
+    def record_counts(self, counts: list[int]) -> None:
+        self.records.counts = counts
+        if (total := sum(counts)) != self._counters[RECEIVED]:
+            self._counters[LAST_TIME], self._counters[RECEIVED] = time.monotonic(), total
 
     def open_inbox(self, *, timed: bool = False) -> Sink:
         """Return a function that records a message. It ignores warm-up messages, whose ids are negative."""
@@ -123,11 +144,15 @@ class Participant:
         self._pipe.send("start")
 
     def collect(self, timeout: float) -> Records:
-        self._pipe.send("collect")
-        if not self._pipe.poll(timeout):
-            raise TimeoutError(f"a {self.name} did not send its records within {timeout} s")
-        records: Records = self._pipe.recv()
+        records: Records = self.ask("collect", timeout)
         return records
+
+    def ask(self, question: str | Callable[[Any], Any], timeout: float) -> Any:
+        """Call a method of the participant's probe in its process, and return the result."""
+        self._pipe.send(question)
+        if not self._pipe.poll(timeout):
+            raise TimeoutError(f"a {self.name} did not answer within {timeout} s")
+        return self._pipe.recv()
 
     def kill(self) -> None:
         self._process.kill()
@@ -144,10 +169,10 @@ def _run(role: Role, context: Context, settings: Settings, pipe: Connection, cou
     gc.collect()  # touches every object, so that pages shared with the parent are copied before the measurement
 
     def on_request() -> None:
-        if pipe.recv() == "start":
+        if (request := pipe.recv()) == "start":
             context.started.set()
         else:
-            pipe.send(context.records)
+            pipe.send(context.records if request == "collect" else request(context.probe))
 
     async def main() -> None:
         asyncio.get_running_loop().add_reader(pipe.fileno(), on_request)
@@ -155,7 +180,11 @@ def _run(role: Role, context: Context, settings: Settings, pipe: Connection, cou
         counters[LAST_TIME], counters[FINISHED] = time.monotonic(), 1
         await asyncio.Event().wait()
 
-    if settings.loop == "uvloop":
+    if settings.loop == "driven":
+        from broker import run  # the clients of other systems must not carry this package
+
+        run(main())
+    elif settings.loop == "uvloop":
         uvloop.run(main())
     else:
         asyncio.run(main())

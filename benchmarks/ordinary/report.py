@@ -1,4 +1,4 @@
-"""The results of the ordinary rows as tables."""
+"""The results of the ordinary and the tuned rows as tables."""
 
 from __future__ import annotations
 
@@ -6,44 +6,69 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from benchmarks.delivery import describe_errors
-from benchmarks.ordinary.rows import RATE
+from benchmarks.ordinary.rows import ORDINARY, RATE
+from benchmarks.ordinary.systems import SYSTEMS
 from benchmarks.table import Table
 
-__all__ = ["tables"]
+__all__ = ["TITLES", "tables"]
 
-NAMES = {"ours": "Ours", "nats": "Core NATS", "jetstream": "JetStream", "redis": "Redis Streams", "before": "Before"}
+TITLES = {
+    ORDINARY: "Ordinary use on {loop}",
+    "native": "Native subscribers",
+    "cost": "The hub's cost per event",
+    "scrape": "Metrics scrapes",
+    "transports": "Transports",
+    "websocket": "Bare WebSocket hubs",
+    "store": "Durable topics",
+    "gossip": "Gossip",
+}
+DETAILS = {
+    "p99_ms": "Its 99th percentile",
+    "server_us": "The server's CPU time for each",
+    "python_thread_us": "Of that, in Python's thread",
+    "answer_ms": "Its response time",
+    "empty_ms": "With an empty store",
+    "delivered_percent": "Delivered in the worst round",
+    "event_bytes": "Sent by the hub per event",
+    "repairs": "Requests for repair",
+    "merged": "Of those, answered from another's look-up",
+}
+UNITS = {"second": "per s", "ms": "ms", "us": "µs", "kib": "KiB", "bytes": "B", "percent": "%"}
+"""The unit of a value, by the last word of its key."""
 
 Figure = dict[str, Any]
 
 
 def tables(figures: Sequence[Figure]) -> Iterator[Table]:
-    """Yield the comparison and the CPU times, if any row has run."""
-    rows: dict[str, dict[str, Figure]] = {}
-    for one in figures:
-        if one["figure"] == "ordinary":
+    """Yield a comparison for each benchmark that has run, and the CPU times of the ordinary rows."""
+    for table, title in TITLES.items():
+        if not (own := [one for one in figures if one["figure"] == table]):
+            continue
+        rows: dict[str, dict[str, Figure]] = {}
+        for one in own:
             rows.setdefault(one["row"], {})[one["system"]] = one
-    if not rows:
-        return
-    systems = [system for system in NAMES if any(system in row for row in rows.values())]
-    names = [NAMES[system] for system in systems]
-    comparison, cpu = [], []
-    for name, row in rows.items():
-        some = next(iter(row.values()))
-        errors = [f"{NAMES[system]}: {text}" for system, one in row.items() if (text := describe_errors(one))]
-        lines = {some["result"]: (name, some["description"])}
-        if name.endswith("-paced"):
-            lines["p99_ms"] = ("", "Its 99th percentile")
-        for key, labels in lines.items():
-            results = [_result(key, row[system], row.get("ours")) if system in row else "" for system in systems]
-            comparison.append((*labels, "per s" if key == RATE else "ms", *results, "; ".join(errors) or "ok"))
-        cpu.append((name, *(_cpu(row.get(system, {})) for system in systems)))
-    title = f"Ordinary use on {next(iter(next(iter(rows.values())).values()))['loop']}"
-    yield Table(title, ("Row", "Workload", "Unit", *names, "Delivery"), comparison)
-    yield Table("CPU time per message, µs", ("Row", *names), cpu)
+        systems = [system for system in SYSTEMS if any(system in row for row in rows.values())]
+        names = [SYSTEMS[system].title for system in systems]
+        columns = ("Row", "Workload", "Unit", *names, *(["Delivery"] if any(map(describe_errors, own)) else []))
+        lines = [line[: len(columns)] for row in rows.values() for line in _lines(row, systems)]
+        yield Table(title.format_map(own[0]), columns, lines)
+        if table == ORDINARY:
+            cpu = [(name, *(_cpu(row.get(system, {})) for system in systems)) for name, row in rows.items()]
+            yield Table("CPU time per message, µs", ("Row", *names), cpu)
+
+
+def _lines(row: dict[str, Figure], systems: Sequence[str]) -> Iterator[tuple[str, ...]]:
+    """Yield the lines of one row. The last cell of each has the delivery errors."""
+    some, ours = next(iter(row.values())), row.get("ours") or row.get("websocket")
+    errors = [f"{SYSTEMS[system].title}: {text}" for system, one in row.items() if (text := describe_errors(one))]
+    labels = {some["result"]: (some["row"], some["description"])} | {key: ("", DETAILS[key]) for key in some["details"]}
+    for key, label in labels.items():
+        results = [_result(key, row[system], ours) if system in row else "" for system in systems]
+        yield *label, UNITS.get(key.rpartition("_")[2], ""), *results, "; ".join(errors) or "ok"
 
 
 def _number(value: float) -> str:
-    return f"{float(f'{value:.3g}'):,.0f}" if value >= 100 else f"{value:.3g}"
+    return f"{float(f'{value:.3g}'):,.0f}" if abs(value) >= 100 else f"{value:.3g}"
 
 
 def _result(key: str, figure: Figure, ours: Figure | None) -> str:
@@ -51,9 +76,17 @@ def _result(key: str, figure: Figure, ours: Figure | None) -> str:
     if key not in figure:
         return "failed"
     text, turns = _number(figure[key]), figure[f"{key}_turns"]
+    if key == "delivered_percent":
+        return f"{min(turns):g}"
     if figure is ours and len(turns) > 1:
         return f"{text} ({_number(min(turns))} to {_number(max(turns))})"
-    if ours is None or figure is ours or describe_errors(ours) or describe_errors(figure):
+    if (
+        ours is None
+        or figure is ours
+        or describe_errors(ours)
+        or describe_errors(figure)
+        or min(ours[key], figure[key]) <= 0
+    ):
         return text
     return f"{text} (**{ours[key] / figure[key] if key == RATE else figure[key] / ours[key]:.2f} ×**)"
 

@@ -5,26 +5,39 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-__all__ = ["PEERS", "RATE", "Row", "make_rows"]
+from benchmarks.ordinary.systems import PEERS
 
-PEERS = ("nats", "jetstream", "redis")
+__all__ = ["DELAY", "ORDINARY", "RATE", "Row", "make_rows"]
+
+ORDINARY = "ordinary"
 STORES = ("jetstream", "redis")
 CALLERS = ("nats", "redis")
 RATE, DELAY = "per_second", "p50_ms"
 
 
 class Row(NamedTuple):
-    """One comparison. ``scenario`` names a function of scenarios.py, and ``arguments`` are passed to it."""
+    """One comparison of systems."""
 
     description: str
     result: str
-    """The key of the value that is compared: RATE or DELAY."""
+    """The key of the value that is compared, such as RATE or DELAY."""
     peers: tuple[str, ...]
+    """The systems that take part if ``--systems`` names them. In an ordinary row, so do all our variants."""
     scenario: str
+    """A function of scenarios.py, or ``module:function`` in benchmarks.tuned. It gets ``arguments``."""
     messages: int
     arguments: dict[str, Any]
     tunes_gc: bool = False
     """Whether the clients of all systems raise the garbage collector's threshold, as ``broker.run`` does."""
+    details: tuple[str, ...] = ()
+    """The keys of further values, each of which has a line in the table."""
+    table: str = ORDINARY
+    """A row of any other table is a tuned one."""
+    always: tuple[str, ...] = ()
+    """The systems that take part whatever ``--systems`` says."""
+    carrier: str = ""
+    lossy: bool = False
+    """Whether the row runs in a network namespace whose loopback drops 1 % of the packets."""
 
 
 def make_rows(
@@ -41,7 +54,8 @@ def make_rows(
             )
 
     def events(description: str, messages: int, **arguments: Any) -> Row:
-        return Row(description, DELAY if "rate" in arguments else RATE, PEERS, "events", messages, arguments)
+        row = Row(description, RATE, PEERS, "events", messages, arguments)
+        return row._replace(result=DELAY, details=("p99_ms",)) if "rate" in arguments else row
 
     def stored(description: str, scenario: str, messages: int, **arguments: Any) -> Row:
         return Row(description, RATE, STORES, scenario, messages, arguments)

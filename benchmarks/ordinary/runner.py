@@ -1,6 +1,6 @@
 """The process that runs the turns of one system. It reads requests from stdin and writes results to stdout, as JSON.
 
-It imports only that system's client and has neither threads nor an event loop, so it can fork participants safely.
+It imports only what its turns need and has neither threads nor an event loop, so it can fork participants safely.
 """
 
 from __future__ import annotations
@@ -16,28 +16,22 @@ from typing import Any
 
 import orjson
 
-from benchmarks.ordinary import scenarios
 from benchmarks.ordinary.participant import Settings
 from benchmarks.ordinary.turn import Turn
-
-CLIENTS = {
-    "ours": "our_client:OurClient",
-    "before": "our_client:OurClient",
-    "nats": "nats_client:NatsClient",
-    "jetstream": "nats_client:JetStreamClient",
-    "redis": "redis_client:RedisClient",
-}
 
 
 def run_turn(request: dict[str, Any]) -> dict[str, Any]:
     """Run a turn on a new server and data directory. A turn that breaks off returns only its ``failures``."""
-    client_class = pkgutil.resolve_name(f"benchmarks.ordinary.{CLIENTS[request['system']]}")
+    name = request["scenario"]
+    scenario = pkgutil.resolve_name(
+        f"benchmarks.tuned.{name}" if ":" in name else f"benchmarks.ordinary.scenarios:{name}"
+    )
     settings, deadline = Settings(**request["settings"]), time.monotonic() + request["timeout"]
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=request["directory"])))
-        turn = Turn(request["system"], client_class, settings, request["files"], directory, deadline, stack)
+        turn = Turn(request["system"], settings, request["files"], directory, deadline, stack)
         try:
-            return dict(getattr(scenarios, request["scenario"])(turn, request["messages"], **request["arguments"]))
+            return {"failures": [], **scenario(turn, request["messages"], **request["arguments"])}
         except (OSError, EOFError, RuntimeError) as error:
             return {"failures": [str(error) or type(error).__name__]}
         except subprocess.SubprocessError as error:

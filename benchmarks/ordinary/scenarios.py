@@ -16,7 +16,7 @@ from benchmarks.ordinary.client import flat_message
 from benchmarks.ordinary.turn import Measurement, Turn
 from benchmarks.processes import KILL_WITH_PARENT, CpuMeter, split_evenly
 
-__all__ = ["acknowledged", "calls", "events", "fan_out", "first", "group", "replay"]
+__all__ = ["Result", "acknowledged", "calls", "events", "fan_out", "first", "group", "replay", "result"]
 
 ALL_TOPICS = 1_000
 TOPIC_STRIDE = 50
@@ -28,15 +28,15 @@ FAN_OUT_BATCH = 1_000
 Result = dict[str, Any]
 
 
-def calls(turn: Turn, messages: int, *, inflight: int, direct: bool) -> Result:
-    """Call two replicas. Every call must run at exactly one of them, and return its input."""
+def calls(turn: Turn, messages: int, *, inflight: int, direct: bool, replicas: int = REPLICAS) -> Result:
+    """Call the replicas of a service. Every call must run at exactly one of them, and return its input."""
     turn.start_server(durable=False, group=True)
-    for _ in range(REPLICAS):
+    for _ in range(replicas):
         turn.spawn("service", roles.serve)
     turn.wait_until_ready()
     caller = turn.spawn("caller", partial(roles.call, count=messages, inflight=inflight, direct=direct))
     measured = turn.measure([caller], [caller], messages)
-    return _result(measured, count_errors([_merged(measured, "service")], 1, messages, 0))
+    return result(measured, count_errors([_merged(measured, "service")], 1, messages, 0))
 
 
 def events(
@@ -60,7 +60,7 @@ def events(
         for n in range(publishers)
     ]
     measured = turn.measure(senders, receivers, publishers * each * subscribers)
-    return _result(measured, count_errors(measured.inboxes["subscriber"], publishers, each, topics))
+    return result(measured, count_errors(measured.inboxes["subscriber"], publishers, each, topics))
 
 
 def fan_out(turn: Turn, messages: int, *, subscribers: int, processes: int) -> Result:
@@ -72,7 +72,7 @@ def fan_out(turn: Turn, messages: int, *, subscribers: int, processes: int) -> R
     ]
     publish = partial(roles.publish, ids=range(messages), topics=_topics(1), make_message=flat_message)
     measured = turn.measure([turn.spawn("publisher", publish)], receivers, messages * subscribers)
-    return _result(measured, count_errors(measured.inboxes["subscriber"], 1, messages, 1))
+    return result(measured, count_errors(measured.inboxes["subscriber"], 1, messages, 1))
 
 
 def acknowledged(turn: Turn, messages: int, *, tasks: int) -> Result:
@@ -81,7 +81,7 @@ def acknowledged(turn: Turn, messages: int, *, tasks: int) -> Result:
     publisher = turn.spawn("publisher", partial(roles.publish_acknowledged, count=messages, tasks=tasks))
     measured = turn.measure([publisher], [publisher], messages)
     stored = _read_back(turn, messages, 1).inboxes["subscriber"]
-    return _result(measured, count_errors(stored, 1, messages, 1 if tasks == 1 else 0))
+    return result(measured, count_errors(stored, 1, messages, 1 if tasks == 1 else 0))
 
 
 def group(turn: Turn, messages: int, *, topics: int) -> Result:
@@ -90,7 +90,7 @@ def group(turn: Turn, messages: int, *, topics: int) -> Result:
     _fill(turn, messages, topics)
     workers = [turn.spawn("worker", partial(roles.work, pattern=_pattern(topics))) for _ in range(WORKERS)]
     measured = turn.measure([], workers, messages)
-    return _result(measured, count_errors([_merged(measured, "worker")], 1, messages, 0))
+    return result(measured, count_errors([_merged(measured, "worker")], 1, messages, 0))
 
 
 def replay(turn: Turn, messages: int, *, topics: int) -> Result:
@@ -99,7 +99,7 @@ def replay(turn: Turn, messages: int, *, topics: int) -> Result:
     _fill(turn, messages, topics)
     turn.restart_server()
     measured = _read_back(turn, messages, topics)
-    return _result(measured, count_errors(measured.inboxes["subscriber"], 1, messages, topics))
+    return result(measured, count_errors(measured.inboxes["subscriber"], 1, messages, topics))
 
 
 def first(turn: Turn, messages: int) -> Result:
@@ -110,7 +110,7 @@ def first(turn: Turn, messages: int) -> Result:
         command = [*KILL_WITH_PARENT, sys.executable, "-c", turn.client_class.PROGRAM, *turn.address, str(id)]
         began = time.monotonic()
         # With a pipe to read, `run` sees the exit immediately. Otherwise it would poll every 50 ms.
-        subprocess.run(command, check=True, stdout=subprocess.PIPE, timeout=turn.deadline - began)
+        subprocess.run(command, check=True, stdout=subprocess.PIPE, timeout=turn.seconds_left)
         return time.monotonic() - began
 
     run_program(-1)  # writes the bytecode that an installed package has
@@ -124,8 +124,8 @@ def first(turn: Turn, messages: int) -> Result:
         "server": turn.count_switches()["server"] - server_switches,
         "program": after.ru_nvcsw - before.ru_nvcsw,
     }
-    measured = Measurement(sum(delays), messages, cpu_seconds, switches, {}, delays, True)
-    return _result(measured, count_errors(_read_back(turn, messages, 1).inboxes["subscriber"], 1, messages, 1))
+    measured = Measurement(sum(delays), messages, cpu_seconds, switches, {}, delays, True, [], {})
+    return result(measured, count_errors(_read_back(turn, messages, 1).inboxes["subscriber"], 1, messages, 1))
 
 
 def _topics(count: int, publisher: int = 0) -> list[str]:
@@ -150,11 +150,12 @@ def _read_back(turn: Turn, messages: int, topics: int) -> Measurement:
     return turn.measure([], [turn.spawn("subscriber", partial(roles.replay, pattern=_pattern(topics)))], messages)
 
 
-def _result(measured: Measurement, errors: dict[str, int]) -> Result:
+def result(measured: Measurement, errors: dict[str, int]) -> Result:
     return {
         "per_second": measured.received / measured.seconds,
         "p50_ms": percentile(measured.delays, 50) * 1e3,
         "p99_ms": percentile(measured.delays, 99) * 1e3,
+        "server_us": measured.cpu_seconds["server"] / max(measured.received, 1) * 1e6,
         "cpu_us": {role: seconds / max(measured.received, 1) * 1e6 for role, seconds in measured.cpu_seconds.items()},
         "switches": {role: count / max(measured.received, 1) for role, count in measured.switches.items()},
         **errors,

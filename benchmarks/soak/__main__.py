@@ -15,6 +15,7 @@ from typing import Annotated, Any
 import aiohttp
 import typer
 
+from benchmarks.build import warn_of_development_build
 from benchmarks.processes import CpuMeter, Worker
 from benchmarks.soak.checks import MAX_GROWTH, Ledger, Trend
 
@@ -152,6 +153,7 @@ def main(
 
 
 if __name__ == "__main__":
+    warn_of_development_build()
     app = typer.Typer(pretty_exceptions_enable=False)
     app.command()(main)
     app()

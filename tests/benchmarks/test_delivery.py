@@ -7,6 +7,7 @@ from benchmarks.delivery import count_errors
 from benchmarks.ordinary.measure import summarise
 from benchmarks.ordinary.report import tables
 from benchmarks.ordinary.rows import make_rows
+from benchmarks.tuned.rows import hub_rows, store_rows
 
 
 @pytest.mark.parametrize(
@@ -30,7 +31,7 @@ def result(system, key, *values, missing=0):
     clean = {"per_second": 1, "p50_ms": 1, "p99_ms": 1, "wall_seconds": 1, "doubled": 0, "faults": 0, "failures": []}
     turns = [clean | {key: value, "missing": missing, "cpu_us": {"server": value}, "switches": {}} for value in values]
     row = {"figure": "ordinary", "row": key, "description": "", "result": key, "loop": "asyncio", "system": system}
-    return row | summarise(turns or [{"failures": ["the server exited"]}])
+    return row | {"details": []} | summarise(turns or [{"failures": ["the server exited"]}])
 
 
 def test_the_table_has_medians_and_a_ratio_only_where_everything_arrived():
@@ -50,9 +51,23 @@ def test_the_table_has_medians_and_a_ratio_only_where_everything_arrived():
     assert cpu.rows[0] == ("per_second", "server 20", "server 40", "server 5")
 
 
+def test_a_paced_row_shows_the_99th_percentile_of_each_system():
+    paced = {"result": "p50_ms", "details": make_rows()["one-paced"].details}
+    comparison, _ = tables([result("ours", "p99_ms", 8) | paced, result("nats", "p99_ms", 2) | paced])
+    assert comparison.rows[1] == ("", "Its 99th percentile", "ms", "8", "2 (**0.25 ×**)")
+
+
+def test_a_system_s_name_chooses_the_event_loop_only_in_tuned_rows():
+    rows, names = make_rows() | dict(hub_rows([10], 1, 5)), ["driven", "threaded", "nats-asyncio", "websocket"]
+    assert selection.systems_of(rows["one"], names) == ["ours", "nats", "websocket"]
+    assert selection.systems_of(rows["native10"], names) == ["bare", "ours", "threaded", "nats-asyncio"]
+
+
 def test_older_names_choose_the_rows_that_replace_them():
-    chosen = selection.select(["calls", "direct", "fanout", "memory", "kept"], make_rows([8], [10]))
-    assert chosen == {"routed8", "call8", "fanout10", "many-iroh", "store", "ack1", "ack50"}
+    chosen = selection.select(
+        ["calls", "direct", "fanout", "memory", "kept"], make_rows([8], [10]) | dict(store_rows())
+    )
+    assert chosen == {"routed8", "call8", "fanout10", "many-iroh", *dict(store_rows()), "ack1", "ack50"}
     assert selection.ordinary_systems(["before", "driven", "threaded", "nats-asyncio"]) == ["before", "ours", "nats"]
     with pytest.raises(ValueError, match="unknown benchmark 'cals'"):
         selection.select(["cals"], make_rows())

@@ -79,7 +79,8 @@ def test_one_restart_from_which_a_spoke_does_not_return_fails_the_benchmark():
     assert (summary["seconds"], describe_errors(summary)) == (7, "1 of 3 runs unfinished")
 
 
-@pytest.mark.parametrize("system", ["driven", "threaded", "nats", "websocket-peer"])
+@pytest.mark.slow
+@pytest.mark.parametrize("system", ["many", "soak"])
 def test_every_worker_has_the_same_garbage_collector_threshold(system):
     program = """
 import gc

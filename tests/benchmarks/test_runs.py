@@ -14,6 +14,22 @@ import pytest
 pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
 ROOT = Path(__file__).resolve().parents[2]
 COMMAND = [sys.executable, "-m", "benchmarks", "--rounds", "1"]
+LOSES_A_MESSAGE = """
+import sys
+if "benchmarks.ordinary.runner" in sys.orig_argv:
+    from benchmarks.ordinary.our_client import OurClient
+    from benchmarks.ordinary.turn import Turn
+    publish, measure = OurClient.publish, Turn.measure
+
+    async def publish_all_but_one(self, topic, message):
+        if message["id"] != 3:
+            await publish(self, topic, message)
+
+    def measure_without_waiting_for_it(self, senders, receivers, due, *rest):
+        return measure(self, senders, receivers, due - 1, *rest)
+
+    OurClient.publish, Turn.measure = publish_all_but_one, measure_without_waiting_for_it
+"""
 
 
 def run(*arguments):
@@ -28,7 +44,28 @@ def test_every_system_calls_and_works_off_a_backlog():
         *(("call1", system, ["caller", "server", "service"]) for system in ("ours", "nats", "redis")),
         *(("group", system, ["server", "worker"]) for system in ("ours", "jetstream", "redis")),
     ]
+    assert all(one["switches"]["server"] > 0 for one in figures if one["row"] == "call1")
     assert "### Ordinary use on uvloop" in tables
+
+
+def test_tuned_rows_still_fit_the_hub_s_metrics_transports_store_and_gossip():
+    rows = "scrape-all", "transports-connect", "store-start", "gossip-repair1"
+    (scrape, *_, start, repair), tables = run(*rows, "--scale", "0.01", "--spokes", "2", "--gossip-spokes", "1")
+    assert scrape["series"] > 1_000
+    assert "| Row | Workload | Unit | Ours | Ours over WebSocket |" in tables
+    assert start["full_ms"] > 0
+    assert repair["gossip_percent"] == 100
+    assert repair["repairs"] >= 1
+
+
+def test_a_missing_message_fails_the_run_whether_subscribers_decode_or_count(tmp_path):
+    (tmp_path / "sitecustomize.py").write_text(LOSES_A_MESSAGE)
+    command = [*COMMAND, "fanout", "native", "--subscribers", "1", "--scale", "0.001", "--systems", "ours"]
+    environment = os.environ | {"PYTHONPATH": f"{tmp_path}{os.pathsep}{ROOT}"}
+    done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True)
+    assert done.returncode == 1
+    assert "fanout1, ours: 1 missing\n" in done.stderr
+    assert "native1, ours: 1 missing\n" in done.stderr
 
 
 def test_many_clients_come_back_and_miss_nothing():
