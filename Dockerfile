@@ -23,7 +23,8 @@ RUN cd /src && mkdir -p /inputs/crate /inputs/package \
         python3 -m pip install --quiet --no-deps --no-index --no-compile --target /inputs/package "$wheel" \
         && rm -rf /inputs/package/bin; \
     else \
-        cp -r gossip_ext/Cargo.toml gossip_ext/Cargo.lock gossip_ext/src /inputs/crate && cp -r broker /inputs/package; \
+        cp -r gossip_ext/Cargo.toml gossip_ext/Cargo.lock gossip_ext/build.rs gossip_ext/src /inputs/crate \
+        && cp -r broker /inputs/package; \
     fi \
     && python3 scripts/image_inputs.py /inputs \
     && tr -d '\r' < broker/runtime/healthcheck.sh > /inputs/healthcheck && chmod 755 /inputs/healthcheck

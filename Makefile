@@ -12,8 +12,8 @@ export CARGO_TARGET_DIR ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/iroh-broker/ta
 PYTHON ?= python3
 ARGS ?=
 SECONDS ?= 60
-# Tests run in parallel. Four suit two processors, because tests mostly wait for processes, networks and timeouts. xdist
-# hangs when a worker dies under --dist loadfile or loadscope, unless restarts are disabled; worksteal carries on.
+# Tests run in parallel. Four keep two processors busy, and more only cause timeouts. xdist hangs when a worker dies under
+# --dist loadfile or loadscope, unless restarts are disabled; worksteal carries on.
 AT_ONCE ?= 4
 
 # Fuzz builds use different compiler flags from the extension, so they have their own directory.
@@ -32,30 +32,39 @@ unexport PYTHONDONTWRITEBYTECODE
 CODE := $(wildcard broker tests benchmarks docs examples grafana scripts)
 EXTENSION := broker/_gossip_ext.abi3.so
 CRATE := gossip_ext/Cargo.toml
-CRATE_SOURCES := $(CRATE) gossip_ext/Cargo.lock $(wildcard gossip_ext/build.rs) $(shell find gossip_ext/src -type d -o -name '*.rs')
+CRATE_SOURCES := $(CRATE) gossip_ext/Cargo.lock gossip_ext/build.rs $(shell find gossip_ext/src -type d -o -name '*.rs')
 
 # cargo test and clippy see pyo3 configured as maturin configures it for the wheel. So pyo3 is compiled once and not at
 # every switch between them, and no libpython is needed to link the test binary (Rust tests stay off the Python API).
 # MAKEFLAGS would name a job server that it cannot reach.
 CARGO = MAKEFLAGS= PYO3_BUILD_EXTENSION_MODULE=1 \
 	$(addprefix PYO3_CONFIG_FILE=,$(firstword $(wildcard $(CARGO_TARGET_DIR)/maturin/pyo3-config-*abi3*.txt))) cargo
-CARGO_FLAGS := --locked --release --manifest-path $(CRATE)
+CARGO_FLAGS := --locked --profile quick --manifest-path $(CRATE) --quiet
+# `cargo clippy` would check every dependency again. As the compiler of an unoptimised build, clippy reuses their builds.
+CLIPPY = RUSTC_WORKSPACE_WRAPPER=clippy-driver $(CARGO) rustc $(CARGO_FLAGS) --config profile.quick.package.gossip_ext.opt-level=0
+
+# The simulator replays a seed exactly only with a fixed hash seed.
+PYTEST := PYTHONHASHSEED=0 .venv/bin/python -m pytest
+# What pytest selects by default (pyproject.toml). The targets test, test-slow and lint-text divide it between them.
+DEFAULT_TESTS := not system and not soak and not large and not wasm
 
 # Debian packages that the tests marked `system` and the benchmarks start or call.
-SYSTEM_PACKAGES := chromium esbuild faketime iproute2 nats-server nftables nginx node-typescript node-ws nodejs openssl prometheus redis-sentinel redis-server systemd valgrind
+SYSTEM_PACKAGES := chromium esbuild faketime iproute2 nats-server nftables nginx node-typescript node-ws nodejs openssl prometheus redis-sentinel redis-server systemd
 
-# --- Set-up: three stamps, each rebuilt only when what it depends on has changed -----------------------------------
+# --- Set-up: stamps, each rebuilt only when what it depends on has changed -----------------------------------------
 
 VENV_STAMP := .venv/.made
+MATURIN_STAMP := .venv/.maturin
 TOOLS_STAMP := .venv/.tools
 EXTENSION_STAMP := .venv/.extension
+RELEASE_STAMP := .venv/.release
 FUZZ_STAMP := .venv/.fuzz
 PICTURES_STAMP := .venv/.pictures
 DOCS_STAMP := .venv/.docs
 WHEELS_STAMP := .venv/.wheels
-# Ignore the stamp if the extension is missing, as after git clean or in a copied tree.
+# Ignore the stamps if the extension is missing, as after git clean or in a copied tree.
 ifeq ($(wildcard $(EXTENSION)),)
-.PHONY: $(EXTENSION_STAMP)
+.PHONY: $(EXTENSION_STAMP) $(RELEASE_STAMP)
 endif
 
 $(VENV_STAMP):
@@ -65,17 +74,35 @@ $(VENV_STAMP):
 	.venv/bin/python -m pip install --quiet --upgrade 'pip>=25.1'  # the first with --group (PEP 735)
 	@touch $@
 
-$(TOOLS_STAMP): pyproject.toml $(VENV_STAMP)
+$(MATURIN_STAMP): pyproject.toml $(VENV_STAMP)
+	.venv/bin/python -m pip install --quiet --group build
+	@touch $@
+
+$(TOOLS_STAMP): $(MATURIN_STAMP)
 	.venv/bin/python -m pip install --quiet --group dev
 	@touch $@
 
-$(EXTENSION_STAMP): $(TOOLS_STAMP) $(CRATE_SOURCES)
-	@for tool in cargo cc; do command -v $$tool >/dev/null || \
-		{ echo "$$tool is needed to build the extension: a Rust toolchain and a C compiler." >&2; exit 1; }; done
-	@echo "Building the extension into $(CARGO_TARGET_DIR) (minutes the first time, seconds after)"
-	@touch $@.begun  # dated at the start, so that a source saved during the build is built next time
-	PIP_QUIET=1 .venv/bin/maturin develop --release
-	@mv $@.begun $@
+# usage: $(call develop,CARGO PROFILE)
+define develop
+@for tool in cargo cc; do command -v $$tool >/dev/null || \
+	{ echo "$$tool is needed to build the extension: a Rust toolchain and a C compiler." >&2; exit 1; }; done
+@echo "Building the extension in $(CARGO_TARGET_DIR)/$(1) (minutes the first time)"
+@rm -f $(RELEASE_STAMP)
+@touch $@.begun  # dated at the start, so that a source saved during the build is built next time
+MAKEFLAGS= PIP_QUIET=1 .venv/bin/maturin develop --profile $(1) --group build  # its default group is dev
+@mv $@.begun $@
+endef
+
+# The demo needs no tools. Otherwise they come first, because two pips must not write to .venv at once.
+$(EXTENSION_STAMP): $(MATURIN_STAMP) $(CRATE_SOURCES) | $(if $(filter-out demo,$(MAKECMDGOALS)),$(TOOLS_STAMP))
+	$(call develop,quick)
+
+# The release build also serves all other targets, until a source changes. Cargo compares timestamps, and without a new
+# one could take another checkout's later build for this one's.
+$(RELEASE_STAMP): $(TOOLS_STAMP) $(CRATE_SOURCES)
+	@$(if $(filter $(CRATE_SOURCES),$?),touch gossip_ext/src/lib.rs)
+	$(call develop,release)
+	@touch -r $@ $(EXTENSION_STAMP)
 
 $(FUZZ_STAMP): $(TOOLS_STAMP)
 	@.venv/bin/python -m pip install --quiet --only-binary atheris --group fuzz || { \
@@ -99,25 +126,38 @@ $(CARGO_FUZZ):
 	@echo "Building cargo-fuzz into $(FUZZ_HOME) (a minute, once a machine)"
 	CARGO_TARGET_DIR=$(FUZZ_HOME)/target cargo install cargo-fuzz --version '~0.13' --locked --quiet --root $(FUZZ_HOME)
 
-.PHONY: setup
-setup: $(EXTENSION_STAMP)  ## Make .venv, install the tools, build the extension; Python edits are live
+.PHONY: setup setup-release
+setup: $(TOOLS_STAMP) $(EXTENSION_STAMP)  ## Make .venv with the tools and a development build of the extension; Python edits are live
+setup-release: $(RELEASE_STAMP)  ## Do the same with the release build, which runs faster and takes longer to compile
 
 # --- What a person types -------------------------------------------------------------------------------------------
 
 .PHONY: demo
-demo: setup  ## Run a hub and spokes that publish this machine's load (ARGS="--spokes 5 --seconds 20")
+demo: $(EXTENSION_STAMP)  ## Run a hub and spokes that publish this machine's load (ARGS="--spokes 5 --seconds 20")
 	.venv/bin/broker demo $(ARGS)
 
 .PHONY: test test-rust test-python
-test: test-rust test-python  ## Run every test that needs only the set-up (ARGS="-k name"; ARGS="-n0 --pdb")
+test: test-rust test-python  ## Run the quick tests (ARGS="-k name"; ARGS="-n0 --pdb")
 test-rust: setup
-	$(CARGO) test $(CARGO_FLAGS) --test '*' --quiet
+	$(CARGO) test $(CARGO_FLAGS)
 test-python: setup
-	.venv/bin/python -m pytest -n $(AT_ONCE) --dist worksteal $(ARGS)
+	$(PYTEST) -m 'not slow and not lint and $(DEFAULT_TESTS)' -n $(AT_ONCE) --dist worksteal $(ARGS)
+
+.PHONY: test-slow
+test-slow: setup  ## Run the tests that take a second or more
+	$(PYTEST) -m 'slow and not lint and $(DEFAULT_TESTS)' -n $(AT_ONCE) --dist worksteal $(ARGS)
 
 .PHONY: test-system
 test-system: setup system-packages $(DOCS_STAMP) $(WHEELS_STAMP)  ## Run the tests that need Debian packages, Docker, namespaces or a browser
-	.venv/bin/python -m pytest -m system -n $(AT_ONCE) --dist loadscope --max-worker-restart 0 $(ARGS)
+	$(PYTEST) -m system -n $(AT_ONCE) --dist loadscope --max-worker-restart 0 $(ARGS)
+
+.PHONY: test-all
+test-all:  ## Run the quick, the slow and the system tests, even if some fail
+	$(MAKE) --jobs=1 --keep-going test test-slow test-system
+
+.PHONY: budget
+budget: setup  ## Check the work for each event against benchmarks/budget.json (record a new budget: ARGS=--save)
+	.venv/bin/python -m benchmarks.work $(or $(ARGS),--check)
 
 .PHONY: wasm
 wasm:  ## Build iroh for web pages into build/wasm (docs/browser-iroh.md; minutes the first time)
@@ -126,14 +166,14 @@ wasm:  ## Build iroh for web pages into build/wasm (docs/browser-iroh.md; minute
 
 .PHONY: test-wasm
 test-wasm: setup system-packages wasm  ## Run the browser tests of that build, which is too slow for CI
-	.venv/bin/python -m pytest -m wasm tests/browser $(ARGS)
+	$(PYTEST) -m wasm tests/browser $(ARGS)
 
 .PHONY: prepare
-prepare: $(EXTENSION_STAMP) base-images more-tools  ## Build and install all that the tests need (faster with -j3)
+prepare: setup base-images more-tools  ## Build and install all that the tests need (faster with -j2)
 
 # One after the other, because two pips must not write to .venv at once.
 .PHONY: more-tools
-more-tools: $(EXTENSION_STAMP)
+more-tools: setup
 	$(MAKE) --jobs=1 $(DOCS_STAMP) $(WHEELS_STAMP)
 
 # The Dockerfile's first stage stays in Docker's cache.
@@ -143,11 +183,11 @@ base-images: system-packages
 	docker build --quiet --target toolchain --build-arg "$$(grep ^BUILD_IMAGE= <<<"$$images")" - <Dockerfile
 
 .PHONY: soak
-soak: setup  ## Check that the hub's memory stays flat under load while one of 100 subscribers does not read (8 min)
-	.venv/bin/python -m pytest -m soak -s $(ARGS)
+soak: setup-release  ## Check that the hub's memory stays flat under load while one of 100 subscribers does not read (8 min)
+	$(PYTEST) -m soak -s $(ARGS)
 
 .PHONY: soak-churn
-soak-churn: setup  ## Check that memory levels off while clients, topics, groups and swarms come and go (35 min)
+soak-churn: setup-release  ## Check that memory levels off while clients, topics, groups and swarms come and go (35 min)
 	.venv/bin/python -m benchmarks.soak $(ARGS)
 
 # Tests start their own servers. policy-rc.d, if the machine has none, keeps the packages from starting theirs.
@@ -167,8 +207,9 @@ system-packages:
 		echo "  apt-get update && apt-get install --no-install-recommends$$missing" >&2; exit 1; \
 	fi
 
-.PHONY: lint lint-style lint-types lint-api lint-rust
-lint: lint-style lint-types lint-api lint-rust  ## Run ruff, mypy, stubtest, the API check, rustfmt and clippy, as CI does
+.PHONY: lint lint-python lint-style lint-types lint-api lint-text lint-rust
+lint: lint-python lint-text lint-rust  ## Run ruff, mypy, stubtest, the checks of API, prose and layout, rustfmt and clippy
+lint-python: lint-style lint-types lint-api
 lint-style: setup
 	.venv/bin/ruff check $(CODE)
 	.venv/bin/ruff format --check $(CODE)
@@ -178,11 +219,13 @@ lint-types: setup
 	.venv/bin/python -m mypy.stubtest broker._gossip_ext --mypy-config-file pyproject.toml
 lint-api: setup
 	.venv/bin/python -m tests.public_api
-# Cargo locks its target directory. With its own, clippy does not hold up the tests that build a release or a wheel.
+lint-text: setup
+	$(PYTEST) -m 'lint and $(DEFAULT_TESTS)' $(ARGS)
 lint-rust: setup
 	cargo fmt --manifest-path $(CRATE) --check
 	cargo fmt --manifest-path gossip_ext/wasm/Cargo.toml --all --check
-	$(CARGO) clippy $(CARGO_FLAGS) --target-dir $(CARGO_TARGET_DIR)/clippy --all-targets --quiet -- -D warnings
+	$(CLIPPY) --lib --crate-type rlib -- -D warnings
+	$(CLIPPY) --tests -- -D warnings
 
 .PHONY: format
 format: setup  ## Format the code with ruff and rustfmt
@@ -205,8 +248,8 @@ campaign: setup system-packages  ## Run pairs of faults against three hubs on Re
 	.venv/bin/python -m tests.faults.storm.cluster $(ARGS)
 
 .PHONY: fifty
-fifty: setup system-packages  ## Check that 50 nodes in containers lose nothing at 20 events/s each (Docker, 4 processors, 6 GB)
-	.venv/bin/python -m pytest -m large $(ARGS)
+fifty: setup-release system-packages  ## Check that 50 nodes in containers lose nothing at 20 events/s each (Docker, 4 processors, 6 GB)
+	$(PYTEST) -m large $(ARGS)
 
 .PHONY: dashboards
 dashboards: setup  ## Regenerate the dashboards and rules in grafana/, and docs/runbook.md
@@ -235,11 +278,11 @@ sim: setup  ## Simulate hubs and spokes in virtual time (SEEDS=10000; replay one
 		--seeds $(or $(SEEDS),1000)) $(ARGS)
 
 .PHONY: bench
-bench: setup system-packages  ## Run the benchmarks, with NATS and Redis in the same run (ARGS=--help)
+bench: setup-release system-packages  ## Run the benchmarks, with NATS and Redis in the same run (ARGS=--help)
 	.venv/bin/python -m benchmarks $(ARGS)
 
 .PHONY: bench-sim
-bench-sim: setup  ## Measure the hub's bytes and CPU time for each member of a simulated swarm (ARGS="1000 10000")
+bench-sim: setup-release  ## Measure the hub's bytes and CPU time for each member of a simulated swarm (ARGS="1000 10000")
 	.venv/bin/python -m tests.sim.fleet_cost $(ARGS)
 
 .PHONY: clean

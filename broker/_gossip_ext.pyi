@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from typing import Any, Final, Literal, final
 
 __all__ = [
-    "BATCH", "CALLS", "CLOSED", "DATAGRAM", "DIAL_FAILED", "DRAINED", "FRAMES", "HEAD", "LAGGED", "NEIGHBOUR",
-    "OPENED", "SWARM_DRAINED", "TOPICS", "ConnectionStats", "Diagnostics", "Endpoint", "Frames", "Group", "Overview",
+    "BATCH", "CALLS", "CLOSED", "DATAGRAM", "DIAL_FAILED", "DRAINED", "FRAMES", "HEAD", "LAGGED", "NEIGHBOUR", "OPENED",
+    "OPT_LEVEL", "SWARM_DRAINED", "TOPICS", "ConnectionStats", "Diagnostics", "Endpoint", "Frames", "Group", "Overview",
     "Relay", "Swarm", "Voucher", "arrived", "begin_batch", "drive", "end_batch", "event_hash", "forget",
     "generate_secret", "is_node_id", "node_id", "open_batch", "run_parts", "runtime_stats", "set_relay_grounds", "sign",
     "start_thread", "topic_id", "verify",
@@ -43,6 +43,9 @@ SWARM_DRAINED: Final[int]  # (SWARM_DRAINED, swarm: int) a swarm that refused a 
 # The two send queues (lanes) of a connection. Everything in CALLS is written before anything in TOPICS.
 CALLS: Final[int]
 TOPICS: Final[int]
+
+# The compiler's optimisation level: "3" in a release build, and "s" in a development build.
+OPT_LEVEL: Final[str]
 
 def generate_secret() -> bytes:
     """Generate a new Ed25519 secret key of 32 bytes."""

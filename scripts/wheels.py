@@ -111,12 +111,13 @@ def source(folder: Path, repository: Repository | None) -> Path:
     return tree
 
 
-def build(out: Path, repository: Repository | None) -> None:
+def build(out: Path, repository: Repository | None, profile: str) -> None:
     with TemporaryDirectory() as name:
         folder = Path(name)
         tree, built, venv = source(folder, repository), folder / "built", folder / "venv"
         run("maturin", "sdist", "--out", built, cwd=tree)
-        run("maturin", "build", "--release", "--compatibility=pypi", "--auditwheel=check", "--out", built, cwd=tree)
+        checks = "--compatibility=pypi", "--auditwheel=check"
+        run("maturin", "build", "--profile", profile, *checks, "--out", built, cwd=tree)
         [wheel] = built.glob("*.whl")
         run("twine", "check", "--strict", *built.iterdir(), cwd=folder)
         run("auditwheel", "show", wheel, cwd=folder)
@@ -131,9 +132,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--repository", default="", help="public URL of the repository; default: the remote origin")
     parser.add_argument("--out", type=Path, default=ROOT / "dist")
+    parser.add_argument("--profile", default="release", help="cargo's profile; publish only the default, release")
     args = parser.parse_args()
     address = address_of(args.repository, git("remote", "get-url", "origin"))
-    build(args.out, Repository(address, git("rev-parse", "HEAD") or "HEAD") if address else None)
+    build(args.out, Repository(address, git("rev-parse", "HEAD") or "HEAD") if address else None, args.profile)
     if address is None:
         print("Built without project URLs, file links and images. Set REPOSITORY=https://HOST/OWNER/NAME to add them.")
     elif not git("branch", "--remotes", "--contains", "HEAD"):

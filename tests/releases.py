@@ -2,9 +2,9 @@
 
     subprocess.run([sys.executable, "-m", "broker", "--help"], env=os.environ | environment("c1526ad"))
 
-The first use of a release on a machine compiles its extension, which takes minutes: mark such a test `system` and give
-it a long timeout. `python -m tests.releases [COMMIT ...]` builds ahead of time. A release runs with the Python packages
-of the current environment, not with the versions that it was released with.
+The first use of a release on a machine compiles its extension, which can take minutes: mark such a test `system` and
+give it a long timeout. Tests get a development build. `python -m tests.releases [COMMIT ...]` makes release builds, for
+benchmarks. A release runs with the Python packages of the current environment, not with those it was released with.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def since(commit: str) -> tuple[str, ...]:
     return RELEASES[RELEASES.index(commit) :]
 
 
-def environment(commit: str) -> dict[str, str]:
+def environment(commit: str, profile: str = "quick") -> dict[str, str]:
     """Return the variables with which ``sys.executable`` imports a release as ``broker``. Build it if it is not cached.
 
     Raises:
@@ -45,14 +45,14 @@ def environment(commit: str) -> dict[str, str]:
     """
     if commit not in RELEASES:
         raise ValueError(f"{commit!r} is not a release; use one of {', '.join(RELEASES)}")
-    directory = _cache() / "releases" / commit
+    directory = _cache() / "releases" / f"{commit}-{profile}"
     directory.parent.mkdir(parents=True, exist_ok=True)
     with directory.with_suffix(".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not (directory / EXTENSION).exists():  # written last, so an interrupted build starts again
             shutil.rmtree(directory, ignore_errors=True)
             extract(commit, directory)
-            _build_extension(commit, directory)
+            _build_extension(commit, directory, profile)
     # Without PYTHONSAFEPATH the working directory comes first, and in a checkout that would run the current code.
     return {"PYTHONPATH": str(directory), "PYTHONSAFEPATH": "1"}
 
@@ -73,7 +73,7 @@ def _cache() -> Path:
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "iroh-broker"
 
 
-def _build_extension(commit: str, directory: Path) -> None:
+def _build_extension(commit: str, directory: Path, profile: str) -> None:
     """Build in the Makefile's target directory, with maturin's settings, so that the dependencies are reused."""
     # Cargo identifies a workspace's crate by name, not by location, and judges freshness by modification time. Under
     # its own name a release would overwrite the checkout's build or be mistaken for it. With another name the two share
@@ -84,6 +84,8 @@ def _build_extension(commit: str, directory: Path) -> None:
         for name in ("gossip_ext", "_gossip_ext"):
             text = text.replace(f'name = "{name}"', f'name = "{name}_{commit}"')
         path.write_text(text)
+    manifest = (ROOT / "gossip_ext/Cargo.toml").read_text()
+    (crate / "profiles.toml").write_text(manifest[manifest.index("[profile.") :])
 
     target = Path(os.environ.get("CARGO_TARGET_DIR") or _cache() / "target").resolve()
     env = os.environ | {"CARGO_TARGET_DIR": str(target), "PYO3_BUILD_EXTENSION_MODULE": "1", "MAKEFLAGS": ""}
@@ -91,13 +93,15 @@ def _build_extension(commit: str, directory: Path) -> None:
         env["PYO3_CONFIG_FILE"] = str(configs[0])
     else:
         env["PYO3_PYTHON"] = sys.executable
-    # Unlike maturin, this also builds the crate's rlib. Cargo then leaves out link-time optimisation, and so minutes.
-    command = ["cargo", "build", "--locked", "--release", "--lib"]
+    # With an rlib beside the cdylib, cargo would leave out link-time optimisation.
+    command = ["cargo", "rustc", "--locked", "--lib", "--crate-type=cdylib", "--config=profiles.toml"]
+    # The first two releases lack this feature, which only exposes an API. Without it, iroh would be compiled again.
+    command += [f"--profile={profile}", "--features=iroh/unstable-net-report"]
     subprocess.run(command, cwd=crate, env=env, check=True)
-    copy = shutil.copy(target / "release" / f"lib_gossip_ext_{commit}.so", directory / "extension.tmp")
+    copy = shutil.copy(target / profile / f"lib_gossip_ext_{commit}.so", directory / "extension.tmp")
     Path(copy).rename(directory / EXTENSION)
 
 
 if __name__ == "__main__":
     for release in sys.argv[1:] or RELEASES:
-        sys.stdout.write(" ".join(f"{key}={value}" for key, value in environment(release).items()) + "\n")
+        sys.stdout.write(" ".join(f"{key}={value}" for key, value in environment(release, "release").items()) + "\n")

@@ -36,6 +36,7 @@ def sdist(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return archive
 
 
+@pytest.mark.slow
 def test_sdist_holds_what_a_build_needs_and_no_more(sdist: Path) -> None:
     with tarfile.open(sdist) as archive:
         names = {name.partition("/")[2] for name in archive.getnames()}
@@ -46,12 +47,32 @@ def test_sdist_holds_what_a_build_needs_and_no_more(sdist: Path) -> None:
 
 @pytest.fixture(scope="module")
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The script builds from the sdist, checks with twine and auditwheel, and runs the demo in a new environment."""
+    """The script builds from the sdist, checks with twine and auditwheel, and runs the demo in a new environment.
+
+    With the development profile, it reuses the compiled dependencies.
+    """
     out = tmp_path_factory.mktemp("dist")
-    command = [sys.executable, "-m", "scripts.wheels", "--repository", REPOSITORY_URL, "--out", out]
+    command = [sys.executable, "-m", "scripts.wheels", "--repository", REPOSITORY_URL, "--profile=quick", "--out", out]
     subprocess.run(command, cwd=ROOT, check=True)
     [built] = out.glob("*.whl")
     return built
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "command",
+    [("-m", "scripts.wheels", "--out"), ("-c", "import maturin, sys; maturin.build_wheel(sys.argv[1])")],
+    ids=["make wheels", "pip install"],
+)
+def test_packages_are_compiled_with_link_time_optimisation(command: tuple[str, ...], tmp_path: Path) -> None:
+    """A script in place of cargo records the command that would compile for minutes."""
+    cargo, record = tmp_path / "cargo", tmp_path / "record"
+    cargo.write_text(f'#!/bin/sh\n[ "$1" = rustc ] || exec cargo "$@"\necho "$@" >{record}\nexit 1\n')
+    cargo.chmod(0o755)
+    env = TOOLS | {"CARGO": str(cargo), "CARGO_TARGET_DIR": str(tmp_path / "target")}
+    subprocess.run([sys.executable, *command, tmp_path], cwd=ROOT, env=env, check=False)
+    [profile] = re.findall(r"--profile (\S+)", record.read_text())
+    assert tomllib.loads((ROOT / "gossip_ext/Cargo.toml").read_text())["profile"][profile]["lto"] == "fat"
 
 
 @pytest.mark.system

@@ -144,20 +144,20 @@ def test_without_its_option_nothing_runs_again(pytester: pytest.Pytester) -> Non
 
 
 MAKEFILE = f"""
-.PHONY: test test-system lint
-test test-system:
+.PHONY: test test-slow test-system
+test test-slow test-system:
 	{sys.executable} -m pytest $@ $(ARGS)
-lint:
-	@echo lint says {{}}
-	@{{}}
+prepare lint-text lint-rust lint-python budget:
+	@echo $@ says {{0}}
+	@{{0}}
 """
 
 
-def ci(folder: Path, *, lint: str, **files: str) -> subprocess.CompletedProcess[str]:
-    """Run the real `.ci/run` in a project that has two test folders and a lint target."""
+def ci(folder: Path, *, others: str, **files: str) -> subprocess.CompletedProcess[str]:
+    """Run the real `.ci/run` in a project that has three test folders, and whose other targets run ``others``."""
     (folder / ".ci").mkdir()
     shutil.copy(ROOT / ".ci/run", folder / ".ci")
-    (folder / "Makefile").write_text(MAKEFILE.format(lint, lint))
+    (folder / "Makefile").write_text(MAKEFILE.format(others))
     for target, text in files.items():
         directory = folder / target.replace("_", "-")
         directory.mkdir()
@@ -165,20 +165,25 @@ def ci(folder: Path, *, lint: str, **files: str) -> subprocess.CompletedProcess[
     return subprocess.run([folder / ".ci/run"], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
 
 
-def test_ci_ends_with_the_names_of_unstable_tests(outcomes: Path) -> None:
-    run = ci(outcomes.parent, lint="true", test=FAILS_ONCE, test_system=PASSES)
+def test_ci_ends_with_its_times_and_the_names_of_unstable_tests(outcomes: Path) -> None:
+    run = ci(outcomes.parent, others="true", test=PASSES, test_slow=FAILS_ONCE, test_system=PASSES)
     assert run.returncode == 0, run.stdout
-    assert run.stdout.endswith("\nunstable: test/test_test.py::test_fails_once: AssertionError: the first time\n")
+    log, summary = run.stdout.split("=== Summary")
+    assert " s test-system\n" in log
+    assert "make test-slow: passed in " in summary
+    assert summary.endswith("unstable: test-slow/test_test_slow.py::test_fails_once: AssertionError: the first time\n")
 
 
-def test_ci_runs_every_target_and_then_fails(outcomes: Path) -> None:
-    run = ci(outcomes.parent, lint="false", test=FAILS_ALWAYS, test_system=FAILS_ONCE)
+def test_ci_runs_every_target_and_never_reruns_a_quick_test(outcomes: Path) -> None:
+    run = ci(outcomes.parent, others="false", test=FAILS_ONCE, test_slow=FAILS_ALWAYS, test_system=FAILS_ONCE)
     assert run.returncode == 1
-    assert "lint says false" in run.stdout
-    *_, failed, unstable, targets = run.stdout.splitlines()
-    assert failed.startswith("failed: test/test_test.py::test_fails_always: AssertionError: run 1")
+    for target in ("lint-text", "lint-rust", "lint-python", "budget"):
+        assert f"{target} says false" in run.stdout
+    *_, quick, slow, unstable, targets = run.stdout.splitlines()
+    assert quick.startswith("FAILED test/test_test.py::test_fails_once")
+    assert slow.startswith("failed: test-slow/test_test_slow.py::test_fails_always: AssertionError: run 1")
     assert unstable == "unstable: test-system/test_test_system.py::test_fails_once: AssertionError: the first time"
-    assert targets == "failed: test lint"
+    assert targets == "failed: test lint-text/lint-rust test-slow lint-python/budget"
 
 
 def test_the_option_as_two_arguments_is_a_usage_error(

@@ -5,19 +5,33 @@
 //! ```text
 //! wire <- runtime <- net <- relay, gossip <- endpoint <- python
 //! ```
+//!
+//! `cargo test` compiles only `wire`, which saves a second build of the rest. The other layers are tested from Python.
 
 #![deny(missing_docs)]
 #![deny(unsafe_code)]
+#![cfg_attr(test, allow(dead_code))] // some items of `wire` are used only by the other layers
 
+#[cfg(not(test))]
 mod endpoint;
+#[cfg(not(test))]
 mod gossip;
+#[cfg(not(test))]
 mod net;
+#[cfg(not(test))]
 mod python;
+#[cfg(not(test))]
 mod relay;
+#[cfg(not(test))]
 mod runtime;
 mod wire;
 
+#[cfg(test)]
+#[path = "../tests/pure/mod.rs"]
+mod tests;
+
 /// The Rust extension of `broker`: iroh endpoints, framed streams, gossip swarms and relays.
+#[cfg(not(test))]
 #[pyo3::pymodule]
 mod _gossip_ext {
     #[pymodule_export]
@@ -82,4 +96,6 @@ mod _gossip_ext {
     const CALLS: usize = outbox::CALLS;
     #[pymodule_export]
     const TOPICS: usize = outbox::TOPICS;
+    #[pymodule_export]
+    const OPT_LEVEL: &str = env!("OPT_LEVEL");
 }

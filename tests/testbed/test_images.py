@@ -110,7 +110,7 @@ def test_only_a_rust_edit_compiles_rust_again(checkout: Path, build) -> None:
     unique = uuid.uuid4().hex  # Docker's cache keeps the intermediate stages of earlier runs of this test
     (tools := checkout / "gossip_ext/stand-in").mkdir()
     shutil.copy(_gossip_ext.__file__, tools / "extension")
-    script = "install -D /usr/local/bin/extension /target/release/lib_gossip_ext.so"
+    script = "test -f build.rs && install -D /usr/local/bin/extension /target/release/lib_gossip_ext.so"
     (tools / "cargo").write_text(f"#!/bin/sh\ntest -f Cargo.lock -a -f src/lib.rs && {script}  # {unique}\n")
     (tools / "cargo").chmod(0o755)
     dockerfile, stage = checkout / "Dockerfile", " AS extension\n"

@@ -1,6 +1,6 @@
 //! Wire formats and the rules for sending them: frames, lanes, signed batches, close codes and relay tokens.
 //!
-//! Nothing here does I/O, reads a clock, or uses tokio or pyo3, so tests and fuzzers include these files by path.
+//! Nothing here does I/O, reads a clock, or uses tokio or pyo3, so tests and fuzzers compile these files alone.
 
 pub mod alpn;
 pub mod batch;

@@ -1,6 +1,6 @@
 //! Tests that invalid batches are rejected (`wire/verify.rs` and `wire/event.rs`).
 
-use crate::rig::*;
+use super::rig::*;
 use crate::wire::batch::{self, Builder, MAX_SEQ, Push, format_epoch};
 use crate::wire::event::{Template, are_safe_parts, extra_members, omitted_bytes};
 use crate::wire::verify::{Fault, Item, open};

@@ -1,6 +1,6 @@
 //! Replays the fuzzing corpus of the frame decoder (`wire/frame.rs`), which `make fuzz` extends.
 
-use crate::check;
+use super::check;
 use std::fs;
 use std::path::Path;
 

@@ -1,6 +1,6 @@
 //! Round-trip tests of signed batches (`wire/batch.rs`, `wire/verify.rs` and `wire/event.rs`).
 
-use crate::rig::*;
+use super::rig::*;
 use crate::wire::batch::{self, Builder, Header, Kind, MAX_SEQ, Push, format_epoch, parse_epoch};
 use crate::wire::verify::{Fault, Item, open};
 

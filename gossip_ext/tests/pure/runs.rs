@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::rig::*;
+use super::rig::*;
 use crate::wire::batch::{self, Builder, Push, hash};
 use crate::wire::run;
 use crate::wire::verify::{BatchCache, Fault};

@@ -1,0 +1,15 @@
+//! Tests of the `wire` module. They are a module of the library, which keeps `wire` private.
+
+#[path = "../../fuzz/check.rs"]
+mod check;
+
+mod chains;
+mod faults;
+mod frames;
+mod pacing;
+mod queue;
+mod rig;
+mod round_trips;
+mod runs;
+mod tokens;
+mod window;
