@@ -9,11 +9,11 @@ import argparse
 import os
 import sys
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 
 from tests.sim.runner import Run
-from tests.sim.scenario import Scenario, draw
+from tests.sim.scenario import KINDS, Scenario, draw
 from tests.sim.shrink import find_failure, numbers, ranges, shrink
 
 BAR_WIDTH = 30
@@ -61,16 +61,20 @@ def outcomes(seeds: Iterable[int], jobs: int) -> Iterator[tuple[int, str | None]
         yield from pool.map(outcome, seeds, chunksize=20)
 
 
-def run_many(first: int, count: int, jobs: int) -> int:
-    """Run ``count`` seeds in ``jobs`` processes, and return how many failed."""
-    progress, failed = ProgressBar(count), 0
-    for seed, failure in outcomes(range(first, first + count), jobs):
+def of_every_kind(count: int) -> list[int]:
+    """Return ``count`` seeds, taken in turn from the start of each kind of scenario."""
+    return [KINDS[number % len(KINDS)] + number // len(KINDS) for number in range(count)]
+
+
+def run_many(seeds: Sequence[int], jobs: int) -> int:
+    """Run the seeds in ``jobs`` processes, and return how many failed."""
+    progress, failed = ProgressBar(len(seeds)), 0
+    for seed, failure in outcomes(seeds, jobs):
         progress.step(failure is not None)
         if failure is not None:
             failed += 1
             if failed <= MAX_REPORTED:
                 report(seed, failure)
-    show_line(f"{count} seeds from {first}: {failed} failed")
     return failed
 
 
@@ -117,7 +121,7 @@ def main() -> int:
         os.execv(sys.executable, [sys.executable, "-m", "tests.sim", *sys.argv[1:]])
     parser = argparse.ArgumentParser(prog="python -m tests.sim", description=__doc__, allow_abbrev=False)
     parser.add_argument("--seeds", type=int, default=1_000, help="number of seeds to run (default: 1000)")
-    parser.add_argument("--first", type=int, default=0, help="first seed (default: 0)")
+    parser.add_argument("--first", type=int, help="run consecutive seeds from this one (default: seeds of every kind)")
     parser.add_argument(
         "--jobs", type=int, default=os.cpu_count() or 1, help="number of processes (default: one per core)"
     )
@@ -127,7 +131,10 @@ def main() -> int:
     options = parser.parse_args()
     if options.seed is not None:
         return run_one(options.seed, options.only, trace=options.trace)
-    return 1 if run_many(options.first, options.seeds, options.jobs) else 0
+    first, count = options.first, options.seeds
+    failed = run_many(of_every_kind(count) if first is None else range(first, first + count), options.jobs)
+    show_line(f"{count} seeds {'of every kind' if first is None else f'from {first}'}: {failed} failed")
+    return 1 if failed else 0
 
 
 if __name__ == "__main__":

@@ -549,5 +549,9 @@ def run(seed: int, kept: Iterable[int] | None = None) -> Run:
     """Run the scenario of a seed, restricted to the items ``kept`` if given. Raise `Failure` on a violation."""
     scenario = draw(seed)
     result = Run(scenario if kept is None else scenario.only(kept))
-    result.run()
+    try:
+        result.run()
+    except Exception as error:
+        error.add_note(f'to shrink it: make sim SEEDS=1 ARGS="--first {seed}"')
+        raise
     return result

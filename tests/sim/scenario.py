@@ -41,6 +41,8 @@ RELEASED_SHARES = (0.0, 0.0, 0.0, 0.3, 0.3, 1.0)
 """Possible shares of a run's spokes that behave like a released version."""
 WITH_BURSTS = 500_000
 """First seed in which bursts make the delivery mode ``auto`` move a topic to gossip and back, up to `WITH_DISKS`."""
+KINDS = (0, WITH_BURSTS, WITH_DISKS, WITH_DEPARTURES, WITH_RESUMES, WITH_GROUPS, WITH_LOG)
+"""The first seed of each kind of scenario."""
 TICKETS = (("h1",), ("h1", "h2"), ("h2", "h1"))
 
 

@@ -4,18 +4,14 @@ import pytest
 
 from tests.sim.runner import run
 from tests.sim.scenario import WITH_BURSTS
-from tests.sim.test_sim import sim
+
+pytestmark = pytest.mark.slow
 
 SEEDS = 40
 
 
 @pytest.mark.timeout(300)
-def test_every_guarantee_holds_with_bursts():
-    assert sim("--first", str(WITH_BURSTS), "--seeds", str(SEEDS)).endswith(": 0 failed\n")
-
-
-@pytest.mark.timeout(300)
-def test_the_burst_seeds_cover_mode_switches_and_chunks():
+def test_every_guarantee_holds_with_bursts_mode_switches_and_chunks():
     wanted = {"moved to gossip", "moved back", "member demoted", "gossip events in chunks", "gossip chunks lost"}
     for seed in range(WITH_BURSTS, WITH_BURSTS + SEEDS):
         result = run(seed)
@@ -24,6 +20,4 @@ def test_the_burst_seeds_cover_mode_switches_and_chunks():
         wanted -= {
             name for name, count in {**result.counts(), **moves, "member demoted": totals.demoted}.items() if count
         }
-        if not wanted:
-            break
     assert wanted == set()

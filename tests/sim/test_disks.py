@@ -7,12 +7,14 @@ from tests.sim.scenario import WITH_DISKS, draw
 from tests.sim.shrink import find_failure
 from tests.sim.test_sim import sim
 
+pytestmark = pytest.mark.slow
+
 SEEDS = 60
 
 
 @pytest.mark.timeout(300)
 def test_every_guarantee_holds_with_disks():
-    assert sim("--first", str(WITH_DISKS), "--seeds", str(SEEDS)).endswith(": 0 failed\n")
+    assert sim("--first", str(WITH_DISKS), "--seeds", str(SEEDS), "--jobs", "1").endswith(": 0 failed\n")
 
 
 @pytest.mark.timeout(300)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.sim.network import NetworkProfile
 from tests.sim.regression_rig import play
 from tests.sim.scenario import Action, HubSpec, SpokeSpec, SubSpec
@@ -278,6 +280,7 @@ def test_a_member_that_reconnects_before_the_publisher_does_not_set_the_start() 
     )
 
 
+@pytest.mark.slow
 def test_a_large_lossy_swarm_settles() -> None:
     """Some member was always asking the hub for its position, which the simulator mistook for a livelock."""
     result = play(

@@ -8,6 +8,8 @@ from tests.sim.scenario import WITH_GROUPS, draw
 from tests.sim.shrink import find_failure
 from tests.sim.test_sim import sim
 
+pytestmark = pytest.mark.slow
+
 BUGS = {
     "unmarked": (ConsumerGroup, "mark_all_dispatched", lambda *_: None),
     "never handled": (GroupProgress, "fail", lambda self, track, index, _: self.settle(track, index)),
@@ -16,7 +18,7 @@ BUGS = {
 
 @pytest.mark.timeout(300)
 def test_every_guarantee_holds_with_consumer_groups():
-    assert sim("--first", str(WITH_GROUPS), "--seeds", "30").endswith(": 0 failed\n")
+    assert sim("--first", str(WITH_GROUPS), "--seeds", "30", "--jobs", "1").endswith(": 0 failed\n")
 
 
 @pytest.mark.parametrize("words", BUGS)

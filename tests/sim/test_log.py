@@ -16,6 +16,8 @@ from tests.sim.runner import run
 from tests.sim.scenario import WITH_LOG, draw
 from tests.sim.shrink import find_failure
 
+pytestmark = pytest.mark.slow
+
 EXPECTED = {
     "order held across topics": 2_000,
     "publisher processes": 60,

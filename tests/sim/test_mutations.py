@@ -11,6 +11,8 @@ from tests.sim.mutations import MUTATIONS
 from tests.sim.scenario import Action, draw
 from tests.sim.shrink import find_failure, shrink
 
+pytestmark = pytest.mark.slow
+
 SEEDS = 150
 """Number of suitable seeds within which each bug must be found. Most are found within two."""
 BETWEEN_HUBS = "events_relayed_by_another_hub_are_ignored"

@@ -9,6 +9,8 @@ from tests.sim.old_faults import FOUND
 from tests.sim.scenario import Action, HubSpec, Scenario, SpokeSpec, SubSpec, draw
 from tests.sim.shrink import find_failure
 
+pytestmark = pytest.mark.slow
+
 SEEDS = range(300)
 """Seeds within which each bug must be found. Most are found within twenty."""
 FIRST_SEEDS = {"a_numeric_since_also_applies_to_later_publishers": 69}

@@ -6,6 +6,8 @@ from tests.sim.mutations import RESUME_BUGS
 from tests.sim.scenario import WITH_DEPARTURES, WITH_RESUMES, draw
 from tests.sim.shrink import find_failure
 
+pytestmark = pytest.mark.slow
+
 SEEDS = (120, 23, 3, 5, *range(200))
 """The seeds to try for a planted bug, starting with those that are known to find them."""
 

@@ -8,12 +8,15 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from collections import Counter
 from pathlib import Path
 
 import pytest
 
+from tests.sim import scenario
+from tests.sim.__main__ import of_every_kind
 from tests.sim.runner import run
-from tests.sim.scenario import draw
+from tests.sim.scenario import KINDS, draw
 from tests.sim.shrink import find_failure, numbers, ranges
 
 SEEDS = 400
@@ -21,7 +24,7 @@ SEEDS_A_TEST = 100
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def sim(*options: str, check: bool = True) -> str:
+def sim(*options: str) -> str:
     """Run the simulator's command in a new process with a fixed hash seed, and return its output."""
     done = subprocess.run(
         [sys.executable, "-m", "tests.sim", *options],
@@ -32,15 +35,26 @@ def sim(*options: str, check: bool = True) -> str:
         timeout=300,
         check=False,
     )
-    assert not check or done.returncode == 0, done.stdout[-4_000:] + done.stderr[-2_000:]
+    assert done.returncode == 0, done.stdout[-4_000:] + done.stderr[-2_000:]
     return done.stdout
 
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("first", range(0, SEEDS, SEEDS_A_TEST))
+@pytest.mark.slow
 def test_every_guarantee_holds(first: int) -> None:
-    out = sim("--first", str(first), "--seeds", str(SEEDS_A_TEST))
-    assert out.endswith(f"{SEEDS_A_TEST} seeds from {first}: 0 failed\n")
+    reached = sum((Counter(run(seed).counts()) for seed in range(first, first + SEEDS_A_TEST)), Counter())
+    # Without repairs, losses or failed calls, the guarantees would hold trivially.
+    wanted = {"delivered", "repaired", "lost", "duplicates", "verdicts held"}
+    wanted |= {f"calls {end}" for end in ("answered", "finished", "given up", "TIMEOUT", "EXECUTION_ERROR")}
+    wanted |= {"hubs joined", "spokes moved"}
+    wanted |= {f"gossip {what}" for what in ("batches", "heads", "lagged")}
+    assert wanted - reached.keys() == set()
+
+
+def test_the_command_takes_its_seeds_from_every_kind_of_scenario() -> None:
+    firsts = [0, *(first for name, first in vars(scenario).items() if name.startswith("WITH_"))]
+    assert sorted(of_every_kind(2 * len(firsts))) == sorted(first + step for first in firsts for step in (0, 1))
 
 
 @pytest.mark.parametrize(
@@ -52,24 +66,12 @@ def test_every_guarantee_holds(first: int) -> None:
         pytest.param(3168, id="gossip loses the very last event and all its heads"),
     ],
 )
+@pytest.mark.slow
 def test_seeds_that_reach_rare_states(seed: int) -> None:
     assert find_failure(draw(seed)) is None
 
 
-@pytest.mark.timeout(300)
-def test_the_seeds_cover_repairs_losses_and_failed_calls() -> None:
-    """Without repairs, losses or failed calls, the guarantees would hold trivially."""
-    reached: dict[str, int] = {}
-    for seed in range(60):
-        for name, count in run(seed).counts().items():
-            reached[name] = reached.get(name, 0) + count
-    wanted = {"delivered", "repaired", "lost", "duplicates", "verdicts held"}
-    wanted |= {f"calls {end}" for end in ("answered", "finished", "given up", "TIMEOUT", "EXECUTION_ERROR")}
-    wanted |= {"hubs joined", "spokes moved"}
-    wanted |= {f"gossip {what}" for what in ("batches", "heads", "lagged")}
-    assert {name for name in wanted if not reached.get(name)} == set()
-
-
+@pytest.mark.slow
 def test_some_seed_has_a_thousand_spokes() -> None:
     seed = next(seed for seed in range(10_000) if len(draw(seed).spokes) == 1_000)
     result = run(seed)
@@ -78,16 +80,19 @@ def test_some_seed_has_a_thousand_spokes() -> None:
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.slow
 def test_seeds_replay_exactly_in_another_process() -> None:
     """Memory addresses and unseeded generators differ between processes, so this detects any dependence on them."""
-    digests = "from tests.sim.runner import run; print([run(seed).digest() for seed in range(60)])"
+    seeds = [*range(SEEDS + 1, SEEDS + 30), *(first + SEEDS for first in KINDS)]  # which no other test runs
+    digests = f"from tests.sim.runner import run; print([run(seed).digest() for seed in {seeds}])"
     env = {**os.environ, "PYTHONHASHSEED": "0"}
     command = [sys.executable, "-c", digests]
     first, second = (subprocess.check_output(command, cwd=ROOT, env=env, text=True, timeout=120) for _ in range(2))
     assert first == second
-    assert sim("--seed", "7").partition("digest ")[2].split()[0] in first
+    assert sim("--seed", str(SEEDS)).partition("digest ")[2].split()[0] in first
 
 
+@pytest.mark.slow
 def test_a_failing_seed_is_printed_with_its_replay_command(tmp_path: Path) -> None:
     broken = tmp_path / "broken.py"
     broken.write_text(
@@ -101,7 +106,7 @@ def test_a_failing_seed_is_printed_with_its_replay_command(tmp_path: Path) -> No
         "if len(sys.argv) > 1:\n"
         "    run_one(int(sys.argv[1]), numbers(sys.argv[2]), trace=False)\n"
         "else:\n"
-        "    run_many(0, 8, 1)\n"
+        "    run_many(range(8), 1)\n"
     )
     env = {**os.environ, "PYTHONHASHSEED": "0", "PYTHONPATH": str(ROOT)}
     first = subprocess.run([sys.executable, broken], cwd=ROOT, env=env, capture_output=True, text=True, timeout=60)

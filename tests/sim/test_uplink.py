@@ -110,6 +110,7 @@ def test_the_hub_waits_only_briefly_for_a_member_that_cannot_join():
 
 
 @pytest.mark.parametrize("gossips", [True, False])
+@pytest.mark.slow
 def test_a_backlog_waits_for_a_member_that_has_not_reported_yet(gossips):
     """The hub gets no further ahead than a member can queue, until it serves that member by stream."""
     size, events = 20_000, 200
@@ -138,6 +139,7 @@ def test_a_backlog_above_the_limit_is_accepted(monkeypatch):
 
 
 @pytest.mark.parametrize("seed", range(12))
+@pytest.mark.slow
 def test_guarantees_hold_with_faults_during_a_mode_switch(seed):
     rng = random.Random(seed)
     other = SpokeSpec(name="s21", gossips=rng.random() < 0.5, subs=SUBSCRIBERS[0].subs)
@@ -157,6 +159,7 @@ def test_guarantees_hold_with_faults_during_a_mode_switch(seed):
     play(make_run(*actions, publishers=(PUBLISHER, other), seed=seed))
 
 
+@pytest.mark.slow
 def test_a_stream_that_drains_while_the_swarm_goes_first_is_served_afterwards():
     """The hub used to wait forever for a second notification that the connection is writable."""
     by_stream = SpokeSpec(name="s10", subs=SUBSCRIBERS[0].subs)
