@@ -14,9 +14,11 @@ from contextlib import contextmanager
 from contextvars import Context, ContextVar, copy_context
 from pathlib import Path
 from types import FrameType
-from typing import Any
+from typing import Any, TypeVarTuple
 
 __all__ = ["ROLE", "Meter", "VirtualLoop", "later", "pause"]
+
+Ts = TypeVarTuple("Ts")
 
 ROLE: ContextVar[str] = ContextVar("role")
 """Whose work the running code is. Tasks and timers inherit it."""
@@ -104,7 +106,9 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         time.time = lambda: self.time() + 1.8e9
         time.clock_gettime = lambda _clock: self.time()
 
-    def call_at(self, when: float, callback: Any, *args: Any, context: Context | None = None) -> asyncio.TimerHandle:
+    def call_at(
+        self, when: float, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
+    ) -> asyncio.TimerHandle:
         if context is None:  # `later` passes one
             self._meter.add("timers")
         return super().call_at(when, callback, *args, context=context)

@@ -13,6 +13,7 @@ import broker
 from benchmarks.work.meter import Meter, pause
 from benchmarks.work.rows import Row
 from benchmarks.work.system import System
+from broker.spoke import Subscription
 
 __all__ = ["run"]
 
@@ -45,7 +46,7 @@ class _Workload:
     def __init__(self, row: Row, system: System) -> None:
         self._row, self._system, self._started = row, system, asyncio.Event()
         self._inboxes: list[_Inbox] = []
-        self._subscriptions: list[broker.Subscription[Any]] = []
+        self._subscriptions: list[Subscription] = []
         self._readers: list[asyncio.Task[None]] = []
 
     async def store_backlog(self) -> None:

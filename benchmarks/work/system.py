@@ -24,6 +24,7 @@ from broker.hub.wiring import HubRouter
 from broker.protocol.ticket import Ticket
 from broker.runtime.clock import SystemClock, Timer
 from broker.runtime.ffi import Handler
+from broker.spoke import Subscription
 from broker.spoke.link.network import BoundTransport
 from broker.testing.hub import _NoEndpoint, _usable_config
 from broker.transport.memory import MemoryNetwork
@@ -136,7 +137,7 @@ class System:
         await spoke.wait_connected(10)
         return spoke
 
-    async def subscribe(self, spoke: broker.Spoke, **options: Any) -> broker.Subscription[Any]:
+    async def subscribe(self, spoke: broker.Spoke, **options: Any) -> Subscription:
         """Subscribe to all topics of the workloads until the hub stops."""
         return await self._stack.enter_async_context(spoke.subscribe("t.*", **options))
 
