@@ -73,6 +73,30 @@ assert not any("broker-net" in open(f"/proc/self/task/{tid}/comm").read() for ti
 """)
 
 
+def test_bursts_to_several_connections_arrive_although_others_close_meanwhile() -> None:
+    run_script("""
+async def main():
+    hub, spoke = pair()
+    at_hub, at_spoke, ends = Items(hub), Items(spoke), []
+    for _ in range(6):
+        spoke.dial(1, hub.node_id, hub.addrs())
+        spoke.send(near := (await at_spoke.wait(ext.OPENED))[1], b"hello")
+        ends.append((near, (await at_hub.wait(ext.FRAMES))[1]))
+    events = [b"%08d" % number * 100 for number in range(500)]
+    for _, far in ends:
+        assert hub.send(far, events, ext.TOPICS)
+    for near, _ in ends[::2]:
+        spoke.close_connection(near, 0, "")
+    got = {near: [] for near, _ in ends}
+    while any(len(got[near]) < len(events) for near, _ in ends[1::2]):
+        _, near, frames = await at_spoke.wait(ext.FRAMES)
+        got[near] += frames
+    assert all(got[near] == events for near, _ in ends[1::2])
+    hub.close(); spoke.close()
+run(main())
+""")
+
+
 def test_wakes_on_a_descriptor_on_a_timer_and_from_a_thread() -> None:
     run_script("""
 async def main():

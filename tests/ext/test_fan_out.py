@@ -2,12 +2,26 @@
 
 from __future__ import annotations
 
+import signal
+import subprocess
+import sys
 from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 
 from broker import _gossip_ext as ext
 from tests.ext.pair import TIMEOUT, connect, hub, node, wait_until
+
+MEMBER = """
+import sys
+from tests.ext.pair import ext, node
+
+with node(idle_timeout=200) as member:
+    member.endpoint.dial(1, sys.argv[1], sys.argv[2:])
+    member.endpoint.send(member.wait(ext.OPENED)[1], b"hello")
+    sys.stdin.read()
+"""
 
 
 def test_every_member_gets_every_frame_in_order() -> None:
@@ -48,6 +62,31 @@ def test_a_member_that_does_not_read_leaves_and_the_others_do_not_notice() -> No
         assert [int(frame[:8]) for frame in got] == list(range(sent - 1))
         assert h.wait(ext.DRAINED)[1] == deaf_far
         assert group.add(deaf_far)
+
+
+@pytest.mark.slow
+def test_members_that_are_deaf_stopped_or_gone_do_not_hold_up_a_burst_to_the_others() -> None:
+    with ExitStack() as stack:
+        h = stack.enter_context(hub(topics_queue_bytes=8_000_000, idle_timeout=200))
+        stuck = [connect(stack.enter_context(node(inbox_bytes=100_000)), h)[1]]
+        for fault in (signal.SIGSTOP, signal.SIGKILL):
+            command = [sys.executable, "-c", MEMBER, h.node_id, *h.endpoint.addrs()]
+            member = subprocess.Popen(command, cwd=Path(__file__).parents[2], stdin=subprocess.PIPE)
+            stack.callback(stack.enter_context(member).kill)
+            stuck.append(h.wait(ext.FRAMES)[1])
+            h.wait(ext.OPENED, conn=stuck[-1])
+            member.send_signal(fault)
+        fine = stack.enter_context(node())
+        ends = [connect(fine, h) for _ in range(3)]
+        stack.callback(h.endpoint.close, 0.1)  # or it would wait for the stuck members
+        events = [b"%08d" % number + b"." * 10_000 for number in range(100)]
+        for _ in range(5):  # more than QUIC buffers at both ends
+            for far in [*stuck, *dict(ends).values()]:
+                assert h.endpoint.send(far, events, ext.TOPICS)
+            for near, _ in ends:
+                assert fine.frames(near, len(events)) == events
+        assert all(h.endpoint.stats(far).frames_sent < 5 * len(events) for far in stuck)
+        assert ext.CLOSED not in h.kinds()
 
 
 def test_a_connection_that_ends_leaves() -> None:
