@@ -1,4 +1,4 @@
-"""Settings for all tests: Hypothesis profiles, parallel scheduling, and the rule that no test is skipped in CI.
+"""Settings for all tests: Hypothesis profiles, collection, scheduling, ports, and the rule that CI skips no test.
 
 A skipped test has to run somewhere, and that place is CI. There, a test that is skipped or expected to fail counts as
 failed. On a developer's machine, skips work as usual.
@@ -6,15 +6,22 @@ failed. On a developer's machine, skips work as usual.
 
 from __future__ import annotations
 
+import gc
 import logging
 import os
+import re
 import signal
+import socket
 from collections.abc import Generator
+from contextlib import ExitStack
+from pathlib import Path
 from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, settings
 from xdist.scheduler import LoadScopeScheduling
+
+from broker import _gossip_ext as ext
 
 IN_CI = bool(os.environ.get("CI"))
 
@@ -23,12 +30,69 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 # No profile has a deadline: one slow example only shows that the machine was busy. Speed is measured in benchmarks/.
-settings.register_profile("dev", deadline=None)
-settings.register_profile("ci", deadline=None, derandomize=True, database=None, print_blob=True)
-settings.register_profile(
-    "fuzz", deadline=None, max_examples=20_000, print_blob=True, suppress_health_check=[HealthCheck.too_slow]
-)
-settings.load_profile("ci" if IN_CI else "dev")
+UNTIMED = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow], print_blob=True)
+settings.register_profile("repeatable", UNTIMED, derandomize=True, database=None)
+settings.register_profile("fuzz", UNTIMED, derandomize=False, max_examples=20_000)
+settings.load_profile("repeatable")
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Do not import a module whose ``pytestmark`` is excluded by ``-m "... and not MARK"``, as every worker would."""
+    terms = config.getoption("markexpr").split(" and ")
+    if not collection_path.match("test_*.py") or not all(re.fullmatch(r"(not )?\w+", term) for term in terms):
+        return None
+    line = re.search(r"(?m)^pytestmark = [^#\n]*", collection_path.read_text("utf-8"))
+    marks = re.findall(r"pytest\.mark\.(\w+)", line[0]) if line else []
+    return any(f"not {mark}" in terms for mark in marks) or None
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Keep the garbage collector away from the collected tests, or each full collection would stall a running test."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
+@pytest.fixture
+def dead_port():
+    """Return a function that reserves a loopback port on which nothing answers."""
+    with ExitStack() as stack:
+
+        def reserve(host, kind):
+            held = stack.enter_context(socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, kind))
+            held.bind((host, 0))
+            return held.getsockname()[1]
+
+        yield reserve
+
+
+@pytest.fixture
+def dead_address(dead_port) -> str:
+    """A UDP address that belongs to this test, and at which nothing answers."""
+    return f"127.0.0.1:{dead_port('127.0.0.1', socket.SOCK_DGRAM)}"
+
+
+FIXED_LOOPBACK_PORT = re.compile(r"(127\.[\d.]+|\[::1\]):(\d{1,3}|3340|4433)")
+"""An address with a reserved port, or the usual port of a relay or a hub. Another program may be listening there."""
+
+
+@pytest.fixture(autouse=True)
+def _refuse_fixed_ports() -> Generator[None]:
+    """Fail a test that dials a fixed loopback port through the extension in this process, and send nothing there."""
+    dial, refused = ext.Endpoint.dial, []
+
+    def checked_dial(endpoint, token, node_id, addrs, *args, **options):
+        refused.extend(filter(FIXED_LOOPBACK_PORT.fullmatch, addrs))
+        return dial(endpoint, token, node_id, [addr for addr in addrs if addr not in refused], *args, **options)
+
+    ext.Endpoint.dial = checked_dial
+    yield
+    ext.Endpoint.dial = dial
+    assert not refused, f"the test dialled {refused[0]}, which it does not own: use the fixture dead_address"
 
 
 @pytest.fixture(autouse=True)

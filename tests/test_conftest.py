@@ -1,10 +1,13 @@
-"""The rule in conftest.py that a test which is skipped or expected to fail counts as failed in CI."""
+"""The rules in conftest.py: no skipped tests in CI, no dials to fixed ports, and no import of excluded modules."""
 
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
+
+from tests.conftest import pytest_ignore_collect
 
 RULES = Path(__file__).with_name("conftest.py").read_text()
 
@@ -56,3 +59,37 @@ def test_skips_and_expected_failures_pass_outside_ci(
     result = run(pytester, SKIPS, ci=False, monkeypatch=monkeypatch)
     assert result.parseoutcomes() == {"skipped": 3, "xfailed": 1, "passed": 1}
     assert result.ret == pytest.ExitCode.OK
+
+
+DIALS_A_FIXED_PORT = """
+from broker import _gossip_ext as ext
+
+dialled = []
+ext.Endpoint.dial = lambda endpoint, token, node_id, addrs: dialled.extend(addrs)
+
+def test_dials(dead_address):
+    ext.Endpoint.dial(None, 1, "peer", ["127.0.0.1:9", dead_address])
+    assert dialled == [dead_address]
+"""
+
+
+def test_a_dial_to_a_fixed_port_is_held_back_and_fails_the_test(pytester, monkeypatch):
+    result = run(pytester, DIALS_A_FIXED_PORT, ci=False, monkeypatch=monkeypatch)
+    assert result.parseoutcomes() == {"passed": 1, "errors": 1}
+    result.stdout.fnmatch_lines(["*dialled 127.0.0.1:9, which it does not own*"])
+
+
+@pytest.mark.parametrize(
+    ("expression", "ignored"),
+    [
+        ("not system and not slow", True),
+        ("slow and not system", None),
+        ("timeout or lint and not slow", None),
+        ("not (lint and not slow and soak)", None),
+        ("", None),
+    ],
+)
+def test_a_module_is_ignored_only_if_none_of_its_tests_can_be_selected(tmp_path, expression, ignored):
+    module = tmp_path / "test_marked.py"
+    module.write_text("pytestmark = [pytest.mark.slow, pytest.mark.timeout(9)]  # not pytest.mark.system\n")
+    assert pytest_ignore_collect(module, Mock(getoption={"markexpr": expression}.get)) is ignored

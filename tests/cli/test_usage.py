@@ -22,7 +22,12 @@ from tests.cli.conftest import Start
 from tests.cli.processes import COMMAND, TIMEOUT, Running, broker, environment, eventually, rows
 
 COMMANDS = ("hub", "demo", "serve", "call", "pub", "sub", "ls", "group", "bench", "check", "key", "key new", "key show")
-NOBODY = Ticket(node_id=ext.node_id(bytes(range(32))), addrs=("127.0.0.1:9",)).encode()
+
+
+@pytest.fixture
+def nobody(dead_address) -> str:
+    """The ticket of a hub that does not answer."""
+    return Ticket(ext.node_id(bytes(range(32))), (dead_address,)).encode()
 
 
 @pytest.fixture(autouse=True)
@@ -46,16 +51,16 @@ def test_help(capfd: pytest.CaptureFixture[str], command: str) -> None:
     assert f"Usage: broker {command}" in done.out
 
 
-def test_an_input_that_would_be_changed_is_not_sent(capfd: pytest.CaptureFixture[str]) -> None:
-    for command in (("call", NOBODY, "t.op"), ("pub", NOBODY, "t.events")):
+def test_an_input_that_would_be_changed_is_not_sent(capfd: pytest.CaptureFixture[str], nobody: str) -> None:
+    for command in (("call", nobody, "t.op"), ("pub", nobody, "t.events")):
         done = Outcome(capfd, *command, f'{{"sum": {2**64}}}')
         assert (done.status, done.out) == (2, "")
         assert f"{2**64} is a whole number over 64 bits, which would be changed: send it as a string" in done.err
 
 
-def test_an_invite_without_a_key_is_refused_on_a_terminal() -> None:
+def test_an_invite_without_a_key_is_refused_on_a_terminal(dead_address) -> None:
     """Without a terminal the command only warns, and continues (test_admit.py)."""
-    ticket = Ticket(ext.node_id(bytes(range(32))), ("127.0.0.1:9",), (), "secret").encode()
+    ticket = Ticket(ext.node_id(bytes(range(32))), (dead_address,), (), "secret").encode()
     there, here = os.openpty()
     try:
         done = subprocess.run(
@@ -155,8 +160,8 @@ def test_an_invalid_topic_is_a_usage_error(hub: Running) -> None:
         assert len(done.stderr.splitlines()) <= 3
 
 
-def test_a_ticket_that_was_cut_off(capfd: pytest.CaptureFixture[str]) -> None:
-    done = Outcome(capfd, "ls", NOBODY[:-4])
+def test_a_ticket_that_was_cut_off(capfd: pytest.CaptureFixture[str], nobody: str) -> None:
+    done = Outcome(capfd, "ls", nobody[:-4])
     assert done.status == 2
     assert "cut off" in done.err
 
@@ -169,8 +174,8 @@ def test_a_ticket_file(capfd: pytest.CaptureFixture[str], tmp_path: Path) -> Non
     assert "too long" in Outcome(capfd, "ls", f"@{file}").err
 
 
-def test_an_unreachable_hub_gives_status_3() -> None:
-    done = broker("call", NOBODY, "a.b", "--connect-timeout", "0.5")
+def test_an_unreachable_hub_gives_status_3(nobody: str) -> None:
+    done = broker("call", nobody, "a.b", "--connect-timeout", "0.5")
     assert (done.returncode, done.stdout) == (3, "")
     assert done.stderr.startswith("error: the hub did not answer")
     assert "is it running" in done.stderr
@@ -242,14 +247,14 @@ def taken() -> Iterator[int]:
         yield tcp.getsockname()[1]
 
 
-def test_a_port_in_use(taken: int) -> None:
+def test_a_port_in_use(taken: int, nobody: str) -> None:
     for flags in (("--http", f"127.0.0.1:{taken}"), ("--http", "off", "--bind", f"127.0.0.1:{taken}")):
         done = broker("hub", "--open", *flags)
         assert (done.returncode, done.stdout) == (3, "")
         assert f"127.0.0.1:{taken}" in done.stderr
         assert "in use" in done.stderr
         assert len(done.stderr.splitlines()) <= 3
-    done = broker("serve", NOBODY, "--exec", "a.b=true", "--http", f"127.0.0.1:{taken}")
+    done = broker("serve", nobody, "--exec", "a.b=true", "--http", f"127.0.0.1:{taken}")
     assert done.returncode == 3
     assert "in use" in done.stderr
 
@@ -298,7 +303,7 @@ def test_variables_configure_a_hub(start: Start, tmp_path: Path) -> None:
     assert all(set(row) >= {"ts", "level", "logger", "message"} for row in logged)
 
 
-def test_identities(capfd: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_identities(capfd: pytest.CaptureFixture[str], tmp_path: Path, nobody: str) -> None:
     file = tmp_path / "k"
     made = Outcome(capfd, "key", "new", file)
     assert made.status == 0
@@ -315,19 +320,19 @@ def test_identities(capfd: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     refused = Outcome(capfd, "key", "show", file)
     assert (refused.status, refused.out) == (2, "")
     assert f"chmod 600 {file}" in refused.err
-    assert Outcome(capfd, "ls", NOBODY, "--key", file).status == 2
+    assert Outcome(capfd, "ls", nobody, "--key", file).status == 2
 
 
-def test_a_traceback_is_shown_only_for_debugging(tmp_path: Path) -> None:
-    quiet = broker("ls", NOBODY, "--connect-timeout", "0.2")
-    loud = broker("ls", NOBODY, "--connect-timeout", "0.2", "--log-level", "debug")
+def test_a_traceback_is_shown_only_for_debugging(tmp_path: Path, nobody: str) -> None:
+    quiet = broker("ls", nobody, "--connect-timeout", "0.2")
+    loud = broker("ls", nobody, "--connect-timeout", "0.2", "--log-level", "debug")
     assert "Traceback" not in quiet.stderr
     assert "Traceback" in loud.stderr
     assert quiet.returncode == loud.returncode == 3
 
 
-def test_interrupted_while_connecting(start: Start) -> None:
-    done = start("ls", NOBODY, "--log-level", "info")
+def test_interrupted_while_connecting(start: Start, nobody: str) -> None:
+    done = start("ls", nobody, "--log-level", "info")
     while "connecting" not in done.errors:
         time.sleep(0.01)
     assert done.end(signal.SIGINT) == 130

@@ -13,13 +13,13 @@ from tests.cli.processes import COMMAND, broker, environment
     "words",
     ['call "$TICKET" echo @huge', 'call "$TICKET" echo - <huge', "check huge", 'ls "$TICKET" --relay-ca huge'],
 )
-def test_a_huge_file_is_refused_by_its_size(words, tmp_path):
+def test_a_huge_file_is_refused_by_its_size(words, tmp_path, dead_address):
     with (tmp_path / "huge").open("wb") as file:
         file.truncate(2**31)
     done = subprocess.run(
         ["bash", "-c", f'ulimit -d 524288; exec "$@" {words}', "bash", *COMMAND],
         cwd=tmp_path,
-        env=environment(TICKET=Ticket(ext.node_id(ext.generate_secret()), ("127.0.0.1:9",)).encode()),
+        env=environment(TICKET=Ticket(ext.node_id(ext.generate_secret()), (dead_address,)).encode()),
         capture_output=True,
         text=True,
         check=False,

@@ -23,7 +23,7 @@ print(len(AddressBook(Path(sys.argv[1]))))
 
 
 @pytest.mark.parametrize("commit", releases.before("76e1512"))
-def test_a_release_ignores_host_names(commit, tmp_path):
+def test_a_release_ignores_host_names(commit, tmp_path, dead_port):
     old = releases.environment(commit)
     with socket.socket(type=socket.SOCK_DGRAM) as free:
         free.bind(("127.0.0.1", 0))
@@ -47,7 +47,8 @@ def test_a_release_ignores_host_names(commit, tmp_path):
         invite = run("invite", ticket.encode(), "--key", tmp_path / "first/admin.key", "--scopes", "realm")
         assert Ticket.decode(invite).hosts == (host,)
         _, of_old_hub = hub("old", "--join", invite, **old)
-        cluster = ClusterAddress(ticket.node_id, ("http://127.0.0.1:9",))  # which a release ignores too
+        url = f"http://127.0.0.1:{dead_port('127.0.0.1', socket.SOCK_STREAM)}"
+        cluster = ClusterAddress(ticket.node_id, (url,))  # which a release ignores too
         run("pub", replace(ticket, cluster=cluster).encode(), "news", '"crossed"', **old)
         alone = replace(of_old_hub, others=()).encode()
         assert "crossed" in run("sub", alone, "news", "--since", "start", "--count", "1")

@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import socket
-from contextlib import ExitStack
 from pathlib import Path
-
-import pytest
 
 from broker import _gossip_ext as ext
 from broker import connect
@@ -15,19 +12,6 @@ from broker.keys import read_state
 from broker.protocol.registration import MAX_ADDRS, MAX_RELAYS, GossipAddress, Registration, parse, to_detail
 from broker.protocol.ticket import Ticket
 from tests.rig import TIMEOUT, Pkarr, a_hub, until
-
-
-@pytest.fixture
-def dead_port():
-    """Return a function that reserves a loopback port on which nothing answers."""
-    with ExitStack() as stack:
-
-        def reserve(host, kind):
-            held = stack.enter_context(socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, kind))
-            held.bind((host, 0))
-            return held.getsockname()[1]
-
-        yield reserve
 
 
 async def test_advertised_addresses_come_first_and_spokes_still_connect(tmp_path: Path, dead_port) -> None:

@@ -119,7 +119,7 @@ class TestIrohEndpoint:
             with pytest.raises(TicketError):
                 await spoke.connect(node_id)
 
-    async def test_closing_ends_everything_that_waits(self) -> None:
+    async def test_closing_ends_everything_that_waits(self, dead_address) -> None:
         async with our_connections() as (dialled, _accept):
             target = await create_spoke_iroh_event_target(dialled)
             recorder = EventRecorder(target, CLOSE)
@@ -128,7 +128,7 @@ class TestIrohEndpoint:
             [close] = await recorder.wait_for()
             assert (close.detail.code, close.detail.remote, close.detail.error) == (1, False, None)
             with pytest.raises(Closed):
-                await endpoint_of(dialled).connect("0" * 64, ["127.0.0.1:1"])
+                await endpoint_of(dialled).connect("0" * 64, [dead_address])
             with pytest.raises(Closed):
                 await endpoint_of(dialled).accept()
 
@@ -177,9 +177,9 @@ class TestIrohEndpoint:
             for task in pending:
                 task.cancel()
 
-    async def test_a_cancelled_dial_leaves_no_state(self) -> None:
+    async def test_a_cancelled_dial_leaves_no_state(self, dead_address) -> None:
         async with our_connections() as (dialled, _), await IrohEndpoint.bind() as spoke:
-            dial = asyncio.create_task(spoke.connect(dialled.remote_node_id(), ["127.0.0.1:9"]))
+            dial = asyncio.create_task(spoke.connect(dialled.remote_node_id(), [dead_address]))
             await asyncio.sleep(0)
             dial.cancel()
             with pytest.raises(asyncio.CancelledError):

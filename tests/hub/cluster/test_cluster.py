@@ -131,12 +131,12 @@ async def test_a_spoke_whose_hub_dies_fails_over_to_the_other(tmp_path: Path) ->
         assert all(verdict.received == 60 for verdict in events.verdicts)
 
 
-async def test_a_ticket_names_the_other_hubs(tmp_path: Path) -> None:
+async def test_a_ticket_names_the_other_hubs(tmp_path: Path, dead_address) -> None:
     async with two_hubs(tmp_path) as (one, two):
         await until(lambda: Ticket.decode(one.ticket).others)
         ticket = Ticket.decode(one.ticket)
         assert [other.node_id for other in ticket.others] == [two.node_id]
-        dead = Ticket(ext.node_id(ext.generate_secret()), ("127.0.0.1:9",), others=ticket.others)
+        dead = Ticket(ext.node_id(ext.generate_secret()), (dead_address,), others=ticket.others)
         async with connect(dead, timeout=10) as spoke:
             assert spoke.hub_node_id == two.node_id
 

@@ -136,15 +136,15 @@ async def test_an_undiallable_target_is_refused_immediately() -> None:
                 pass
 
 
-async def test_the_number_of_dial_targets_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_number_of_dial_targets_is_limited(monkeypatch: pytest.MonkeyPatch, dead_address) -> None:
     monkeypatch.setattr(dialling, "MAX_DIAL_TARGETS", 2)
     async with a_hub() as hub:
         for digit in "12":
-            hub.dial(Ticket(digit * 64, ("127.0.0.1:9",)))
+            hub.dial(Ticket(digit * 64, (dead_address,)))
         with pytest.raises(TicketError, match="2 NodeIds already"):
-            hub.dial(Ticket("3" * 64, ("127.0.0.1:9",)))
+            hub.dial(Ticket("3" * 64, (dead_address,)))
         hub.undial("1" * 64)
-        hub.dial(Ticket("3" * 64, ("127.0.0.1:9",)))
+        hub.dial(Ticket("3" * 64, (dead_address,)))
 
 
 async def test_a_restarted_hub_finds_the_spokes_that_it_was_told_to_dial(tmp_path: Path) -> None:

@@ -76,8 +76,8 @@ def test_a_hub_that_an_earlier_release_omits_is_kept_only_on_a_shared_log(capabi
     assert (OTHER in hubs) == is_kept
 
 
-async def test_a_spoke_forgets_a_hub_that_was_removed_while_it_was_offline() -> None:
-    removed, away = (Ticket(ext.node_id(ext.generate_secret()), ("127.0.0.1:9",)) for _ in range(2))
+async def test_a_spoke_forgets_a_hub_that_was_removed_while_it_was_offline(dead_address) -> None:
+    removed, away = (Ticket(ext.node_id(ext.generate_secret()), (dead_address,)) for _ in range(2))
     async with (
         a_hub(admission={"deny": [removed.node_id]}) as hub,
         connect(replace(Ticket.decode(hub.ticket), others=(removed, away)), timeout=TIMEOUT) as spoke,
@@ -127,7 +127,7 @@ async def test_a_hub_whose_address_has_another_node_is_skipped() -> None:
                 pass
 
 
-async def test_a_spoke_finds_its_hub_by_its_address_book_alone(tmp_path: Path) -> None:
+async def test_a_spoke_finds_its_hub_by_its_address_book_alone(tmp_path: Path, dead_address) -> None:
     """The ticket has an outdated address, and the hub's earlier registration had the current one."""
     options = replace(FAST, address_book=tmp_path / "peers.json")
     async with a_hub() as hub:
@@ -136,7 +136,7 @@ async def test_a_spoke_finds_its_hub_by_its_address_book_alone(tmp_path: Path) -
         known = AddressBook(options.address_book).find(hub.node_id)
         assert known is not None
         assert known.addrs == Ticket.decode(hub.ticket).addrs
-        stale = replace(Ticket.decode(hub.ticket), addrs=("127.0.0.1:9",))
+        stale = replace(Ticket.decode(hub.ticket), addrs=(dead_address,))
         async with connect(stale, options=options, timeout=TIMEOUT) as spoke:
             assert spoke.hub_node_id == hub.node_id
 
