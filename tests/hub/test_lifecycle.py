@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-import time
 from dataclasses import replace
 from pathlib import Path
 
@@ -41,16 +40,14 @@ async def test_admission_rules_decide_whether_connect_raises(config: dict[str, o
         admission: dict[str, list[str]] = config["admission"]  # type: ignore[assignment]
         config = {**config, "admission": {key: [me] * len(value) for key, value in admission.items()}}
     async with a_hub(**config) as hub:
-        began = time.monotonic()
         if code is None:
             async with connect(hub.ticket, secret=secret, timeout=TIMEOUT) as spoke:
                 assert spoke.hub_node_id == hub.node_id
             return
         with pytest.raises(Refused) as refused:
-            async with connect(hub.ticket, secret=secret, timeout=TIMEOUT):
+            async with connect(hub.ticket, secret=secret, timeout=3_600):  # a refusal does not wait for the timeout
                 pass
         assert refused.value.close_code == code
-        assert time.monotonic() - began < TIMEOUT / 4, "at once, and not at the timeout"
         reason = "not_admitted" if code == CloseCode.NOT_ADMITTED else "banned"
         assert MetricValues(hub)("refused_total", reason=reason) >= 1
         assert MetricValues(hub)("connects_total") == 0

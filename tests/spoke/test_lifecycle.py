@@ -119,14 +119,14 @@ async def test_every_request_to_a_closed_spoke_raises_closed() -> None:
 
 
 async def test_starting_a_spoke_while_it_closes_is_an_error() -> None:
-    begun = asyncio.Event()
+    begun, may_end = asyncio.Event(), asyncio.Event()
 
     async def busy() -> None:
         begun.set()
         try:
             await asyncio.sleep(TIMEOUT)
         finally:
-            await asyncio.sleep(0.05)
+            await may_end.wait()
 
     async with a_hub() as hub, serving(hub.ticket, "app", busy=busy) as app, spokes(hub.ticket, "o") as (other,):
         call = asyncio.create_task(other.call("busy"))
@@ -135,6 +135,7 @@ async def test_starting_a_spoke_while_it_closes_is_an_error() -> None:
         await asyncio.sleep(0)
         with pytest.raises(RuntimeError, match="is being closed"):
             app.start(hub.ticket)
+        may_end.set()
         await closing
         app.start(hub.ticket)
         await app.wait_connected(TIMEOUT)

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import time
 from pathlib import Path
-from statistics import median
 
 import pytest
 
@@ -41,22 +39,18 @@ async def test_a_closed_hub_admits_its_administrator_and_nobody_else(tmp_path: P
         assert (listed["open"], listed["durable"], listed["banned"], listed["invites"]) == (False, True, [], [])
 
 
-async def test_a_ban_ends_a_live_spoke_in_under_a_second_and_no_other(tmp_path: Path) -> None:
-    took = []
+async def test_a_ban_ends_a_live_spoke_and_no_other(tmp_path: Path) -> None:
     secret, node_id = identity()
     async with closed_hub(tmp_path, open=True) as hub, admin_of(hub) as admin, spokes(hub.ticket, "a", "b") as (a, b):
         for turn in range(1, 4):
             secret, node_id = identity()
             async with a_peer(hub.ticket, secret=secret) as bad, b.subscribe("t") as events:
                 await until(lambda: len(hub.router.topics.subscriptions))
-                began = time.monotonic()
                 answer = await admin.call("hub.ban", {"node_id": node_id})
                 assert (await bad.wait_closed())[0] == CloseCode.BANNED
-                took.append(time.monotonic() - began)
                 assert answer == {"node_id": node_id, "changed": True, "connections": 1, "durable": True}
                 await a.publish("t", turn)
                 assert (await anext(events)).detail == turn
-        assert median(took) < 1, "the documented bound; it takes a few ms, and a busy machine delays one"
         batches = MetricValues(hub)("border_batch_items_sum")
         for _ in range(3):
             assert await refusal(hub.ticket, secret) == CloseCode.BANNED

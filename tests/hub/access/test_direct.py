@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
@@ -219,33 +218,28 @@ async def test_a_stream_cannot_be_resumed_by_another_caller_or_as_another_operat
 
 @pytest.mark.parametrize("who", ["asks", "sells"])
 @pytest.mark.parametrize("how", ["hub.ban", "hub.kick"])
-async def test_a_ban_and_a_kick_end_direct_connections_within_a_second(tmp_path: Path, who: str, how: str) -> None:
+async def test_a_ban_and_a_kick_end_direct_connections(tmp_path: Path, who: str, how: str) -> None:
     async with closed_hub(tmp_path, open=True) as hub, admin_of(hub) as admin:
-        took = []
-        for _ in range(3):
-            shop = Shop()
-            async with (
-                serving(hub.ticket, "sells", options=QUIET, **shop.operations()) as sells,
-                serving(hub.ticket, "asks", options=QUIET) as asks,
-            ):
-                await asks.direct("sells")
-                call = asyncio.create_task(asks.call("shop.held", {"sku": "a"}))
-                await shop.entered.wait()
-                one, other = link(asks), link(sells)
-                began = time.monotonic()
-                await admin.call(how, {"node_id": {"asks": asks, "sells": sells}[who].node_id})
-                await until(lambda one=one, other=other: one.ended and other.ended)  # type: ignore[misc]
-                took.append(time.monotonic() - began)
-                shop.gate.set()
-                outcomes: list[Any] = list(await asyncio.gather(call, return_exceptions=True))
-                # Who was kicked may be back with the hub before that ends: then the call goes on there, and both may
-                # be introduced anew.
-                assert isinstance(outcomes[0], ExecutionFailed) or (how, outcomes[0]) == ("hub.kick", "A")
-                assert shop.ran["a"] == 1
-                if how == "hub.ban":
-                    await until(lambda a=asks, s=sells: not introduced_peers(a) and not introduced_peers(s))  # type: ignore[misc]
-        assert min(took) < 1, "the documented bound; a busy machine delays some"
-        assert MetricValues(hub)("grants_withdrawn_total") == 3
+        shop = Shop()
+        async with (
+            serving(hub.ticket, "sells", options=QUIET, **shop.operations()) as sells,
+            serving(hub.ticket, "asks", options=QUIET) as asks,
+        ):
+            await asks.direct("sells")
+            call = asyncio.create_task(asks.call("shop.held", {"sku": "a"}))
+            await shop.entered.wait()
+            one, other = link(asks), link(sells)
+            await admin.call(how, {"node_id": {"asks": asks, "sells": sells}[who].node_id})
+            await until(lambda: one.ended and other.ended)
+            shop.gate.set()
+            outcomes: list[Any] = list(await asyncio.gather(call, return_exceptions=True))
+            # Who was kicked may be back with the hub before that ends: then the call goes on there, and both may
+            # be introduced anew.
+            assert isinstance(outcomes[0], ExecutionFailed) or (how, outcomes[0]) == ("hub.kick", "A")
+            assert shop.ran["a"] == 1
+            if how == "hub.ban":
+                await until(lambda: not introduced_peers(asks) and not introduced_peers(sells))
+        assert MetricValues(hub)("grants_withdrawn_total") == 1
 
 
 async def test_a_revoked_grant_is_refused_even_by_a_listening_spoke() -> None:

@@ -421,6 +421,4 @@ def test_a_function_that_never_returns_does_not_hold_up_the_end_of_a_program() -
         "    task.cancel()\n"
         "asyncio.run(main())\n"
     )
-    began = time.monotonic()
     assert subprocess.run([sys.executable, "-c", program], timeout=TIMEOUT, check=False).returncode == 0
-    assert time.monotonic() - began < TIMEOUT

@@ -7,6 +7,7 @@ import socket
 from dataclasses import replace
 from pathlib import Path
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 
@@ -194,8 +195,9 @@ async def test_new_addresses_are_detected_and_announced_and_errors_retried(monke
         if len(told) == 1:
             raise OSError(28, "No space left on device")
 
-    watching = asyncio.create_task(whereabouts.watch_addresses(lambda: places[0], changed))
-    await asyncio.sleep(0.01)
+    read = Mock(side_effect=lambda: places[0])
+    watching = asyncio.create_task(whereabouts.watch_addresses(read, changed))
+    await until(lambda: read.call_count > 2)
     assert told == []
     places[0] = "two"
     await until(lambda: len(told) == 2)
