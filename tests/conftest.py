@@ -96,12 +96,14 @@ def _refuse_fixed_ports() -> Generator[None]:
 
 
 @pytest.fixture(autouse=True)
-def _restore_log_level() -> Generator[None]:
-    """Undo the log level that a command sets when it runs in this process, or later tests would capture its records."""
-    logger = logging.getLogger("broker")
-    level = logger.level
+def _restore_logging() -> Generator[None]:
+    """Undo the logging that a command sets up when it runs in this process, or later tests would see its records."""
+    levels = {logger: logger.level for logger in map(logging.getLogger, ("", "asyncio", "broker"))}
     yield
-    logger.setLevel(level)
+    for logger, level in levels.items():
+        logger.setLevel(level)
+    logging.root.handlers[:] = [one for one in logging.root.handlers if type(one) is not logging.StreamHandler]
+    logging.captureWarnings(False)
 
 
 FIRST_FOLDERS = ("tests/testbed", "tests/nat", "tests/redis", "tests/targets", "tests/faults")

@@ -1,4 +1,4 @@
-"""Runs ``broker`` commands as real processes, for black-box tests.
+"""Runs ``broker`` commands for black-box tests, as real processes or in the test's own.
 
 A test waits for a process's output, such as its ready line, and never for a fixed time. Each process is stopped through
 its own handle.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import logging
 import os
 import signal
 import subprocess
@@ -15,8 +16,12 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from tempfile import TemporaryFile
 from types import TracebackType
 from typing import IO, Any, Self
+from unittest.mock import patch
+
+from broker.cli import main
 
 ROOT = Path(__file__).parents[2]
 COMMAND = (sys.executable, "-m", "broker")
@@ -45,6 +50,28 @@ def broker(
         env=environment(**env),
         check=False,
     )
+
+
+def cli(*args: object, cwd: Path | None = None, **env: str) -> subprocess.CompletedProcess[str]:
+    """Run a command in this process, which saves the start of a Python.
+
+    Use `broker` for stdin, signals and the exit of the process, and beside a running event loop.
+    """
+    line = list(map(str, args))
+    with (
+        TemporaryFile("a+", encoding="utf-8") as out,
+        TemporaryFile("a+", encoding="utf-8") as err,
+        patch.multiple(sys, stdout=out, stderr=err),
+        patch.object(logging.root, "handlers", []),
+        patch.dict(os.environ, environment(**env), clear=True),
+        contextlib.chdir(cwd or "."),
+    ):
+        status = main(line)
+        out.seek(0)
+        err.seek(0)
+        done = subprocess.CompletedProcess(line, status, out.read(), err.read())
+    assert "this is a bug in broker" not in done.stderr, done.stderr  # `main` also catches the test's timeout
+    return done
 
 
 def rows(text: str) -> list[Any]:

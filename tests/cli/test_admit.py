@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from tests.cli.conftest import Start
-from tests.cli.processes import Running, broker, rows
+from tests.cli.processes import Running, cli, rows
 
 pytestmark = pytest.mark.timeout(180)  # up to a dozen processes, one after the other
 
@@ -24,11 +24,11 @@ def a_hub(start: Start, data: Path, *more: str) -> Running:
 
 
 def node_id(key: Path) -> str:
-    return str(json.loads(broker("key", "new", key, "--json").stdout)["node_id"])
+    return str(json.loads(cli("key", "new", key, "--json").stdout)["node_id"])
 
 
 def admin(data: Path, *args: object) -> dict[str, Any]:
-    done = broker(*args, "--json", "--key", data / "admin.key")
+    done = cli(*args, "--json", "--key", data / "admin.key")
     assert done.returncode == 0, done.stderr
     (row,) = rows(done.stdout)
     return dict(row)
@@ -38,17 +38,17 @@ def test_an_invite_is_spent_once_also_after_the_hub_was_killed(start: Start, tmp
     data, key = tmp_path / "data", tmp_path / "spoke.key"
     hub = a_hub(start, data)
     node_id(key)
-    assert broker("ls", hub.ticket, "--key", key).returncode == 3
+    assert cli("ls", hub.ticket, "--key", key).returncode == 3
     spent, unspent = (admin(data, "invite", hub.ticket, "--scopes", "a,b", "--ttl", "60")["ticket"] for _ in range(2))
-    assert broker("ls", spent, "--key", key).returncode == 0
+    assert cli("ls", spent, "--key", key).returncode == 0
     hub.process.send_signal(signal.SIGKILL)
     hub.process.wait()
     hub = a_hub(start, data)
-    done = broker("ls", spent)
+    done = cli("ls", spent)
     assert (done.returncode, "spent, expired or not of this hub" in done.stderr) == (3, True), done.stderr
-    assert broker("ls", hub.ticket, "--key", key).returncode == 0
-    assert broker("ls", unspent).returncode == 0
-    assert broker("ls", unspent).returncode == 3
+    assert cli("ls", hub.ticket, "--key", key).returncode == 0
+    assert cli("ls", unspent).returncode == 0
+    assert cli("ls", unspent).returncode == 3
 
 
 def test_a_ban_is_reported_and_persists_until_it_is_lifted(start: Start, tmp_path: Path) -> None:
@@ -64,16 +64,16 @@ def test_a_ban_is_reported_and_persists_until_it_is_lifted(start: Start, tmp_pat
     hub.process.send_signal(signal.SIGKILL)
     hub.process.wait()
     hub = a_hub(start, data, "--open")
-    done = broker("ls", hub.ticket, "--key", key)
+    done = cli("ls", hub.ticket, "--key", key)
     assert (done.returncode, "banned" in done.stderr) == (3, True), done.stderr
-    assert broker("ls", hub.ticket).returncode == 0
+    assert cli("ls", hub.ticket).returncode == 0
     assert admin(data, "unban", hub.ticket, id)["admitted"] is True
     wait_for(hub, data, lambda spokes: id in spokes)
     sub.process.kill()
 
 
 def spokes_of(hub: Running, data: Path) -> set[str]:
-    done = broker("ls", hub.ticket, "spokes", "--json", "--key", data / "admin.key")
+    done = cli("ls", hub.ticket, "spokes", "--json", "--key", data / "admin.key")
     return {row["node_id"] for row in rows(done.stdout)}
 
 
@@ -86,7 +86,7 @@ def wait_for(hub: Running, data: Path, true: Any) -> None:
 @pytest.mark.parametrize("command", ["invite", "ban", "unban", "kick"])
 def test_a_non_administrator_is_told_who_may_administer(start: Start, tmp_path: Path, command: str) -> None:
     hub = a_hub(start, tmp_path / "data", "--open")
-    done = broker(command, hub.ticket, *(() if command == "invite" else ("a" * 64,)))
+    done = cli(command, hub.ticket, *(() if command == "invite" else ("a" * 64,)))
     assert done.returncode == 1
     assert "ACCESS_DENIED" in done.stderr
     assert "admission.admins" in done.stderr
@@ -96,14 +96,14 @@ def test_a_non_administrator_is_told_who_may_administer(start: Start, tmp_path: 
 
 
 def test_a_malformed_node_id_is_a_usage_error() -> None:
-    done = broker("ban", "hub1abc", "xyz")
+    done = cli("ban", "hub1abc", "xyz")
     assert done.returncode == 2
     assert "64 hex digits" in done.stderr
 
 
 def test_without_json_an_invite_is_its_ticket_and_nothing_else(start: Start, tmp_path: Path) -> None:
     hub = a_hub(start, tmp_path / "data")
-    done = broker("invite", hub.ticket, "--key", tmp_path / "data" / "admin.key")
+    done = cli("invite", hub.ticket, "--key", tmp_path / "data" / "admin.key")
     assert done.stdout.startswith("hub1")
     assert len(done.stdout.split()) == 1
-    assert broker("ls", done.stdout.strip()).returncode == 0
+    assert cli("ls", done.stdout.strip()).returncode == 0

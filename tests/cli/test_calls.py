@@ -14,7 +14,7 @@ import pytest
 
 from broker.runtime.signals import REPEAT_WINDOW
 from tests.cli.conftest import Start
-from tests.cli.processes import TIMEOUT, Running, broker, rows
+from tests.cli.processes import TIMEOUT, Running, broker, cli, rows
 
 pytestmark = pytest.mark.timeout(180)  # up to a dozen processes, one after the other
 
@@ -43,19 +43,19 @@ def test_a_hub_prints_a_ready_line(start: Start, tmp_path: Path) -> None:
     assert file.read_text() == ready["ticket"] + "\n"
     assert get(ready["http"], "/readyz")[0] == 200
     assert f"hub {ready['node_id']}" in get(ready["http"], "/")[1]
-    assert broker("ls", f"@{file}").returncode == 0
+    assert cli("ls", f"@{file}").returncode == 0
 
 
 def test_a_command_is_called(start: Start, hub: Running) -> None:
     serve(start, hub, "--exec", "echo.it=cat", "--exec", "fail.it=sh -c 'echo too bad >&2; exit 3'", "--name", "one")
-    done = broker("call", hub.ticket, "echo.it", '{"a": [1, "é"]}')
+    done = cli("call", hub.ticket, "echo.it", '{"a": [1, "é"]}')
     assert (done.returncode, done.stdout, done.stderr) == (0, '{"a":[1,"é"]}\n', "")
     assert broker("call", hub.ticket, "echo.it", "-", input="[1]").stdout == "[1]\n"
-    assert broker("call", hub.ticket, "echo.it").stdout == "null\n"
-    failed = broker("call", hub.ticket, "fail.it")
+    assert cli("call", hub.ticket, "echo.it").stdout == "null\n"
+    failed = cli("call", hub.ticket, "fail.it")
     assert (failed.returncode, failed.stdout) == (1, "")
     assert failed.stderr.startswith("error: EXECUTION_ERROR: fail.it: sh ended with status 3: too bad\nthe log of ")
-    unknown = broker("call", hub.ticket, "no.such")
+    unknown = cli("call", hub.ticket, "no.such")
     assert (unknown.returncode, unknown.stdout) == (1, "")
     assert unknown.stderr.startswith("error: OPERATION_NOT_FOUND: ")
     assert "broker ls" in unknown.stderr
@@ -63,18 +63,18 @@ def test_a_command_is_called(start: Start, hub: Running) -> None:
 
 def test_what_a_command_prints_must_be_json(start: Start, hub: Running) -> None:
     serve(start, hub, "--exec", "a.b=echo hello", "--exec", "big.one=head -c 3000000 /dev/zero")
-    done = broker("call", hub.ticket, "a.b")
+    done = cli("call", hub.ticket, "a.b")
     assert (done.returncode, done.stdout) == (1, "")
     assert "a.b: echo did not print JSON" in done.stderr
     assert "'hello\\n'" in done.stderr
-    assert "more than 1000000 bytes" in broker("call", hub.ticket, "big.one").stderr
+    assert "more than 1000000 bytes" in cli("call", hub.ticket, "big.one").stderr
 
 
 def test_a_stream_prints_each_item(start: Start, hub: Running) -> None:
     serve(start, hub, "--exec-stream", "count.up=seq 1 1000", "--exec-stream", "bad.end=sh -c 'echo 1; exit 4'")
-    done = broker("call", hub.ticket, "count.up", "--stream")
+    done = cli("call", hub.ticket, "count.up", "--stream")
     assert (done.returncode, rows(done.stdout)) == (0, list(range(1, 1001)))
-    done = broker("call", hub.ticket, "bad.end", "--stream")
+    done = cli("call", hub.ticket, "bad.end", "--stream")
     assert (done.returncode, done.stdout) == (1, "1\n")
     assert "status 4" in done.stderr
 
@@ -86,14 +86,14 @@ def test_variables_are_named_after_their_flags(start: Start, hub: Running) -> No
     )
     assert spoke.ready["operations"] == ["count.it", "say.it", "up.to"]
     assert spoke.ready["http"] is None
-    assert rows(broker("call", hub.ticket, "count.it", "1", BROKER_CALL_ALL="1").stdout)[-1]["event"] == "missing"
+    assert rows(cli("call", hub.ticket, "count.it", "1", BROKER_CALL_ALL="1").stdout)[-1]["event"] == "missing"
 
 
 def test_call_all_asks_every_provider(start: Start, hub: Running) -> None:
     one = serve(start, hub, "--exec", "who.is='echo' '1'", "--name", "one")
     serve(start, hub, "--exec", "who.is=sleep 30", "--name", "two")
     failing = serve(start, hub, "--exec", "who.is=false", "--name", "three")
-    *answers, last = rows(broker("call", hub.ticket, "who.is", "--all", "--timeout", "2", "--json").stdout)
+    *answers, last = rows(cli("call", hub.ticket, "who.is", "--all", "--timeout", "2", "--json").stdout)
     assert {row["name"]: row.get("output", "error" in row) for row in answers} == {"one": 1, "three": True}
     assert {row["node_id"] for row in answers} == {one.ready["node_id"], failing.ready["node_id"]}
     assert last["event"] == "missing"
@@ -103,7 +103,7 @@ def test_call_all_asks_every_provider(start: Start, hub: Running) -> None:
 def test_a_call_that_times_out_ends_its_command(start: Start, hub: Running, tmp_path: Path) -> None:
     pid = tmp_path / "pid"
     serve(start, hub, "--exec", "slow.one=" + SLEEPER.replace("PIDFILE", str(pid)))
-    done = broker("call", hub.ticket, "slow.one", "--timeout", "1.5")
+    done = cli("call", hub.ticket, "slow.one", "--timeout", "1.5")
     assert (done.returncode, done.stdout) == (3, "")
     assert done.stderr.startswith("error: TIMEOUT: ")
     assert_gone(int(pid.read_text()))
@@ -132,7 +132,7 @@ def test_a_draining_spoke_finishes_its_calls(start: Start, hub: Running, tmp_pat
     wait_for(flag)
     spoke.process.send_signal(signal.SIGTERM)
     # Draining: not offered any more, while the call goes on.
-    while broker("call", hub.ticket, "slow.one").returncode == 0:
+    while cli("call", hub.ticket, "slow.one").returncode == 0:
         pass
     go.touch()
     assert call.row() == 7
@@ -148,7 +148,7 @@ def test_a_draining_hub_finishes_calls(start: Start, tmp_path: Path) -> None:
     call = start("call", hub.ticket, "slow.one")
     wait_for(flag)
     hub.process.send_signal(signal.SIGINT)
-    refused = broker("call", hub.ticket, "slow.one", "--connect-timeout", "5")
+    refused = cli("call", hub.ticket, "slow.one", "--connect-timeout", "5")
     assert refused.returncode == 3
     go.touch()
     assert call.row() == 7
@@ -223,12 +223,12 @@ def test_an_app_is_served(start: Start, hub: Running, tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(APP)
     spoke = serve(start, hub, "shop:app", "--exec", "extra.one=echo 1", "--http", "127.0.0.1:0", cwd=tmp_path)
     assert spoke.ready["operations"] == ["stock.get", "stock.watch", "extra.one"]
-    assert broker("call", hub.ticket, "stock.get", '{"sku": "a1"}').stdout == '{"a1":1}\n'
-    assert rows(broker("call", hub.ticket, "stock.watch", '{"n": 3}', "--stream").stdout) == [0, 1, 2]
-    wrong = broker("call", hub.ticket, "stock.get", '{"sku": 1}')
+    assert cli("call", hub.ticket, "stock.get", '{"sku": "a1"}').stdout == '{"a1":1}\n'
+    assert rows(cli("call", hub.ticket, "stock.watch", '{"n": 3}', "--stream").stdout) == [0, 1, 2]
+    wrong = cli("call", hub.ticket, "stock.get", '{"sku": 1}')
     assert wrong.returncode == 1
     assert wrong.stderr.startswith("error: VALIDATION_ERROR: stock.get: sku: ")
-    assert [row["name"] for row in rows(broker("ls", hub.ticket, "spokes", "--json").stdout)] == ["shop"]
+    assert [row["name"] for row in rows(cli("ls", hub.ticket, "spokes", "--json").stdout)] == ["shop"]
     metrics = get(spoke.ready["http"], "/metrics")[1]
     assert 'broker_spoke_calls_total{code="OK",operation="stock.get"} 1.0' in metrics
     assert 'broker_spoke_calls_total{code="VALIDATION_ERROR",operation="stock.get"} 1.0' in metrics
@@ -266,25 +266,25 @@ def test_a_spoke_is_dialled(start: Start, tmp_path: Path) -> None:
     hub = start("hub", "--open", "--http", "off", "--json", "--dial", f"@{file}")
     ticket = hub.row()["ticket"]
     assert spoke.row()["event"] == "ready"
-    assert broker("call", ticket, "a.b").stdout == "5\n"
+    assert cli("call", ticket, "a.b").stdout == "5\n"
 
 
 def test_ls_lists_spokes_operations_and_topics(start: Start, hub: Running) -> None:
     spoke = serve(start, hub, "--exec", "a.b=echo 5", "--name", "lister")
     sub = start("sub", hub.ticket, "x.*")
-    while not (topics := rows(broker("ls", hub.ticket, "topics", "--json").stdout)):
+    while not (topics := rows(cli("ls", hub.ticket, "topics", "--json").stdout)):
         pass
     assert set(topics[0]) >= {"topic", "subscribers", "carrier", "authors", "events"}
     assert (topics[0]["topic"], topics[0]["subscribers"]) == ("x.*", 1)
-    spokes = {row["name"]: row for row in rows(broker("ls", hub.ticket, "spokes", "--json").stdout)}
+    spokes = {row["name"]: row for row in rows(cli("ls", hub.ticket, "spokes", "--json").stdout)}
     assert set(spokes) == {"lister", "broker sub"}
     assert set(spokes["lister"]) >= {"node_id", "name", "transport", "path", "rtt_ms", "queued", "dropped"}
     assert spokes["lister"]["node_id"] == spoke.ready["node_id"]
     assert spokes["lister"]["path"] == "direct"
-    operations = {row["operation"]: row for row in rows(broker("ls", hub.ticket, "operations", "--json").stdout)}
+    operations = {row["operation"]: row for row in rows(cli("ls", hub.ticket, "operations", "--json").stdout)}
     assert [one["name"] for one in operations["a.b"]["spokes"]] == ["lister"]
     assert operations["hub.spokes"]["kind"] == "query"
-    table = broker("ls", hub.ticket).stdout
+    table = cli("ls", hub.ticket).stdout
     assert all(word in table for word in ("lister", "a.b", "x.*", "direct"))
     sub.end(signal.SIGINT)
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.cli.conftest import Start
-from tests.cli.processes import TIMEOUT, Running, broker
+from tests.cli.processes import TIMEOUT, Running, cli
 from tests.cli.test_topics import subscribe
 
 pytestmark = pytest.mark.timeout(180)  # up to six processes, one after the other
@@ -22,7 +22,7 @@ def test_datagrams_are_marked_and_counted_separately(start: Start, hub: Running)
     sub = subscribe(start, hub, "a.*", "--count", 3, "--check")
     alone = subscribe(start, hub, "a.b", "--count", 2, "--check", "--carrier", "datagram")
     for number, carrier in ((1, "datagram"), (2, "stream"), (3, "datagram")):
-        done = broker("pub", hub.ticket, "a.b", number, "--carrier", carrier, "--json")
+        done = cli("pub", hub.ticket, "a.b", number, "--carrier", carrier, "--json")
         assert done.returncode == 0, done.stderr
         row = json.loads(done.stdout)
         if carrier == "datagram":
@@ -44,7 +44,7 @@ def test_datagrams_are_marked_and_counted_separately(start: Start, hub: Running)
 
 
 def test_an_oversized_datagram_reports_the_limit(hub: Running) -> None:
-    done = broker("pub", hub.ticket, "a.b", json.dumps("x" * 70_000), "--carrier", "datagram")
+    done = cli("pub", hub.ticket, "a.b", json.dumps("x" * 70_000), "--carrier", "datagram")
     assert done.returncode != 0
     assert "above the path's limit of" in done.stderr
     assert "Traceback" not in done.stderr

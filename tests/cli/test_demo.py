@@ -13,9 +13,8 @@ from pathlib import Path
 
 import psutil
 
-from broker.cli import main
 from tests.cli.conftest import Start
-from tests.cli.processes import COMMAND, TIMEOUT, broker, environment, rows
+from tests.cli.processes import COMMAND, TIMEOUT, broker, cli, environment, rows
 
 FREE = ("--http", "127.0.0.1:0")
 
@@ -70,13 +69,14 @@ def test_a_demo_is_interrupted(start: Start) -> None:
     assert demo.errors == ""
 
 
-def test_a_demo_takes_another_port_when_its_own_is_taken(monkeypatch, capfd) -> None:
+def test_a_demo_takes_another_port_when_its_own_is_taken(monkeypatch) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         address = f"127.0.0.1:{taken.getsockname()[1]}"
         monkeypatch.setattr("broker.cli.demo.HTTP", address)
-        assert main(["demo", "--spokes", "1", "--seconds", "1", "--json"]) == 0
-        assert rows(capfd.readouterr().out)[0]["http"] not in (address, None)
-        assert main(["demo", "--seconds", "1", "--http", address]) == 3
+        done = cli("demo", "--spokes", 1, "--seconds", 1, "--json")
+        assert done.returncode == 0, done.stderr
+        assert rows(done.stdout)[0]["http"] not in (address, None)
+        assert cli("demo", "--seconds", 1, "--http", address).returncode == 3
 
 
 def on_terminal(*args: object, env: dict[str, str]) -> tuple[int, str]:

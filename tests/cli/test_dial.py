@@ -13,7 +13,7 @@ import pytest
 from broker import keys
 from broker.protocol.ticket import Ticket
 from tests.cli.conftest import Start
-from tests.cli.processes import TIMEOUT, Running, broker, rows
+from tests.cli.processes import TIMEOUT, Running, cli, rows
 
 pytestmark = pytest.mark.timeout(180)  # up to six processes, one after the other
 
@@ -54,7 +54,7 @@ def echo(hub: Running, text: str) -> Any:
     """Call ``t.echo``, retrying until the spoke is connected."""
     deadline = time.monotonic() + TIMEOUT
     while True:
-        done = broker("call", hub.ticket, "t.echo", json.dumps({"text": text}), "--json")
+        done = cli("call", hub.ticket, "t.echo", json.dumps({"text": text}), "--json")
         if done.returncode == 0 or time.monotonic() > deadline:
             assert done.returncode == 0, done.stderr
             return json.loads(done.stdout)
@@ -72,13 +72,13 @@ def test_a_dialled_spoke_answers_and_events_go_both_ways(start: Start, tmp_path:
     while "subscribed to" not in sub.errors:
         time.sleep(0.01)
     assert echo(hub, "hello") == "hello"
-    assert broker("pub", hub.ticket, "t.told", "7").returncode == 0
+    assert cli("pub", hub.ticket, "t.told", "7").returncode == 0
     got = sub.rest()
     events = {(row["type"], json.dumps(row["detail"])) for row in got if "type" in row}
     assert events == {("t.heard", '"hello"'), ("t.told", "7"), ("t.passed", "7")}
     assert {row["verdict"] for row in got if row.get("event") == "verdict"} == {"complete"}
     assert sub.end() == 0
-    (row,) = [row for row in rows(broker("ls", hub.ticket, "spokes", "--json").stdout) if row["name"] == "listener"]
+    (row,) = [row for row in rows(cli("ls", hub.ticket, "spokes", "--json").stdout) if row["name"] == "listener"]
     assert row["node_id"] == spoke.ready["node_id"]
 
 
@@ -103,7 +103,7 @@ def test_an_administrator_redials_a_spoke_at_its_new_port(start: Start, tmp_path
     spoke.end(signal.SIGKILL)
     again = listen(start, tmp_path)
     assert again.ready["ticket"] != spoke.ready["ticket"]
-    done = broker(
+    done = cli(
         *("call", hub.ticket, "hub.dial", json.dumps({"ticket": again.ready["ticket"]})),
         *("--key", data / "admin.key", "--json"),
     )
@@ -111,7 +111,7 @@ def test_an_administrator_redials_a_spoke_at_its_new_port(start: Start, tmp_path
     assert json.loads(done.stdout) == {"node_id": spoke.ready["node_id"], "durable": True}
     assert again.row()["event"] == "ready"
     assert echo(hub, "two") == "two"
-    denied = broker("call", hub.ticket, "hub.dial", json.dumps({"ticket": again.ready["ticket"]}))
+    denied = cli("call", hub.ticket, "hub.dial", json.dumps({"ticket": again.ready["ticket"]}))
     assert (denied.returncode, "ACCESS_DENIED" in denied.stderr) == (1, True)
 
 
@@ -128,7 +128,7 @@ def test_a_restarted_hub_finds_its_spokes_again(start: Start, tmp_path: Path) ->
     second = a_hub(start, "--data", data, "--dial", node_id)
     assert second.ticket == hub.ticket
     assert echo(second, "two") == "two"
-    done = broker(
+    done = cli(
         *("call", second.ticket, "hub.dial", json.dumps({"node_id": node_id})), "--key", data / "admin.key", "--json"
     )
     assert done.returncode == 0, done.stderr
@@ -138,7 +138,7 @@ def test_a_restarted_hub_finds_its_spokes_again(start: Start, tmp_path: Path) ->
 
 
 def test_what_cannot_be_dialled_is_a_config_error(tmp_path: Path) -> None:
-    done = broker("hub", "--http", "off", "--ticket-file", tmp_path / "ticket", "--dial", "a" * 64)
+    done = cli("hub", "--http", "off", "--ticket-file", tmp_path / "ticket", "--dial", "a" * 64)
     assert done.returncode == 2, done.stderr
     assert not (tmp_path / "ticket").exists(), "nobody is told of a hub that does not run"
     assert "not in the address book" in done.stderr

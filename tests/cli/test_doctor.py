@@ -10,7 +10,7 @@ import pytest
 from broker import _gossip_ext as ext
 from broker import connect, keys
 from broker.protocol.ticket import Ticket
-from tests.cli.processes import Running, broker, rows
+from tests.cli.processes import Running, cli, rows
 from tests.relay_server.rig import RelayRig, relay_only_ticket
 
 
@@ -24,14 +24,14 @@ def hub(tmp_path):
 
 
 def _doctor(status, *args):
-    done = broker("doctor", *args, "--json")
+    done = cli("doctor", *args, "--json")
     assert done.returncode == status, done.stdout + done.stderr
     return {row["check"]: row for row in rows(done.stdout)}
 
 
 def test_it_tells_an_admitted_key_from_a_stranger_and_from_another_node(hub, tmp_path):
     ticket = Ticket.decode(hub.ticket)
-    done = broker("doctor", f"{ticket.node_id}@{ticket.addrs[0]}", "--key", tmp_path / "data/admin.key")
+    done = cli("doctor", f"{ticket.node_id}@{ticket.addrs[0]}", "--key", tmp_path / "data/admin.key")
     assert done.returncode == 0, done.stderr
     assert f"ok       address         {ticket.addrs[0]}: the hub answers\n" in done.stdout
     assert f"direct to {ticket.addrs[0]}" in done.stdout
@@ -47,10 +47,10 @@ def test_it_tells_an_admitted_key_from_a_stranger_and_from_another_node(hub, tmp
 
 def test_it_does_not_spend_an_invite_and_notices_a_spent_one(hub, tmp_path):
     invite, key = tmp_path / "invite", tmp_path / "me.key"
-    invite.write_text(broker("invite", hub.ticket, "--key", tmp_path / "data/admin.key").stdout)
+    invite.write_text(cli("invite", hub.ticket, "--key", tmp_path / "data/admin.key").stdout)
     assert "not spent" in _doctor(0, f"@{invite}", "--key", key)["hub"]["text"]
     assert key.exists()
-    assert broker("call", f"@{invite}", "hub.topics", "--key", key).returncode != 3
+    assert cli("call", f"@{invite}", "hub.topics", "--key", key).returncode != 3
     assert _doctor(0, f"@{invite}", "--key", key)["hub"]["text"] == "admits this key"
     assert "spent or expired" in _doctor(3, f"@{invite}")["hub"]["text"]
 
@@ -74,6 +74,6 @@ async def test_it_reports_a_key_in_use_and_leaves_its_program_connected(tmp_path
 
 
 def test_a_relay_url_with_a_path_is_refused_with_the_reason():
-    done = broker("doctor", Ticket(ext.node_id(bytes(32))).encode(), "--relay", "https://localhost/relay")
+    done = cli("doctor", Ticket(ext.node_id(bytes(32))).encode(), "--relay", "https://localhost/relay")
     assert done.returncode == 2
     assert "must have no path" in done.stderr

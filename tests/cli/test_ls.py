@@ -6,7 +6,7 @@ import asyncio
 
 from broker import connect
 from tests.cli.conftest import Start
-from tests.cli.processes import broker, rows
+from tests.cli.processes import cli, rows
 
 
 async def publish(ticket: str, topics: list[str]) -> None:
@@ -20,9 +20,9 @@ def test_a_list_larger_than_a_frame_is_read_in_pages(start: Start) -> None:
     ticket = start("hub", "--open", "--http", "off", "--json", BROKER_LIMITS_MAX_FRAME_BYTES="8192").row()["ticket"]
     topics = [f"t.{number:04}" for number in range(300)]
     asyncio.run(publish(ticket, topics))
-    refused = broker("call", ticket, "hub.topics")
+    refused = cli("call", ticket, "hub.topics")
     assert (refused.returncode, "exceeds the frame limit" in refused.stderr) == (1, True)
-    listed = broker("ls", ticket, "topics", "--json")
+    listed = cli("ls", ticket, "topics", "--json")
     assert [row["topic"] for row in rows(listed.stdout)] == topics, listed.stderr
-    shown = broker("ls", ticket).stdout
+    shown = cli("ls", ticket).stdout
     assert all(topic in shown for topic in topics)

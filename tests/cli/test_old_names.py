@@ -9,7 +9,7 @@ import typer.main
 
 from broker.cli import main
 from broker.cli.app import app
-from tests.cli.processes import broker, rows
+from tests.cli.processes import broker, cli, rows
 
 FLAGS = [
     ("--name", "--group", "group"),
@@ -54,21 +54,21 @@ def test_the_help_shows_only_new_names(capfd, monkeypatch):
 @pytest.mark.parametrize(("flag", "listing", "command"), [("--name", "names", "name"), ("--group", "groups", "group")])
 def test_a_consumer_group_is_used_listed_and_deleted(start, tmp_path, flag, listing, command):
     ticket = start("hub", "--open", "--http", "off", "--data", tmp_path / "data", "--json").row()["ticket"]
-    assert broker("pub", ticket, "jobs", "1").returncode == 0
-    done = broker("sub", ticket, "jobs", flag, "workers", "--since", "start", "--count", "1")
+    assert cli("pub", ticket, "jobs", "1").returncode == 0
+    done = cli("sub", ticket, "jobs", flag, "workers", "--since", "start", "--count", "1")
     assert [row["detail"] for row in rows(done.stdout)] == [1]
-    assert [row["name"] for row in rows(broker("ls", ticket, listing, "--json").stdout)] == ["workers"]
+    assert [row["name"] for row in rows(cli("ls", ticket, listing, "--json").stdout)] == ["workers"]
     forget = {f"BROKER_{command.upper()}_FORGET": "1"}
     done = broker(command, ticket, "workers", "--key", tmp_path / "data/admin.key", **forget)
     assert [(row["event"], row["name"]) for row in rows(done.stdout)] == [("name", "workers")], done.stderr
-    assert broker("ls", ticket, listing, "--json").stdout == ""
+    assert cli("ls", ticket, listing, "--json").stdout == ""
 
 
 def test_giving_both_names_warns_and_says_which_is_used():
-    done = broker("sub", "x", "t", "--group", "g", "--name=h", BROKER_SUB_PATIENCE="1", BROKER_SUB_MAX_BLOCK="2")
+    done = cli("sub", "x", "t", "--group", "g", "--name=h", BROKER_SUB_PATIENCE="1", BROKER_SUB_MAX_BLOCK="2")
     assert "--name is the old name of --group, and both are given; using the last one, --name" in done.stderr
     assert "both are set; using BROKER_SUB_MAX_BLOCK" in done.stderr
-    assert "old name" not in broker("sub", "x", "t", "--name", "h", BROKER_SUB_PATIENCE="1").stderr
+    assert "old name" not in cli("sub", "x", "t", "--name", "h", BROKER_SUB_PATIENCE="1").stderr
 
 
 def test_an_invalid_variable_is_named_as_it_was_set(capfd, monkeypatch):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.cli.processes import TIMEOUT, broker, environment, eventually, rows
+from tests.cli.processes import TIMEOUT, broker, cli, environment, eventually, rows
 from tests.cli.test_demo import on_terminal
 
 
@@ -14,11 +14,11 @@ def ticket(start):
 
 
 def topics(ticket):
-    return rows(broker("ls", ticket, "topics", "--json").stdout)
+    return rows(cli("ls", ticket, "topics", "--json").stdout)
 
 
 def test_the_exit_status_says_whether_all_subscribers_have_every_event(start, ticket):
-    nobody = broker("pub", ticket, "other", "1", "--receipts", 0.1)
+    nobody = cli("pub", ticket, "other", "1", "--receipts", 0.1)
     assert (nobody.returncode, rows(nobody.stdout)[-1]["counts"]) == (1, {})
 
     subscriber = start("sub", ticket, "config", "--count", 3, "--json")
@@ -29,14 +29,14 @@ def test_the_exit_status_says_whether_all_subscribers_have_every_event(start, ti
     assert receipts["counts"] == {"received": 1}
     assert subscriber.end() == 0
 
-    done = broker("pub", ticket, "config", "4", "--receipts", 0.1)
+    done = cli("pub", ticket, "config", "4", "--receipts", 0.1)
     (missing,) = rows(done.stdout)[-1]["missing"]
     assert (done.returncode, missing["name"], missing["status"]) == (1, "broker sub", "offline")
     status, shown = on_terminal("pub", ticket, "config", "5", "--receipts", 0, env=environment())
     assert status == 1
     assert "received by 0 of 1 subscribers" in shown
     assert "offline" in shown
-    done = broker("pub", ticket, "config", "6", "--receipts", 0, "--max-offline", 0)
+    done = cli("pub", ticket, "config", "6", "--receipts", 0, "--max-offline", 0)
     assert rows(done.stdout)[-1]["missing"] == []
 
 
@@ -50,7 +50,7 @@ def test_the_exit_status_says_whether_all_subscribers_have_every_event(start, ti
     ],
 )
 def test_options_that_exclude_each_other(ticket, arguments):
-    done = broker(arguments[0], ticket, *arguments[1:])
+    done = cli(arguments[0], ticket, *arguments[1:])
     assert (done.returncode, done.stdout) == (2, "")
     assert next(word for word in map(str, arguments) if word.startswith("--")) in done.stderr
 
@@ -60,10 +60,10 @@ def test_no_gossip_keeps_a_subscriber_out_of_the_swarm(start, ticket):
     eventually(lambda: topics(ticket))
     start("sub", ticket, "news", "--carrier", "gossip")
     eventually(lambda: topics(ticket)[0]["by_gossip"])
-    assert broker("pub", ticket, "news", "1", "--receipts", TIMEOUT, "--no-gossip").returncode == 0
+    assert cli("pub", ticket, "news", "1", "--receipts", TIMEOUT, "--no-gossip").returncode == 0
     (topic,) = topics(ticket)
     assert (topic["subscribers"], topic["by_gossip"]) == (2, 1)
-    assert sorted(row["carrier"] for row in rows(broker("ls", ticket, "spokes", "--json").stdout)) == [
+    assert sorted(row["carrier"] for row in rows(cli("ls", ticket, "spokes", "--json").stdout)) == [
         "gossip",
         "stream",
     ]

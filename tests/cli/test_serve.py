@@ -9,7 +9,7 @@ import pytest
 from broker.cli.app import main
 from broker.cli.serve import load_app
 from broker.errors import UsageError
-from tests.cli.processes import broker, eventually, rows
+from tests.cli.processes import broker, cli, eventually, rows
 
 APP = """
 import asyncio, contextlib, logging
@@ -47,7 +47,7 @@ def test_sighup_drains_and_the_log_is_the_application_s(start, hub, tmp_path):
     write_app(tmp_path, at_import=BASIC_CONFIG)
     spoke = start("serve", "shop:app", cwd=tmp_path, BROKER_TICKET=hub.ticket)
     eventually(lambda: "connected to hub" in spoke.errors)
-    assert broker("pub", "--connect-timeout", "30", "orders", "1", BROKER_TICKET=hub.ticket).returncode == 0
+    assert cli("pub", "--connect-timeout", "30", "orders", "1", BROKER_TICKET=hub.ticket).returncode == 0
     eventually(lambda: "order begun" in spoke.errors)
     assert spoke.end(signal.SIGHUP) == 129
     lines = [line for line in spoke.errors.splitlines() if "connected to hub" not in line]

@@ -10,7 +10,7 @@ from broker import _gossip_ext as ext
 from broker import keys
 from broker.cli.app import main
 from broker.protocol.ticket import Ticket
-from tests.cli.processes import broker
+from tests.cli.processes import cli
 
 NODE, OTHER = ext.node_id(bytes(32)), ext.node_id(bytes(range(32)))
 
@@ -65,7 +65,7 @@ def test_the_secret_is_shown_only_on_request(run, tmp_path, format):
     ],
 )
 def test_a_mistake_is_a_usage_error(args, problem):
-    done = broker(*args)
+    done = cli(*args)
     assert (done.returncode, problem in " ".join(done.stderr.split())) == (2, True), done.stderr
 
 
@@ -83,7 +83,7 @@ def test_commands_take_the_short_form(start, tmp_path):
     service = start("serve", v6, "--json", "--metered", "--exec", "dialling=cat")
     assert (device.row()["event"], service.row()["event"]) == ("ready", "ready")
     for operation in ("dialled", "dialling"):
-        assert broker("call", v4, operation, "7", "--metered").stdout.strip() == "7"
+        assert cli("call", v4, operation, "7", "--metered").stdout.strip() == "7"
 
 
 def test_an_earlier_bind_flag_that_cannot_be_bound_does_not_stop_the_hub(start):

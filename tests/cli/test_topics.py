@@ -13,7 +13,7 @@ import pytest
 
 from broker.spoke.draining import LEAVE_TIMEOUT
 from tests.cli.conftest import Start
-from tests.cli.processes import COMMAND, TIMEOUT, Running, broker, environment, eventually, rows
+from tests.cli.processes import COMMAND, TIMEOUT, Running, broker, cli, environment, eventually, rows
 
 pytestmark = pytest.mark.timeout(180)  # up to a dozen processes, one after the other
 
@@ -117,13 +117,13 @@ def test_count_does_not_wait_for_lost_events(start: Start, tmp_path: Path) -> No
     file = tmp_path / "e.ndjson"
     file.write_text("".join(f"{n}\n" for n in range(1, 101)))
     assert broker("pub", ticket, "a.b", "--file", file).returncode == 0
-    done = broker("sub", ticket, "a.b", "--since", "start", "--count", 100)
+    done = cli("sub", ticket, "a.b", "--since", "start", "--count", 100)
     assert [row["detail"] for row in rows(done.stdout)] == list(range(85, 101))
     assert (done.returncode, "16 of 100 events arrived" in done.stderr) == (1, True)
-    fewer = broker("sub", ticket, "a.b", "--since", "start", "--count", 90, "--check")
+    fewer = cli("sub", ticket, "a.b", "--since", "start", "--count", 90, "--check")
     assert [row.get("detail") for row in rows(fewer.stdout)] == [*range(85, 101), None]
     assert (fewer.returncode, rows(fewer.stdout)[-1]["lost"]) == (1, [[1, 84]])
-    enough = broker("sub", ticket, "a.b", "--since", "start", "--count", 16)
+    enough = cli("sub", ticket, "a.b", "--since", "start", "--count", 16)
     assert [row["detail"] for row in rows(enough.stdout)] == list(range(85, 101))
     assert enough.returncode == 0
     assert "84 events of a.b are lost: the hub no longer has them" in enough.stderr
@@ -133,18 +133,18 @@ def test_since_replays_past_events(hub: Running, tmp_path: Path) -> None:
     file = tmp_path / "e.ndjson"
     file.write_text("".join(f"{n}\n" for n in range(1, 11)))
     broker("pub", hub.ticket, "past.one", "--file", file)
-    start = rows(broker("sub", hub.ticket, "past.*", "--since", "start", "--count", 10).stdout)
+    start = rows(cli("sub", hub.ticket, "past.*", "--since", "start", "--count", 10).stdout)
     assert [row["detail"] for row in start] == list(range(1, 11))
-    later = rows(broker("sub", hub.ticket, "past.one", "--since", "8", "--count", 3, "--check").stdout)
+    later = rows(cli("sub", hub.ticket, "past.one", "--since", "8", "--count", 3, "--check").stdout)
     assert [row.get("detail") for row in later] == [8, 9, 10, None]
     assert later[-1]["verdict"] == "complete"
-    none = broker("sub", hub.ticket, "past.one", "--seconds", 0.3)
+    none = cli("sub", hub.ticket, "past.one", "--seconds", 0.3)
     assert (none.returncode, none.stdout) == (0, "")
 
 
 def test_an_interrupted_subscriber_prints_its_verdict(start: Start, hub: Running) -> None:
     sub = subscribe(start, hub, "a.b", "--check")
-    broker("pub", hub.ticket, "a.b", "1")
+    cli("pub", hub.ticket, "a.b", "1")
     assert sub.row()["detail"] == 1
     sub.process.send_signal(signal.SIGINT)
     assert [row["event"] for row in sub.rest()] == ["verdict"]
@@ -168,9 +168,7 @@ def test_rate_limits_publishing(hub: Running, tmp_path: Path) -> None:
     file = tmp_path / "e.ndjson"
     file.write_text("1\n" * 50)
     broker("pub", hub.ticket, "slow.one", "--file", file, "--rate", 100)
-    stamps = [
-        row["meta"]["ts"] for row in rows(broker("sub", hub.ticket, ">", "--since", "start", "--count", 50).stdout)
-    ]
+    stamps = [row["meta"]["ts"] for row in rows(cli("sub", hub.ticket, ">", "--since", "start", "--count", 50).stdout)]
     assert 400 <= stamps[-1] - stamps[0] < 5_000
 
 
@@ -197,7 +195,7 @@ def test_a_closed_stdout_ends_an_idle_command(start: Start, hub: Running) -> Non
     serve = start("serve", hub.ticket, "--exec-stream", "one.item=sh -c 'echo 1; sleep 1000'", "--json")
     assert serve.row()["event"] == "ready"
     sub = subscribe(start, hub, "a.b")
-    assert broker("pub", hub.ticket, "a.b", "1").returncode == 0
+    assert cli("pub", hub.ticket, "a.b", "1").returncode == 0
     for reading in (sub, start("call", hub.ticket, "one.item", "--stream")):
         reading.row()
         reading.stdout.close()
@@ -224,9 +222,9 @@ def restart(start: Start, data: Path) -> Running:
 
 
 def test_a_last_value_with_its_key_and_time_to_live(hub: Running) -> None:
-    assert broker("pub", hub.ticket, "state.a", "0", "--ttl", "-1").returncode == 2
-    assert broker("pub", hub.ticket, "state.a", "1", "--ttl", "600", "--event-key", "k").returncode == 0
-    (row,) = rows(broker("sub", hub.ticket, "state.*", "--since", "last", "--count", "1", "--json").stdout)
+    assert cli("pub", hub.ticket, "state.a", "0", "--ttl", "-1").returncode == 2
+    assert cli("pub", hub.ticket, "state.a", "1", "--ttl", "600", "--event-key", "k").returncode == 0
+    (row,) = rows(cli("sub", hub.ticket, "state.*", "--since", "last", "--count", "1", "--json").stdout)
     assert (row["detail"], row["meta"]["key"], row["meta"]["ttl"]) == (1, "k", 600)
 
 
@@ -252,7 +250,7 @@ def test_a_ticket_outlives_a_hub_that_was_killed(start: Start, tmp_path: Path, e
         assert (verdict["received"], verdict["lost"], verdict["missing"]) == (LINES, [], [])
         if engine == "memory":
             assert (verdict["subscription"], verdict["why"][:18]) == ("unknown", "the hub was killed")
-    eventually(lambda: broker("call", again.ticket, "a.b").stdout == "1\n")
+    eventually(lambda: cli("call", again.ticket, "a.b").stdout == "1\n")
     assert again.end(signal.SIGTERM) == 0
 
 
@@ -284,7 +282,7 @@ def test_a_publisher_waits_for_a_frozen_hub_until_its_timeout(
     assert pub.process.stdin is not None
     pub.process.stdin.write(b"1\n")
     pub.process.stdin.flush()
-    eventually(lambda: broker("ls", hub.ticket, "topics", "--json").stdout != "")
+    eventually(lambda: cli("ls", hub.ticket, "topics", "--json").stdout != "")
     hub.process.send_signal(signal.SIGSTOP)
     try:
         pub.process.stdin.write(b"2\n3\n")

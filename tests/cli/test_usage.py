@@ -16,10 +16,9 @@ from pathlib import Path
 import pytest
 
 from broker import _gossip_ext as ext
-from broker.cli import main
 from broker.protocol.ticket import Ticket
 from tests.cli.conftest import Start
-from tests.cli.processes import COMMAND, TIMEOUT, Running, broker, environment, eventually, rows
+from tests.cli.processes import COMMAND, TIMEOUT, Running, broker, cli, environment, eventually, rows
 
 COMMANDS = ("hub", "demo", "serve", "call", "pub", "sub", "ls", "group", "bench", "check", "key", "key new", "key show")
 
@@ -30,32 +29,18 @@ def nobody(dead_address) -> str:
     return Ticket(ext.node_id(bytes(range(32))), (dead_address,)).encode()
 
 
-@pytest.fixture(autouse=True)
-def _no_variables(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in [name for name in os.environ if name.startswith("BROKER_")]:
-        monkeypatch.delenv(name)
-
-
-class Outcome:
-    """The exit status and output of a command line that runs in this process."""
-
-    def __init__(self, capfd: pytest.CaptureFixture[str], *args: object) -> None:
-        self.status = main([str(arg) for arg in args])
-        self.out, self.err = capfd.readouterr()
-
-
 @pytest.mark.parametrize("command", COMMANDS)
-def test_help(capfd: pytest.CaptureFixture[str], command: str) -> None:
-    done = Outcome(capfd, *command.split(), "--help")
-    assert (done.status, done.err) == (0, "")
-    assert f"Usage: broker {command}" in done.out
+def test_help(command: str) -> None:
+    done = cli(*command.split(), "--help")
+    assert (done.returncode, done.stderr) == (0, "")
+    assert f"Usage: broker {command}" in done.stdout
 
 
-def test_an_input_that_would_be_changed_is_not_sent(capfd: pytest.CaptureFixture[str], nobody: str) -> None:
+def test_an_input_that_would_be_changed_is_not_sent(nobody: str) -> None:
     for command in (("call", nobody, "t.op"), ("pub", nobody, "t.events")):
-        done = Outcome(capfd, *command, f'{{"sum": {2**64}}}')
-        assert (done.status, done.out) == (2, "")
-        assert f"{2**64} is a whole number over 64 bits, which would be changed: send it as a string" in done.err
+        done = cli(*command, f'{{"sum": {2**64}}}')
+        assert (done.returncode, done.stdout) == (2, "")
+        assert f"{2**64} is a whole number over 64 bits, which would be changed: send it as a string" in done.stderr
 
 
 def test_an_invite_without_a_key_is_refused_on_a_terminal(dead_address) -> None:
@@ -74,21 +59,18 @@ def test_an_invite_without_a_key_is_refused_on_a_terminal(dead_address) -> None:
 
 
 @pytest.mark.parametrize("command", ["demo", "serve", "call", "pub", "sub", "ls", "bench", "check", "invite"])
-def test_variables_are_named_after_flags(
-    capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, command: str
-) -> None:
-    monkeypatch.setenv("COLUMNS", "300")
-    named = re.findall(r"(?m)--([a-z-]+) .*\[(?:env var: )?(BROKER_\w+)", Outcome(capfd, command, "--help").out)
+def test_variables_are_named_after_flags(command: str) -> None:
+    named = re.findall(r"(?m)--([a-z-]+) .*\[(?:env var: )?(BROKER_\w+)", cli(command, "--help", COLUMNS="300").stdout)
     assert named
     for flag, variable in named:
         assert variable.removesuffix("S").endswith(flag.upper().replace("-", "_").removesuffix("S"))
 
 
-def test_the_commands_are_listed(capfd: pytest.CaptureFixture[str]) -> None:
-    out = Outcome(capfd, "--help").out
+def test_the_commands_are_listed() -> None:
+    out = cli("--help").stdout
     assert all(command.partition(" ")[0] in out for command in COMMANDS)
     assert "--install-completion" in out
-    assert Outcome(capfd, "--version").out.startswith("broker ")
+    assert cli("--version").stdout.startswith("broker ")
 
 
 @pytest.mark.parametrize(
@@ -142,40 +124,37 @@ def test_the_commands_are_listed(capfd: pytest.CaptureFixture[str]) -> None:
         ("key show nowhere", "broker key new nowhere"),
     ],
 )
-def test_wrong_usage(
-    capfd: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, line: str, says: str
-) -> None:
-    monkeypatch.chdir(tmp_path)
-    done = Outcome(capfd, *line.split())
-    assert (done.status, done.out) == (2, "")
-    assert done.err.startswith("error: ")
-    assert says in done.err
-    assert len(done.err.splitlines()) <= 3
+def test_wrong_usage(tmp_path: Path, line: str, says: str) -> None:
+    done = cli(*line.split(), cwd=tmp_path)
+    assert (done.returncode, done.stdout) == (2, "")
+    assert done.stderr.startswith("error: ")
+    assert says in done.stderr
+    assert len(done.stderr.splitlines()) <= 3
 
 
 def test_an_invalid_topic_is_a_usage_error(hub: Running) -> None:
     for line in (("pub", hub.ticket, "a b", "1"), ("pub", hub.ticket, "hub.x", "1"), ("sub", hub.ticket, "a..b")):
-        done = broker(*line)
+        done = cli(*line)
         assert (done.returncode, done.stdout) == (2, "")
         assert len(done.stderr.splitlines()) <= 3
 
 
-def test_a_ticket_that_was_cut_off(capfd: pytest.CaptureFixture[str], nobody: str) -> None:
-    done = Outcome(capfd, "ls", nobody[:-4])
-    assert done.status == 2
-    assert "cut off" in done.err
+def test_a_ticket_that_was_cut_off(nobody: str) -> None:
+    done = cli("ls", nobody[:-4])
+    assert done.returncode == 2
+    assert "cut off" in done.stderr
 
 
-def test_a_ticket_file(capfd: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_a_ticket_file(tmp_path: Path) -> None:
     file = tmp_path / "t"
     file.write_text("\n")
-    assert Outcome(capfd, "ls", f"@{file}", "--connect-timeout", "0.1").status == 2
+    assert cli("ls", f"@{file}", "--connect-timeout", "0.1").returncode == 2
     file.write_bytes(b"\xff\x00" * 50_000)
-    assert "too long" in Outcome(capfd, "ls", f"@{file}").err
+    assert "too long" in cli("ls", f"@{file}").stderr
 
 
 def test_an_unreachable_hub_gives_status_3(nobody: str) -> None:
-    done = broker("call", nobody, "a.b", "--connect-timeout", "0.5")
+    done = cli("call", nobody, "a.b", "--connect-timeout", "0.5")
     assert (done.returncode, done.stdout) == (3, "")
     assert done.stderr.startswith("error: the hub did not answer")
     assert "is it running" in done.stderr
@@ -211,8 +190,8 @@ def test_a_hub_that_is_not_open(start: Start, tmp_path: Path) -> None:
     hub = start("hub", "--http", "off", "--json")
     ticket = hub.row()["ticket"]
     key = tmp_path / "k"
-    node_id = broker("key", "new", key).stdout.strip()
-    done = broker("ls", ticket, "--key", key)
+    node_id = cli("key", "new", key).stdout.strip()
+    done = cli("ls", ticket, "--key", key)
     assert done.returncode == 3
     assert "not admitted" in done.stderr
     assert node_id in done.stderr
@@ -220,20 +199,20 @@ def test_a_hub_that_is_not_open(start: Start, tmp_path: Path) -> None:
     config.write_text(f'[admission]\nallow = ["{node_id}"]\n')
     allowing = start("hub", "--http", "off", "--json", "--config", config)
     ticket = allowing.row()["ticket"]
-    assert broker("ls", ticket, "--key", key).returncode == 0
-    assert broker("ls", ticket, BROKER_KEY=str(key)).returncode == 0
-    assert broker("ls", ticket).returncode == 3
+    assert cli("ls", ticket, "--key", key).returncode == 0
+    assert cli("ls", ticket, BROKER_KEY=str(key)).returncode == 0
+    assert cli("ls", ticket).returncode == 3
 
 
 def test_a_refused_spoke_retries_until_it_is_admitted(start: Start, tmp_path: Path) -> None:
     boss, key = tmp_path / "boss", tmp_path / "key"
-    admin, node_id = (broker("key", "new", file).stdout.strip() for file in (boss, key))
+    admin, node_id = (cli("key", "new", file).stdout.strip() for file in (boss, key))
     (tmp_path / "hub.toml").write_text(f'open = true\n[admission]\nadmins = ["{admin}"]\n')
     ticket = start("hub", "--http", "off", "--json", "--config", tmp_path / "hub.toml").row()["ticket"]
-    assert broker("ban", ticket, node_id, "--key", boss).returncode == 0
+    assert cli("ban", ticket, node_id, "--key", boss).returncode == 0
     spoke = start("serve", ticket, "--exec", "a.b=cat", "--key", key, "--json")
     eventually(lambda: "not connected yet, still trying: the hub refused this spoke" in spoke.errors)
-    assert broker("unban", ticket, node_id, "--key", boss).returncode == 0
+    assert cli("unban", ticket, node_id, "--key", boss).returncode == 0
     assert spoke.row()["node_id"] == node_id
     assert spoke.errors.count("not connected yet") == 1
     assert f"its NodeId is {node_id}: ask whoever runs the hub" in spoke.errors
@@ -249,7 +228,7 @@ def taken() -> Iterator[int]:
 
 def test_a_port_in_use(taken: int, nobody: str) -> None:
     for flags in (("--http", f"127.0.0.1:{taken}"), ("--http", "off", "--bind", f"127.0.0.1:{taken}")):
-        done = broker("hub", "--open", *flags)
+        done = cli("hub", "--open", *flags)
         assert (done.returncode, done.stdout) == (3, "")
         assert f"127.0.0.1:{taken}" in done.stderr
         assert "in use" in done.stderr
@@ -262,30 +241,32 @@ def test_a_port_in_use(taken: int, nobody: str) -> None:
 def test_a_data_directory_in_use(start: Start, tmp_path: Path) -> None:
     first = start("hub", "--http", "off", "--data", tmp_path / "d", "--json")
     first.row()
-    done = broker("hub", "--http", "off", "--data", tmp_path / "d")
+    done = cli("hub", "--http", "off", "--data", tmp_path / "d")
     assert done.returncode == 2
     assert f"in use by another live hub (process {first.process.pid})" in done.stderr
 
 
-def test_a_config_file_with_a_mistake(capfd: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_a_config_file_with_a_mistake(tmp_path: Path) -> None:
     file = tmp_path / "hub.toml"
     file.write_text("open = true\n[topics]\nring_event = 5\n")
     for line in (("check", file), ("hub", "--config", file)):
-        done = Outcome(capfd, *line)
-        assert (done.status, done.out) == (2, "")
-        assert done.err.startswith(f"error: {file}:3: topics.ring_event: unknown key; did you mean topics.ring_events?")
+        done = cli(*line)
+        assert (done.returncode, done.stdout) == (2, "")
+        assert done.stderr.startswith(
+            f"error: {file}:3: topics.ring_event: unknown key; did you mean topics.ring_events?"
+        )
     file.write_text(f"open = true\nkey = '{tmp_path}/gone.key'\n")
-    done = Outcome(capfd, "check", file)
-    assert (done.status, done.err.splitlines()[0]) == (2, f"error: no identity file at {tmp_path}/gone.key")
+    done = cli("check", file)
+    assert (done.returncode, done.stderr.splitlines()[0]) == (2, f"error: no identity file at {tmp_path}/gone.key")
     file.write_text("open = true\n")
-    assert Outcome(capfd, "check", file).status == 0
-    assert json.loads(Outcome(capfd, "check", file, "--json").out) == {"event": "valid", "file": str(file)}
+    assert cli("check", file).returncode == 0
+    assert json.loads(cli("check", file, "--json").stdout) == {"event": "valid", "file": str(file)}
 
 
-def test_every_key_of_the_config_is_listed(capfd: pytest.CaptureFixture[str]) -> None:
-    keys = {row["key"]: row for row in map(json.loads, Outcome(capfd, "check", "--keys", "--json").out.splitlines())}
+def test_every_key_of_the_config_is_listed() -> None:
+    keys = {row["key"]: row for row in map(json.loads, cli("check", "--keys", "--json").stdout.splitlines())}
     assert keys["topics.ring_events"]["variable"] == "BROKER_TOPICS_RING_EVENTS"
-    assert "topics.ring_events" in Outcome(capfd, "check", "--keys").out
+    assert "topics.ring_events" in cli("check", "--keys").stdout
 
 
 def test_variables_configure_a_hub(start: Start, tmp_path: Path) -> None:
@@ -297,30 +278,30 @@ def test_variables_configure_a_hub(start: Start, tmp_path: Path) -> None:
     }
     hub = start("hub", "--json", **env)
     assert hub.row()["http"] is None
-    assert broker("ls", f"@{tmp_path / 't'}").returncode == 0
+    assert cli("ls", f"@{tmp_path / 't'}").returncode == 0
     hub.end(signal.SIGTERM)
     logged = [json.loads(line) for line in hub.errors.splitlines() if line.startswith("{")]
     assert all(set(row) >= {"ts", "level", "logger", "message"} for row in logged)
 
 
-def test_identities(capfd: pytest.CaptureFixture[str], tmp_path: Path, nobody: str) -> None:
+def test_identities(tmp_path: Path, nobody: str) -> None:
     file = tmp_path / "k"
-    made = Outcome(capfd, "key", "new", file)
-    assert made.status == 0
-    assert len(made.out.strip()) == 64
+    made = cli("key", "new", file)
+    assert made.returncode == 0
+    assert len(made.stdout.strip()) == 64
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
-    assert Outcome(capfd, "key", "show", file).out == made.out
-    assert json.loads(Outcome(capfd, "key", "show", file, "--json").out)["node_id"] == made.out.strip()
-    assert file.read_text().strip() not in made.out
-    again = Outcome(capfd, "key", "new", file)
-    assert (again.status, again.out) == (2, "")
-    assert "--force" in again.err
-    assert Outcome(capfd, "key", "new", file, "--force").out != made.out
+    assert cli("key", "show", file).stdout == made.stdout
+    assert json.loads(cli("key", "show", file, "--json").stdout)["node_id"] == made.stdout.strip()
+    assert file.read_text().strip() not in made.stdout
+    again = cli("key", "new", file)
+    assert (again.returncode, again.stdout) == (2, "")
+    assert "--force" in again.stderr
+    assert cli("key", "new", file, "--force").stdout != made.stdout
     file.chmod(0o640)
-    refused = Outcome(capfd, "key", "show", file)
-    assert (refused.status, refused.out) == (2, "")
-    assert f"chmod 600 {file}" in refused.err
-    assert Outcome(capfd, "ls", nobody, "--key", file).status == 2
+    refused = cli("key", "show", file)
+    assert (refused.returncode, refused.stdout) == (2, "")
+    assert f"chmod 600 {file}" in refused.stderr
+    assert cli("ls", nobody, "--key", file).returncode == 2
 
 
 def test_a_traceback_is_shown_only_for_debugging(tmp_path: Path, nobody: str) -> None:

@@ -10,7 +10,7 @@ import pytest
 
 from broker import Spoke
 from broker.lab.node import Workload, generate_load
-from tests.cli.processes import broker
+from tests.cli.processes import cli
 from tests.rig import a_hub, spokes, until
 
 
@@ -40,6 +40,6 @@ async def test_nodes_read_a_broadcast_and_work_through_jobs() -> None:
 
 @pytest.mark.parametrize(("option", "value"), [("--topic", "lab.*"), ("--consume", "lab.>.jobs")])
 def test_a_bad_topic_is_refused_before_the_node_waits_for_its_ticket(option: str, value: str) -> None:
-    done = broker("lab", "node", "@no-such-file", option, value)
+    done = cli("lab", "node", "@no-such-file", option, value)
     assert done.returncode == 2
     assert value in done.stderr

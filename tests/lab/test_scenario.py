@@ -8,7 +8,7 @@ import pytest
 
 from broker.errors import UsageError
 from broker.lab.scenario import LINK_ACTIONS, scenarios
-from tests.cli.processes import ROOT, broker, rows
+from tests.cli.processes import ROOT, cli, rows
 
 
 def _read(tmp_path: Path, text: str) -> None:
@@ -65,5 +65,5 @@ def test_a_faulty_file_is_named(tmp_path: Path, text: str | None, fault: str) ->
 
 def test_a_users_file_replaces_the_built_in_scenarios_unless_they_are_named() -> None:
     listing = ("lab", "chaos", "--list", "--scenario-file", ROOT / "examples/service/scenarios.toml")
-    assert [row["scenario"] for row in rows(broker(*listing).stdout)] == ["reads-again-after-kill"]
-    assert [row["scenario"] for row in rows(broker(*listing, "--scenario", "kill-hub").stdout)] == ["kill-hub"]
+    assert [row["scenario"] for row in rows(cli(*listing).stdout)] == ["reads-again-after-kill"]
+    assert [row["scenario"] for row in rows(cli(*listing, "--scenario", "kill-hub").stdout)] == ["kill-hub"]

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.processes import Running, broker
+from tests.cli.processes import Running, cli
 from tests.relay_server.rig import RelayRig
 
 
@@ -32,9 +32,9 @@ def test_relay_hub_and_spokes_work_from_the_command_line(rig: RelayRig, files: t
             serve = ("serve", f"@{ticket}", "--exec", "count=wc -c", "--bind", "[::1]:0", *ca, "--json")
             with Running(*serve, errors=tmp_path / "serve.err") as serving:
                 assert serving.row()["event"] == "ready"
-                called = broker("call", f"@{ticket}", "count", '"four"', *ca)
+                called = cli("call", f"@{ticket}", "count", '"four"', *ca)
                 assert called.stdout.strip() == "6", called.stderr
-                listed = broker("ls", f"@{ticket}", "spokes", "--json", BROKER_RELAY_CA=str(rig.ca))
+                listed = cli("ls", f"@{ticket}", "spokes", "--json", BROKER_RELAY_CA=str(rig.ca))
                 assert '"path":"relay"' in listed.stdout, listed.stderr
         with urllib.request.urlopen(f"http://{ready['http']}/metrics", timeout=10) as response:
             metrics = response.read().decode()
@@ -76,7 +76,7 @@ def test_invalid_options_are_explained(rig: RelayRig, arguments: tuple[str, ...]
     rig.authority.issue("other", ["127.0.0.1"])
     (here / "nonsense").write_text("not PEM at all")
     (here / "list").write_text("# nobody\n" + "a" * 63 + "\n")
-    ended = broker("relay", "--bind", "127.0.0.1:0", "--http", "off", "--open", *arguments, cwd=here)
+    ended = cli("relay", "--bind", "127.0.0.1:0", "--http", "off", "--open", *arguments, cwd=here)
     assert ended.returncode == 2, ended.stderr
     assert all(word in ended.stderr for word in words), ended.stderr
     assert len(ended.stderr.splitlines()) <= 3
@@ -89,7 +89,7 @@ def test_a_port_in_use_for_tcp_or_udp_is_reported(files: tuple[str, ...]) -> Non
             if kind == socket.SOCK_STREAM:
                 taken.listen()
             address = f"127.0.0.1:{taken.getsockname()[1]}"
-            ended = broker("relay", "--bind", address, "--http", "off", "--open", *files)
+            ended = cli("relay", "--bind", address, "--http", "off", "--open", *files)
             assert ended.returncode == 3, ended.stderr
             assert f"the relay cannot bind {address}" in ended.stderr
             assert "another program uses that port" in ended.stderr
@@ -108,10 +108,10 @@ def test_every_flag_has_a_key_and_a_variable(rig: RelayRig, tmp_path: Path) -> N
 def test_a_relays_config_is_checked_like_a_hubs(tmp_path: Path) -> None:
     config = tmp_path / "relay.toml"
     config.write_text('bind = "127.0.0.1:0"\nalow = []\n')
-    ended = broker("check", "--relay", config)
+    ended = cli("check", "--relay", config)
     assert ended.returncode == 2
     assert "relay.toml:2: alow: unknown key; did you mean allow?" in ended.stderr
-    keys = broker("check", "--relay", "--keys", "--json")
+    keys = cli("check", "--relay", "--keys", "--json")
     assert '"variable":"BROKER_RELAY_TLS_CERT"' in keys.stdout
 
 
@@ -120,10 +120,10 @@ def test_an_invalid_ca_file_is_reported(tmp_path: Path) -> None:
     nonsense.write_text("nothing")
     hub = ("hub", "--http", "off", "--relay", "https://relay.example")
     for path, word in ((nonsense, "no PEM certificate in it"), (tmp_path / "gone", "cannot be read")):
-        ended = broker(*hub, "--relay-ca", path)
+        ended = cli(*hub, "--relay-ca", path)
         assert ended.returncode == 2
         assert "relay_ca: " in ended.stderr
         assert word in ended.stderr
-    wrong = broker("call", "hub1x", "a.b", "--relay", "ftp://relay.example")
+    wrong = cli("call", "hub1x", "a.b", "--relay", "ftp://relay.example")
     assert wrong.returncode == 2
     assert "--relay" in wrong.stderr
