@@ -15,6 +15,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.lint
+
 ROOT = Path(__file__).resolve().parent.parent
 MAX_FILE_LINES = 650
 """Not counting docstrings, so that the limit is never a reason to document less."""

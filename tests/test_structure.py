@@ -14,6 +14,8 @@ from tests.clock import ManualClock
 from tests.fuzz.endpoint import FakeEndpoint
 from tests.fuzz.hub import router_on
 
+pytestmark = pytest.mark.lint
+
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGE = ROOT / "broker"
 IO_MODULES = {

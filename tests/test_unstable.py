@@ -11,7 +11,7 @@ import pytest
 
 from tests.unstable import MAX_RERUNS
 
-pytestmark = pytest.mark.timeout(180)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 
 ROOT = Path(__file__).resolve().parent.parent
 

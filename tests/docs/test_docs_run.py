@@ -8,6 +8,8 @@ import pytest
 
 from tests.docs.runner import run
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parents[2]
 DOCUMENTS = [
     path.relative_to(ROOT).as_posix()

@@ -1,9 +1,12 @@
 """Every public class, function, method and property has a docstring."""
 
 import griffe
+import pytest
 
 from tests.public_api import load, public_members, resolve
 from tests.releases import ROOT
+
+pytestmark = pytest.mark.lint
 
 
 def undocumented(parent, seen):

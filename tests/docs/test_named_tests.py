@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.lint
+
 ROOT = Path(__file__).resolve().parents[2]
 NAMED = re.compile(r"\btests/[\w/]+\.py\b")
 FUNCTION = re.compile(r"\b(tests/[\w/]+\.py)::(\w+)")

@@ -6,6 +6,8 @@ import pytest
 
 from scripts.reference import DIRECTORY, PAGES, commands_page
 
+pytestmark = pytest.mark.lint
+
 
 @pytest.mark.parametrize("name", PAGES)
 def test_a_reference_page_is_up_to_date(name: str) -> None:

@@ -54,6 +54,7 @@ def line(running: Running) -> str:
     return text.rstrip()
 
 
+@pytest.mark.lint
 def test_the_readme_lists_every_example() -> None:
     text = (ROOT / "examples" / "README.md").read_text()
     assert [name for name in sorted(EXAMPLES) if f"[{name}.py]({name}.py)" not in text] == []

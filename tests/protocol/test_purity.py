@@ -9,6 +9,8 @@ import pytest
 
 import broker.protocol
 
+pytestmark = pytest.mark.lint
+
 CORE = Path(broker.protocol.__path__[0])
 
 # An allow list, so that a new source of I/O cannot be overlooked.

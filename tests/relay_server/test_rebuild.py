@@ -20,7 +20,7 @@ from tests.ext.swarms import ID, TOPIC
 from tests.relay_server.rig import RelayRig
 from tests.rig import Pkarr, until
 
-pytestmark = pytest.mark.timeout(120)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
 
 RECONNECT_TIMEOUT = 60.0
 """Seconds to wait for iroh, which retries a relay after 16 s at most."""

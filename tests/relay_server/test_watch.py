@@ -17,7 +17,7 @@ from broker.errors import CallError
 from tests.relay_server.rig import RelayRig, pausable_proxy, relay_only_ticket, watch_of
 from tests.rig import POLL_INTERVAL, MetricValues, serving, spokes, until
 
-pytestmark = pytest.mark.timeout(240)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
 
 FAILOVER_TIMEOUT = 60.0
 """Seconds, allowing for a busy machine. test_reachability.py checks the promised 10 s in virtual time."""

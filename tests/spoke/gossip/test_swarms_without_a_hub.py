@@ -17,7 +17,7 @@ from broker import Spoke, connect
 from tests.rig import FAST, TIMEOUT, until
 from tests.spoke.gossip.rig import TOPIC, Reader, publish, publisher_of, reading, set_publish_limits
 
-pytestmark = pytest.mark.timeout(180)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 
 NOTICE = 20.0
 """Seconds that a spoke may take to notice that the hub is gone; idle_timeout is 6 s."""
