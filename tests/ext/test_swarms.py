@@ -179,7 +179,7 @@ def test_a_single_event_is_sent_without_waiting_for_more() -> None:
         assert at_a.counters()["batches_out"] == 40
 
 
-def test_a_flood_is_batched_and_a_trickle_waits_5_ms_at_most() -> None:
+def test_a_flood_is_batched() -> None:
     with peers(2) as (a, b):
         at_a, at_b = join([a, b])
         for seq in range(1, 2001):

@@ -106,7 +106,8 @@ async def test_handlers_that_outlast_the_drain_are_reported_and_cancelled_before
         await app.publish("plain", 1)
         await begun.wait()
     assert steps == [BOTH_HALVES[0], "cancelled", BOTH_HALVES[1]]
-    assert "dropped: 1 running call(s) or job(s), or queued event(s)" in caplog.messages
+    # The message goes on if the hub's reply also outlasted the drain.
+    assert "dropped: 1 running call(s) or job(s), or queued event(s)" in caplog.text
     assert CLEAN not in caplog.messages
 
 

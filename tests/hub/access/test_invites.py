@@ -243,6 +243,7 @@ async def test_a_guest_with_an_incomplete_frame_times_out(tmp_path: Path, monkey
         connection, _stream = await start_incomplete_frame(strangers, hub)
         assert "no hub.register within 0.2 s" in await raw.closed(connection)
         assert len(hub.router.gate.guests) == 0
+        monkeypatch.undo()
         await join(ticket)
 
 

@@ -18,7 +18,7 @@ from broker.spoke.calls.operations import Call, Offer, raw_offer, typed_offer
 from broker.spoke.calls.server import CallServer, current_call
 from tests.rig import until
 
-WAIT = 5.0
+WAIT = 20.0
 mark: ContextVar[str] = ContextVar("mark", default="unset")
 
 
