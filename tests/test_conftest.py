@@ -39,6 +39,7 @@ def run(pytester: pytest.Pytester, tests: str, *, ci: bool, monkeypatch: pytest.
     return pytester.runpytest_subprocess("-p", "no:cacheprovider", "-o", "addopts=")
 
 
+@pytest.mark.slow
 def test_skips_and_expected_failures_fail_in_ci(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> None:
     result = run(pytester, SKIPS, ci=True, monkeypatch=monkeypatch)
     assert result.parseoutcomes() == {"failed": 2, "errors": 2, "passed": 1}
@@ -46,6 +47,7 @@ def test_skips_and_expected_failures_fail_in_ci(pytester: pytest.Pytester, monke
     result.stdout.fnmatch_lines(["*may not be skipped or expected to fail: *no server*"])
 
 
+@pytest.mark.slow
 def test_a_module_that_skips_itself_fails_in_ci(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> None:
     module = "import pytest\npytest.importorskip('no_such_module')\ndef test_never(): ..."
     result = run(pytester, module, ci=True, monkeypatch=monkeypatch)
@@ -53,6 +55,7 @@ def test_a_module_that_skips_itself_fails_in_ci(pytester: pytest.Pytester, monke
     assert result.ret == pytest.ExitCode.INTERRUPTED
 
 
+@pytest.mark.slow
 def test_skips_and_expected_failures_pass_outside_ci(
     pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -73,6 +76,7 @@ def test_dials(dead_address):
 """
 
 
+@pytest.mark.slow
 def test_a_dial_to_a_fixed_port_is_held_back_and_fails_the_test(pytester, monkeypatch):
     result = run(pytester, DIALS_A_FIXED_PORT, ci=False, monkeypatch=monkeypatch)
     assert result.parseoutcomes() == {"passed": 1, "errors": 1}

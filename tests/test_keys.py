@@ -44,6 +44,7 @@ def test_an_identity_is_not_lost_by_accident(tmp_path: Path) -> None:
     assert [entry.name for entry in tmp_path.iterdir()] == ["k"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("overwrite", [False, True])
 def test_an_identity_file_is_written_atomically(tmp_path: Path, overwrite: bool) -> None:
     """The process is killed before anything is in the file; the next one makes the identity."""
@@ -143,6 +144,7 @@ def test_a_data_directory_has_one_hub(tmp_path: Path) -> None:
         pass
 
 
+@pytest.mark.slow
 def test_a_killed_hub_releases_its_data_directory(tmp_path: Path) -> None:
     code = (
         "import sys, pathlib; from broker import keys\n"

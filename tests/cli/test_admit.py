@@ -12,7 +12,7 @@ import pytest
 from tests.cli.conftest import Start
 from tests.cli.processes import Running, cli, rows
 
-pytestmark = pytest.mark.timeout(180)  # up to a dozen processes, one after the other
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]  # up to a dozen processes, one after the other
 
 HUB = ("hub", "--http", "off", "--json")
 

@@ -16,7 +16,7 @@ from broker.runtime.signals import REPEAT_WINDOW
 from tests.cli.conftest import Start
 from tests.cli.processes import TIMEOUT, Running, broker, cli, rows
 
-pytestmark = pytest.mark.timeout(180)  # up to a dozen processes, one after the other
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]  # up to a dozen processes, one after the other
 
 SLEEPER = "sh -c 'echo $$ > PIDFILE; sleep 100'"
 

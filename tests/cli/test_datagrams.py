@@ -13,7 +13,7 @@ from tests.cli.conftest import Start
 from tests.cli.processes import TIMEOUT, Running, cli
 from tests.cli.test_topics import subscribe
 
-pytestmark = pytest.mark.timeout(180)  # up to six processes, one after the other
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]  # up to six processes, one after the other
 
 FLOOD = 10_000
 

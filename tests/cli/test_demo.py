@@ -12,9 +12,12 @@ import subprocess
 from pathlib import Path
 
 import psutil
+import pytest
 
 from tests.cli.conftest import Start
 from tests.cli.processes import COMMAND, TIMEOUT, broker, cli, environment, rows
+
+pytestmark = pytest.mark.slow
 
 FREE = ("--http", "127.0.0.1:0")
 

@@ -15,7 +15,7 @@ from broker.protocol.ticket import Ticket
 from tests.cli.conftest import Start
 from tests.cli.processes import TIMEOUT, Running, cli, rows
 
-pytestmark = pytest.mark.timeout(180)  # up to six processes, one after the other
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]  # up to six processes, one after the other
 
 APP = """
 from broker import Spoke

@@ -13,6 +13,8 @@ from broker.protocol.ticket import Ticket
 from tests.cli.processes import Running, cli, rows
 from tests.relay_server.rig import RelayRig, relay_only_ticket
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def hub(tmp_path):

@@ -5,9 +5,13 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
+
 from tests.cli.conftest import Start
 from tests.cli.processes import Running, broker, rows
 from tests.cli.test_topics import subscribe
+
+pytestmark = pytest.mark.slow
 
 
 def test_events_go_over_gossip_and_the_verdict_is_complete(start: Start, hub: Running, tmp_path: Path) -> None:

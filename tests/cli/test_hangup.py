@@ -15,6 +15,8 @@ from tests.cli.processes import COMMAND, TIMEOUT, environment, eventually
 from tests.hub.access.rig import identity
 from tests.rig import serving, until
 
+pytestmark = pytest.mark.slow
+
 
 async def test_a_hub_reloads_its_sources_while_it_runs_and_drains(start, tmp_path):
     file, config = (

@@ -12,6 +12,7 @@ from tests.rig import a_hub, serving
 from tests.spoke.test_headers import echo, echoes
 
 
+@pytest.mark.slow
 async def test_the_commands_send_and_show_headers():
     async def first_row(command, *args):
         done = await asyncio.to_thread(broker, command, hub.ticket, *args, "--json")

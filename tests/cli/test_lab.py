@@ -16,6 +16,8 @@ from prometheus_client.parser import text_string_to_metric_families
 from tests.cli.conftest import Start
 from tests.cli.processes import TIMEOUT, Running, broker
 
+pytestmark = pytest.mark.slow
+
 
 def _samples(address: str) -> dict[tuple[str, ...], float]:
     with urllib.request.urlopen(f"http://{address}/metrics", timeout=5) as answer:

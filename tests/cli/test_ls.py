@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from broker import connect
 from tests.cli.conftest import Start
 from tests.cli.processes import cli, rows
+
+pytestmark = pytest.mark.slow
 
 
 async def publish(ticket: str, topics: list[str]) -> None:

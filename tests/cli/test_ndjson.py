@@ -92,6 +92,7 @@ async def test_truncated_utf_16_is_an_error(tmp_path: Path) -> None:
         await read(tmp_path / "f")
 
 
+@pytest.mark.slow
 async def test_a_line_without_an_end_is_refused_at_the_limit(tmp_path: Path) -> None:
     path, progress = tmp_path / "f", Counting()
     with path.open("wb") as file:
@@ -103,6 +104,7 @@ async def test_a_line_without_an_end_is_refused_at_the_limit(tmp_path: Path) -> 
     assert progress.bytes < 1.5 * MAX_LINE_CHARACTERS
 
 
+@pytest.mark.slow
 def test_an_event_nested_too_deeply_is_reported_and_earlier_ones_arrive(hub: Running) -> None:
     deep = MAX_NESTING - 1
     lines = f"1\n{'[' * deep}{']' * deep}\n{'[' * (deep + 1)}{']' * (deep + 1)}\n4\n"

@@ -11,6 +11,8 @@ from broker.cli import main
 from broker.cli.app import app
 from tests.cli.processes import broker, cli, rows
 
+pytestmark = pytest.mark.slow
+
 FLAGS = [
     ("--name", "--group", "group"),
     ("--at-once", "--concurrency", "concurrency"),

@@ -7,6 +7,8 @@ import pytest
 from tests.cli.processes import TIMEOUT, broker, cli, environment, eventually, rows
 from tests.cli.test_demo import on_terminal
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def ticket(start):

@@ -43,6 +43,7 @@ def write_app(folder, *, start_up="pass", at_import=""):
     (folder / "shop.py").write_text(APP.replace("START_UP", start_up).replace("AT_IMPORT", at_import))
 
 
+@pytest.mark.slow
 def test_sighup_drains_and_the_log_is_the_application_s(start, hub, tmp_path):
     write_app(tmp_path, at_import=BASIC_CONFIG)
     spoke = start("serve", "shop:app", cwd=tmp_path, BROKER_TICKET=hub.ticket)
@@ -60,6 +61,7 @@ def test_sighup_drains_and_the_log_is_the_application_s(start, hub, tmp_path):
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("start_up", "flags"), [(BASIC_CONFIG, ()), ("pass", ("--log-level", "info"))])
 def test_a_listening_spoke_has_a_lifespan_and_either_setting_shows_its_log(start, tmp_path, start_up, flags):
     write_app(tmp_path, start_up=start_up)
@@ -70,6 +72,7 @@ def test_a_listening_spoke_has_a_lifespan_and_either_setting_shows_its_log(start
     assert rows(spoke.errors.splitlines()[-1])[0]["message"] == "pool closed"
 
 
+@pytest.mark.slow
 def test_giving_up_on_published_events_is_a_failure(start, tmp_path):
     write_app(tmp_path, start_up='await app.publish("receipts", 1)')
     spoke = start("serve", "@missing.ticket", "shop:app", "--drain-timeout", "0", cwd=tmp_path)
@@ -80,6 +83,7 @@ def test_giving_up_on_published_events_is_a_failure(start, tmp_path):
     assert "pool opened" not in spoke.errors, "nothing asked for the application's INFO log"
 
 
+@pytest.mark.slow
 def test_a_failing_lifespan_shows_its_traceback(tmp_path):
     write_app(tmp_path, start_up='raise OSError("no database")')
     ended = broker("serve", "@missing.ticket", "shop:app", cwd=tmp_path)

@@ -69,6 +69,7 @@ def test_a_mistake_is_a_usage_error(args, problem):
     assert (done.returncode, problem in " ".join(done.stderr.split())) == (2, True), done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(180)
 def test_commands_take_the_short_form(start, tmp_path):
     hub_id = ext.node_id(keys.create(tmp_path / "hub.key"))
@@ -86,6 +87,7 @@ def test_commands_take_the_short_form(start, tmp_path):
         assert cli("call", v4, operation, "7", "--metered").stdout.strip() == "7"
 
 
+@pytest.mark.slow
 def test_an_earlier_bind_flag_that_cannot_be_bound_does_not_stop_the_hub(start):
     """Only the last flag used to count."""
     hub = start("hub", "--http", "off", "--json", "--bind", "[2001:db8::1]:0", "--bind", "127.0.0.1:0")

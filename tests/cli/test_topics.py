@@ -15,7 +15,7 @@ from broker.spoke.draining import LEAVE_TIMEOUT
 from tests.cli.conftest import Start
 from tests.cli.processes import COMMAND, TIMEOUT, Running, broker, cli, environment, eventually, rows
 
-pytestmark = pytest.mark.timeout(180)  # up to a dozen processes, one after the other
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]  # up to a dozen processes, one after the other
 
 LINES = 20_000
 

@@ -36,6 +36,7 @@ def test_help(command: str) -> None:
     assert f"Usage: broker {command}" in done.stdout
 
 
+@pytest.mark.slow
 def test_an_input_that_would_be_changed_is_not_sent(nobody: str) -> None:
     for command in (("call", nobody, "t.op"), ("pub", nobody, "t.events")):
         done = cli(*command, f'{{"sum": {2**64}}}')
@@ -43,6 +44,7 @@ def test_an_input_that_would_be_changed_is_not_sent(nobody: str) -> None:
         assert f"{2**64} is a whole number over 64 bits, which would be changed: send it as a string" in done.stderr
 
 
+@pytest.mark.slow
 def test_an_invite_without_a_key_is_refused_on_a_terminal(dead_address) -> None:
     """Without a terminal the command only warns, and continues (test_admit.py)."""
     ticket = Ticket(ext.node_id(bytes(range(32))), (dead_address,), (), "secret").encode()
@@ -132,6 +134,7 @@ def test_wrong_usage(tmp_path: Path, line: str, says: str) -> None:
     assert len(done.stderr.splitlines()) <= 3
 
 
+@pytest.mark.slow
 def test_an_invalid_topic_is_a_usage_error(hub: Running) -> None:
     for line in (("pub", hub.ticket, "a b", "1"), ("pub", hub.ticket, "hub.x", "1"), ("sub", hub.ticket, "a..b")):
         done = cli(*line)
@@ -145,6 +148,7 @@ def test_a_ticket_that_was_cut_off(nobody: str) -> None:
     assert "cut off" in done.stderr
 
 
+@pytest.mark.slow
 def test_a_ticket_file(tmp_path: Path) -> None:
     file = tmp_path / "t"
     file.write_text("\n")
@@ -161,6 +165,7 @@ def test_an_unreachable_hub_gives_status_3(nobody: str) -> None:
     assert len(done.stderr.splitlines()) <= 3
 
 
+@pytest.mark.slow
 def test_a_spoke_without_its_hub_logs_why_and_retries(start: Start, tmp_path: Path) -> None:
     line = ("hub", "--open", "--http", "off", "--data", tmp_path, "--json")
     hub = start(*line)
@@ -172,6 +177,7 @@ def test_a_spoke_without_its_hub_logs_why_and_retries(start: Start, tmp_path: Pa
     assert spoke.row()["event"] == "ready"
 
 
+@pytest.mark.slow
 def test_a_spoke_logs_a_disconnect_and_the_reconnect(start: Start, tmp_path: Path) -> None:
     line = ("hub", "--open", "--http", "off", "--data", tmp_path, "--json", "--log-format", "json")
     hub = start(*line)
@@ -186,6 +192,7 @@ def test_a_spoke_logs_a_disconnect_and_the_reconnect(start: Start, tmp_path: Pat
         assert rows(process.errors)[-1]["message"] == "drained; nothing was dropped", "all of it is JSON"
 
 
+@pytest.mark.slow
 def test_a_hub_that_is_not_open(start: Start, tmp_path: Path) -> None:
     hub = start("hub", "--http", "off", "--json")
     ticket = hub.row()["ticket"]
@@ -204,6 +211,7 @@ def test_a_hub_that_is_not_open(start: Start, tmp_path: Path) -> None:
     assert cli("ls", ticket).returncode == 3
 
 
+@pytest.mark.slow
 def test_a_refused_spoke_retries_until_it_is_admitted(start: Start, tmp_path: Path) -> None:
     boss, key = tmp_path / "boss", tmp_path / "key"
     admin, node_id = (cli("key", "new", file).stdout.strip() for file in (boss, key))
@@ -226,6 +234,7 @@ def taken() -> Iterator[int]:
         yield tcp.getsockname()[1]
 
 
+@pytest.mark.slow
 def test_a_port_in_use(taken: int, nobody: str) -> None:
     for flags in (("--http", f"127.0.0.1:{taken}"), ("--http", "off", "--bind", f"127.0.0.1:{taken}")):
         done = cli("hub", "--open", *flags)
@@ -238,6 +247,7 @@ def test_a_port_in_use(taken: int, nobody: str) -> None:
     assert "in use" in done.stderr
 
 
+@pytest.mark.slow
 def test_a_data_directory_in_use(start: Start, tmp_path: Path) -> None:
     first = start("hub", "--http", "off", "--data", tmp_path / "d", "--json")
     first.row()
@@ -246,6 +256,7 @@ def test_a_data_directory_in_use(start: Start, tmp_path: Path) -> None:
     assert f"in use by another live hub (process {first.process.pid})" in done.stderr
 
 
+@pytest.mark.slow
 def test_a_config_file_with_a_mistake(tmp_path: Path) -> None:
     file = tmp_path / "hub.toml"
     file.write_text("open = true\n[topics]\nring_event = 5\n")
@@ -263,12 +274,14 @@ def test_a_config_file_with_a_mistake(tmp_path: Path) -> None:
     assert json.loads(cli("check", file, "--json").stdout) == {"event": "valid", "file": str(file)}
 
 
+@pytest.mark.slow
 def test_every_key_of_the_config_is_listed() -> None:
     keys = {row["key"]: row for row in map(json.loads, cli("check", "--keys", "--json").stdout.splitlines())}
     assert keys["topics.ring_events"]["variable"] == "BROKER_TOPICS_RING_EVENTS"
     assert "topics.ring_events" in cli("check", "--keys").stdout
 
 
+@pytest.mark.slow
 def test_variables_configure_a_hub(start: Start, tmp_path: Path) -> None:
     env = {
         "BROKER_OPEN": "1",
@@ -284,6 +297,7 @@ def test_variables_configure_a_hub(start: Start, tmp_path: Path) -> None:
     assert all(set(row) >= {"ts", "level", "logger", "message"} for row in logged)
 
 
+@pytest.mark.slow
 def test_identities(tmp_path: Path, nobody: str) -> None:
     file = tmp_path / "k"
     made = cli("key", "new", file)
@@ -304,6 +318,7 @@ def test_identities(tmp_path: Path, nobody: str) -> None:
     assert cli("ls", nobody, "--key", file).returncode == 2
 
 
+@pytest.mark.slow
 def test_a_traceback_is_shown_only_for_debugging(tmp_path: Path, nobody: str) -> None:
     quiet = broker("ls", nobody, "--connect-timeout", "0.2")
     loud = broker("ls", nobody, "--connect-timeout", "0.2", "--log-level", "debug")
@@ -312,6 +327,7 @@ def test_a_traceback_is_shown_only_for_debugging(tmp_path: Path, nobody: str) ->
     assert quiet.returncode == loud.returncode == 3
 
 
+@pytest.mark.slow
 def test_interrupted_while_connecting(start: Start, nobody: str) -> None:
     done = start("ls", nobody, "--log-level", "info")
     while "connecting" not in done.errors:

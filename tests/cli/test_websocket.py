@@ -6,6 +6,8 @@ import pytest
 
 from tests.cli.processes import cli
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.timeout(120)
 def test_a_token_is_admitted_by_an_invite_link(start, tmp_path):

@@ -14,6 +14,8 @@ from tests.cli.processes import Running, broker, environment
 from tests.groups.test_consumer_groups import publish, row, stage
 from tests.rig import details, take, until
 
+pytestmark = pytest.mark.slow
+
 WORKER = """
 import asyncio, sys
 from broker import Spoke, connect, run

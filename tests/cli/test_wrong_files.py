@@ -8,6 +8,8 @@ from broker import _gossip_ext as ext
 from broker.protocol.ticket import Ticket
 from tests.cli.processes import COMMAND, broker, environment
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     "words",

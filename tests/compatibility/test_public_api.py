@@ -7,6 +7,8 @@ import pytest
 
 from tests import public_api
 
+pytestmark = pytest.mark.slow
+
 INIT = """
 from typing import TYPE_CHECKING
 from broker.internal import Client, Options

@@ -49,6 +49,7 @@ def resolver_threads():
     return [thread for thread in threading.enumerate() if thread.name == "broker-resolver"]
 
 
+@pytest.mark.slow
 async def test_a_running_spoke_follows_a_name_to_its_new_address(dns, key):
     name = dns.new_name("127.0.0.1")
     async with a_hub(key=key) as hub:
@@ -110,6 +111,7 @@ async def test_a_hub_starts_before_its_name_resolves_and_rewrites_its_ticket(dns
         assert addrs()[0] == "127.0.0.8:4433", "a failure of DNS leaves the last address in the ticket"
 
 
+@pytest.mark.slow
 async def test_a_resolver_that_hangs_holds_up_no_working_address_and_is_named_in_the_error(dns):
     dns.answering.clear()
     name = dns.new_name("127.0.0.1")
@@ -140,6 +142,7 @@ async def test_lookups_that_hang_are_limited(dns):
     assert len(resolver_threads()) == MAX_LOOKUPS
 
 
+@pytest.mark.slow
 def test_a_lookup_that_hangs_does_not_keep_the_process_alive():
     program = """
 import asyncio, socket, threading
@@ -153,6 +156,7 @@ asyncio.run(resolve("hub.test:1", 0.01))
     assert "hub.test cannot be resolved: no answer" in done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("by", ["name", "file"])
 async def test_a_spoke_follows_its_hub_although_another_answers_sooner_at_the_old_address(dns, key, tmp_path, by):
     name, file = dns.new_name("127.0.0.1"), tmp_path / "ticket"
@@ -180,6 +184,7 @@ async def test_a_spoke_follows_its_hub_although_another_answers_sooner_at_the_ol
                     await until(lambda: spoke.gossip_counts()["neighbours"])
 
 
+@pytest.mark.slow
 async def test_a_wrong_address_rules_out_only_itself():
     async with a_hub() as hub, a_hub() as one, a_hub() as two, slow_path(address_of(hub)) as right:
         async with spokes(ticket_at(hub, address_of(one), address_of(two), right), "finds") as (spoke,):
@@ -189,6 +194,7 @@ async def test_a_wrong_address_rules_out_only_itself():
                 pass
 
 
+@pytest.mark.slow
 async def test_a_search_does_not_wait_out_a_silent_address():
     async with a_hub() as hub, a_hub() as other, slow_path(address_of(hub), delay=3_600) as silent:
         patient = replace(FAST, dial_timeout=10 * TIMEOUT, idle_timeout=10 * TIMEOUT)
@@ -197,6 +203,7 @@ async def test_a_search_does_not_wait_out_a_silent_address():
                 pass
 
 
+@pytest.mark.slow
 async def test_a_wrong_answer_is_no_refusal_while_a_name_may_still_lead_to_the_hub(dns):
     name = dns.new_name()
     async with a_hub() as hub, a_hub() as other:
@@ -225,6 +232,7 @@ async def test_a_hub_that_keeps_dialling_a_wrong_address_keeps_its_socket_and_st
             assert before.counts()["connects"] == 1
 
 
+@pytest.mark.slow
 async def test_a_rewritten_file_brings_a_spoke_its_first_relay(key, tmp_path):
     lab, file = RelayRig(tmp_path), tmp_path / "ticket"
     gossip = {"topics": {"carrier": "gossip"}, "key": key}
@@ -243,6 +251,7 @@ async def test_a_rewritten_file_brings_a_spoke_its_first_relay(key, tmp_path):
                 await spoke.flush()
 
 
+@pytest.mark.slow
 async def test_a_rewritten_file_brings_a_spoke_to_another_address_family(key, tmp_path):
     file = tmp_path / "ticket"
     async with (

@@ -50,6 +50,7 @@ async def test_an_invalid_ticket_fails_immediately_and_a_missing_file_at_the_tim
             pass
 
 
+@pytest.mark.slow
 async def test_a_spoke_logs_that_its_hub_is_unreachable(caplog: pytest.LogCaptureFixture) -> None:
     async with a_hub() as hub:
         ticket = hub.ticket

@@ -38,6 +38,7 @@ def test_an_open_block_is_an_error() -> None:
         parse("d", "a\n```python\nx = 1\n")
 
 
+@pytest.mark.slow
 def test_blocks_build_on_those_before_them(tmp_path: Path) -> None:
     run(
         """
@@ -73,11 +74,13 @@ def test_blocks_build_on_those_before_them(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.slow
 def test_the_shell_finds_this_environment_and_no_settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("BROKER_OPEN", "1")
     run('```bash\npython -c "import pytest"\ntest -z "${BROKER_OPEN-}"\ntest "$HOME" != ~root\n```', tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("block", "match"),
     [
@@ -99,6 +102,7 @@ def test_a_failing_block_fails_the_document(block: str, match: str, tmp_path: Pa
     assert_fails(f"```{block}\n```", tmp_path, match, timeout=1 if "within" in match else 20)
 
 
+@pytest.mark.slow
 def test_a_background_command_runs_until_the_end_and_may_drain(tmp_path: Path) -> None:
     run(
         """

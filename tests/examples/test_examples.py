@@ -14,6 +14,8 @@ import pytest
 
 from tests.cli.processes import ROOT, Running, broker, eventually
 
+pytestmark = pytest.mark.slow
+
 EXAMPLES = {path.stem: path for path in (ROOT / "examples").glob("*.py")}
 Example = Callable[..., Running]
 

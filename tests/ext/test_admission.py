@@ -74,6 +74,7 @@ def test_a_malformed_node_id_changes_nothing() -> None:
         connect(s, h)
 
 
+@pytest.mark.slow
 def test_only_new_node_ids_of_a_long_list_are_validated() -> None:
     """Validating a public key takes ten times as long as all other work."""
     ids = [ext.node_id(ext.generate_secret()) for _ in range(3_000)]

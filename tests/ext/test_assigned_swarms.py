@@ -2,6 +2,8 @@
 
 import os
 
+import pytest
+
 from tests.ext.pair import wait_until
 from tests.ext.swarms import ID, TOPIC, events, join, peers, publish, receive_events
 
@@ -60,6 +62,7 @@ def test_the_parent_dials_a_child_that_cannot_dial_it():
         send(nodes, swarms, 1, 1)
 
 
+@pytest.mark.slow
 def test_ended_swarms_leave_no_streams_open():
     with peers(2) as nodes:
         lasting = join(nodes)

@@ -86,6 +86,7 @@ async def test_a_second_stream(kind: str) -> None:
         assert h.endpoint.counters()["second_streams"] == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("opened", "missing"), [(False, "stream"), (True, "first frame")])
 async def test_a_silent_peer_never_reaches_python(opened: bool, missing: str) -> None:
     with hub(open_timeout=0.3) as h:
@@ -115,6 +116,7 @@ async def test_a_byte_at_a_time_is_too_slow() -> None:
         assert h.endpoint.counters()["frame_timeouts"] == 1
 
 
+@pytest.mark.slow
 async def test_a_frame_that_arrives_steadily_outlives_the_timeout() -> None:
     payload = b"x" * 20_000
     with hub(frame_timeout=1.0) as h:
@@ -138,6 +140,7 @@ async def test_a_frame_that_stalls_after_a_fast_start_times_out() -> None:
         assert h.endpoint.counters()["frame_timeouts"] == 1
 
 
+@pytest.mark.slow
 async def test_local_backpressure_does_not_count_against_the_frame_timeout() -> None:
     # The hub stops reading inside a frame because Python does not drain: that time must not count.
     with hub(frame_timeout=0.5, inbox_bytes=100_000) as h, node() as s:

@@ -90,6 +90,7 @@ def refused(data: bytes, *hubs: str, topic: str = TOPIC) -> str:
     return str(caught.value).partition(":")[0]
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.tuples(details, st.booleans(), st.none() | st.integers(0, 2**53), st.none() | st.text()), max_size=5),
     st.sampled_from([1, 9, 99_998, MAX_SEQ - 5]),
@@ -132,6 +133,7 @@ def test_random_bytes_are_refused_as_malformed(data: bytes) -> None:
     assert refused(data) == "malformed"
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_a_modified_batch_is_refused(data: st.DataObject) -> None:
     good = batch(templated(publication().publish({"celsius": 21.5}), 1), reference(5_000))
@@ -203,6 +205,7 @@ def test_a_swarm_id_is_keyed_blake3() -> None:
     )
 
 
+@pytest.mark.slow
 @given(st.text(max_size=40), st.integers(0, 2**64 - 2), st.binary(min_size=32, max_size=32))
 def test_swarm_ids_differ_by_cluster_topic_and_generation(topic: str, generation: int, cluster_secret: bytes) -> None:
     one = ext.topic_id(cluster_secret, topic, generation)

@@ -48,6 +48,7 @@ def test_a_large_event_arrives_in_chunks_between_its_neighbours_in_the_sequence(
         assert (counted["chunks_dropped"], counted["chunk_bytes"], at_b.arriving(60)) == (0, 0, [])
 
 
+@pytest.mark.slow
 def test_the_largest_event_arrives_and_a_larger_one_is_a_reference() -> None:
     with peers(2, 65_536) as (a, b):
         at_a, at_b = join([a, b], chunks=True)
@@ -136,6 +137,7 @@ def test_an_event_that_contradicts_its_announcement_is_dropped() -> None:
         assert at_a.counters()["malformed"] == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("size", "count"), [(60_000, 400), (1, 1_500)], ids=["large chunks", "many events"])
 def test_unfinished_events_stay_within_the_byte_limit(size: int, count: int) -> None:
     with swarm_with_forger() as (a, at_a, forger):

@@ -165,6 +165,7 @@ def test_dropping_an_endpoint_closes_it() -> None:
         assert h.wait(ext.CLOSED)[:3] == (ext.CLOSED, far, 1)
 
 
+@pytest.mark.slow
 def test_a_killed_peer_is_noticed_by_the_idle_timeout() -> None:
     body = """
 import sys
@@ -189,6 +190,7 @@ sys.stdin.read()
         assert s.wait(ext.CLOSED) == (ext.CLOSED, near, None, "idle timeout", False)
 
 
+@pytest.mark.slow
 def test_a_dial_that_nobody_answers() -> None:
     with node() as s, socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as silent:
         silent.bind(("127.0.0.1", 0))
@@ -235,6 +237,7 @@ def test_count_only() -> None:
         assert not s.endpoint.pending()
 
 
+@pytest.mark.slow
 def test_small_writes_to_a_silent_peer_are_throttled_unless_that_is_disabled() -> None:
     with hub() as h, node() as s:
         near, far = connect(s, h)
@@ -308,6 +311,7 @@ def test_an_endpoint_on_all_interfaces_names_them() -> None:
         assert all(not address.startswith("0.0.0.0") for address in addresses)
 
 
+@pytest.mark.slow
 def test_ipv6() -> None:
     with hub(bind="[::1]:0") as h, node(bind="[::1]:0") as s:
         assert h.endpoint.addrs()[0].startswith("[::1]:")

@@ -186,6 +186,7 @@ def test_a_fan_out_set_rejects_invalid_payloads_and_connections() -> None:
         assert not group.add(42)
 
 
+@pytest.mark.slow
 def test_many_members() -> None:
     with hub() as h, node() as s:
         group = h.endpoint.group()

@@ -117,6 +117,7 @@ def flood(first: int) -> bytes:
     return batch(*[event] * MANY, first=first, signer=OTHER, author=OTHER)
 
 
+@pytest.mark.slow
 def test_a_flood_beyond_a_publishers_rate_limit() -> None:
     with swarm_with_forger() as (a, at_a, forger):
         began, sent, received = time.monotonic(), 0, {ext.node_id(OTHER): 0, HONEST: 0}

@@ -49,6 +49,7 @@ def test_ended_connections_stay_in_the_totals() -> None:
         assert totals["udp_datagrams_in"] > 0
 
 
+@pytest.mark.slow
 def test_queued_frames_are_counted() -> None:
     with hub() as h, node(inbox_bytes=1_000) as s:
         _, far = connect(s, h)

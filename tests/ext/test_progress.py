@@ -28,6 +28,7 @@ def test_the_acknowledgement_of_a_large_write_is_reported(lane: int, size: int) 
         assert progress(h, far).unanswered == 0 < progress(s, near).unanswered
 
 
+@pytest.mark.slow
 def test_a_peer_that_does_not_read_leaves_nothing_unacknowledged() -> None:
     with hub(inbox_bytes=100_000) as h, node() as s:
         near, far = connect(s, h)

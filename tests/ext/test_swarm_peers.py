@@ -161,6 +161,7 @@ def test_leaving_sends_the_queue_and_notifies_the_neighbours(dropped: bool) -> N
         wait_for_neighbour(a, a.endpoint.join(TOPIC, ID, [b.node_id]), b.node_id, up=True)
 
 
+@pytest.mark.slow
 def test_an_endpoint_closes_in_time_with_swarms_joined() -> None:
     with peers(2) as (a, b):
         topics = [(f"t.{n}", bytes([n]) * 32) for n in range(50)]
@@ -172,6 +173,7 @@ def test_an_endpoint_closes_in_time_with_swarms_joined() -> None:
             wait_for_neighbour(b, at_b, a.node_id, up=False)
 
 
+@pytest.mark.slow
 def test_a_peer_that_could_not_be_dialled_is_dialled_again_where_it_is_now() -> None:
     with peers(2) as (a, b), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as nobody:
         nobody.bind(("127.0.0.1", 0))
@@ -184,6 +186,7 @@ def test_a_peer_that_could_not_be_dialled_is_dialled_again_where_it_is_now() -> 
         assert at_a.neighbours() == [b.node_id]
 
 
+@pytest.mark.slow
 def test_four_of_the_candidates_become_neighbours() -> None:
     with peers(7) as (newcomer, *others):
         swarms = {one.node_id: one.endpoint.join(TOPIC, ID, []) for one in others}
@@ -222,6 +225,7 @@ def test_a_partitioned_swarm_is_reunited_by_join_peers() -> None:
         assert receive_events(a, at_a, 1) == {1: event(b.node_id, 1)}
 
 
+@pytest.mark.slow
 def test_a_program_that_does_not_drain_gets_lagged_and_recovers() -> None:
     with peers(2) as (a, b):
         at_a, at_b = a.endpoint.join(TOPIC, ID, []), b.endpoint.join(TOPIC, ID, [a.node_id], inbox_bytes=200_000)
@@ -262,6 +266,7 @@ def member(secret: bytes, nodes: list[Node]) -> Iterator[subprocess.Popen[str]]:
             process.kill()
 
 
+@pytest.mark.slow
 def test_a_neighbour_that_stops_reading_does_not_hold_up_the_others_for_long() -> None:
     secret = ext.generate_secret()
     with peers(2) as (a, b):
@@ -288,6 +293,7 @@ def test_a_neighbour_that_stops_reading_does_not_hold_up_the_others_for_long() -
         assert at_a.neighbours() == [b.node_id]
 
 
+@pytest.mark.slow
 async def test_a_peer_that_is_no_neighbour_loses_its_connection_though_it_uses_it() -> None:
     """Otherwise iroh-gossip would keep announcing or sending messages to it while the connection lasts."""
     with peers(2) as (a, b):

@@ -118,6 +118,7 @@ def test_count_mode_gives_the_number_of_events_unless_one_is_a_reference() -> No
         assert receive_events(b, at_b, 2) == {41: frames[0], 42: reference_to(large)}
 
 
+@pytest.mark.slow
 def test_a_cached_batch_reaches_each_swarm_of_the_process_in_its_own_format() -> None:
     """There are more batches than the process caches (wire/verify.rs), and most members get each from that cache."""
     formats: list[Literal["frames", "parts", "count"]] = ["frames", "parts", "count", "frames", "parts"]

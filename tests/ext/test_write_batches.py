@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import time
 
+import pytest
+
 from broker import _gossip_ext as ext
 from tests.ext.pair import connect, hub, node
 
@@ -19,6 +21,7 @@ def send_with_pauses(endpoint, conn):
             pass
 
 
+@pytest.mark.slow
 def test_the_messages_of_a_batch_share_packets():
     with hub() as server, node() as client:
         near, far = connect(client, server)

@@ -63,6 +63,7 @@ async def stuck_subscriber(hub: Hub, peer: Peer, topic: str, **options: Any) -> 
 # The hub: events
 
 
+@pytest.mark.slow
 async def test_a_connections_queue_of_events() -> None:
     bound, size, count, peak = 256 * KIB, 2 * KIB, 3_000, 0
     async with (
@@ -88,6 +89,7 @@ async def test_a_connections_queue_of_events() -> None:
         assert MetricValues(hub)("events_lost_total", topic="a") == count - len(got) > 0
 
 
+@pytest.mark.slow
 async def test_the_ring_of_a_topic_and_the_publishers_that_wait_for_it() -> None:
     capacity = MAX_UNACKED_EVENTS + 1_000  # a smaller ring could not apply backpressure
     async with (
@@ -131,6 +133,7 @@ async def test_the_ring_of_a_topic_and_the_publishers_that_wait_for_it() -> None
         assert MetricValues(hub)("events_lost_total", topic="a") == published - len(spans(stuck, "a")[0]) > 0
 
 
+@pytest.mark.slow
 async def test_a_subscriber_with_no_backpressure_budget_left_gets_no_reservation() -> None:
     """A frozen process first looks slow, and is disconnected only after the idle timeout."""
     async with (
@@ -156,6 +159,7 @@ async def test_a_subscriber_with_no_backpressure_budget_left_gets_no_reservation
         assert len(hub.router.topics.reservations) == 1, "a fast subscriber keeps its budget"
 
 
+@pytest.mark.slow
 async def test_the_rings_of_all_topics() -> None:
     bound = 1_024 * KIB
     async with (
@@ -273,6 +277,7 @@ async def echo(text: str) -> str:
     return text
 
 
+@pytest.mark.slow
 async def test_a_connections_queue_of_calls_and_its_backlog(monkeypatch: pytest.MonkeyPatch) -> None:
     lane, held, big = 64 * KIB, 128 * KIB, "x" * 30_000
     monkeypatch.setattr(sessions, "MAX_BACKLOG_BYTES", held)
@@ -305,6 +310,7 @@ async def test_a_connections_queue_of_calls_and_its_backlog(monkeypatch: pytest.
         assert (code, "queue of calls" in reason) == (CloseCode.SLOW_CONSUMER, True)
 
 
+@pytest.mark.slow
 async def test_calls_to_a_spoke_whose_queue_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
     """A busy callee is not disconnected. Its callers get a retryable error instead."""
     limit = 1_024 * KIB

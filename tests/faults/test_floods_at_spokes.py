@@ -58,6 +58,7 @@ async def test_a_subscription_whose_hub_ignores_its_pause(monkeypatch: pytest.Mo
     assert events.verdict == "pending"
 
 
+@pytest.mark.slow
 async def test_events_that_the_hub_has_not_acknowledged() -> None:
     async with a_hub() as hub, spokes(hub.ticket, "pub", options=SpokeOptions(backoff_first=5)) as (pub,):
         await pub.publish("a", 0)

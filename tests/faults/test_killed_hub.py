@@ -13,6 +13,8 @@ from broker.spoke import Subscription
 from tests.faults.hub_process import hub_process
 from tests.rig import FAST, TIMEOUT, serving, spokes, until
 
+pytestmark = pytest.mark.slow
+
 MAX_DETECTION_TIME = 15.0
 """Maximum seconds that a spoke may take to notice the kill and reconnect. The idle timeout is 6 s."""
 

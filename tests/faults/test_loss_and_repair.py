@@ -12,6 +12,8 @@ from broker import Spoke
 from broker.spoke import Subscription
 from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, a_peer, cut, spokes, until
 
+pytestmark = pytest.mark.slow
+
 
 async def read_to(events: Subscription, last: int, got: list[int]) -> None:
     """Append the details of events to ``got`` until ``last`` has arrived."""

@@ -1,7 +1,11 @@
 """The replicas of a service are replaced while callers balance over direct connections to them."""
 
+import pytest
+
 from tests.faults.replica_rig import ReplicatedService
 from tests.rig import a_hub
+
+pytestmark = pytest.mark.slow
 
 
 async def test_no_call_fails_or_runs_twice_in_a_rolling_deploy(tmp_path):

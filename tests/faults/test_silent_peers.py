@@ -5,7 +5,11 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
 from tests.cli.processes import ROOT, environment
+
+pytestmark = pytest.mark.slow
 
 
 def test_a_hub_survives_peers_that_go_silent_after_the_handshake() -> None:

@@ -55,6 +55,7 @@ async def test_a_hub_with_the_smallest_limit_registers_and_serves_calls(smallest
         assert (await one.call("hub.spokes"))[0]["name"] == "one"
 
 
+@pytest.mark.slow
 async def test_events_above_a_lowered_limit_are_reported_to_publisher_and_subscriber(tmp_path: Path) -> None:
     async with (
         hub_process(tmp_path) as (first, ready),

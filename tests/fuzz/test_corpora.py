@@ -21,6 +21,7 @@ def test_every_target_has_a_corpus_and_all_of_them_are_small() -> None:
     assert sum((CORPUS / target / name).stat().st_size for target, name in INPUTS) <= MAX_BYTES
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("target", "name"), INPUTS, ids=["-".join(one) for one in INPUTS])
 def test_no_input_of_the_corpus_fails(target: str, name: str) -> None:
     TARGETS[target]((CORPUS / target / name).read_bytes())

@@ -46,6 +46,7 @@ def test_no_dashboard_is_left_over() -> None:
     assert set(FOLDER.iterdir()) <= generate().keys()
 
 
+@pytest.mark.slow
 def test_the_package_renders_without_grafanas_sdk() -> None:
     program = "import sys; sys.modules['grafana_foundation_sdk'] = sys.modules['grafana'] = None\n"
     program += "from broker.monitoring.boards import render_dashboards; print(*render_dashboards())"

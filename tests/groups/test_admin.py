@@ -109,6 +109,7 @@ async def test_dead_letters_are_listed_until_they_are_retried_or_discarded(tmp_p
         assert (await admin.discard_dead_letters("g"), await open_letters(admin)) == (1, {})
 
 
+@pytest.mark.slow
 async def test_dead_letters_that_a_retry_leaves_out_stay_open(tmp_path):
     async with administered(tmp_path) as (_, spoke, admin):
         await publish(spoke, a=range(6))
@@ -199,6 +200,7 @@ async def test_bad_requests_change_nothing(tmp_path):
             assert details(await take(events, 1)) == [1]
 
 
+@pytest.mark.slow
 async def test_the_commands(tmp_path):
     async with administered(tmp_path) as (hub, spoke, _):
 

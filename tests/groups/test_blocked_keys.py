@@ -12,6 +12,8 @@ from tests.groups.test_consumer_groups import idle, publish, row, stage, working
 from tests.groups.test_policy import dead_letters
 from tests.rig import until
 
+pytestmark = pytest.mark.slow
+
 LIMIT = 40_000
 
 

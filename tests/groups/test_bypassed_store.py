@@ -37,6 +37,7 @@ async def test_a_hub_that_never_had_a_store_is_complete_in_memory(tmp_path):
             assert await verdict(admin) == "complete"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("rule", "accept"), [("jobs.>", {}), ("jobs.new", {"name": "w"})])
 async def test_a_group_is_unknown_after_its_topics_were_not_durable(tmp_path, caplog, rule, accept):
     async with stage(data=tmp_path) as (_, admin):
@@ -76,6 +77,7 @@ def test_which_changes_of_the_rules_hide_events(old, new, pattern, hides):
     assert hides_events(old, new, pattern) is hides
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("error", "expected"),
     [

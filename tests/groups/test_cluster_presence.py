@@ -14,6 +14,7 @@ from tests.hub.cluster.test_cluster import cluster_invite, two_hubs
 from tests.rig import a_hub, a_peer, details, take, until
 
 
+@pytest.mark.slow
 async def test_a_hub_that_joins_or_restarts_shows_the_spokes_of_another(tmp_path):
     async with a_hub(data=tmp_path / "one") as one, AsyncExitStack() as stack:
         config = {"data": tmp_path / "two", "join": cluster_invite(one)}
@@ -27,6 +28,7 @@ async def test_a_hub_that_joins_or_restarts_shows_the_spokes_of_another(tmp_path
                 assert details(await take(events, 1)) == [{"id": node_id, "name": name, "online": True}]
 
 
+@pytest.mark.slow
 async def test_another_hub_publishes_the_will_of_a_spoke_that_died_with_its_hub(tmp_path, monkeypatch):
     monkeypatch.setattr("broker.hub.groups.presence.RECONNECT_TIME", 0.3)
     async with a_hub(data=tmp_path / "one") as one, watching(one) as events, AsyncExitStack() as stack:
@@ -37,6 +39,7 @@ async def test_another_hub_publishes_the_will_of_a_spoke_that_died_with_its_hub(
         assert (will.detail, will.meta["will"], offline.detail["online"]) == ("gone", peer.endpoint.node_id, False)
 
 
+@pytest.mark.slow
 async def test_a_goodbye_cancels_the_will_at_a_hub_that_was_down(tmp_path):
     secret = ext.generate_secret()
     async with a_hub(data=tmp_path / "one") as one, watching(one) as events, AsyncExitStack() as stack:

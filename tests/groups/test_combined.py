@@ -13,6 +13,7 @@ from tests.groups.test_consumer_groups import handle, publish, row, stage
 from tests.rig import FAST, TIMEOUT, details, spokes, take
 
 
+@pytest.mark.slow
 async def test_over_websocket_with_large_events_a_dead_letter_and_a_last_value(tmp_path):
     values = [f'{number}"\U0001f980' * 100_000 for number in range(6)]
     async with (
@@ -30,6 +31,7 @@ async def test_over_websocket_with_large_events_a_dead_letter_and_a_last_value(t
         assert last[f"hub.presence.{spoke.node_id}"]["online"]
 
 
+@pytest.mark.slow
 async def test_on_a_topic_that_goes_by_gossip(tmp_path):
     values = [*range(50), "large" * 50_000, *range(50)]
     async with (

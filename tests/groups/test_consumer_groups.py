@@ -95,6 +95,7 @@ async def test_a_backlog_of_several_topics_comes_as_it_was_stored():
         assert details(await handle(admin, 9, "orders.*", in_order=True)) == list(range(9))
 
 
+@pytest.mark.slow
 async def test_members_share_and_keep_each_key_in_order_through_failures():
     done, busy, by = defaultdict(list), [], set()
 
@@ -209,6 +210,7 @@ async def test_events_as_large_and_deep_as_can_be():
         assert row(hub)["lost"] == 1
 
 
+@pytest.mark.slow
 async def test_a_backlog_larger_than_a_connection_takes():
     sizes = []
 
@@ -234,6 +236,7 @@ async def test_removed_and_expired_events_are_reported_as_lost():
             assert (events.verdict, events.why) == ("lost(5)", "4 of jobs (size); 1 of jobs (expired)")
 
 
+@pytest.mark.slow
 async def test_a_slow_member_keeps_only_the_events_it_has_started():
     begun, go = [], asyncio.Event()
 
@@ -254,6 +257,7 @@ async def test_a_slow_member_keeps_only_the_events_it_has_started():
     assert sorted(begun) == list(range(300))
 
 
+@pytest.mark.slow
 async def test_draining_finishes_started_events_and_closing_releases_them():
     begun, go = [], asyncio.Event()
 

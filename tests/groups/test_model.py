@@ -376,6 +376,7 @@ class World:
         self.commit()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [*range(58), 98, 148])
 def test_each_event_ends_acknowledged_dead_or_lost(seed, monkeypatch):
     if seed % 2:
@@ -432,6 +433,7 @@ def test_index_ranges_behave_like_a_set():
             assert ranges.first_missing(low) == min(set(range(low, 40)) - plain)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
 def test_a_member_that_reports_nonsense_leaves_nothing_stuck(seed):
     world = World(seed)

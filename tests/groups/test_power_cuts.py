@@ -12,6 +12,8 @@ from tests.groups.test_consumer_groups import publish, row, stage
 from tests.hub.store.disk import cut_power, failing_disk
 from tests.rig import FAST, TIMEOUT, details, take
 
+pytestmark = pytest.mark.slow
+
 JOBS = range(40)
 """The jobs to publish. The odd ones always fail."""
 

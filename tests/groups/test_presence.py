@@ -66,6 +66,7 @@ async def test_the_last_connection_of_a_node_leaves_the_newest_will():
         assert (will.detail, will.meta["will"], presence.detail["online"]) == ("new", ext.node_id(secret), False)
 
 
+@pytest.mark.slow
 async def test_a_will_outlives_the_hub_and_is_published_once(tmp_path, monkeypatch):
     monkeypatch.setattr("broker.hub.groups.presence.RECONNECT_TIME", 0.3)
     async with a_hub(data=tmp_path) as hub:

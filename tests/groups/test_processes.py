@@ -14,6 +14,8 @@ from tests.cli.processes import COMMAND, ROOT, Running, broker, rows
 from tests.groups.rig import drop_connection
 from tests.rig import FAST, TIMEOUT, details, take
 
+pytestmark = pytest.mark.slow
+
 CONFIG = "[groups]\nmax_attempts = {max_attempts}\ndelay = 0.01\ngrace = {grace}\nsession_timeout = {session_timeout}\n"
 TICKET = "@hub.ticket"
 

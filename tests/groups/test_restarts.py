@@ -115,6 +115,7 @@ async def test_after_a_hub_restart_only_keys_from_before_it_wait_for_an_absent_m
                 assert details(await take(work, 1)) == ["behind the running one"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["door", ""])
 async def test_a_killed_and_restarted_sensor_leaves_no_will_and_one_presence(name):
     async with a_hub(limits={"idle_timeout": 2}) as hub, sensor_process(hub, name) as (old, kill):
@@ -146,6 +147,7 @@ async def test_devices_that_share_a_will_topic_keep_all_their_wills(names):
         assert await presence(hub) == dict.fromkeys(node_ids, False)
 
 
+@pytest.mark.slow
 async def test_a_device_that_was_alive_beside_a_newer_one_keeps_its_will_when_it_is_killed():
     async with (
         a_hub(limits={"idle_timeout": 2}) as hub,
@@ -170,6 +172,7 @@ async def test_another_device_does_not_replace_a_dead_one():
             assert await presence(hub) == {dead: True, other: True}
 
 
+@pytest.mark.slow
 async def test_last_values_show_one_presence_for_all_runs_of_a_program(tmp_path):
     whole_history = {"retention": {"hub.presence.*": {"events": 10}}}
     for _ in range(2):

@@ -44,6 +44,7 @@ async def test_a_new_group_that_gets_what_it_asks_for_logs_nothing(tmp_path, cap
             assert "skips" not in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", [["--forget"], ["--rewind", "now"]])
 async def test_the_command_prints_how_many_events_it_drops(tmp_path, caplog, change):
     async with stage(data=tmp_path) as (hub, admin):

@@ -11,6 +11,8 @@ from tests.cli.processes import broker
 from tests.groups.test_consumer_groups import handle, publish, stage
 from tests.rig import FAST, TIMEOUT, details, take, until
 
+pytestmark = pytest.mark.slow
+
 
 async def command(*arguments):
     """Run a client command in a process of its own, since it configures logging, and return its output."""

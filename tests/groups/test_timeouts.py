@@ -18,6 +18,7 @@ HOUR = 3_600
 TIMED_OUT = "TimeoutError: the job ran for longer than the timeout of 0.05 s"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", [None, "k"])
 @pytest.mark.parametrize("catches", [False, True])
 async def test_a_handler_that_hangs_is_cancelled_and_counts_an_attempt(key, catches, caplog):
@@ -39,6 +40,7 @@ async def test_a_handler_that_hangs_is_cancelled_and_counts_an_attempt(key, catc
     assert caplog.text.count("on an event of jobs timed out") == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("style", ["def", "to_thread", "loop"])
 async def test_a_job_that_cannot_be_stopped_keeps_its_key_until_it_ends(style, monkeypatch, caplog):
     monkeypatch.setattr(subscription, "THREAD_WAIT_ON_FAILURE", 0.001)
@@ -81,6 +83,7 @@ async def test_a_job_that_cannot_be_stopped_keeps_its_key_until_it_ends(style, m
     assert ended == ["unrelated", "slow", "next"]
 
 
+@pytest.mark.slow
 async def test_a_thread_without_a_key_fails_in_time_and_keeps_its_slot():
     go, begun = threading.Event(), []
 

@@ -3,6 +3,8 @@
 import asyncio
 import shutil
 
+import pytest
+
 from broker import Spoke
 from broker.cli.app import main
 from tests.groups.test_consumer_groups import handle, publish, row, stage
@@ -23,6 +25,7 @@ async def test_events_that_a_new_retention_rule_removes_at_the_start_are_lost(tm
             assert await events.settle(TIMEOUT) == "lost(5)"
 
 
+@pytest.mark.slow
 async def test_members_that_outlive_a_restore_say_unknown_and_settle_no_other_event(tmp_path):
     data, backup, app = tmp_path / "data", tmp_path / "backup.db", Spoke(options=FAST)
     try:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import socket
 from pathlib import Path
 
+import pytest
+
 from broker import _gossip_ext as ext
 from broker import connect
 from broker.discovery.relays import plan_endpoint
@@ -14,6 +16,7 @@ from broker.protocol.ticket import Ticket
 from tests.rig import TIMEOUT, Pkarr, a_hub, until
 
 
+@pytest.mark.slow
 async def test_advertised_addresses_come_first_and_spokes_still_connect(tmp_path: Path, dead_port) -> None:
     mapped = (f"[::1]:{dead_port('::1', socket.SOCK_DGRAM)}", f"127.0.0.2:{dead_port('127.0.0.2', socket.SOCK_DGRAM)}")
     async with a_hub(advertise=mapped, data=tmp_path) as hub:
@@ -31,6 +34,7 @@ async def test_a_name_that_is_advertised_is_looked_up() -> None:
         assert (ticket.addrs[0], ticket.hosts) == ("127.0.0.1:4433", ("localhost:4433",))
 
 
+@pytest.mark.slow
 async def test_a_hub_at_an_ipv6_address_is_reached() -> None:
     async with a_hub(bind="[::1]:0") as hub, connect(hub.ticket, timeout=TIMEOUT) as spoke:
         assert spoke.hub_node_id == hub.node_id

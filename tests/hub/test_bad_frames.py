@@ -129,6 +129,7 @@ BAD = {
 }
 
 
+@pytest.mark.slow
 async def test_each_bad_message_ends_its_connection_with_its_code_and_no_other() -> None:
     async with a_hub() as hub, undisturbed(hub):
         for what, (payload, code) in BAD.items():
@@ -263,12 +264,14 @@ async def test_a_second_stream_ends_the_connection() -> None:
         assert hub.router.endpoint.counters()["second_streams"] == 1
 
 
+@pytest.mark.slow
 async def test_a_stream_that_is_never_opened_ends_the_connection() -> None:
     async with a_hub(limits={"open_timeout": 0.2}) as hub, undisturbed(hub), raw_connection(hub) as connection:
         assert await close_code(connection) == CloseCode.NO_STREAM
         assert hub.router.endpoint.counters()["stream_timeouts"] == 1
 
 
+@pytest.mark.slow
 async def test_a_frame_that_drips_ends_the_connection() -> None:
     async with a_hub(limits={"frame_timeout": 0.3}) as hub, undisturbed(hub), raw_connection(hub) as connection:
         stream = await connection.open_bi()

@@ -49,6 +49,7 @@ def test_a_wrong_value_is_reported_with_its_line(tmp_path, value):
     assert (caught.value.key, caught.value.line) == ("bind", 2)
 
 
+@pytest.mark.slow
 async def test_both_families_are_served_at_one_port_that_is_remembered(tmp_path):
     async with a_hub(bind=BOTH, data=tmp_path) as hub:
         first = addresses(hub)
@@ -61,6 +62,7 @@ async def test_both_families_are_served_at_one_port_that_is_remembered(tmp_path)
                 assert spoke.stats().remote_addr in first
 
 
+@pytest.mark.slow
 async def test_a_free_port_beside_a_fixed_one_is_remembered(tmp_path):
     with occupied("127.0.0.1") as port:
         bind = f"127.0.0.1:{port},[::1]:0"
@@ -70,6 +72,7 @@ async def test_a_free_port_beside_a_fixed_one_is_remembered(tmp_path):
         assert addresses(hub) == first
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", [1, -1])
 async def test_the_start_fails_if_one_address_is_taken(order):
     with occupied("::1") as port:
@@ -89,6 +92,7 @@ async def test_the_start_fails_if_the_machine_lacks_the_second_address():
             pass
 
 
+@pytest.mark.slow
 async def test_a_remembered_port_that_is_taken_in_the_second_family_is_explained(tmp_path):
     async with a_hub(data=tmp_path) as hub:
         port = port_of(addresses(hub)[0])
@@ -103,6 +107,7 @@ async def test_the_last_address_of_a_family_is_used_with_a_warning(caplog):
     assert "127.0.0.3:0 replaces 127.0.0.2:0" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("bind", "advertise", "missing"),
     [("[::1]:0", "127.0.0.9:9", "IPv4"), ("127.0.0.1:0", "[::1]:9", "IPv6"), (BOTH, "[::1]:9", None)],

@@ -196,6 +196,7 @@ async def test_a_stopped_hub_is_unreachable() -> None:
             pass
 
 
+@pytest.mark.slow
 async def test_a_draining_hub_finishes_its_calls_and_refuses_new_spokes() -> None:
     entered, go_on = asyncio.Event(), asyncio.Event()
 
@@ -356,6 +357,7 @@ async def test_a_listening_spoke_refuses_peers_without_its_secret_and_sends_them
     await app.close()
 
 
+@pytest.mark.slow
 async def test_a_listening_spoke_takes_the_hubs_that_it_was_given() -> None:
     given, other = Peer(), Peer()
     app = Spoke("dialled", options=SpokeOptions(accept=True, hubs=(given.endpoint.node_id.upper(),)))

@@ -6,8 +6,12 @@ import gc
 import tracemalloc
 from contextlib import AsyncExitStack
 
+import pytest
+
 from tests.hub.gossip.rig import a_gossip_peer
 from tests.rig import a_hub, a_peer
+
+pytestmark = pytest.mark.slow
 
 FIRST, MORE = 10, 40
 MAX_BYTES = 2_400

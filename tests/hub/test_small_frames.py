@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import orjson
+import pytest
 
 from broker import Hub
 from broker.config import HubConfig
@@ -25,6 +26,7 @@ MANY = 100
 IDS_PER_FRAME = 4 * KIB // 67
 
 
+@pytest.mark.slow
 async def test_a_hundred_gossip_peers_learn_of_each_other() -> None:
     """Each peer list is 6.7 KB. The peers receive it, and their later acknowledgements too."""
     async with a_hub(**SMALL) as hub, AsyncExitStack() as stack:
@@ -67,6 +69,7 @@ def swarm_publisher_count(hub: Hub) -> int:
     return len((swarm and swarm.publishers) or ())
 
 
+@pytest.mark.slow
 async def test_a_topic_with_more_publishers_than_fit_in_half_a_frame_uses_streams() -> None:
     limit = 2 * KIB // 67
     async with a_hub(**SCOPED, topics={"carrier": "gossip"}) as hub, AsyncExitStack() as stack:
@@ -78,6 +81,7 @@ async def test_a_topic_with_more_publishers_than_fit_in_half_a_frame_uses_stream
         await until(lambda: "a" not in hub.router.swarms.by_topic)
 
 
+@pytest.mark.slow
 async def test_publishers_from_before_a_swarm_count_towards_its_limit() -> None:
     async with a_hub(**SCOPED) as hub, AsyncExitStack() as stack:
         publishers: list[Peer] = [await stack.enter_async_context(a_peer(hub.ticket)) for _ in range(2 * KIB // 67 + 1)]

@@ -30,6 +30,7 @@ selectors.DefaultSelector = selectors.PollSelector
 """
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(200)
 def test_the_package_works_without_the_names_that_only_linux_has(tmp_path):
     (tmp_path / "sitecustomize.py").write_text(WITHOUT_LINUX)  # so that the commands lack them too

@@ -147,6 +147,7 @@ async def test_a_stream_without_a_first_frame(connection: iroh.Connection) -> No
     assert (await close_reason(connection)).endswith((" (code 37)", " (code 39)"))
 
 
+@pytest.mark.slow
 async def test_a_dialler_that_may_open_no_stream_gives_up() -> None:
     async with foreign.endpoint() as hub, foreign.endpoint() as spoke:
         accepting = asyncio.create_task(foreign.accept(hub))
@@ -163,6 +164,7 @@ async def test_a_dialler_that_may_open_no_stream_gives_up() -> None:
         assert (await close_reason(await accepting)).endswith(" (code 37)")
 
 
+@pytest.mark.slow
 async def test_a_peer_that_reads_nothing_is_disconnected() -> None:
     """This applies to another library's connection; on an IrohEndpoint's, the hub's policy decides."""
     async with foreign.endpoint() as hub, foreign.endpoint() as spoke:

@@ -5,9 +5,13 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from broker import connect
 from broker.protocol.ticket import Ticket
 from tests.interop.foreign import TIMEOUT, foreign_hub
+
+pytestmark = pytest.mark.slow
 
 BURST = 3_000
 

@@ -100,6 +100,7 @@ async def test_calls_fail_immediately_when_a_foreign_provider_disconnects(hub: H
     assert caught.value.retryable
 
 
+@pytest.mark.slow
 async def test_a_foreign_caller_needs_no_stream_credit(hub: Hub, ours: Spoke) -> None:
     """The caller never sends call.credit, so the hub grants credit on its behalf."""
 
@@ -118,6 +119,7 @@ async def test_a_foreign_caller_needs_no_stream_credit(hub: Hub, ours: Spoke) ->
         assert numbers == list(range(1_000))
 
 
+@pytest.mark.slow
 async def test_the_hub_numbers_events_published_without_meta(hub: Hub, ours: Spoke) -> None:
     async with ours.subscribe("their.events") as events, ours.subscribe("their.*") as all_events:
         await ours.call("hub.topics", {})  # the subscriptions came before this on the same lane
@@ -151,6 +153,7 @@ async def test_a_foreign_publisher_may_number_its_events_but_cannot_impersonate_
             assert forged.meta["epoch"] != "00000000000000bb"
 
 
+@pytest.mark.slow
 async def test_a_foreign_spoke_subscribes_and_unsubscribes(hub: Hub, ours: Spoke) -> None:
     async with joined(hub) as peer, asyncio.timeout(TIMEOUT):
         await peer.send("__subscribe", {"topics": ["our.events", "our.patterns.*"]})
@@ -211,6 +214,7 @@ def flooding() -> Iterator[subprocess.Popen[str]]:
     assert process.returncode == 0
 
 
+@pytest.mark.slow
 async def test_a_foreign_subscriber_survives_a_flood_of_unread_events(
     flooding: subprocess.Popen[str],
 ) -> None:

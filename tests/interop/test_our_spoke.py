@@ -90,6 +90,7 @@ async def test_serves(hub: ForeignHub) -> None:
             assert await other.call("app.add", {"a": 20, "b": 22}) == 42
 
 
+@pytest.mark.slow
 async def test_publishes_more_than_the_send_buffer_holds_and_flushes(hub: ForeignHub, spoke: Spoke) -> None:
     peer = await hub.spoke()
     async with asyncio.timeout(TIMEOUT):
@@ -117,6 +118,7 @@ async def test_subscribes_to_two_topics_without_meta(hub: ForeignHub, spoke: Spo
     assert sorted(message["detail"]["topics"][0] for message in unsubscribed) == ["one", "two"]
 
 
+@pytest.mark.slow
 async def test_a_subscription_that_begins_later_or_from_the_start_is_not_held_up(hub: ForeignHub, spoke: Spoke) -> None:
     peer = await hub.spoke()
     async with asyncio.timeout(TIMEOUT), spoke.subscribe("t") as first:
@@ -130,6 +132,7 @@ async def test_a_subscription_that_begins_later_or_from_the_start_is_not_held_up
             assert (await asyncio.wait_for(anext(from_start), 2)).detail == 3
 
 
+@pytest.mark.slow
 async def test_two_spokes_exchange_events_through_a_foreign_hub(hub: ForeignHub, spoke: Spoke) -> None:
     async with connect(ticket(hub)) as other, other.subscribe("shared") as events, asyncio.timeout(TIMEOUT):
         second = await hub.spoke(1)
@@ -140,6 +143,7 @@ async def test_two_spokes_exchange_events_through_a_foreign_hub(hub: ForeignHub,
         assert events.verdict == "unknown", "such a hub does not report where sequences start"
 
 
+@pytest.mark.slow
 async def test_a_stream_longer_than_a_window_and_a_roll_call(hub: ForeignHub, spoke: Spoke) -> None:
     """The hub never grants credit, and sends a scatter-gather call to only one provider."""
     app = Spoke("app")

@@ -61,6 +61,7 @@ BURST = 20_000
 """Several times the number of unread small writes (about 2,050) at which a reader of PyPI's ``iroh`` 1.2.0 fails."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [foreign_spoke_link, foreign_hub_link, foreign_link])
 async def test_a_burst_of_small_events_survives(make: RemoteMaker) -> None:
     async with make() as link:
@@ -77,6 +78,7 @@ def block_event_loop() -> None:
     time.sleep(1e-5)
 
 
+@pytest.mark.slow
 async def test_small_writes_to_a_reader_that_lags_survive() -> None:
     async with foreign_hub_link() as link:
         recorder = EventRecorder(link.hub, "t")

@@ -64,6 +64,7 @@ async def test_a_foreign_spoke_redeems_an_invite_that_it_has_decoded(tmp_path):
         await peer.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["short form", "host name", "addrs"])
 async def test_a_hub_dials_a_foreign_spoke_by_its_node_id_and_address(tmp_path, form):
     async def double(n):

@@ -71,6 +71,7 @@ def test_a_lab_comes_up_and_leaves_nothing_but_logs(directory: Path) -> None:
     assert [path.name for path in directory.iterdir()] == ["logs"]
 
 
+@pytest.mark.slow
 def test_a_lab_works_with_a_relative_directory_next_to_another_broker_package(directory: Path) -> None:
     """The lab starts its processes with `python -m`, which would import that package without -P."""
     here = directory.parent
@@ -100,6 +101,7 @@ def _replace_pid(directory: Path, name: str, pid: int) -> int:
     return before
 
 
+@pytest.mark.slow
 def test_an_unrelated_process_is_not_taken_for_a_member(directory: Path) -> None:
     up = lab("up", "--plain", "--spokes", 1, "--hubs", 1, "--dir", directory, "--json")
     assert up.returncode == 0, up.stderr
@@ -110,6 +112,7 @@ def test_an_unrelated_process_is_not_taken_for_a_member(directory: Path) -> None
     assert lab("down", "--dir", directory).returncode == 0
 
 
+@pytest.mark.slow
 def test_a_missing_lab_and_an_unknown_scenario_are_reported(directory: Path) -> None:
     missing = lab("down", "--dir", directory)
     assert (missing.returncode, "start one with `broker lab up`" in missing.stderr) == (2, True)
@@ -119,6 +122,7 @@ def test_a_missing_lab_and_an_unknown_scenario_are_reported(directory: Path) -> 
     assert len(listed) >= 20
 
 
+@pytest.mark.slow
 def test_a_hub_that_gives_no_invite_in_time_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cluster, "INVITE_TIMEOUT", 0.01)
     built = ProcessLab(tmp_path, network=None)
@@ -162,6 +166,7 @@ def test_scenarios_say_which_lab_they_are_for(tmp_path: Path) -> None:
             faults.check(known[not_this])
 
 
+@pytest.mark.slow
 def test_a_lab_behind_nat_has_one_hub_and_is_not_plain(directory: Path) -> None:
     plain = lab("up", "--nat", "--plain", "--dir", directory)
     assert (plain.returncode, "--nat and --plain cannot be combined" in plain.stderr) == (2, True)

@@ -10,6 +10,8 @@ import pytest
 
 from tests.cli.processes import Running, broker, eventually
 
+pytestmark = pytest.mark.slow
+
 SUPERVISE = ("lab", "supervise", "--")
 
 

@@ -3,6 +3,8 @@
 import asyncio
 import shutil
 
+import pytest
+
 from broker import connect, keys
 from tests.cli.processes import broker
 from tests.hub.store.test_released_stores import (  # noqa: F401 - fixtures
@@ -52,6 +54,7 @@ async def test_purged_events_are_counted(tmp_path):
         assert (await read_all(app, saved))[:2] == ([4, 5, 7, 8, 9], "lost(2)")
 
 
+@pytest.mark.slow
 async def test_after_a_marked_restore_old_positions_stay_unknown_and_a_replay_until_the_loss_is_accepted(tmp_path):
     data = tmp_path / "data"
     async with stage(data=data) as (_, app):
@@ -69,6 +72,7 @@ async def test_after_a_marked_restore_old_positions_stay_unknown_and_a_replay_un
         assert (await read_all(app, saved))[:2] == ([], "unknown")
 
 
+@pytest.mark.slow
 async def test_a_failover_to_another_log_skips_nothing_and_says_unknown(tmp_path):
     async with a_hub(data=tmp_path / "a") as first, as_admin(first, tmp_path / "a") as admin:
         invite = await admin.call("hub.invite", {"scopes": ["realm"]})

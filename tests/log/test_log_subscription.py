@@ -189,6 +189,7 @@ async def test_trimmed_and_expired_events_are_counted_once(tmp_path):
         assert app.counts()["lost"] == 3
 
 
+@pytest.mark.slow
 async def test_a_position_that_the_log_cannot_vouch_for_says_unknown_and_skips_nothing(tmp_path):
     data, backup = tmp_path / "data", tmp_path / "backup"
     async with stage(data=data) as (_, app):

@@ -2,8 +2,12 @@
 
 import asyncio
 
+import pytest
+
 from tests.cli.processes import broker, rows
 from tests.log.test_log_subscription import publish, stage
+
+pytestmark = pytest.mark.slow
 
 
 async def test_it_prints_the_log_and_fails_if_events_are_lost(tmp_path):

@@ -39,6 +39,8 @@ from tests.fuzz.endpoint import FakeEndpoint
 from tests.fuzz.hub import _metrics
 from tests.unlogged import unlogged
 
+pytestmark = pytest.mark.slow
+
 TOPICS = ("in.a", "in.b", "in.last", "out")
 PUBLISHER, SUBSCRIBER, PUBLISHER_ID = 1, 2, "1" * 64
 STEPS, SEEDS = 150, 150

@@ -71,6 +71,7 @@ async def test_without_tls_there_is_no_expiry(server):
         assert await days_left(url) is None
 
 
+@pytest.mark.slow
 async def test_a_renewed_certificate_may_have_another_type_of_key(tmp_path):
     cert, key = tmp_path / "cert.pem", tmp_path / "key.pem"
 
@@ -113,6 +114,7 @@ def test_an_unreadable_certificate_has_no_expiry(tmp_path, caplog, content):
     assert (list(expiry.collect()), "cannot tell when" in caplog.text) == ([], True)
 
 
+@pytest.mark.slow
 @pytest.mark.system
 @pytest.mark.parametrize("days", [1, 20_000], ids=["two-digit year", "four-digit year"])
 def test_the_expiry_agrees_with_openssl(tmp_path, days):

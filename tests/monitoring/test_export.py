@@ -77,6 +77,7 @@ def run_python(program, **variables):
     return done.stdout
 
 
+@pytest.mark.slow
 def test_the_default_registry_has_the_spoke_beside_its_own_metrics():
     page = run_python(
         "import broker, prometheus_client as p\n"
@@ -89,6 +90,7 @@ def test_the_default_registry_has_the_spoke_beside_its_own_metrics():
         assert page.count(f"# TYPE {name} ") == 1, name
 
 
+@pytest.mark.slow
 def test_in_multiprocess_mode_a_separate_registry_has_the_metrics(tmp_path):
     found = run_python(
         "import broker, prometheus_client as p\n"
@@ -131,6 +133,7 @@ async def test_a_spoke_whose_loop_has_ended_is_disconnected_and_keeps_its_counts
         await app.close(0)
 
 
+@pytest.mark.slow
 async def test_scrapes_from_a_thread_are_valid_while_the_spoke_changes(registry):
     stop, scrapes = threading.Event(), []
 
@@ -176,6 +179,7 @@ async def test_several_spokes_are_summed_and_all_must_be_connected(registry):
         assert registry.get_sample_value(CONNECTED) == 1
 
 
+@pytest.mark.slow
 async def test_counters_outlive_a_closed_spoke_which_is_freed(registry):
     async with a_hub() as hub:
         before = {}

@@ -133,6 +133,7 @@ def page(address, path="/metrics"):
         return response.read().decode()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("flags", "line"),
     [
@@ -154,6 +155,7 @@ async def test_broker_sub_serves_metrics(tmp_path, flags, line):
             assert "Traceback" not in sub.errors
 
 
+@pytest.mark.slow
 def test_a_malformed_http_address_is_refused_before_connecting():
     done = broker("sub", "no-ticket", "t", "--http", "9470")
     assert (done.returncode, "--http" in done.stderr) == (2, True)

@@ -115,6 +115,7 @@ async def test_an_address_of_another_machine_is_named(server: Server) -> None:
             pass
 
 
+@pytest.mark.slow
 async def test_ipv6() -> None:
     metrics = HubMetrics()
     async with serve_http("[::1]:0", registry=metrics.registry, not_ready=lambda: None, status=lambda: "") as address:

@@ -51,6 +51,7 @@ def test_a_run_is_built_from_the_probes_output() -> None:
     assert NatRun.from_rows(lines) == NatRun("direct", 12.0, 20.0, 9, 3, 4.5, 0.4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", ["symmetric", "symmetric/", "port-keeping/sieve"])
 def test_an_invalid_pair_is_rejected(text: str) -> None:
     done = broker("lab", "nat", "--pair", text)
@@ -58,6 +59,7 @@ def test_an_invalid_pair_is_rejected(text: str) -> None:
     assert parse_pair("symmetric/port-keeping") == ("symmetric", "port-keeping")
 
 
+@pytest.mark.slow
 def test_without_root_or_tools_it_says_what_is_missing(tmp_path: Path) -> None:
     done = broker("lab", "nat", PATH=str(tmp_path))
     assert (done.returncode, "apt-get install iproute2 nftables" in done.stderr) == (2, True)
@@ -109,6 +111,7 @@ def test_it_leaves_nothing_when_it_is_interrupted(tmp_path: Path, number: signal
     assert not _spaces(prefix)
 
 
+@pytest.mark.slow
 def test_the_router_command_refuses_to_run_outside_its_own_container() -> None:
     """The host name is invalid so that, even if the guard failed, the command would stop before changing any route."""
     done = broker("lab", "router", "nobody.invalid", "--nat", "symmetric")

@@ -23,6 +23,7 @@ DETAILS = st.fixed_dictionaries(
 CUT = ("list", "other", "map")
 
 
+@pytest.mark.slow
 @given(DETAILS, st.integers(256, 2_048))
 def test_each_chunk_fits_and_reassembly_restores_the_message(detail: dict[str, Any], max_bytes: int) -> None:
     frames = split_message("x", detail, max_bytes, cut=CUT, first=MORE)
@@ -33,11 +34,13 @@ def test_each_chunk_fits_and_reassembly_restores_the_message(detail: dict[str, A
     assert last == detail
 
 
+@pytest.mark.slow
 @given(DETAILS)
 def test_a_message_that_fits_is_not_split(detail: dict[str, Any]) -> None:
     assert split_message("x", detail, 1 << 20, cut=CUT, first=MORE) == [encode("x", detail)]
 
 
+@pytest.mark.slow
 @given(DETAILS)
 def test_a_message_that_can_never_fit_is_split_into_single_entries(detail: dict[str, Any]) -> None:
     frames = split_message("x", detail, 1, cut=CUT)

@@ -55,6 +55,7 @@ def try_decode(data: bytes) -> tuple[int | None, Message | None]:
         return error.close_code, None
 
 
+@pytest.mark.slow
 @given(st.text(), json, st.none() | st.dictionaries(st.text(), json, max_size=3))
 def test_encoding_and_decoding_round_trips(type: str, detail: Any, meta: dict[str, Any] | None) -> None:
     assert decode(encode(type, detail, meta)) == Message(type, detail, meta)
@@ -67,6 +68,7 @@ def test_any_bytes_give_a_message_or_one_frame_error(data: bytes) -> None:
     assert message is None or isinstance(message.type, str)
 
 
+@pytest.mark.slow
 @given(json)
 def test_any_json_gives_a_message_or_one_frame_error(value: Any) -> None:
     code, message = try_decode(orjson.dumps(value))
@@ -226,6 +228,7 @@ def test_a_message_is_decoded_into_the_requested_class() -> None:
     assert repr(event) == "Event(type='a.b', detail=[1], meta={'author': 'x', 'seq': 7})"
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.text(), json, st.dictionaries(st.text(), json, max_size=3)), max_size=5))
 def test_a_batch_decodes_to_the_same_messages_as_its_frames(said: list[tuple[str, Any, dict[str, Any]]]) -> None:
     frames = [encode(*one) for one in said]
@@ -255,6 +258,7 @@ def parts(*events: tuple[Any, dict[str, Any]]) -> tuple[int, bytes]:
     return len(events), orjson.dumps([one for event in events for one in event])
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(json, st.dictionaries(st.text(), json, max_size=3)), max_size=5), st.integers(1, 2**53 - 6))
 def test_a_compact_batch_decodes_to_the_same_messages_as_its_frames(
     said: list[tuple[Any, dict[str, Any]]], first: int

@@ -85,6 +85,7 @@ class Model:
         return [set(table.online) for table in self.tables.values()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(40))
 def test_hubs_agree_and_only_dead_spokes_leave_one_will(seed):
     model = Model(2 + seed % 4, seed)

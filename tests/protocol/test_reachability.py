@@ -6,6 +6,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from itertools import pairwise, product
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -360,6 +361,7 @@ def test_a_metered_hub_probes_rarely_and_leaves_a_relay_that_it_has_lost() -> No
 STATES = st.sampled_from(["up", "down", "silent", "stuck"])
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.sampled_from([A, B]), STATES, st.booleans(), st.floats(1, 60)), max_size=12))
 def test_a_hub_is_reachable_soon_after_any_relay_is_healthy(
     changes: list[tuple[str, str, bool, float]],

@@ -58,6 +58,7 @@ json = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(registrations)
 def test_a_registration_round_trips(registration: Registration) -> None:
     assert parse(orjson.loads(orjson.dumps(to_detail(registration)))) == registration
@@ -83,6 +84,7 @@ likely = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(json | likely | st.dictionaries(st.sampled_from(fields), likely))
 def test_any_json_gives_a_registration_or_one_frame_error(detail: Any) -> None:
     close_code, registration = None, Registration()

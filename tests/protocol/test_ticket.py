@@ -54,6 +54,7 @@ def test_hosts_must_be_names_with_ports(hosts: Any) -> None:
         Ticket.at({"id": ID, "hosts": hosts})
 
 
+@pytest.mark.slow
 def test_every_changed_character_is_detected() -> None:
     for at, original in enumerate(PLAIN):
         for replacement in "abcdefghijklmnopqrstuvwxyz0123456789-=é":
@@ -70,6 +71,7 @@ def test_every_truncation_and_every_lost_or_repeated_character_is_detected() -> 
     assert decode_error(PLAIN + "a")
 
 
+@pytest.mark.slow
 @given(tickets, st.data())
 def test_swapped_characters_are_detected(ticket: Ticket, data: st.DataObject) -> None:
     encoded = ticket.encode()

@@ -39,6 +39,7 @@ class Strict(BaseModel):
     day: date
 
 
+@pytest.mark.slow
 @given(json)
 def test_json_is_written_as_it_is(value: Any) -> None:
     assert orjson.loads(dumps(value)) == loads(dumps(value)) == value
@@ -130,6 +131,7 @@ def test_a_nan_inside_a_model_is_still_found(row):
         dumps({"rows": [row], "at": date(2026, 1, 1)})
 
 
+@pytest.mark.slow
 def test_a_value_too_large_for_a_limited_process_raises_memory_error():
     program = """
 import dataclasses, pydantic

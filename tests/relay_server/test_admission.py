@@ -27,6 +27,8 @@ from tests.hub.access.rig import admin_of, closed_hub, identity
 from tests.relay_server.rig import RelayRig, pausable_proxy, relay_only_ticket
 from tests.rig import FAST, serving, until
 
+pytestmark = pytest.mark.slow
+
 TIMEOUT = 20.0
 FAR = replace(FAST, bind="[::1]:0")
 """The options of a spoke that binds IPv6, while its hub binds IPv4."""

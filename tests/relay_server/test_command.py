@@ -18,6 +18,7 @@ def files(rig: RelayRig) -> tuple[str, ...]:
     return ("--tls-cert", str(rig.issued.cert), "--tls-key", str(rig.issued.key))
 
 
+@pytest.mark.slow
 def test_relay_hub_and_spokes_work_from_the_command_line(rig: RelayRig, files: tuple[str, ...], tmp_path: Path) -> None:
     ticket, ca = tmp_path / "ticket", ("--relay-ca", str(rig.ca))
     relay = ("relay", "--bind", "127.0.0.1:0", "--http", "127.0.0.1:0", "--open", *files, "--json")
@@ -46,6 +47,7 @@ def test_relay_hub_and_spokes_work_from_the_command_line(rig: RelayRig, files: t
         assert "stopping" in server.errors
 
 
+@pytest.mark.slow
 def test_plain_http_logs_a_warning(tmp_path: Path) -> None:
     with Running("relay", "--bind", "127.0.0.1:0", "--http", "off", "--json", errors=tmp_path / "err") as server:
         assert server.row()["url"].startswith("http://")
@@ -95,6 +97,7 @@ def test_a_port_in_use_for_tcp_or_udp_is_reported(files: tuple[str, ...]) -> Non
             assert "another program uses that port" in ended.stderr
 
 
+@pytest.mark.slow
 def test_every_flag_has_a_key_and_a_variable(rig: RelayRig, tmp_path: Path) -> None:
     config = tmp_path / "relay.toml"
     config.write_text(f'bind = "127.0.0.1:0"\nhttp = "off"\ntls_cert = "{rig.issued.cert}"\nname = "relay.example"\n')
@@ -115,6 +118,7 @@ def test_a_relays_config_is_checked_like_a_hubs(tmp_path: Path) -> None:
     assert '"variable":"BROKER_RELAY_TLS_CERT"' in keys.stdout
 
 
+@pytest.mark.slow
 def test_an_invalid_ca_file_is_reported(tmp_path: Path) -> None:
     nonsense = tmp_path / "ca.pem"
     nonsense.write_text("nothing")

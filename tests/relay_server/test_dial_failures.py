@@ -25,6 +25,7 @@ async def _error(*relays: str, timeout: float = 3.0, addrs: tuple[str, ...] = ()
     return str(caught.value)
 
 
+@pytest.mark.slow
 async def test_one_error_names_the_fault_of_every_relay(rig: RelayRig) -> None:
     expired = rig.authority.issue("expired", HOSTS, validity=timedelta(minutes=-1))
     misnamed = rig.authority.issue("misnamed", ["elsewhere.test"])
@@ -51,6 +52,7 @@ async def test_one_error_names_the_fault_of_every_relay(rig: RelayRig) -> None:
     assert "is it running" not in error
 
 
+@pytest.mark.slow
 async def test_a_relay_that_hangs_is_told_from_one_that_lacks_the_hub(rig: RelayRig) -> None:
     async with rig.relay() as relay, pausable_proxy(relay) as hanging:
         hanging.pause()
@@ -61,6 +63,7 @@ async def test_a_relay_that_hangs_is_told_from_one_that_lacks_the_hub(rig: Relay
     assert "is it running" in absent
 
 
+@pytest.mark.slow
 async def test_a_final_verdict_ends_a_short_wait_early_unless_a_hub_may_be_starting(rig: RelayRig) -> None:
     with socket.socket(type=socket.SOCK_DGRAM) as unused:
         unused.bind(("127.0.0.1", 0))
@@ -81,6 +84,7 @@ async def test_a_final_verdict_ends_a_short_wait_early_unless_a_hub_may_be_start
     assert f"{address} (port closed)" in starting
 
 
+@pytest.mark.slow
 async def test_trouble_and_the_log_name_each_new_cause(rig: RelayRig, caplog: pytest.LogCaptureFixture) -> None:
     spoke = Spoke(options=SpokeOptions(dial_timeout=1.5, backoff_most=0.1))
     try:

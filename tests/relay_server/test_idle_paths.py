@@ -6,6 +6,8 @@ import pytest
 
 from tests.rig import spokes, until
 
+pytestmark = pytest.mark.slow
+
 IDLE_SECONDS = 9
 """The time in which nothing must happen: four rounds of keep-alives."""
 

@@ -109,6 +109,7 @@ async def test_a_damaged_key_is_reported_and_not_replaced(tmp_path: Path) -> Non
             pass
 
 
+@pytest.mark.slow
 async def test_the_hubs_ticket_leads_to_the_pinned_relay_and_has_no_secret(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -123,6 +124,7 @@ async def test_the_hubs_ticket_leads_to_the_pinned_relay_and_has_no_secret(
         assert keys.load(tmp_path / "hubs.key").hex() not in shown
 
 
+@pytest.mark.slow
 async def test_a_pin_ignores_the_certificates_name_and_dates(rig: RelayRig, tmp_path: Path) -> None:
     party, past = Party("old", ext.generate_secret()), datetime(2001, 1, 1, tzinfo=UTC)
     cert, key = tmp_path / "cert", tmp_path / "key"
@@ -132,6 +134,7 @@ async def test_a_pin_ignores_the_certificates_name_and_dates(rig: RelayRig, tmp_
         assert await path_to_hub(relay_only_ticket(hub)) == "relay"
 
 
+@pytest.mark.slow
 async def test_a_wrong_pin_is_refused_although_an_authority_vouches_for_the_relay(rig: RelayRig) -> None:
     async with rig.relay() as relay, rig.hub(relay.url) as hub:
         wrong = with_pin(relay.url, ext.generate_secret())
@@ -161,6 +164,7 @@ async def test_only_the_current_relay_ticket_admits_a_hub(tmp_path: Path) -> Non
         assert relay.relay.counters()["accepted"] == 0
 
 
+@pytest.mark.slow
 def test_the_command_keeps_the_relay_ticket_out_of_logs(tmp_path: Path) -> None:
     command = ("relay", "--data", tmp_path / "data", "--bind", "127.0.0.1:0", "--http", "off", "--json")
     with Running(*command, errors=tmp_path / "err") as server:
@@ -172,6 +176,7 @@ def test_the_command_keeps_the_relay_ticket_out_of_logs(tmp_path: Path) -> None:
         assert "WARNING" not in server.errors
 
 
+@pytest.mark.slow
 async def test_two_relays_on_one_host_keep_their_pins(tmp_path: Path) -> None:
     async with (
         own_key_relay(tmp_path / "a") as first,
@@ -206,6 +211,7 @@ async def test_a_peer_cannot_change_the_pin_of_a_trusted_relay_but_the_hub_can(t
             endpoint.close()
 
 
+@pytest.mark.slow
 async def test_a_lookup_record_leads_to_a_pinned_relay(tmp_path: Path) -> None:
     async with (
         own_key_relay(tmp_path / "a") as relay,
@@ -217,6 +223,7 @@ async def test_a_lookup_record_leads_to_a_pinned_relay(tmp_path: Path) -> None:
         assert await path_to_hub(through(hub), lookup=lookup, relays=(own.url,)) == "relay"
 
 
+@pytest.mark.slow
 async def test_the_saved_certificate_serves_as_an_authority_without_the_pin(tmp_path: Path) -> None:
     async with own_key_relay(tmp_path) as relay, a_hub(relays=[relay.url]) as hub:
         assert await path_to_hub(through(hub, without_pin(relay.url)), relay_ca=tmp_path / "pinned.pem") == "relay"
@@ -225,12 +232,14 @@ async def test_the_saved_certificate_serves_as_an_authority_without_the_pin(tmp_
         writer.transport.abort()
 
 
+@pytest.mark.slow
 async def test_a_certificate_takes_the_place_of_the_pin(rig: RelayRig, tmp_path: Path) -> None:
     async with rig.relay(data=tmp_path / "data") as relay, rig.hub(str(relay.ticket)) as hub:
         assert Ticket.decode(hub.ticket).relays == (f"https://{relay.relay.address()}",)
         assert await path_to_hub(relay_only_ticket(hub), relay_ca=rig.ca) == "relay"
 
 
+@pytest.mark.slow
 async def test_ssl_cert_file_applies_without_relay_ca(
     rig: RelayRig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -253,6 +262,7 @@ async def test_an_unusable_ssl_cert_file_is_a_warning(
         assert [problem in one for one in warnings] == [True, True], "one from the hub, and one from the spoke"
 
 
+@pytest.mark.slow
 async def test_a_spoke_follows_a_new_pin_in_its_ticket_file(tmp_path: Path) -> None:
     ticket_file, config = tmp_path / "hub.ticket", {"data": tmp_path / "hub"}
     async with AsyncExitStack() as old:

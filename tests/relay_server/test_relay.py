@@ -18,6 +18,8 @@ from broker.relay_server import RelayConfig, RelayServer
 from tests.relay_server.rig import RelayRig, relay_only_ticket
 from tests.rig import FAST, MetricValues, serving, spokes, until
 
+pytestmark = pytest.mark.slow
+
 CALL_TIMEOUT = 15.0
 """Seconds for a call that may have to wait for its relay."""
 

@@ -37,6 +37,7 @@ def test_a_copied_config_keeps_the_secret() -> None:
         assert relay_secrets(made.relays) == {URL: SECRET}
 
 
+@pytest.mark.slow
 def test_every_cut_or_changed_ticket_is_refused_without_quoting_the_secret() -> None:
     places = range(1, len(TICKET))
     changed = [TICKET[:at] + ("b" if TICKET[at] == "a" else "a") + TICKET[at + 1 :] for at in places]

@@ -15,6 +15,8 @@ from broker.runtime.signals import REPEAT_WINDOW
 from tests.faults.hub_process import hub_process
 from tests.rig import TIMEOUT, a_hub, details, spokes, take
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 COUNT = 25
 

@@ -12,6 +12,8 @@ import pytest
 
 from tests.rig import TIMEOUT
 
+pytestmark = pytest.mark.slow
+
 PROGRAM = """
 import asyncio, json, multiprocessing, signal, sys
 import broker

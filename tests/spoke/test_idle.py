@@ -64,6 +64,7 @@ def recording(seen, *, name="recorder", topic="orders", group=None, **arguments)
 # idle()
 
 
+@pytest.mark.slow
 async def test_idle_waits_for_a_chain_through_every_kind_of_handler():
     first, second, seen = Spoke("first"), Spoke("second"), []
 
@@ -125,6 +126,7 @@ async def test_idle_waits_for_retries_and_for_the_handler_of_the_dead_letter():
         assert dead == [7]
 
 
+@pytest.mark.slow
 async def test_idle_waits_for_a_thread_whose_call_has_timed_out():
     app, release, done = Spoke(), threading.Event(), []
 
@@ -173,6 +175,7 @@ async def test_unread_events_and_a_group_without_members_are_no_work():
         assert events.paused
 
 
+@pytest.mark.slow
 async def test_the_timeout_of_idle_names_what_is_busy():
     app, release = failing(KeyError(), "retrying"), asyncio.Event()
 
@@ -402,6 +405,7 @@ async def test_a_wrong_scope_is_refused(scopes, message):
 # The ticket, and other threads
 
 
+@pytest.mark.slow
 async def test_idle_and_raise_errors_cover_a_service_in_another_thread(monkeypatch):
     seen, app = [], failing(KeyError("sku"))
     started, stop = threading.Event(), threading.Event()
@@ -433,6 +437,7 @@ async def test_idle_and_raise_errors_cover_a_service_in_another_thread(monkeypat
         Spoke().start(client.ticket)
 
 
+@pytest.mark.slow
 def test_a_synchronous_test_shares_a_module_level_client_with_the_next_one(monkeypatch):
     seen = []
     app = recording(seen, group="billing")

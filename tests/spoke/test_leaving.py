@@ -24,6 +24,7 @@ LATE = 1.0
 """Extra seconds that a busy machine may take to close a spoke."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [FAST, NO_GOSSIP], ids=["gossip", "stream"])
 async def test_events_published_just_before_closing_are_delivered(options: SpokeOptions) -> None:
     async with a_hub() as hub, spokes(hub.ticket, "sub") as (sub,), sub.subscribe("notes") as events:
@@ -89,6 +90,7 @@ async def test_a_handlers_last_event_is_sent_and_none_is_accepted_after_it() -> 
             await call
 
 
+@pytest.mark.slow
 async def test_an_unresponsive_hub_is_waited_for_only_until_the_timeout(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -115,6 +117,7 @@ async def test_an_unresponsive_hub_is_waited_for_only_until_the_timeout(
     )
 
 
+@pytest.mark.slow
 async def test_a_second_cancellation_closes_immediately(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """A second cancellation, as from a second Ctrl-C, skips the wait."""
     inside, now = asyncio.Event(), asyncio.get_running_loop().time

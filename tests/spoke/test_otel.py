@@ -350,6 +350,7 @@ async def test_without_an_sdk_no_headers_are_added(start):
         assert "headers" not in (await anext(events)).meta
 
 
+@pytest.mark.slow
 def test_only_the_middleware_needs_the_extra_and_its_error_names_it():
     code = "import sys; sys.modules['opentelemetry'] = None; from broker import Spoke; print('ok'); import broker.otel"
     result = subprocess.run(

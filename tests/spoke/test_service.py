@@ -111,6 +111,7 @@ async def test_handlers_that_outlast_the_drain_are_reported_and_cancelled_before
     assert CLEAN not in caplog.messages
 
 
+@pytest.mark.slow
 async def test_outcomes_that_the_hub_does_not_confirm_are_reported(caplog, monkeypatch):
     for module in ("service", "groups.subscription"):
         monkeypatch.setattr(f"broker.spoke.{module}.LEAVE_TIMEOUT", 0.3)

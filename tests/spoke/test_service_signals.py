@@ -12,6 +12,8 @@ from broker.runtime.signals import REPEAT_WINDOW
 from tests.rig import a_hub, until
 from tests.runtime.test_signals import program
 
+pytestmark = pytest.mark.slow
+
 WORKERS = """
 import contextlib
 

@@ -109,6 +109,7 @@ class TestIrohEndpoint:
             refused = await refusal(spoke, hub.ticket)
             assert (refused.close_code or 0, refused.reason.partition(":")[0]) == (32, "not admitted")
 
+    @pytest.mark.slow
     async def test_a_closed_endpoint_is_unreachable(self) -> None:
         closed = await IrohEndpoint.bind(accept=True, open=True)
         node_id, addrs = closed.node_id, closed.addrs()
@@ -177,6 +178,7 @@ class TestIrohEndpoint:
             for task in pending:
                 task.cancel()
 
+    @pytest.mark.slow
     async def test_a_cancelled_dial_leaves_no_state(self, dead_address) -> None:
         async with our_connections() as (dialled, _), await IrohEndpoint.bind() as spoke:
             dial = asyncio.create_task(spoke.connect(dialled.remote_node_id(), [dead_address]))

@@ -170,6 +170,7 @@ def framed(size: int) -> bytes:
     return frame(b'{"type":"t","detail":"%s"}' % (b"x" * size))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pipe", [Pipe, EagerPipe])
 async def test_a_frame_that_arrives_steadily_outlives_the_timeout(pipe: type[Pipe]) -> None:
     event = await trickled(pipe(), framed(20_000), 500, frame_timeout=1.0)
@@ -223,6 +224,7 @@ async def test_a_refused_event_is_accepted_after_drain() -> None:
             assert recorder.details == ["x" * 900, "y" * 200]
 
 
+@pytest.mark.slow
 async def test_closing_does_not_wait_for_a_peer_that_reads_nothing() -> None:
     spoke_end, _ = connections()
     spoke_end.out.open.clear()

@@ -225,6 +225,7 @@ class TestTargetsOfOneServer:
             assert (await client.pubsub_channels(), await client.pubsub_numpat()) == ([], 0)
 
 
+@pytest.mark.slow
 async def test_a_missing_server_closes_the_target_with_an_error(tmp_path: Path) -> None:
     async with a_client(tmp_path / "none") as client:
         target = create_redis_event_target(client)

@@ -234,6 +234,7 @@ async def test_datagrams_go_both_ways_and_to_fan_out_sets(hub, spoke):
     )
 
 
+@pytest.mark.slow
 async def test_dialling_the_wrong_node_id_fails_with_the_dials_token(hub):
     spoke = hub.new_client()
     spoke.transport.dial(9, ext.node_id(ext.generate_secret()), spoke.addresses_of(hub), timeout=1.0)

@@ -72,6 +72,7 @@ def test_figures_are_written_in_the_nearest_unit():
     assert [BYTES.format(one) for one in (0, 1_030, 13_323_615)] == ["0B", "1.03kB", "13.3MB"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
@@ -204,6 +205,7 @@ def test_the_report_says_when_the_fleet_is_too_small_for_auto():
     assert note not in report(replace(plan(carriers=["auto"]), nodes=8), auto)
 
 
+@pytest.mark.slow
 def test_only_a_busy_process_counts_as_short_of_cpu():
     def start(code):
         return subprocess.Popen([sys.executable, "-c", f"print(flush=True)\n{code}"], stdin=-1, stdout=-1)

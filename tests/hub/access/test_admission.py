@@ -192,6 +192,7 @@ async def test_an_invalid_public_key_is_refused_and_changes_nothing(tmp_path: Pa
         assert hub.router.admission.ban(node_id), "later changes count"
 
 
+@pytest.mark.slow
 async def test_draining_keeps_bans() -> None:
     secret, node_id = identity()
     async with a_hub(admission={"deny": (node_id,)}) as hub, spokes(hub.ticket, "one") as (one,):

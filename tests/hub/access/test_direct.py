@@ -175,6 +175,7 @@ async def test_an_answer_counts_only_on_the_connection_that_was_asked() -> None:
         assert await call == "A"
 
 
+@pytest.mark.slow
 async def test_a_stream_cannot_be_resumed_by_another_caller_or_as_another_operation() -> None:
     shop, ann = Shop(), identity()[0]
     async with (
@@ -321,6 +322,7 @@ async def test_a_ban_revokes_valid_grants_when_others_have_expired() -> None:
         assert pairs == {}
 
 
+@pytest.mark.slow
 async def test_a_change_of_scopes_revokes_grants(tmp_path: Path) -> None:
     secret, node_id = identity()
     scopes = {"more": {"call": ["shop.*", "hub.*"], "offer": [">"]}, "less": {"call": ["shop.get", "hub.*"]}}
@@ -338,6 +340,7 @@ async def test_a_change_of_scopes_revokes_grants(tmp_path: Path) -> None:
         assert (await asks.direct("sells")).operations == ("shop.get",)
 
 
+@pytest.mark.slow
 async def test_grants_are_renewed_while_there_is_a_hub_and_end_without_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("broker.hub.spokes.introductions.GRANT_SECONDS", 4.0)
     monkeypatch.setattr("broker.spoke.direct.peers.EXPIRY_MARGIN_MS", 100)

@@ -139,6 +139,7 @@ async def test_an_expired_invite_admits_nobody(tmp_path: Path) -> None:
     endpoint.close()
 
 
+@pytest.mark.slow
 async def test_guests_are_refused_after_the_last_invite_expires(tmp_path: Path) -> None:
     async with closed_hub(tmp_path) as hub:
         ticket = await invited(hub, ttl=0.3)

@@ -94,6 +94,7 @@ async def test_publishing_is_revoked_and_granted_again(carrier, caplog):
         assert details(await take(events, 2)) == [1, 3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("connected", [True, False])
 async def test_a_swarm_gets_a_new_id_when_a_node_that_knows_it_loses_the_topic(connected):
     async with (
@@ -172,6 +173,7 @@ async def test_refused_operations_and_handlers_start_working_when_they_are_grant
         await until(lambda: app.denied == {"echo"})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("direct", [False, True])
 @pytest.mark.parametrize("action", ["call", "offer"])
 async def test_a_revoked_right_ends_streams_and_direct_calls(action, direct):

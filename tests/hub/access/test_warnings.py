@@ -83,6 +83,7 @@ async def test_an_invite_with_a_scope_that_restricts_nothing_has_a_warning(acces
         assert (await admin.call("hub.admissions"))["scopes"] == list(access.get("scopes", ()))
 
 
+@pytest.mark.slow
 async def test_broker_invite_prints_the_warning_beside_a_ticket_that_works(tmp_path):
     async with a_hub(open=False, data=tmp_path) as hub:
         arguments = "invite", hub.ticket, "--key", tmp_path / "admin.key", "--scopes", "readonly"

@@ -207,6 +207,7 @@ async def test_a_deadline_in_the_past_is_a_timeout_at_once_and_nobody_is_asked()
         assert MetricValues(hub)("calls_total", code="TIMEOUT") == 3
 
 
+@pytest.mark.slow
 async def test_a_call_that_is_not_answered_times_out_at_the_hub_which_tells_the_spoke() -> None:
     async with (
         a_hub() as hub,
@@ -220,6 +221,7 @@ async def test_a_call_that_is_not_answered_times_out_at_the_hub_which_tells_the_
         assert MetricValues(hub)("calls_total", operation="t.x", code="TIMEOUT") == 1
 
 
+@pytest.mark.slow
 async def test_a_roll_call_lists_late_and_disconnected_providers() -> None:
     async with (
         a_hub() as hub,

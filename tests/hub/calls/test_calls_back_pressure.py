@@ -16,6 +16,7 @@ async def echo(text: str) -> str:
     return text
 
 
+@pytest.mark.slow
 async def test_a_slow_reader_of_a_stream_slows_its_spoke_and_no_other_call() -> None:
     sent = 0
 
@@ -66,6 +67,7 @@ async def test_a_caller_without_credit_that_does_not_read_loses_its_stream_and_n
         assert (await stuck.receive("call.responded", requestId="2"))["output"] == "y"
 
 
+@pytest.mark.slow
 async def test_a_caller_that_never_reads_its_answers_is_disconnected_and_nobody_else(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -100,6 +102,7 @@ async def test_a_caller_that_never_reads_its_answers_is_disconnected_and_nobody_
         assert (await stuck.wait_closed())[0] == 38
 
 
+@pytest.mark.slow
 async def test_a_caller_that_asks_for_more_than_it_reads_keeps_its_connection(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each call gets either its response or a retryable error."""
     monkeypatch.setattr(sessions, "MAX_BACKLOG_BYTES", 262_144)

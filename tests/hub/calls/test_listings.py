@@ -137,6 +137,7 @@ async def test_more_topics_than_a_frame_takes() -> None:
         assert flat(found, "topic") == [f"t.{number:03}" for number in range(300)]
 
 
+@pytest.mark.slow
 async def test_more_spokes_than_a_frame_takes() -> None:
     async with a_hub(limits=SMALL) as hub, AsyncExitStack() as stack:
         names = [f"{number:02}" + "x" * 100 for number in range(30)]

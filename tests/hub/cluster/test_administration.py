@@ -122,6 +122,7 @@ async def test_kick_and_ban_reach_other_hubs_and_need_an_administrator(tmp_path)
         assert output["changed"]
 
 
+@pytest.mark.slow
 async def test_listings_and_kicks_cover_three_hubs_and_name_the_one_that_has_stopped(tmp_path):
     key = ext.generate_secret()
     async with east_and_west(tmp_path) as (east, west), AsyncExitStack() as third, AsyncExitStack() as stack:
@@ -151,6 +152,7 @@ async def test_a_spoke_cannot_query_or_answer_as_a_hub(tmp_path):
             assert (await peer.receive("hub.error"))["code"] == "ACCESS_DENIED"
 
 
+@pytest.mark.slow
 async def test_receipts_cover_the_cluster_and_are_not_complete_without_a_hub(tmp_path):
     async with (
         east_and_west(tmp_path) as (east, west),
@@ -189,6 +191,7 @@ async def test_receipts_for_a_range_need_its_last_event_at_another_hub_too(tmp_p
         assert (len(receipts.subscribers), len(receipts.received), receipts.complete) == (1, 0, False)
 
 
+@pytest.mark.slow
 async def test_a_subscriber_that_was_offline_is_not_late_at_its_next_hub(tmp_path):
     secret = ext.generate_secret()
     async with east_and_west(tmp_path) as (east, west), connect(only(east)) as publisher:
@@ -221,6 +224,7 @@ async def test_receipts_fetch_all_pages_of_another_hub_up_to_a_bound(tmp_path, m
         assert MetricValues(east)("limited_total", limit="cluster_queries") == 2
 
 
+@pytest.mark.slow
 async def test_a_hub_that_hangs_or_disconnects_is_named(tmp_path, monkeypatch):
     async with a_hub(data=tmp_path) as hub, connect(hub.ticket) as spoke, a_peer(hub.ticket, hello=False) as hung:
         hung.send("hub.register", {
@@ -255,6 +259,7 @@ async def test_a_hub_without_the_capability_is_named_and_not_waited_for(tmp_path
         assert (len(receipts.received), receipts.complete, receipts.unanswered) == (1, False, ("west",))
 
 
+@pytest.mark.slow
 async def test_the_console_follows_all_hubs(tmp_path, monkeypatch):
     monkeypatch.setattr(watch, "REFRESH_INTERVAL", 0.05)
     monkeypatch.setattr(watch, "IDLE_FACTOR", 0)

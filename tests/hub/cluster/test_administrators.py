@@ -27,6 +27,7 @@ async def administers(key, hub):
             return False
 
 
+@pytest.mark.slow
 async def test_an_admin_key_works_at_other_hubs_until_it_is_replaced_or_its_hub_is_denied(tmp_path):
     file = keys.admin_key_path(tmp_path / "one")
     async with a_hub(data=tmp_path / "one") as one:
@@ -82,6 +83,7 @@ def test_check_never_shows_the_secret(tmp_path, capfd, text, expected):
     assert SECRET[:12] not in output
 
 
+@pytest.mark.slow
 def test_the_administrators_key_derives_from_the_secret(tmp_path, capfd, monkeypatch):
     file, other = tmp_path / "admin.key", tmp_path / "other.key"
     assert main(["key", "admin", str(file)]) == 2

@@ -106,6 +106,7 @@ async def test_a_hub_that_joins_late_has_earlier_events(tmp_path: Path) -> None:
             assert events.verdict in ("complete", "repaired(200)") or events.verdict.startswith("repaired")
 
 
+@pytest.mark.slow
 async def test_a_spoke_whose_hub_dies_fails_over_to_the_other(tmp_path: Path) -> None:
     options = SpokeOptions(idle_timeout=2.0)
     async with (
@@ -131,6 +132,7 @@ async def test_a_spoke_whose_hub_dies_fails_over_to_the_other(tmp_path: Path) ->
         assert all(verdict.received == 60 for verdict in events.verdicts)
 
 
+@pytest.mark.slow
 async def test_a_ticket_names_the_other_hubs(tmp_path: Path, dead_address) -> None:
     async with two_hubs(tmp_path) as (one, two):
         await until(lambda: Ticket.decode(one.ticket).others)
@@ -176,6 +178,7 @@ def same_generation(one: Hub, two: Hub, topic: str) -> bool:
     return len(generations) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("banning", [0, 1])
 async def test_a_ban_at_either_hub_moves_both_to_a_new_swarm(tmp_path: Path, banning: int) -> None:
     """Only the hub that told a NodeId of a swarm knows that it did."""
@@ -291,6 +294,7 @@ async def test_two_hubs_keep_one_connection(tmp_path: Path) -> None:
             await asyncio.wait_for(a.flush(), 10)
 
 
+@pytest.mark.slow
 async def test_a_lifted_ban_does_not_come_back(tmp_path: Path) -> None:
     """A lifted ban returns neither with the other hub's next decision, nor from a hub that was down and
     still has it."""
@@ -334,6 +338,7 @@ async def agreed(hubs: tuple[Hub, Hub], node_id: str, scope: str) -> None:
     await until(lambda: {hub.router.admission.permissions_of(node_id).scopes for hub in hubs} == {(scope,)})
 
 
+@pytest.mark.slow
 async def test_the_scopes_of_the_latest_invite_hold_in_the_whole_cluster(tmp_path: Path) -> None:
     """This holds for narrower and wider scopes, from either hub, and also while the other hub is down."""
     spoke = ext.node_id(ext.generate_secret())

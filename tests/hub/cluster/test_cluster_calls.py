@@ -171,6 +171,7 @@ async def test_the_end_of_a_call_aborts_its_nested_calls_across_hubs(tmp_path, e
         assert [len(hub.router.calls) for hub in (one, two)] == [0, 0]
 
 
+@pytest.mark.slow
 async def test_a_slow_reader_holds_back_only_its_own_stream(tmp_path):
     sent = 0
 
@@ -232,6 +233,7 @@ async def test_a_request_above_the_other_hubs_frame_limit_fails_alone(tmp_path):
         assert await caller.call("t.echo", {"text": "x"}) == "x"
 
 
+@pytest.mark.slow
 async def test_a_roll_call_covers_all_hubs_and_names_who_did_not_answer(tmp_path):
     async with (
         cluster(tmp_path, {}, {}, {}) as hubs,
@@ -344,6 +346,7 @@ async def test_websocket_spokes_call_and_serve_across_hubs(tmp_path, caller_uses
         assert [one.name for one in (await caller.roll_call("t.echo", {"text": "x"})).answers] == ["s"]
 
 
+@pytest.mark.slow
 async def test_a_starting_hub_holds_calls_until_it_knows_the_other_hubs_providers(tmp_path, monkeypatch):
     monkeypatch.setattr("broker.hub.calls.starting.HOLD_SECONDS", 60)
     monkeypatch.setattr("broker.hub.calls.starting.RECENT_SECONDS", 60)
@@ -365,6 +368,7 @@ async def test_a_starting_hub_holds_calls_until_it_knows_the_other_hubs_provider
             assert "details" not in await caller.receive("call.error", requestId="unknown", code="OPERATION_NOT_FOUND")
 
 
+@pytest.mark.slow
 async def test_a_full_link_refuses_calls_and_stays_open():
     limits = {"calls_queue_bytes": 65_536, "queued_bytes_per_node": 65_536 * 64}
     async with a_hub(limits=limits) as hub, fake_hub(hub, inbox_bytes=65_536) as link, a_peer(hub.ticket) as caller:
@@ -415,6 +419,7 @@ async def test_a_forwarded_call_reaches_neither_the_hub_itself_nor_a_third_hub()
             await link.receive("call.returned", operationId=operation)
 
 
+@pytest.mark.slow
 async def test_a_killed_hub_fails_its_calls_after_the_idle_timeout(tmp_path):
     async with (
         a_hub(limits={"idle_timeout": 4}) as hub,

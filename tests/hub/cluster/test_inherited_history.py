@@ -12,6 +12,7 @@ from tests.hub.gossip.test_unshared import NO_GOSSIP, joined, publish, verdict
 from tests.rig import TIMEOUT, a_hub, a_peer, until
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["restored", "lost"])
 async def test_a_hub_that_joins_takes_over_the_loss_of_a_store(tmp_path, caplog, fault):
     data, backup = tmp_path / "first", tmp_path / "backup.db"
@@ -75,6 +76,7 @@ async def test_history_is_unknown_until_the_other_hub_has_reported_it(tmp_path, 
             assert await verdict(second, "jobs.*", since="start") in ("complete", "repaired(1)")
 
 
+@pytest.mark.slow
 async def test_a_joining_hub_writes_its_ticket_when_it_knows_the_history(tmp_path, monkeypatch):
     written = []
     before_history_report(monkeypatch, lambda: written.append((tmp_path / "ticket").exists()))
@@ -83,6 +85,7 @@ async def test_a_joining_hub_writes_its_ticket_when_it_knows_the_history(tmp_pat
         assert (tmp_path / "ticket").exists()
 
 
+@pytest.mark.slow
 async def test_a_running_hub_takes_over_a_loss_but_not_a_restart(tmp_path, caplog):
     async with a_hub(data=tmp_path / "first") as first:
         async with joined(first, tmp_path):
@@ -96,6 +99,7 @@ async def test_a_running_hub_takes_over_a_loss_but_not_a_restart(tmp_path, caplo
             assert await verdict(first, "jobs.*", since="start") == "unknown"
 
 
+@pytest.mark.slow
 async def test_a_hub_of_an_earlier_release_does_not_vouch(tmp_path, monkeypatch):
     monkeypatch.setattr(
         registrations,

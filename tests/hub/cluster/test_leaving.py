@@ -52,6 +52,7 @@ async def a_cluster(directory: Path, size: int, **config: Any) -> AsyncIterator[
         yield cluster
 
 
+@pytest.mark.slow
 async def test_open_calls_and_streams_finish_at_the_old_hub_and_new_ones_use_the_new(tmp_path: Path) -> None:
     started, release = asyncio.Event(), asyncio.Event()
 
@@ -86,6 +87,7 @@ async def test_open_calls_and_streams_finish_at_the_old_hub_and_new_ones_use_the
             assert await caller.call("quick") == "quick"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [THROUGH_HUB, FAST], ids=["through the hub", "with shortcuts"])
 async def test_no_call_to_a_sole_provider_fails_while_two_hubs_stop_in_turn(
     tmp_path: Path, options: SpokeOptions
@@ -144,6 +146,7 @@ async def test_a_late_dial_between_two_hubs_fails_no_call(tmp_path: Path) -> Non
             assert await call == "done"
 
 
+@pytest.mark.slow
 async def test_spokes_can_move_to_a_restarted_hub_as_soon_as_it_is_ready(tmp_path: Path) -> None:
     async with a_cluster(tmp_path, 2) as cluster:
         first, second = cluster.hubs
@@ -178,6 +181,7 @@ async def wait_for_operation(spoke: Spoke, operation: str) -> None:
                 return
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("gossip", [True, False])
 async def test_no_event_is_lost_or_repeated(tmp_path: Path, gossip: bool) -> None:
     options = replace(FAST, gossip=gossip)
@@ -201,6 +205,7 @@ async def test_no_event_is_lost_or_repeated(tmp_path: Path, gossip: bool) -> Non
                 assert details(await take(events, last)) == list(range(1, last + 1))
 
 
+@pytest.mark.slow
 async def test_a_stream_that_outlasts_the_drain_fails_as_retryable_and_its_handler_is_cancelled(tmp_path: Path) -> None:
     ended = asyncio.Event()
 
@@ -259,6 +264,7 @@ async def test_the_old_hub_publishes_no_will_for_a_spoke_that_moved_and_then_clo
             assert "wills" not in [message["type"] for message in watcher.received]
 
 
+@pytest.mark.slow
 async def test_a_spoke_that_moves_stays_online_and_keeps_its_will(tmp_path: Path) -> None:
     async with a_cluster(tmp_path, 2) as cluster:
         old, new = cluster.hubs
@@ -305,6 +311,7 @@ async def test_a_spoke_behind_a_load_balancer_dials_until_it_gets_another_hub(
             await spoke.flush()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("forwards_calls", "hubs_used"), [(True, 2), (False, 1)])
 async def test_spokes_fail_over_to_different_hubs_only_if_all_forward_calls(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, forwards_calls: bool, hubs_used: int

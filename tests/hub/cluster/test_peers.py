@@ -34,6 +34,7 @@ async def form_cluster(tmp_path, one=None, two=None):
             return invite, second.node_id
 
 
+@pytest.mark.slow
 async def test_an_unreachable_hub_has_a_metric_and_a_warning_also_after_a_restart(tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(peers, "WARN_AFTER", 0.0)
     name = FakeResolver(monkeypatch).new_name()
@@ -63,6 +64,7 @@ async def test_a_retired_hub_is_neither_reported_nor_dialled(tmp_path):
         assert one.router.dialling.rows() == []
 
 
+@pytest.mark.slow
 async def test_a_reload_retires_a_hub_and_takes_it_back(tmp_path):
     _, two = await form_cluster(tmp_path)
     async with a_hub(data=tmp_path / "one") as one:
@@ -84,6 +86,7 @@ async def test_a_hub_whose_port_is_closed_does_not_delay_the_next(monkeypatch):
             assert spoke.hub_node_id == hub.node_id
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("given", ["ticket", "rewritten file"])
 async def test_join_supplies_the_new_address_of_a_known_hub(tmp_path, monkeypatch, given):
     monkeypatch.setattr(joining, "FILE_POLL_INTERVAL", 0.01)

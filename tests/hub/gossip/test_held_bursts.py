@@ -33,6 +33,7 @@ def relay(fleet, *seqs, size=1):
     fleet.send(HUB, [event(REMOTE, seq, "x" * size) for seq in seqs])
 
 
+@pytest.mark.slow
 def test_a_standby_swarm_carries_another_hubs_burst_and_stands_by_again():
     fleet = in_cluster()
     fleet.stand_by()
@@ -60,6 +61,7 @@ def test_another_hubs_first_event_waits_for_a_swarm_and_is_not_requested_meanwhi
     assert not fleet.received(HUB, "topic.repair")
 
 
+@pytest.mark.slow
 def test_requested_gossip_is_shared_without_a_second_copy_until_the_request_ends():
     fleet = in_cluster()
     fleet.pin()

@@ -10,6 +10,8 @@ from tests.hub.cluster.test_cluster_calls import only
 from tests.hub.gossip.test_unshared import NO_GOSSIP, joined, publish, verdict
 from tests.rig import TIMEOUT, a_hub, details, take, until
 
+pytestmark = pytest.mark.slow
+
 
 def drop_events(patch, hub, to):
     """Make ``hub`` find its link to another hub full whenever it forwards events."""

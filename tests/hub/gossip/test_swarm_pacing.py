@@ -50,6 +50,7 @@ async def test_a_publisher_waits_for_the_slowest_member_and_goes_on_with_it() ->
         await until(lambda: may_send(x) == 1_000 + swarm.pacing.size)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["its budget is spent", "it is gone", "it goes back to the stream"])
 async def test_a_publisher_does_not_wait_for_ever(how: str) -> None:
     async with (
@@ -113,6 +114,7 @@ async def test_a_publisher_that_fills_a_restarted_hub_does_not_wait_for_members_
         await until(lambda: may_send(x) == last + swarm.pacing.size)
 
 
+@pytest.mark.slow
 async def test_a_false_position_does_not_keep_other_members_left_behind() -> None:
     """A member that was left behind is waited for again once it is near the newest event that really exists."""
     async with (

@@ -99,6 +99,7 @@ async def test_a_member_that_leaves_continues_by_stream_from_its_position() -> N
         assert out_of_stream(hub, x)
 
 
+@pytest.mark.slow
 async def test_a_member_that_loses_the_swarm_returns_to_the_stream_and_gets_all_heads() -> None:
     async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", "y", want=True) as (x, y):
         x.gossip("a", 1, 10)
@@ -225,6 +226,7 @@ async def test_a_spoke_whose_messages_have_another_size_stays_with_the_stream() 
         assert "a" not in x.invitations
 
 
+@pytest.mark.slow
 async def test_auto_moves_an_expensive_topic_to_gossip_and_back(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(carrier, "RETURN_DELAY", 0.5)
     names = [f"s{number}" for number in range(8)]

@@ -151,6 +151,7 @@ async def test_gossip_from_a_spoke_that_may_not_publish_is_rejected() -> None:
         assert hub.router.topics.by_name["a"].published == 3
 
 
+@pytest.mark.slow
 async def test_the_swarm_outlives_the_hub_and_fills_it_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(directory, "RECONNECT_GRACE", 0.5)
     config = {"data": tmp_path, "store": {"engine": "memory"}, **GOSSIP}

@@ -147,6 +147,7 @@ def allowed(fleet, conn):
     return peers
 
 
+@pytest.mark.slow
 async def test_a_members_peer_list_has_its_neighbours_and_stays_short_while_others_come_and_go():
     fleet = Fleet()
     fleet.stand_by()
@@ -305,6 +306,7 @@ async def test_members_need_not_repeat_reports_of_events_they_had_before_the_hub
     assert not any(message["detail"]["reserve"] for message in fleet.received(MEMBERS[0], "topic.swarm"))
 
 
+@pytest.mark.slow
 async def test_the_head_of_events_discarded_from_the_forward_queue_is_announced() -> None:
     fleet = Fleet()
     fleet.stand_by()

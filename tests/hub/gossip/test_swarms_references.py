@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import base64
 
+import pytest
+
 from broker import _gossip_ext as ext
 from broker.protocol.wire import CloseCode
 from tests.hub.gossip.rig import EPOCH, GossipPeer, event, gossip_peers, mark_requested, streamed_details
@@ -19,6 +21,7 @@ async def named(x: GossipPeer, first: int = 1) -> None:
     assert x.swarms["a"].publish(EPOCH, first, [event(x.node_id, first, LARGE)])
 
 
+@pytest.mark.slow
 async def test_a_hub_accepts_only_the_event_that_matches_its_reference() -> None:
     async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", "y", want=True) as (x, y):
         await named(x)

@@ -42,6 +42,7 @@ def one_swarm(monkeypatch):
     monkeypatch.setattr("broker.hub.gossip.swarms.MAX_SWARMS", 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "configs",
     [(NO_GOSSIP, NO_GOSSIP), (NO_GOSSIP, {}), ({}, NO_GOSSIP), ({}, {"gossip": {"message_bytes": 8192}})],
@@ -64,6 +65,7 @@ async def test_hubs_that_cannot_gossip_with_each_other_say_unknown(tmp_path, cap
                 assert f"events at hub {hub.node_id[:10]} do not reach this hub" in caplog.text
 
 
+@pytest.mark.slow
 async def test_a_topic_beyond_the_swarm_limit_is_unknown_at_the_other_hub_only(tmp_path, caplog, one_swarm):
     async with (
         a_hub(data=tmp_path / "first") as first,
@@ -95,6 +97,7 @@ async def test_a_hub_that_joins_later_learns_which_topics_it_lacks(tmp_path, one
             await until(lambda: events.verdict == "unknown")
 
 
+@pytest.mark.slow
 async def test_a_hub_that_cannot_join_a_swarm_says_unknown_until_it_has_joined(tmp_path, monkeypatch):
     async with a_hub(data=tmp_path / "first") as first, joined(first, tmp_path) as second:
         with monkeypatch.context() as patch:
@@ -110,6 +113,7 @@ async def test_a_hub_that_cannot_join_a_swarm_says_unknown_until_it_has_joined(t
         assert await verdict(second, "late.*") == "complete"
 
 
+@pytest.mark.slow
 async def test_beyond_the_bound_all_topics_count_as_missing(tmp_path, monkeypatch, one_swarm):
     monkeypatch.setattr("broker.hub.topics.missing.MAX_MISSING_TOPICS", 1)
     async with (

@@ -31,6 +31,7 @@ async def expire_behind_a_lasting_event(hub, spoke):
     await publish(spoke, range(15), "prices")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("topics", "remove"),
     [
@@ -54,6 +55,7 @@ async def test_removed_history_is_a_loss_only_for_a_subscriber_that_resumes(topi
             await shows([hub], {"events_lost_total": 15, "subscriber_lost_events_total": 15})
 
 
+@pytest.mark.slow
 async def test_trimmed_history_is_no_loss_at_a_hub_that_joined_later(tmp_path):
     """That hub's replay does not mention the trimmed events, so the subscriber requests them afterwards."""
     config = {"http": HTTP, "topics": {"retention": {"prices": {"events": 16}}}}
@@ -140,6 +142,7 @@ async def test_the_librarys_own_probes_are_not_counted_as_denials(caplog):
     assert caplog.text.count("access denied") == 1
 
 
+@pytest.mark.slow
 async def test_a_dead_letter_is_unhandled_until_it_is_redelivered_and_acknowledged(tmp_path):
     async def fail(event):
         raise Retry
@@ -206,6 +209,7 @@ async def test_a_hub_without_gossip_counts_the_hub_whose_events_it_lacks(tmp_pat
         await shows([two], {"hubs_unshared reason=no_gossip": 1, "hubs_unshared": 1})
 
 
+@pytest.mark.slow
 async def test_a_repair_for_another_hub_is_no_delivery(tmp_path):
     async with a_hub(http=HTTP, data=tmp_path / "one") as one, connect(one.ticket) as spoke:
         await publish(spoke, range(10), "news")

@@ -111,6 +111,7 @@ async def test_topics_from_the_store_do_not_keep_the_labels(tmp_path):
     assert (seen["events_published_total topic=orders"], seen["topics"], seen["topics_unlabelled"]) == (1, 6, 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("carrier", ["stream", "datagram"])
 async def test_a_topic_that_has_lost_its_label_is_counted_under_other(carrier, monkeypatch):
     monkeypatch.setattr(labels, "IDLE_SECONDS", 0)

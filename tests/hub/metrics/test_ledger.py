@@ -13,6 +13,8 @@ from tests.hub.metrics.rig import HTTP, scrape, shows
 from tests.redis.servers import DURABLE, RedisServer
 from tests.rig import FAST, TIMEOUT, a_hub, details, serving, take, until
 
+pytestmark = pytest.mark.slow
+
 STREAM_ONLY = replace(FAST, gossip=False)
 CONFIG = {
     "http": HTTP,

@@ -134,6 +134,7 @@ async def test_a_spoke_can_be_read_before_it_has_a_hub_and_after() -> None:
         assert "broker_spoke_connected 0.0\n" in await page(address)
 
 
+@pytest.mark.slow
 async def test_series_do_not_grow_with_the_spokes() -> None:
     async with a_hub(http="127.0.0.1:0") as hub:
         assert hub.http_address is not None
@@ -145,6 +146,7 @@ async def test_series_do_not_grow_with_the_spokes() -> None:
                 assert count(found) == few
 
 
+@pytest.mark.slow
 async def test_series_do_not_grow_with_what_spokes_invent() -> None:
     async with a_hub(http="127.0.0.1:0", metrics={"topic_labels": 5, "operation_labels": 5}) as hub:
         assert hub.http_address is not None

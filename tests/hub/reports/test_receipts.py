@@ -249,6 +249,7 @@ async def test_only_administrators_and_publishers_of_the_topic_read_receipts():
             await writer.receipts("another.topic", event)
 
 
+@pytest.mark.slow
 async def test_receipts_come_in_pages():
     names = [f"{number:03}" + "x" * 120 for number in range(20)]
     async with a_hub(limits={"max_frame_bytes": 4096}) as hub, AsyncExitStack() as stack:

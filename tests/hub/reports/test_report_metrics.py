@@ -30,6 +30,7 @@ async def broadcast(spoke, count, **options):
     assert await spoke.receipts(TOPIC, published[0], published[-1], timeout=TIMEOUT)
 
 
+@pytest.mark.slow
 async def test_deliveries_by_gossip_and_by_stream_are_each_counted_once():
     async with a_hub() as hub, AsyncExitStack() as stack:
         pub, *members = await stack.enter_async_context(spokes(hub.ticket, "pub", "a", "b", "c"))
@@ -111,6 +112,7 @@ async def test_a_cluster_counts_each_event_once(tmp_path):
         assert await pub.receipts(TOPIC, event, timeout=TIMEOUT)
 
 
+@pytest.mark.slow
 async def test_gossip_that_serves_nobody_is_shown_and_logged_once(monkeypatch, caplog):
     monkeypatch.setattr(savings, "WINDOW", 0.1)
     monkeypatch.setattr(savings, "POLL_INTERVAL", 0.1)

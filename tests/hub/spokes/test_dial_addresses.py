@@ -54,6 +54,7 @@ async def test_a_wrong_advertised_address_is_refused(advertise):
         Spoke(options=SpokeOptions(accept=True, advertise=advertise)).listen()
 
 
+@pytest.mark.slow
 async def test_the_short_form_reaches_only_a_spoke_that_allows_the_hub(tmp_path):
     async with (
         a_hub(data=tmp_path) as hub,
@@ -81,6 +82,7 @@ async def test_a_moved_spoke_is_dialled_at_new_addrs_with_the_secret_that_the_hu
             await spoke.wait_connected(TIMEOUT)
 
 
+@pytest.mark.slow
 async def test_a_spoke_is_dialled_through_the_relay_that_is_given_with_its_node_id(tmp_path):
     rig = RelayRig(tmp_path / "pki")
     async with (
@@ -118,6 +120,7 @@ async def test_wrong_addrs_beside_a_ticket_are_ignored_with_a_warning(tmp_path, 
     assert "addrs and relays are ignored" in caplog.text
 
 
+@pytest.mark.slow
 async def test_a_hub_follows_the_file_of_a_spoke_that_moves_and_is_replaced(tmp_path, caplog):
     file, secret = tmp_path / "spoke.ticket", bytes(range(32))
     async with listening(secret) as (spoke, ticket):

@@ -71,6 +71,7 @@ async def test_a_dialled_spoke_serves_calls_publishes_and_subscribes() -> None:
         assert (its.verdict, ours.verdict) == ("complete", "complete")
 
 
+@pytest.mark.slow
 async def test_a_restarted_spoke_is_dialled_again() -> None:
     """The spoke restarts with the same port and key, so its ticket is still valid."""
     secret = ext.generate_secret()
@@ -136,6 +137,7 @@ async def test_an_undiallable_target_is_refused_immediately() -> None:
                 pass
 
 
+@pytest.mark.slow
 async def test_the_number_of_dial_targets_is_limited(monkeypatch: pytest.MonkeyPatch, dead_address) -> None:
     monkeypatch.setattr(dialling, "MAX_DIAL_TARGETS", 2)
     async with a_hub() as hub:
@@ -228,6 +230,7 @@ async def test_administrators_dial_and_nobody_else_and_no_secret_is_logged(
             await until(lambda: not app.connected)
 
 
+@pytest.mark.slow
 async def test_a_failure_is_shown_and_a_banned_one_is_dialled_until_it_may_come_back() -> None:
     async with a_hub() as hub, listening() as (app, ticket):
         hub.dial(ticket)

@@ -297,6 +297,7 @@ async def test_an_absent_spoke_goes_offline_and_comes_back_with_its_will(become)
         assert details(await take(wills, 1)) == ["gone"]
 
 
+@pytest.mark.slow
 async def test_an_absence_shorter_than_the_wills_delay_publishes_nothing(become):
     async with a_hub() as hub, a_peer(hub.ticket, name="door") as door, a_peer(hub.ticket, name="later") as later:
         await announce(door, 2)
@@ -318,6 +319,7 @@ async def test_receipts_list_an_absent_subscriber_as_offline(become):
             assert receipts["counts"] == {status: 1}
 
 
+@pytest.mark.slow
 async def test_a_gossip_publisher_does_not_wait_for_an_absent_member(become):
     async with (
         a_hub(topics={"carrier": "gossip"}) as hub,

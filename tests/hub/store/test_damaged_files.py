@@ -25,6 +25,7 @@ def zero_page(path, number):
         file.write(bytes(PAGE))
 
 
+@pytest.mark.slow
 async def test_a_group_reports_an_unreadable_page_as_lost_and_goes_on(tmp_path, capsys, caplog):
     jobs = [f"job-{number:02}-" + "x" * 500 for number in range(30)]
     async with a_hub(data=tmp_path) as hub, spokes(hub.ticket, "worker") as (worker,):
@@ -50,6 +51,7 @@ async def test_a_group_reports_an_unreadable_page_as_lost_and_goes_on(tmp_path, 
     assert f"jobs.a: {lost} stored event(s) missing" in caplog.text
 
 
+@pytest.mark.slow
 def test_any_page_of_events_or_of_their_indexes_costs_at_most_its_own_events(tmp_path):
     path, count = tmp_path / "topics.db", 24
     runs = [run(index, index + 1, 1, size=9_000 if index == 7 else 900) for index in range(count)]
@@ -141,6 +143,7 @@ def test_a_backup_is_reported_only_when_its_name_is_on_the_disk(tmp_path, monkey
     assert (tmp_path.stat().st_ino, True) in synced
 
 
+@pytest.mark.slow
 def test_a_hub_without_a_data_directory_does_not_need_sqlite():
     program = """
 import asyncio, sys

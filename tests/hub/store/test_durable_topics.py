@@ -63,6 +63,7 @@ async def repair(hub, sequence, first, last):
         ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("carrier", ["stream", "gossip"])
 async def test_events_survive_hub_and_publishers_in_arrival_order(tmp_path, carrier):
     config = {"data": tmp_path, "topics": {**SMALL, "carrier": carrier}}
@@ -99,6 +100,7 @@ async def test_a_subscriber_resumes_from_saved_positions_without_duplicates(tmp_
         assert MetricValues(hub)("events_delivered_total") == 101
 
 
+@pytest.mark.slow
 async def test_a_subscriber_that_the_ring_overtakes_loses_nothing(tmp_path):
     async with (
         a_hub(data=tmp_path, topics=SMALL) as hub,
@@ -203,6 +205,7 @@ async def test_key_and_ttl_are_checked_and_travel_in_the_meta(caplog):
         await until(lambda: "NOT_KEPT" in caplog.text)
 
 
+@pytest.mark.slow
 async def test_after_a_restart_only_topics_that_were_always_stored_are_complete(tmp_path):
     async with a_hub(data=tmp_path, topics={"retention": {">": False, "kept.>": {}}}) as hub:
         for topic in ("kept.a", "kept.b", "other"):
@@ -224,6 +227,7 @@ async def test_a_run_without_the_store_writes_nothing_and_leaves_unknown_history
         assert await read(hub, "t") == ([1], "unknown")
 
 
+@pytest.mark.slow
 async def test_a_hub_that_starts_from_a_backup_does_not_say_complete(tmp_path, capsys):
     data, backup, positions = tmp_path / "data", tmp_path / "backup.db", {}
     async with a_hub(data=data) as hub:
@@ -281,6 +285,7 @@ async def test_an_evicted_topic_counts_as_waiting_until_its_deletion_is_committe
         await until(lambda: not store.waiting_bytes)
 
 
+@pytest.mark.slow
 async def test_settle_waits_for_the_events_after_a_loss(tmp_path):
     async with a_hub(data=tmp_path, topics={**SMALL, "retention": {"t": {"events": 99}}}) as hub:
         await publish_all(hub, "t", ["x" * 100_000] * 100)

@@ -57,6 +57,7 @@ class TestSqlite(Contract):
         with pytest.raises(StoreError, match="another program"):
             store.load()
 
+    @pytest.mark.slow
     @pytest.mark.parametrize("wanted", [1, 2, 5, 50])
     def test_a_page_of_the_log_is_read_without_visiting_the_rest(self, opened, monkeypatch, wanted):
         counted = count_sqlite_steps(monkeypatch)
@@ -94,6 +95,7 @@ print(psutil.Process().memory_info().rss - before)
 """
 
 
+@pytest.mark.slow
 def test_sqlite_needs_no_temporary_directory_and_does_not_hold_on_to_written_events(tmp_path):
     """The commits, of 1 to 64 rows, add up to over 100 MB."""
     (temporary := tmp_path / "temporary").mkdir()

@@ -16,6 +16,8 @@ from tests.hub.store.contract import EPOCH
 from tests.hub.store.disk import cut_power, failing_disk
 from tests.rig import POLL_INTERVAL, TIMEOUT, a_peer, details, spokes, take, until
 
+pytestmark = pytest.mark.slow
+
 HTTP = "127.0.0.1:0"
 
 

@@ -59,6 +59,7 @@ async def retention_has_run(hub):
         await until(lambda before=before: MetricValues(hub)("store_removed_total", why="expired") > before)
 
 
+@pytest.mark.slow
 async def test_a_missing_rule_stays_in_force_until_another_replaces_it(start_hub, set_clock, caplog):
     async with start_hub({"audit.>": FOREVER}) as hub:
         await publish_all(hub, "audit.login", range(3))
@@ -75,6 +76,7 @@ async def test_a_missing_rule_stays_in_force_until_another_replaces_it(start_hub
     assert "shortens the retention" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "after"), [({}, {"age": DAY}), ({">": {"age": 9 * DAY}}, {"age": DAY}), ({}, False)]
 )
@@ -136,6 +138,7 @@ async def test_a_missing_limit_stays_in_force_until_it_is_set(tmp_path, monkeypa
         await until(lambda: "1 of t (room)" in caplog.text)
 
 
+@pytest.mark.slow
 async def test_dead_letters_last_as_long_as_their_source(start_hub, set_clock, tmp_path):
     async with (
         start_hub({"pay": FOREVER}, groups={"max_attempts": 1}) as hub,
@@ -155,6 +158,7 @@ async def test_dead_letters_last_as_long_as_their_source(start_hub, set_clock, t
             assert details(await take(events, 1)) == [1]
 
 
+@pytest.mark.slow
 async def test_events_keep_their_age_when_the_clock_is_set_right(start_hub, set_clock):
     set_clock(DAY - time.time())
     async with start_hub() as hub:
@@ -222,6 +226,7 @@ def small_disk(tmp_path, monkeypatch):
     return {"free_bytes": 5 << 20}
 
 
+@pytest.mark.slow
 async def test_a_slow_backup_delays_publishers_and_costs_no_events(tmp_path, small_disk, caplog):
     async with a_hub(data=tmp_path, store=small_disk) as hub, spokes(hub.ticket, "pub") as (pub,):
         await publish_all(hub, "orders", ["x" * 100_000])

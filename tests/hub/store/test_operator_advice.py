@@ -47,6 +47,7 @@ async def test_an_io_error_on_a_full_disk_says_that_it_is_full(tmp_path, monkeyp
     assert ("the disk is full" in message, "backup" in message) == (not free, False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["memory", pytest.param("redis", marks=pytest.mark.system)])
 async def test_the_store_command_warns_if_the_hub_last_ran_with_another_engine(tmp_path, capsys, engine):
     data, is_redis = tmp_path / "data", engine == "redis"

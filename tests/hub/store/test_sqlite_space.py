@@ -13,6 +13,8 @@ from tests.hub.store.contract import ALL, batch_of, run
 from tests.hub.store.test_durable_topics import publish_all
 from tests.rig import a_hub, until
 
+pytestmark = pytest.mark.slow
+
 
 def size_on_disk(directory):
     return sum(path.stat().st_size for path in directory.glob("topics.db*"))

@@ -91,6 +91,7 @@ def test_the_order_of_commits_becomes_the_order_of_the_log(path, monkeypatch, se
     assert {one.name for one in path.parent.iterdir()} == {"topics.db"}
 
 
+@pytest.mark.slow
 def test_the_work_of_an_upgrade_is_proportional_to_the_rows(tmp_path, monkeypatch):
     monkeypatch.setattr(sqlite_format, "CHUNK_ROWS", 10)
     counted = count_sqlite_steps(monkeypatch)
@@ -106,6 +107,7 @@ def test_the_work_of_an_upgrade_is_proportional_to_the_rows(tmp_path, monkeypatc
     assert steps(1_000) < 5 * steps(250)
 
 
+@pytest.mark.slow
 def test_an_upgrade_that_is_killed_or_fills_the_disk_leaves_the_old_data(tmp_path):
     command = [sys.executable, "-m", "tests.hub.store.format_1", tmp_path]
     output = subprocess.check_output(command, env=os.environ | failing_disk(tmp_path), text=True, cwd=releases.ROOT)
@@ -124,6 +126,7 @@ def test_an_upgrade_does_not_begin_without_the_space_for_it(path, runs, monkeypa
     assert "upgraded topics.db in" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_damaged_page_costs_an_upgrade_at_most_its_own_events(path, runs, caplog):
     with contextlib.closing(sqlite3.connect(path)) as db:
         roots = {name: page - 1 for name, page in db.execute("SELECT name, rootpage FROM sqlite_master")}
@@ -151,6 +154,7 @@ def test_a_damaged_page_costs_an_upgrade_at_most_its_own_events(path, runs, capl
     assert losses
 
 
+@pytest.mark.slow
 def test_the_store_command_leaves_a_file_of_format_1_as_it_is(tmp_path, capsys):
     data, backup = shutil.copytree(written_by("b985b8f") / "sqlite/data", tmp_path / "data"), tmp_path / "backup.db"
     before = (data / "topics.db").read_bytes()

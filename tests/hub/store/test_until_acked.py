@@ -50,6 +50,7 @@ async def blocked(hub, count=1):
     await until(lambda: MetricValues(hub)("store_blocked_publishers") == count)
 
 
+@pytest.mark.slow
 async def test_a_full_store_deletes_unread_logs_before_waiting_jobs_and_logs_those(tmp_path, caplog, monkeypatch):
     monkeypatch.setattr(retention, "REPORT_INTERVAL", 0)
     async with stage(data=tmp_path, store={"bytes": MIB}) as (hub, admin):
@@ -152,6 +153,7 @@ async def test_an_open_dead_letter_stays_protected_when_a_later_one_is_retried(t
         assert (await admin.call("hub.name", {"name": "w", "retryDead": True}))["retried"] == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("config", "cause"),
     [
@@ -184,6 +186,7 @@ async def test_publishers_wait_at_a_limit_are_told_why_and_resume_in_order(tmp_p
         await blocked(hub, 0)
 
 
+@pytest.mark.slow
 async def test_a_full_disk_blocks_publishers_instead_of_deleting_jobs(tmp_path, caplog, monkeypatch):
     monkeypatch.setattr(retention, "MIN_RETAINED_BYTES", 100_000)
     async with stage(data=tmp_path, topics=rules(), store={"free_bytes": 1 << 52}) as (hub, admin):

@@ -1,9 +1,13 @@
 """After the store was replaced, a new replay can be complete again once an operator has accepted the loss."""
 
+import pytest
+
 from broker import connect
 from tests.groups.test_consumer_groups import publish, stage
 from tests.groups.test_store_loss import replace_store
 from tests.rig import TIMEOUT, take
+
+pytestmark = pytest.mark.slow
 
 
 async def verdict(hub, since):

@@ -42,6 +42,7 @@ async def resume(hub, since, carrier="auto"):
         return verdict, details(await take(events, events.queued))
 
 
+@pytest.mark.slow
 async def test_idle_sequences_are_left_out_and_resume_exactly_from_ring_and_store(tmp_path):
     expected = "repaired(6)", [[topic, number] for number in range(3) for topic in TOPICS]
     async with a_hub(data=tmp_path) as hub, connect(hub.ticket) as publisher:
@@ -73,6 +74,7 @@ async def overwrite(hub, publisher, topic, count):
     await until(lambda: stored.first == stored.next - 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("topic", "more", "verdict"),
     [("t.0", 1, "complete"), ("t.0", 20, "lost([2, 20])"), ("t.9", 3, "lost([2, 3])"), ("t.new", 70, "lost([1, 69])")],
@@ -116,6 +118,7 @@ async def back_up(data, copy):
     assert (await asyncio.to_thread(broker, "store", data, "--copy", copy)).returncode == 0
 
 
+@pytest.mark.slow
 async def test_a_restored_hub_continues_in_order_without_repeats_and_reports_unknown(tmp_path):
     data, copy = tmp_path / "hub", tmp_path / "copy.db"
     async with a_hub(data=data) as hub, connect(hub.ticket) as publisher:
@@ -140,6 +143,7 @@ async def test_a_restored_hub_continues_in_order_without_repeats_and_reports_unk
             assert await resume(hub, after, carrier) == ("unknown", new)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("resumes_first", [False, True])
 async def test_a_resume_gets_the_events_that_a_publisher_resends_to_a_restored_hub(tmp_path, resumes_first):
     data, copy = tmp_path / "hub", tmp_path / "copy.db"

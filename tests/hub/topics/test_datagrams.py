@@ -159,6 +159,7 @@ async def test_datagrams_over_the_rate_are_dropped_without_delaying_acknowledgem
         await pub.flush()
 
 
+@pytest.mark.slow
 async def test_a_flood_of_datagrams_to_a_stalled_subscriber_is_bounded() -> None:
     """The subscriber's datagram queue is bounded and its drops are counted. No subscriber loses a reliable event."""
     async with (

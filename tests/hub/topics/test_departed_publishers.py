@@ -97,6 +97,7 @@ async def test_the_replay_of_another_subscription_is_not_taken_for_new_events(tm
             assert await unread(new) == []
 
 
+@pytest.mark.slow
 async def test_a_running_subscription_gets_no_departed_publishers_events_after_a_restore(tmp_path):
     data, copy = tmp_path / "hub", tmp_path / "copy.db"
     async with AsyncExitStack() as stack:

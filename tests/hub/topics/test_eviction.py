@@ -1,5 +1,7 @@
 """Eviction from the hub's event cache at ``topics.log_bytes_total``."""
 
+import pytest
+
 from broker.protocol.topics.ring import Ring
 from tests.rig import TIMEOUT, MetricValues, a_hub, spokes
 
@@ -13,6 +15,7 @@ async def fill(spoke, topics):
     await spoke.flush(TIMEOUT)
 
 
+@pytest.mark.slow
 async def test_a_publish_at_the_limit_visits_only_the_topics_that_give_up_events(monkeypatch):
     async with a_hub(topics={"log_bytes_total": TOTAL}) as hub, spokes(hub.ticket, "one") as (spoke,):
         await fill(spoke, [f"t.{number}" for number in range(600)])

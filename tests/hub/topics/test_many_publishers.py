@@ -8,6 +8,8 @@ from broker import SpokeOptions, connect
 from broker.protocol.topics import sequence_table
 from tests.rig import TIMEOUT, a_hub, a_peer, cut, details, spokes, take, until
 
+pytestmark = pytest.mark.slow
+
 SMALL = {"ring_events": 16}
 WHOLE = "complete", "repaired"
 

@@ -14,6 +14,8 @@ from broker.protocol.topics import sequence_table
 from broker.protocol.wire import CloseCode
 from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, a_peer, conn_of, details, not_reading, spokes, take, until
 
+pytestmark = pytest.mark.slow
+
 SMALL = {"ring_events": 16}
 PADDING = "x" * 20_000
 

@@ -125,6 +125,7 @@ async def test_announced_events_wait_for_a_publisher_in_an_outage(returns: bool,
     assert (events.summary.received, events.summary.lost) == ((1, 0) if returns else (0, 1))
 
 
+@pytest.mark.slow
 async def test_a_connected_publisher_has_a_deadline_for_each_announced_event() -> None:
     scene = Scene()
     events = scene.subscribe()

@@ -33,6 +33,7 @@ async def read(hub, since):
         return details(await take(events, events.queued)), verdict
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["no store", "rings", "store"])
 async def test_a_subscription_starts_at_a_time(tmp_path, source):
     config = {"data": None if source == "no store" else tmp_path, "topics": SMALL if source == "store" else {}}

@@ -238,6 +238,7 @@ async def test_an_invalid_announcement_closes_no_other_connection() -> None:
         assert sub.counts()["connects"] == 1
 
 
+@pytest.mark.slow
 async def test_ten_thousand_subscriptions_in_one_spoke_and_no_more() -> None:
     async with a_hub() as hub, spokes(hub.ticket, "pub", "sub") as (pub, sub):
         many = [sub.subscribe(f"t.{number}") for number in range(10_000)]
@@ -302,6 +303,7 @@ async def test_a_flush_does_not_wait_for_what_is_published_after_it() -> None:
         await busy
 
 
+@pytest.mark.slow
 async def test_closing_a_spoke_wakes_its_waiting_tasks() -> None:
     async with a_hub() as hub, spokes(hub.ticket, "pub") as (pub,):
         hub.router.endpoint.admit(open=False, allow=[], deny=[])

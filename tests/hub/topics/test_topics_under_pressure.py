@@ -14,6 +14,7 @@ from tests.rig import TIMEOUT, MetricValues, a_hub, a_peer, cut, details, spokes
 SMALL = SpokeOptions(subscription_events=64, backoff_first=0.01, backoff_most=0.05)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", ["block", "drop_oldest", "disconnect"])
 async def test_a_program_that_does_not_read_meets_its_policy_and_another_subscription_gets_everything(
     policy: Any, monkeypatch: pytest.MonkeyPatch
@@ -49,6 +50,7 @@ async def test_a_program_that_does_not_read_meets_its_policy_and_another_subscri
                 await take(slow, count)
 
 
+@pytest.mark.slow
 async def test_a_paused_program_holds_publishers_back_and_then_goes_on_with_everything() -> None:
     count = 30_000
     async with (

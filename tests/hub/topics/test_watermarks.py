@@ -6,6 +6,8 @@ from __future__ import annotations
 import time
 from pathlib import Path
 
+import pytest
+
 from broker import SpokeOptions
 from broker.keys import read_state, write_state
 from broker.protocol.codec import encode
@@ -32,6 +34,7 @@ async def test_after_a_clean_restart_an_up_to_date_subscriber_is_complete_and_hi
                 assert all.verdict == "unknown", "what the hub had before is gone"
 
 
+@pytest.mark.slow
 async def test_after_a_crash_history_is_unknown_but_reconnected_publishers_are_complete(tmp_path: Path) -> None:
     async with (
         a_hub(data=tmp_path, store={"engine": "memory"}) as first,

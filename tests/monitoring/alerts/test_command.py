@@ -50,6 +50,7 @@ def test_a_bad_value_is_refused_before_anything_is_written(tmp_path, capsys, fla
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_forgotten_options_and_a_selector_of_topics_are_warned_about(tmp_path, capsys):
     def warnings(*options):
         assert main(["monitoring", str(tmp_path), *options]) == 0
@@ -60,6 +61,7 @@ def test_forgotten_options_and_a_selector_of_topics_are_warned_about(tmp_path, c
     assert "the label topic" in warnings("--selector", 'env="a",topic="x"')
 
 
+@pytest.mark.slow
 def test_only_its_own_unedited_files_are_replaced(tmp_path, capsys):
     (tmp_path / "prometheus.yml").write_text("mine")
     assert main(["monitoring", str(tmp_path)]) == 0

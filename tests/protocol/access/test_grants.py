@@ -47,6 +47,7 @@ def unfit(content: Claims, **asked: Any) -> str:
     return error.value.reason
 
 
+@pytest.mark.slow
 @given(claims)
 def test_what_the_hub_signed_is_read_as_it_was(content: Claims) -> None:
     grant = orjson.loads(orjson.dumps(signed(content)))
@@ -54,6 +55,7 @@ def test_what_the_hub_signed_is_read_as_it_was(content: Claims) -> None:
     check(content, caller=ANN, callee=BOB, now=content.until - 1)
 
 
+@pytest.mark.slow
 @given(claims, st.data())
 def test_one_changed_character_is_forged(content: Claims, data: st.DataObject) -> None:
     grant = signed(content)
@@ -85,6 +87,7 @@ def test_caller_callee_and_lifetime_are_checked() -> None:
     check(SOME, caller=ANN, callee=BOB, now=SOME.until - 1)
 
 
+@pytest.mark.slow
 @given(
     st.recursive(st.none() | st.integers() | st.text(), lambda more: st.lists(more) | st.dictionaries(st.text(), more))
 )
@@ -92,6 +95,7 @@ def test_anything_else_is_malformed(value: Any) -> None:
     assert refused(value) == "malformed"
 
 
+@pytest.mark.slow
 @given(
     st.dictionaries(
         st.sampled_from(["caller", "callee", "operations", "scopes", "issued", "until"]),

@@ -28,12 +28,14 @@ patterns = st.builds(
 ) | st.just(">")
 
 
+@pytest.mark.slow
 @given(st.lists(patterns, max_size=6), patterns)
 def test_containment_agrees_with_enumerating_all_topics(allowed: list[str], pattern: str) -> None:
     covered = all(any(matches(one, topic) for one in allowed) for topic in TOPICS if matches(pattern, topic))
     assert contains(allowed, pattern, DEPTH) == covered
 
 
+@pytest.mark.slow
 @given(st.lists(patterns, max_size=6), patterns)
 def test_containment_at_full_depth_lets_nothing_through(allowed: list[str], pattern: str) -> None:
     if contains(allowed, pattern):

@@ -162,6 +162,7 @@ details = json | st.builds(
 types = st.sampled_from(["call.requested", "call.aborted", "call.credit", "call.responded", "call.x"])
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(types, details), max_size=8))
 def test_any_json_gives_effects_or_one_frame_error(said: list[tuple[str, Any]]) -> None:
     answering, codes, running = IncomingCalls(), set(), set()

@@ -231,6 +231,7 @@ details = json | st.builds(
 types = st.sampled_from(["call.responded", "call.completed", "call.error", "call.aborted", "call.credit", "call.x"])
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(types, details), max_size=6))
 def test_any_json_gives_effects_or_one_frame_error(said: list[tuple[str, Any]]) -> None:
     caller = OutgoingCalls()

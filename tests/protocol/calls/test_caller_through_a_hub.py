@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Any
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
@@ -250,5 +251,5 @@ class Streams(RuleBasedStateMachine):
         assert len(self.link.ended) == len(self.lengths)
 
 
-TestStreams = Streams.TestCase
+TestStreams = pytest.mark.slow(Streams.TestCase)
 TestStreams.settings = settings(max_examples=200, stateful_step_count=40, deadline=None)

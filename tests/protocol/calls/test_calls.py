@@ -305,6 +305,7 @@ def test_deadlines_come_in_their_order(talk: TableRig) -> None:
     assert talk.table.next_deadline() == 1_000.3
 
 
+@pytest.mark.slow
 def test_deadlines_of_ended_calls_do_not_pile_up(talk: TableRig) -> None:
     held = [talk.leg(ANN, f"held-{n}", "get", timeoutMs=3_600_000) for n in range(50)]
     for n in range(20_000):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
@@ -11,6 +12,8 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from broker.errors import FrameError
 from broker.protocol.calls.table import HUB, CallEnded, CallLimits, CallTable, Effect, SendHubError, SendToPeer
 from tests.protocol.calls.rig import ANN, BOB, CARL, NOW_MS, TableRig, any_peer_has_calls, offering
+
+pytestmark = pytest.mark.slow
 
 # Any JSON
 

@@ -13,6 +13,8 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from broker.protocol.calls import result_cache as module
 from broker.protocol.calls.result_cache import FRAME_OVERHEAD_BYTES, CallResults, ResultCache, ResumeStatus
 
+pytestmark = pytest.mark.slow
+
 WINDOW = 5
 
 

@@ -6,12 +6,15 @@ from __future__ import annotations
 from collections import deque
 from typing import Any
 
+import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from broker.protocol.calls.answering import CreditAdded, IncomingCalls, StartCall
 from broker.protocol.calls.caller import OutgoingCalls, Send, StreamFinished, StreamItem
 from broker.protocol.calls.result_cache import FRAME_OVERHEAD_BYTES, CallResults, ResultCache
+
+pytestmark = pytest.mark.slow
 
 MOVES = ("make", "hear", "read", "credit")
 SCRIPT = st.lists(st.tuples(st.sampled_from(MOVES), st.integers(1, 12)), max_size=20)

@@ -87,6 +87,7 @@ def test_tracked_messages_are_bounded_and_the_oldest_counts() -> None:
     assert one.delay(10.65) == 0.0
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.sampled_from(["gave", "acknowledged", "forget"]), st.floats(0, 0.2)), max_size=300))
 @example([("gave", 0.125), ("gave", 0), ("acknowledged", 0.125), ("gave", 0.125), ("gave", 0.125), ("gave", 0)])
 def test_the_delay_is_always_bounded(steps: list[tuple[str, float]]) -> None:

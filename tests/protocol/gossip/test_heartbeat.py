@@ -65,6 +65,7 @@ def test_swarms_that_converge_together_send_heartbeats_together() -> None:
     assert len(dues) <= 2
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.floats(0, 3), st.booleans(), st.integers(0, 5_000)), max_size=50))
 def test_the_heartbeat_interval_stays_in_bounds_however_many_join(steps: list[tuple[float, bool, int]]) -> None:
     beats, now, last = needed(0.0), 0.0, float("-inf")

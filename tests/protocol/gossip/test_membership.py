@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
@@ -401,5 +402,5 @@ class AgainstAHub(RuleBasedStateMachine):
         assert not self.machine.joined or self.inside
 
 
-TestAgainstAHub = AgainstAHub.TestCase
+TestAgainstAHub = pytest.mark.slow(AgainstAHub.TestCase)
 TestAgainstAHub.settings = settings(max_examples=150, stateful_step_count=40, deadline=None)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -87,6 +88,7 @@ def test_a_swarm_that_a_restarted_hub_finds_is_left_when_it_is_not_worth_it() ->
     assert one.evaluate(load(1), RETURN_DELAY)
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(0, 100), st.floats(0, 1e5), st.floats(0, 1e7)), max_size=200))
 def test_a_topic_never_moves_there_and_back_within_ten_seconds(steps: list[tuple[int, float, float]]) -> None:
     one, moves = ModeSelector("auto", BUDGET), []
@@ -131,6 +133,7 @@ def test_the_cheapest_topics_return_first_while_the_budget_allows() -> None:
     )
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.floats(0, 3), st.integers(0, 20), st.booleans()), max_size=30))
 def test_together_streams_stay_within_the_budget_and_none_moves_that_need_not(
     topics: list[tuple[float, int, bool]],

@@ -379,6 +379,7 @@ def test_an_ending_swarm_waits_for_its_members_to_leave():
     assert (swarm.finished, swarm.stopped, swarm.entered) == (True, set(), set())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", range(4))
 def test_the_rules_hold_for_inputs_in_any_order(seeds):
     for seed in range(100 * seeds, 100 * seeds + 100):

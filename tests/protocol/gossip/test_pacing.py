@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -63,6 +64,7 @@ def test_the_window_halves_once_a_wave_and_grows_in_quiet() -> None:
     assert one.size == before // 4
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.booleans(), st.integers(1, 10_000), st.floats(0, 2)), max_size=300))
 def test_a_window_has_bounds(steps: list[tuple[bool, int, float]]) -> None:
     one, now = Pacing(), 0.0

@@ -137,6 +137,7 @@ def test_gossip_does_not_help_when_most_members_fetch_most_bytes_as_repairs() ->
     assert progress.failing_rate(0.1) is not None
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.sampled_from("+-art"), st.integers(0, 3), st.integers(1, 100_000)), max_size=60))
 def test_the_whole_window_is_free_once_all_members_have_confirmed_all(steps: list[tuple[str, int, int]]) -> None:
     progress, now, seq = SwarmProgress(FAST), 0.0, 0

@@ -67,6 +67,7 @@ def test_references_are_bounded_and_the_oldest_is_evicted(monkeypatch: pytest.Mo
     assert [place[3] for place in one.known] == list(range(3, 13))
 
 
+@pytest.mark.slow
 @given(st.integers(1, 2**53), st.lists(st.binary(max_size=3) | st.just((900, b"hash")), max_size=8))
 def test_a_batch_splits_into_runs_and_references(first: int, frames: list[Frame]) -> None:
     back: list[Frame] = []

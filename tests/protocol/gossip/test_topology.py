@@ -92,6 +92,7 @@ def test_a_minority_of_good_parents_does_not_make_the_tree_deep():
     assert depth(topology) <= 9
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sites", [10**9, 100, 12, 1])
 @pytest.mark.parametrize("seed", range(3))
 def test_churn_keeps_the_rules_and_changes_few_places(sites, seed):
@@ -112,6 +113,7 @@ def test_churn_keeps_the_rules_and_changes_few_places(sites, seed):
     assert max(uploads.values(), default=0) <= CHILDREN
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_small_swarms_stay_sound_through_any_changes(seed):
     rng, topology = Random(seed), build([], max_sites=3)

@@ -31,6 +31,7 @@ def arrivals(stream=0, gossip=0):
     return found
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.sampled_from(["event", "event", "lost", "report"]), st.integers(1, 80)), max_size=200))
 def test_the_hub_lists_as_received_only_what_was_delivered(steps):
     sequences, tally, table, delivered = Sequences("start"), Tally(), PositionTable(), set()

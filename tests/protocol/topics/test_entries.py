@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import itertools
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from broker.protocol.topics.cursor import RingSequence
 from broker.protocol.topics.entries import COMPACTION_THRESHOLD, Entries
+
+pytestmark = pytest.mark.slow
 
 SOURCE = RingSequence("a", "e", 1)
 

@@ -99,6 +99,7 @@ patterns = st.builds(
 ) | st.just(">")
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.booleans(), st.integers(1, 4), patterns), max_size=40), topics)
 def test_the_trie_finds_what_matches(steps: list[tuple[bool, int, str]], topic: str) -> None:
     table = SubscriptionTable()
@@ -121,6 +122,7 @@ def test_the_trie_finds_what_matches(steps: list[tuple[bool, int, str]], topic: 
     assert root_node(table).is_empty()
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.booleans(), patterns | topics), max_size=40), patterns, topics)
 def test_an_index_finds_topics_by_patterns_and_patterns_by_topics(
     steps: list[tuple[bool, str]], pattern: str, topic: str

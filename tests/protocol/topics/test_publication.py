@@ -206,6 +206,7 @@ def test_an_acknowledgement_beyond_the_newest_number_is_ignored() -> None:
     assert pub.unacked == 1
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.one_of(st.tuples(st.just("pub"), st.integers(0, 60)), st.tuples(st.just("ack"), st.integers(-1, 40)),
                        st.tuples(st.just("resume"), st.integers(0, 40))), max_size=60),

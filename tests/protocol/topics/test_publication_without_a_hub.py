@@ -4,6 +4,7 @@ reports evictions."""
 from __future__ import annotations
 
 import orjson
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -92,6 +93,7 @@ def test_runs_are_consecutive_and_stop_at_discarded_events() -> None:
     assert [(first, seqs(frames)) for first, frames in pub.runs(1, 5, max_bytes=1)] == [(1, [1])]
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.one_of(

@@ -3,6 +3,8 @@
 import itertools
 import random
 
+import pytest
+
 from broker.protocol.topics.patterns import matches
 from broker.protocol.topics.retention import all_durable, any_durable, matching_rule
 
@@ -10,6 +12,7 @@ TOPICS = [".".join(one) for length in (1, 2, 3) for one in itertools.product("ab
 PATTERNS = [*"ab*>", *map(".".join, itertools.product("ab*", "ab*>"))]
 
 
+@pytest.mark.slow
 def test_no_pattern_counts_as_durable_if_one_of_its_topics_is_not():
     chance = random.Random(1)
     for _ in range(150):

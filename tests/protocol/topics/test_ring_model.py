@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
@@ -11,6 +12,8 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from broker.protocol.topics.patterns import SubscribeOptions
 from broker.protocol.topics.ring import AppendOutcome, Demoted, Disconnect, ReadResult, Ring, SequenceHead
 from tests.protocol.topics.internals_rig import cursors, has_stale_bounds
+
+pytestmark = pytest.mark.slow
 
 BLOCK = SubscribeOptions()
 DROP = SubscribeOptions(policy="drop_oldest")

@@ -265,6 +265,7 @@ def test_each_status_change_is_returned_once() -> None:
     assert [one.status for one in seqs.take_changed()] == ["lost([7,7])"]
 
 
+@pytest.mark.slow
 def test_a_run_is_the_same_as_its_events() -> None:
     for seed in range(300):
         rng = random.Random(seed)
@@ -379,6 +380,7 @@ def test_a_long_status_is_truncated() -> None:
     assert verdict(seqs).status.endswith("[16,16],...11 more)")
 
 
+@pytest.mark.slow
 def test_ranges_against_a_set() -> None:
     for seed in range(200):
         rng = random.Random(seed)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -105,6 +106,7 @@ def test_a_swarm_head_opens_a_gap_from_one_or_from_the_baseline() -> None:
     assert verdict(other).missing == ((3, 3),)
 
 
+@pytest.mark.slow
 @given(st.permutations(range(1, 13)), st.lists(st.integers(1, 12), max_size=8), st.integers(1, 4))
 def test_events_are_delivered_in_order_whatever_their_arrival_order(
     order: list[int], again: list[int], size: int
@@ -122,6 +124,7 @@ def test_events_are_delivered_in_order_whatever_their_arrival_order(
     assert seqs.next_due() is None
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_every_known_number_is_delivered_or_missing(data: st.DataObject) -> None:
     seqs, out, known, now = one(), set[int](), 0, 0.0

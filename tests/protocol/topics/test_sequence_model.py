@@ -13,6 +13,8 @@ from broker.protocol.topics import tracker as tracker_module
 from broker.protocol.topics.sequence import Sequences, Verdict
 from tests.protocol.topics.internals_rig import reorder_budget, trackers
 
+pytestmark = pytest.mark.slow
+
 T, A, E = "t", "a" * 64, "0" * 16
 
 

@@ -60,6 +60,7 @@ async def test_a_client_connects_at_its_first_use_to_the_default_ticket(monkeypa
         client.publish("a")
 
 
+@pytest.mark.slow
 async def test_threads_share_a_client_and_each_gets_its_own_refusals():
     def work(client):
         def send(n):
@@ -217,6 +218,7 @@ async def test_jobs_are_acknowledged_by_the_next_read_or_explicitly():
         assert row(hub)["waiting"] == row(hub)["out"] == 0
 
 
+@pytest.mark.slow
 async def test_without_a_hub_nothing_is_sent_and_a_later_call_ends_the_backoff(tmp_path):
     patient = SpokeOptions(backoff_first=1e6, backoff_most=1e6, dial_timeout=0.2)
     async with a_hub(data=tmp_path) as hub:
@@ -320,6 +322,7 @@ async def test_sync_explains_misuse_and_a_missing_acknowledgement():
         assert await to_thread(app.sync.call, "hub.topics")
 
 
+@pytest.mark.slow
 async def test_a_confirmed_publish_ends_the_backoff_and_a_dial_of_a_closed_port(tmp_path):
     patient = SpokeOptions(backoff_first=1e6, backoff_most=1e6, dial_timeout=600)
     async with AsyncExitStack() as stack:
@@ -353,6 +356,7 @@ async def test_a_hub_that_has_just_stopped_is_unreachable_and_closing_logs_no_re
     assert "the spoke was closed" not in caplog.text
 
 
+@pytest.mark.slow
 async def test_nested_calls_that_find_no_free_thread_are_explained_once(monkeypatch, caplog):
     monkeypatch.setattr("broker.spoke.handlers.threads.MAX_THREADS", 1)
     app = Spoke("app")

@@ -4,7 +4,11 @@ import asyncio
 import json
 import sys
 
+import pytest
+
 from tests.rig import TIMEOUT, a_hub, serving, until
+
+pytestmark = pytest.mark.slow
 
 PROGRAM = """
 import atexit, gc, json, multiprocessing, os, signal, sys, threading, warnings

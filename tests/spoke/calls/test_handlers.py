@@ -410,6 +410,7 @@ def test_the_threads_of_a_loop_end_with_it() -> None:
         assert time.monotonic() < deadline
 
 
+@pytest.mark.slow
 def test_a_function_that_never_returns_does_not_hold_up_the_end_of_a_program() -> None:
     program = (
         "import asyncio, threading\n"

@@ -48,6 +48,7 @@ async def test_names_may_use_any_printable_characters() -> None:
         assert {session.name for session in hub.router.sessions.values()} == set(names)
 
 
+@pytest.mark.slow
 async def test_operations_over_the_limit_are_left_out_and_logged(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -72,6 +73,7 @@ async def test_descriptions_are_cut_where_they_do_not_fit_into_a_frame() -> None
         assert await spoke.call("t.31", 7) == 7
 
 
+@pytest.mark.slow
 async def test_a_thousand_operations_that_a_connected_spoke_adds_are_a_few_messages(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -244,6 +244,7 @@ async def test_a_call_that_is_not_resumed_is_cancelled_after_a_while(monkeypatch
         await until(lambda: all.shop.cancelled == 1)
 
 
+@pytest.mark.slow
 async def test_both_dial_at_once_and_one_connection_stays(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peers_module, "HEAD_START", 0.0)
     async with a_hub() as hub:

@@ -55,6 +55,7 @@ async def read(
                 done()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("side", ["caller", "provider"])
 async def test_a_cut_stream_resumes_without_losing_or_duplicating_items(side: str) -> None:
     async with spoke_pair() as all:
@@ -66,6 +67,7 @@ async def test_a_cut_stream_resumes_without_losing_or_duplicating_items(side: st
         assert manager_of(all.provider).resumer.cache.bytes == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("window", [1, 2, 3, 64])
 async def test_a_stream_resumes_for_any_cut_point_and_window(window: int) -> None:
     for at in (1, 2, 7, 99, 100):
@@ -93,6 +95,7 @@ async def test_items_in_flight_and_the_end_arrive_through_the_hub(n: int, heard:
         assert (all.shop.ran["count"], all.shop.closed) == (n, 1)
 
 
+@pytest.mark.slow
 async def test_the_cache_holds_at_most_the_window_and_unread_items() -> None:
     async with spoke_pair() as all:
         outcomes, most, kept, got = (
@@ -119,6 +122,7 @@ async def test_a_stream_whose_request_was_lost_runs_through_the_hub() -> None:
         assert all.shop.ran["count"] == 1_000
 
 
+@pytest.mark.slow
 async def test_a_slow_reader_buffers_at_most_its_window_on_either_route() -> None:
     async with spoke_pair() as all:
         got: list[int] = []
@@ -176,6 +180,7 @@ async def test_a_cut_stream_pauses_until_it_is_resumed() -> None:
         assert (got, made) == ([1, 2], 3), "one is ready, and waits"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("side", ["caller", "provider"])
 @pytest.mark.parametrize("at", [1, 2, 30])
 async def test_large_items_that_wait_for_capacity_at_the_cut_are_not_lost(at: int, side: str) -> None:
@@ -201,6 +206,7 @@ async def test_large_items_that_wait_for_capacity_at_the_cut_are_not_lost(at: in
         assert (made, all.provider.direct_counts()["resumed"], waited) == (199, 1, [True])
 
 
+@pytest.mark.slow
 async def test_several_streams_of_large_items_go_on_at_once() -> None:
     async def feed() -> AsyncIterator[str]:
         for number in range(100):
@@ -260,6 +266,7 @@ async def test_without_the_provider_or_a_hub_the_reader_gets_a_retryable_error()
         assert got == list(range(len(got)))
 
 
+@pytest.mark.slow
 async def test_a_spoke_that_is_killed_in_mid_stream_ends_it_with_a_clear_error_in_time() -> None:
     options = SpokeOptions(backoff_first=0.01, backoff_most=0.05, idle_timeout=1.0)
     async with a_hub() as hub, connect(hub.ticket, name="asks", options=options, timeout=TIMEOUT) as asks:
@@ -298,6 +305,7 @@ async def test_a_stream_that_is_not_resumed_is_closed_after_a_while_and_counted(
         assert manager_of(all.provider).running == 0
 
 
+@pytest.mark.slow
 async def test_a_resumed_stream_outlives_the_cache_retention(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("broker.protocol.calls.result_cache.RETENTION_SECONDS", 0.05)
     monkeypatch.setattr("broker.spoke.direct.resuming.RETENTION_SECONDS", 0.05)
@@ -316,6 +324,7 @@ async def test_a_resumed_stream_outlives_the_cache_retention(monkeypatch: pytest
         assert all.provider.direct_counts()["forgotten"] == 0
 
 
+@pytest.mark.slow
 async def test_a_reader_that_stops_closes_the_generator_before_and_after_the_cut() -> None:
     async with spoke_pair() as all:
         for cuts in (False, True):
@@ -366,6 +375,7 @@ async def test_a_stream_that_overflows_the_cache_fails_without_duplicates(monkey
         assert got == list(range(len(got)))
 
 
+@pytest.mark.slow
 async def test_many_streams_over_connections_that_are_cut_again_and_again(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("broker.spoke.direct.peers.INITIAL_BACKOFF", 0.02)
     async with spoke_pair() as all:

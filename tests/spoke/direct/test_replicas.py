@@ -17,6 +17,8 @@ from tests.hub.cluster.test_cluster_calls import cluster, knows, only
 from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, a_peer, conn_of, serving, until
 from tests.spoke.direct.rig import Shop, client_of, has_pending_shortcut_request, links, manager_of
 
+pytestmark = pytest.mark.slow
+
 SKU = {"sku": "a"}
 
 

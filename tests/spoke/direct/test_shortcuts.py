@@ -99,6 +99,7 @@ async def round_trips(spoke):
         await client_of(spoke).round_trip()
 
 
+@pytest.mark.slow
 async def test_frequent_calls_go_direct_and_the_hub_counts_them_all():
     async with short() as all:
         for _ in range(300):
@@ -152,6 +153,7 @@ async def test_no_peer_is_dialled_where_shortcuts_are_disabled(why, monkeypatch)
         hub.router.sessions.by_node[sells.node_id].pop(-1, None)
 
 
+@pytest.mark.slow
 async def test_a_spoke_that_cannot_be_reached_holds_up_no_call_and_is_left_alone(monkeypatch):
     monkeypatch.setattr(shortcuts, "INITIAL_COOLDOWN", 100.0)
     monkeypatch.setattr(shortcuts, "DIAL_TIMEOUT", 1.0)
@@ -169,6 +171,7 @@ async def test_a_spoke_that_cannot_be_reached_holds_up_no_call_and_is_left_alone
     assert waits == [QUICK_CLOSE_TIMEOUT], "nor is the end of the program held up"
 
 
+@pytest.mark.slow
 async def test_a_second_provider_gets_its_share_and_other_operations_stay_direct():
     async with short() as all:
         async with serving(all.hub.ticket, "too", shop__get=(other := Shop()).get):
@@ -201,6 +204,7 @@ async def test_calls_start_in_order_when_their_route_changes(monkeypatch):
         assert (list(all.shop.ran), all.caller.direct_counts()["asked"]) == (["a", "first", "second"], 1)
 
 
+@pytest.mark.slow
 async def test_under_load_and_cuts_each_runs_once_and_in_order():
     async with spoke_pair(direct=False) as all:
         numbers, going = count(), True
@@ -327,6 +331,7 @@ async def test_a_spoke_runs_no_more_calls_than_a_hub_would_give_it(monkeypatch):
         assert (await call, busy.value.retryable) == ("A", True)
 
 
+@pytest.mark.slow
 async def test_a_shortcut_is_renewed_while_used_and_ends_when_idle(monkeypatch):
     monkeypatch.setattr("broker.hub.spokes.introductions.GRANT_SECONDS", 1.5)
     monkeypatch.setattr("broker.spoke.direct.peers.EXPIRY_MARGIN_MS", 10)

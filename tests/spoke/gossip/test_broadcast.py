@@ -29,6 +29,7 @@ async def test_a_large_event_by_gossip_is_complete_without_a_repair(carrier: str
             assert spoke.gossip_counts()["chunks_in"] > len(LARGE) // 32_768
 
 
+@pytest.mark.slow
 async def test_an_event_whose_chunks_never_complete_is_repaired_by_stream() -> None:
     async with (
         swarm_of(1) as (hub, (spoke,)),
@@ -46,6 +47,7 @@ async def test_an_event_whose_chunks_never_complete_is_repaired_by_stream() -> N
         assert await reader.events.settle(TIMEOUT) == "repaired(1)"
 
 
+@pytest.mark.slow
 async def test_a_publisher_on_an_auto_topic_sends_by_stream_and_joins_the_swarm_when_the_hub_is_away() -> None:
     async with AsyncExitStack() as stack, AsyncExitStack() as hub_stack:
         hub = await hub_stack.enter_async_context(a_hub(topics={"cpu_deliveries": 1}))

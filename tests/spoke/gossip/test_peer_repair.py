@@ -79,6 +79,7 @@ def known(reader: Reader) -> int:
     return verdict.known
 
 
+@pytest.mark.slow
 async def test_the_publisher_fills_a_gap_while_there_is_no_hub() -> None:
     async with without_a_hub(3) as ((author, holey, _), (reader, other)):
         with deaf(holey):
@@ -93,6 +94,7 @@ async def test_the_publisher_fills_a_gap_while_there_is_no_hub() -> None:
         assert author.gossip_counts()["members_let_in"] >= 1
 
 
+@pytest.mark.slow
 async def test_a_neighbour_fills_it_when_the_publisher_has_left() -> None:
     async with without_a_hub(3) as ((author, holey, neighbour), (reader, other)):
         with deaf(holey), mute(holey):
@@ -106,6 +108,7 @@ async def test_a_neighbour_fills_it_when_the_publisher_has_left() -> None:
         assert neighbour.gossip_counts()["repairs_answered"] >= 1
 
 
+@pytest.mark.slow
 async def test_events_that_no_member_has_stay_pending_and_are_not_reported_lost(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -144,6 +147,7 @@ async def test_only_proven_members_are_accepted_and_few_at_a_time(monkeypatch: p
         assert a.gossip_counts()["members_refused"] == 1
 
 
+@pytest.mark.slow
 async def test_outgoing_connections_are_bounded_and_each_request_needs_a_proof(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from broker.protocol.gossip.pacing import REPORT_EVENTS
 from tests.rig import TIMEOUT, until
 from tests.spoke.gossip.rig import TOPIC, outbox_of, publish, reading, resume_receiving, stop_receiving, swarm_of
+
+pytestmark = pytest.mark.slow
 
 EVENTS = 20_000
 

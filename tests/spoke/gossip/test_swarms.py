@@ -38,6 +38,7 @@ from tests.spoke.gossip.rig import (
 pytestmark = pytest.mark.timeout(120)
 
 
+@pytest.mark.slow
 async def test_all_of_a_flood_arrives_everywhere_and_not_by_the_hub() -> None:
     count = 3_000
     async with (
@@ -94,6 +95,7 @@ async def test_a_reconnected_spoke_without_a_swarm_forgets_its_old_peers() -> No
             stranger.close()
 
 
+@pytest.mark.slow
 async def test_two_publishers_on_one_topic_each_in_order() -> None:
     async with swarm_of(4) as (_, (a, b, c, d)), reading(c) as rc, reading(d) as rd:
         await asyncio.gather(publish(a, range(0, 800)), publish(b, range(1_000, 1_800)))
@@ -231,6 +233,7 @@ async def test_events_of_exactly_the_limit_one_byte_over_it_and_900_kib() -> Non
         await a.flush(TIMEOUT)
 
 
+@pytest.mark.slow
 async def test_a_subscriber_that_hangs_is_repaired_when_it_is_back() -> None:
     """More is published meanwhile than the subscriber's inbox holds."""
     details = [f"{number:06}" + "x" * 1_200 for number in range(5_000)]
@@ -247,6 +250,7 @@ async def test_a_subscriber_that_hangs_is_repaired_when_it_is_back() -> None:
         assert (verdict.received, verdict.lost, verdict.missing) == (len(details), (), ())
 
 
+@pytest.mark.slow
 async def test_a_joiner_in_mid_flood_has_all_from_where_it_began() -> None:
     async with swarm_of(4) as (_, (a, b, c, d)), reading(b) as rb, reading(c):
         flood = asyncio.create_task(publish(a, range(6_000)))
@@ -303,6 +307,7 @@ async def test_a_spoke_without_gossip_receives_all_and_its_events_arrive_once() 
         assert all(reader.events.verdict.startswith(("complete", "repaired(")) for reader in (ra, rb, rp))
 
 
+@pytest.mark.slow
 async def test_a_publisher_that_changes_delivery_mode_loses_and_duplicates_nothing() -> None:
     async with swarm_of(3) as (_, (a, b, c)), reading(b) as rb, reading(c) as rc:
         for part, carrier in enumerate(("gossip", "stream", "auto", "stream", "auto")):
@@ -332,6 +337,7 @@ async def test_events_of_programs_that_share_a_key_all_arrive() -> None:
         assert sorted(reader.details) == [[number, turn] for number in range(6) for turn in range(10)]
 
 
+@pytest.mark.slow
 async def test_a_publisher_whose_key_an_idle_program_has_too_is_acknowledged_and_the_log_names_both(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -364,6 +370,7 @@ async def test_a_publisher_that_ends_another_subscription_stays_in_its_swarm() -
         assert author.gossip_counts()["events_out"] == before + 9
 
 
+@pytest.mark.slow
 async def test_a_spoke_that_wants_streams_only_stays_out_of_the_swarm() -> None:
     async with swarm_of(3) as (_, (a, b, c)), reading(b) as rb, reading(c, carrier="stream") as rc:
         await publish(a, range(200))
@@ -398,6 +405,7 @@ async def test_a_neighbour_that_is_gone_is_no_loss() -> None:
             await rl.expect(range(100, 600))
 
 
+@pytest.mark.slow
 async def test_cut_off_from_the_hub_and_back_it_misses_nothing() -> None:
     async with swarm_of(4) as (hub, (a, b, c, d)), reading(b) as rb, reading(c) as rc, reading(d) as rd:
         flood = asyncio.create_task(publish(a, range(4_000)))
@@ -412,6 +420,7 @@ async def test_cut_off_from_the_hub_and_back_it_misses_nothing() -> None:
             assert reader.events.verdicts[0].lost == ()
 
 
+@pytest.mark.slow
 async def test_events_that_the_hub_misses_in_the_swarm_are_resent_by_stream(monkeypatch: pytest.MonkeyPatch) -> None:
     """This happens if a publisher's clock is set back across a restart, so that its batches look stale to everybody."""
     monkeypatch.setattr("broker.spoke.topics.publisher.SWARM_ACK_TIMEOUT", 1.0)

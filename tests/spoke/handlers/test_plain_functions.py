@@ -28,6 +28,7 @@ async def test_concurrency_gives_that_many_threads_and_leaves_those_of_operation
         assert row(hub)["failed"] == 0
 
 
+@pytest.mark.slow
 async def test_a_blocking_job_outlasts_the_session_timeout():
     release, runs = threading.Event(), []
 

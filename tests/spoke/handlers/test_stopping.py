@@ -117,6 +117,7 @@ async def test_a_job_that_catches_the_spokes_cancellation_is_redelivered():
             assert [(event.detail, event.tries) for event in await take(events, 1)] == [(1, 0)]
 
 
+@pytest.mark.slow
 async def test_an_operation_times_out_as_usual_after_a_failed_task_group():
     async def slow(_input, _call):
         with suppress(ExceptionGroup):

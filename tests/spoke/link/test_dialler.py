@@ -83,6 +83,7 @@ async def test_a_slow_hub_may_answer_after_the_next_has_been_dialled(monkeypatch
     await link.close()
 
 
+@pytest.mark.slow
 async def test_a_long_dial_gets_through_a_slow_link_and_delays_no_other_dial():
     network = FakeNetwork()
     link = network.start(ONE, dial_timeout=0.05, backoff_first=0.001)
@@ -131,6 +132,7 @@ async def test_spokes_of_one_process_share_their_readings_of_the_network():
         await link.close()
 
 
+@pytest.mark.slow
 async def test_a_registration_lasts_while_it_advances(monkeypatch):
     monkeypatch.setattr("broker.spoke.link.link.REGISTER_TIMEOUT", 0.01)
     network = FakeNetwork()
@@ -145,6 +147,7 @@ async def test_a_registration_lasts_while_it_advances(monkeypatch):
     await link.close()
 
 
+@pytest.mark.slow
 async def test_only_the_default_timeout_starts_again_when_the_hub_answers():
     network = FakeNetwork()
     link = network.start(ONE)

@@ -21,6 +21,8 @@ from tests.faults.hub_process import hub_process
 from tests.faults.storm.proxy import UdpProxy
 from tests.rig import FAST, a_hub, serving, until
 
+pytestmark = pytest.mark.slow
+
 # Hubs and spokes use different IP families, so that hole punching finds no way around the proxy.
 IPV6, IPV4_ONLY = "[::1]:0", replace(FAST, bind="127.0.0.1:0")
 # The limit of `until` is shorter than the 30 s that a silent connection survives.

@@ -18,6 +18,8 @@ from tests.discovery.rig import address_of, port_of, sockets_of, ticket_at
 from tests.relay_server.rig import RelayRig, relay_only_ticket
 from tests.rig import FAST, TIMEOUT, a_hub, serving, spokes, until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def key(tmp_path):

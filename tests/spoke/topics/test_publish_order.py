@@ -124,6 +124,7 @@ async def test_a_refused_topic_does_not_hold_up_the_others(tmp_path, monkeypatch
         assert await numbers(hub) == list(range(9))
 
 
+@pytest.mark.slow
 async def test_a_topic_that_the_hub_never_answers_for_holds_up_the_others_only_until_a_deadline(monkeypatch, caplog):
     monkeypatch.setattr("broker.spoke.topics.stream.HEAD_TIMEOUT", 0.2)
     async with a_hub() as hub:

@@ -29,6 +29,7 @@ def numbers(events):
     return [event.seq for event in events]
 
 
+@pytest.mark.slow
 async def test_by_default_a_backlog_of_large_events_stays_at_the_hub(tmp_path):
     async with a_hub(data=tmp_path) as hub, spokes(hub.ticket, "one") as (spoke,):
         await publish(spoke, 170)
@@ -39,6 +40,7 @@ async def test_by_default_a_backlog_of_large_events_stays_at_the_hub(tmp_path):
             assert await events.settle(TIMEOUT) == "complete"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("carrier", ["stream", "gossip"])
 async def test_block_leaves_out_what_exceeds_the_limit_and_delivers_it_later(carrier):
     """The hub does not pause, because a second subscription to the topic keeps up."""
@@ -57,6 +59,7 @@ async def test_block_leaves_out_what_exceeds_the_limit_and_delivers_it_later(car
         assert numbers(await take(slow, 60)) == list(range(1, 61))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("carrier", ["stream", "gossip"])
 async def test_drop_oldest_keeps_the_newest_events_that_fit(carrier):
     async with (
@@ -99,6 +102,7 @@ async def test_an_event_larger_than_the_limit_is_delivered(policy):
         assert await events.settle(TIMEOUT) == "complete"
 
 
+@pytest.mark.slow
 async def test_a_slow_listener_pauses_the_hub():
     app, seen, go_on = Spoke("app", options=SMALL_QUEUE), [], asyncio.Event()
 

@@ -53,6 +53,7 @@ def test_a_run_ends_before_a_frame_that_is_not_clearly_the_next_event(third):
     assert ext.run_parts([b"", frame(1), frame(2), third, frame(4)], 1, 9, (T, A, E), 1)[0] == 2
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.text('"\\{}[],:é') | st.lists(st.none()), st.text('"\\},')), min_size=1, max_size=5))
 def test_a_run_decodes_to_the_same_events_as_its_frames(told):
     frames = [frame(seq, detail, id=id) for seq, (detail, id) in enumerate(told, 8)]

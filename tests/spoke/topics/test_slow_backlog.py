@@ -19,6 +19,8 @@ from broker.protocol.progress_timeout import ProgressTimeout
 from tests.faults.storm.proxy import Address, UdpProxy
 from tests.rig import FAST, TIMEOUT, a_hub, take, until
 
+pytestmark = pytest.mark.slow
+
 BYTES_PER_SECOND = 30_000
 DEVICE = replace(FAST, bind="127.0.0.1:0")
 SHORT = ProgressTimeout(1.5)

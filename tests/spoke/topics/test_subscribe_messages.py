@@ -35,6 +35,7 @@ async def test_the_hubs_max_block_applies_unless_the_program_gives_one(configure
         assert [one.max_block for one in hub.router.topics.subscriptions.match("a").values()] == [expected]
 
 
+@pytest.mark.slow
 async def test_a_subscription_with_too_many_patterns_fails_alone():
     async with a_hub() as hub, spokes(hub.ticket, "one") as (spoke,), spoke.subscribe("a") as other:
         with pytest.raises(TopicError, match="10000"):
@@ -45,6 +46,7 @@ async def test_a_subscription_with_too_many_patterns_fails_alone():
         assert not hub.router.topics.subscriptions.match(PATTERNS[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("max_block", [0, 60])
 async def test_a_stalled_subscriber_with_default_options_delays_flush_only_if_the_hub_allows_it(max_block):
     async def publish_and_flush():

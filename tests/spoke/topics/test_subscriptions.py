@@ -74,6 +74,7 @@ async def test_events_gossiped_before_the_hubs_reply_are_not_skipped() -> None:
     assert subscription.verdict == "complete"
 
 
+@pytest.mark.slow
 async def test_swarm_heads_before_the_hubs_reply_are_bounded() -> None:
     hub = FakeHub()
     subscription = hub.subscribe(replied=False)
@@ -84,6 +85,7 @@ async def test_swarm_heads_before_the_hubs_reply_are_bounded() -> None:
     assert subscription.verdicts[0].missing == ((1, 1),)
 
 
+@pytest.mark.slow
 async def test_a_loss_stays_in_the_verdict_after_its_sequence_is_parked() -> None:
     hub = FakeHub()
     subscription = hub.subscribe()

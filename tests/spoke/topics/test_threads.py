@@ -80,6 +80,7 @@ class Endless:
             self.cancelled.set()
 
 
+@pytest.mark.slow
 async def test_every_event_published_from_threads_arrives_in_each_threads_order():
     async with a_hub() as hub, spokes(hub.ticket, "pub", "sub") as (pub, sub), sub.subscribe("t") as events:
         await events.settle()

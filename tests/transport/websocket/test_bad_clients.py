@@ -200,6 +200,7 @@ async def test_a_forged_forwarded_header_does_not_evade_the_limit_per_address():
         assert await status(hub, "192.0.2.3", origin=f"http://{hub.http_address}") == 403
 
 
+@pytest.mark.slow
 async def test_many_clients_of_one_address_log_in_together(hub):
     async with AsyncExitStack() as stack:
         clients = await asyncio.gather(*(stack.enter_async_context(dial(hub)) for _ in range(300)))
@@ -260,6 +261,7 @@ async def test_a_client_stays_connected_only_while_it_answers_pings(hub):
         await until(lambda: MetricValues(hub)("disconnects_total", reason="path_lost") == 1)
 
 
+@pytest.mark.slow
 async def test_a_client_that_stops_reading_has_a_bounded_queue_and_later_gets_every_event(hub):
     async with dial(hub) as client, spokes(hub.ticket, "author") as (publisher,):
         await log_in(client)

@@ -38,6 +38,7 @@ async def names(where, **options):
         return [row["name"] for row in await spoke.call("hub.spokes")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("here", "there"), [("url", "ticket"), ("ticket", "url"), ("url", "url")])
 async def test_calls_streams_events_and_datagrams_cross_the_transports(here, there):
     async with (
