@@ -16,6 +16,7 @@ use tokio::sync::Notify;
 use crate::net::flight::Flight;
 use crate::net::paths;
 use crate::net::quic::Profile;
+use crate::net::turns::Refusals;
 use crate::runtime::counters::{Counter, Counters};
 use crate::runtime::inbox::InboxShare;
 use crate::runtime::writers::{self, Writer};
@@ -83,6 +84,8 @@ pub struct Link {
     pub congestion: AtomicU64,
     /// The send window and the progress of the stream.
     pub flight: Arc<Flight>,
+    /// The state of the writer's wait for a turn.
+    pub refusals: Refusals,
     outbox: Mutex<Outbox>,
     written: Notify,
     dirty: AtomicBool,
@@ -140,6 +143,7 @@ impl Link {
             frames_out: Counter::default(),
             congestion: AtomicU64::new(0),
             flight: Arc::default(),
+            refusals: Refusals::default(),
             outbox: Mutex::new(Outbox::new(bounds.calls, bounds.topics)),
             written: Notify::new(),
             dirty: AtomicBool::new(false),

@@ -18,3 +18,4 @@ pub mod router;
 pub mod sockets;
 pub mod stats;
 pub mod stream;
+pub mod turns;

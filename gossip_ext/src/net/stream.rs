@@ -13,6 +13,7 @@ use tokio::time::Instant;
 
 use crate::net::connection::Link;
 use crate::net::core::Core;
+use crate::net::turns;
 use crate::runtime::inbox::{FRAME_COST, Item};
 use crate::wire::close::{self, Close, CloseInfo};
 use crate::wire::frame::Decoder;
@@ -251,7 +252,10 @@ async fn write(core: Arc<Core>, link: Arc<Link>, mut send: SendStream) {
             let permit = if closing {
                 Permit::Write(usize::MAX)
             } else {
-                flight.permit(&link.quic, flight.now(), events)
+                match flight.permit(&link.quic, flight.now(), events) {
+                    Permit::Write(_) if turns::must_wait(&link, events) => Permit::Full,
+                    permit => permit,
+                }
             };
             let Permit::Write(bytes) = permit else {
                 let limit = flight.hold_limit();

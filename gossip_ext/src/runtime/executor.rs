@@ -24,6 +24,10 @@ use crate::runtime::signal;
 use crate::runtime::spin;
 use crate::runtime::writers;
 
+/// The scheduler passes that `drive` adds while bursts are being sent. With fewer, turns gained nothing
+/// (docs/decisions/0044).
+const EXTRA_PASSES: usize = 2;
+
 /// The runtime and its process-wide state.
 #[derive(Default)]
 struct State {
@@ -33,6 +37,7 @@ struct State {
     /// edge-triggered so that an inbox that nobody drains cannot turn `drive` into a busy loop.
     inbox_ready: AtomicBool,
     arrived: Notify,
+    sending_bursts: AtomicBool,
     /// The descriptor that `drive` was asked to keep. Registering it for each wait would cost two system calls.
     retained_watch: Mutex<Option<Watch>>,
 }
@@ -59,6 +64,11 @@ pub fn runtime() -> Result<&'static Runtime> {
 pub fn notify_inbox_ready() {
     STATE.inbox_ready.store(true, Ordering::Release);
     STATE.arrived.notify_waiters();
+}
+
+/// Records whether connections are taking turns to send bursts.
+pub fn set_sending_bursts(sending: bool) {
+    STATE.sending_bursts.store(sending, Ordering::Relaxed);
 }
 
 /// Returns tokio's statistics for the runtime, which all endpoints share.
@@ -121,6 +131,11 @@ pub async fn run_turn(fd: RawFd, timeout: Option<Duration>, keep: bool) -> Resul
     };
     is_readable(&watch); // clears stale readiness, so that data the program has already read does not end this wait
     wait(&watch, timeout).await?;
+    for _ in 0..EXTRA_PASSES {
+        if STATE.sending_bursts.load(Ordering::Relaxed) {
+            tokio::task::yield_now().await;
+        }
+    }
     let readable = is_readable(&watch);
     if keep {
         // Registering an epoll instance makes the kernel walk all its descriptors: 0.1 ms per 1,000 sockets.
