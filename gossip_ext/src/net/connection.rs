@@ -3,7 +3,7 @@
 use std::future::Future;
 use std::net::SocketAddr;
 use std::pin::pin;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -16,7 +16,6 @@ use tokio::sync::Notify;
 use crate::net::flight::Flight;
 use crate::net::paths;
 use crate::net::quic::Profile;
-use crate::net::turns::Refusals;
 use crate::runtime::counters::{Counter, Counters};
 use crate::runtime::inbox::InboxShare;
 use crate::runtime::writers::{self, Writer};
@@ -84,8 +83,8 @@ pub struct Link {
     pub congestion: AtomicU64,
     /// The send window and the progress of the stream.
     pub flight: Arc<Flight>,
-    /// The state of the writer's wait for a turn.
-    pub refusals: Refusals,
+    /// How often the writer has been told to wait for a turn; 0 unless it is in the queue (`turns.rs`).
+    pub refusals: AtomicU8,
     outbox: Mutex<Outbox>,
     written: Notify,
     dirty: AtomicBool,
@@ -143,7 +142,7 @@ impl Link {
             frames_out: Counter::default(),
             congestion: AtomicU64::new(0),
             flight: Arc::default(),
-            refusals: Refusals::default(),
+            refusals: AtomicU8::new(0),
             outbox: Mutex::new(Outbox::new(bounds.calls, bounds.topics)),
             written: Notify::new(),
             dirty: AtomicBool::new(false),

@@ -5,7 +5,7 @@
 //! stopped sending, for whatever reason. Nothing waits for a peer or a timer (docs/decisions/0044).
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 
@@ -21,15 +21,11 @@ const MIN_BURST_BYTES: usize = 28 * 1024;
 const MAX_TURN_PACKETS: u64 = 750;
 
 /// How often a writer is told to wait before it sends out of turn. It asks whenever it gets more data, so bursts do not
-/// starve while small writes or Python keep the thread busy.
+/// starve while small writes or Python keep the thread busy. A connection also has this count during its turn.
 const MAX_REFUSALS: u8 = 8;
 
 /// The connection whose turn it is, followed by those that wait. Each is listed at most once.
 static QUEUE: PerProcess<Mutex<VecDeque<Arc<Link>>>> = PerProcess::new(Mutex::default);
-
-/// How often a connection has been told to wait: 0 unless it is in the queue, and `MAX_REFUSALS` during its turn.
-#[derive(Debug, Default)]
-pub struct Refusals(AtomicU8);
 
 fn queue() -> MutexGuard<'static, VecDeque<Arc<Link>>> {
     QUEUE.lock().unwrap_or_else(PoisonError::into_inner)
@@ -37,7 +33,7 @@ fn queue() -> MutexGuard<'static, VecDeque<Arc<Link>>> {
 
 /// Returns whether a writer must hold back this many bytes of events. If so, it is woken when its turn begins.
 pub fn must_wait(link: &Arc<Link>, bytes: usize) -> bool {
-    let Refusals(refusals) = &link.refusals;
+    let refusals = &link.refusals;
     if bytes < MIN_BURST_BYTES || refusals.load(Ordering::Relaxed) == MAX_REFUSALS {
         return false;
     }
@@ -58,14 +54,14 @@ pub fn must_wait(link: &Arc<Link>, bytes: usize) -> bool {
 async fn give_turns(mut link: Arc<Link>) {
     loop {
         wait_while_sending(&link).await;
-        link.refusals.0.store(0, Ordering::Relaxed);
+        link.refusals.store(0, Ordering::Relaxed);
         queue().pop_front();
         let Some(next) = queue().front().cloned() else {
             executor::set_sending_bursts(false);
             return;
         };
         link = next;
-        link.refusals.0.store(MAX_REFUSALS, Ordering::Relaxed);
+        link.refusals.store(MAX_REFUSALS, Ordering::Relaxed);
         link.wake_writer();
         run_ready_tasks().await; // the writer, which wakes QUIC's driver
     }
