@@ -17,6 +17,7 @@ from broker.hub.store import shared_store
 from broker.hub.store.redis_scripts import LEASE_KEY
 from broker.protocol.ticket import Ticket
 from broker.protocol.topics.sequence_table import EVICTION_BATCH, MAX_CURRENT_SEQUENCES, MAX_IDLE_SEQUENCES
+from broker.protocol.wire import CloseCode
 from broker.redis import lease
 from tests.hub.store.contract import ANN, BOB, EPOCH
 from tests.redis.logs import appending, commit_elsewhere, event
@@ -198,6 +199,21 @@ async def test_without_redis_events_still_cross_and_settle_says_pending(three, s
         server.start()
         await near.flush(TIMEOUT)
         assert await events.settle(TIMEOUT) in EXACT
+
+
+async def test_a_new_subscription_that_reconnects_while_it_settles_stays_exact(three, server):
+    hubs, (near, far, _) = three
+    await near.publish("t", 0, confirm=True)
+    await until(lambda: "t" in hubs[1].router.topics.by_name)
+    server.kill()
+    async with far.subscribe("t", since="start") as events:
+        settling = asyncio.ensure_future(events.settle(3 * TIMEOUT))
+        await until(lambda: events.verdicts)  # the hub has answered the subscribe request, but not the one to settle
+        sessions = hubs[1].router.sessions
+        sessions.close(next(one.peer for one in sessions.values() if not one.is_hub), CloseCode.NORMAL, "")
+        await until(lambda: far.counts()["connects"] > 1)
+        server.start()
+        assert (details(await take(events, 1)), (await settling).partition("(")[0] in EXACT) == ([0], True)
 
 
 async def test_forwarded_events_that_their_hub_never_appends_are_adopted(three, monkeypatch):

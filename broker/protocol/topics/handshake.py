@@ -67,7 +67,7 @@ T = TypeVar("T")
 
 
 class Phase(Enum):
-    """How much the hub has confirmed about where a subscription starts. A reconnect does not change the phase.
+    """How much the hub has confirmed about where a subscription starts. A reconnect never takes it back.
 
     The transitions are ``UNCONFIRMED -> PARTLY_CONFIRMED -> CONFIRMED``, where the middle step may be skipped, and
     ``UNCONFIRMED -> ASSUMED -> CONFIRMED``.
@@ -263,6 +263,10 @@ class Handshake(Generic[T]):
 
     def on_connected(self) -> None:
         """Forget the subscribe requests of the previous connection, which the hub will never answer."""
+        if self._lowest_reply and not (self.watermarks or self.unconfirmed_patterns):
+            # Every pattern has its start, and only a later request, such as one to settle, was open.
+            self.phase = CONFIRMED
+            self._adopt(self._lowest_reply)
         self.open_requests.clear()
         self.unlisted.clear()
         self.unconfirmed_patterns.clear()

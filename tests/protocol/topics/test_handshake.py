@@ -74,6 +74,17 @@ def test_a_first_request_that_was_never_answered_is_repeated_unchanged(since: Si
     assert (handshake.phase, handshake.subscribe_position()) == (Phase.UNCONFIRMED, (since, False))
 
 
+@pytest.mark.parametrize(("second", "watermarks"), [("a", {HUB: ("first", 3)}), ("b", {})])
+def test_a_reconnect_between_two_replies_resumes_from_the_first_if_that_covered_all_patterns(second, watermarks):
+    handshake, _ = create(*{"a", second})
+    handshake.open_request("1", ["a"])
+    handshake.open_request("2", [second])
+    reply(handshake, "1", 3)
+    handshake.on_connected()
+    handshake.on_resubscribe(0.0, reconnected=True)
+    assert handshake.subscribe_position() == ({WATERMARKS_KEY: watermarks}, True)
+
+
 def test_after_a_reconnect_the_verdict_is_pending_until_the_missed_events_have_arrived() -> None:
     handshake, sequences = confirmed()
     assert handshake.status(connected=False, paused=False) == "pending"
