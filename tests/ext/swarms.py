@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
 
 from broker import _gossip_ext as ext
 from broker.protocol.gossip.references import Frame
-from tests.ext.pair import Node, hub, wait_until
+from tests.ext.pair import TIMEOUT, Node, hub, wait_until
 
 MESSAGE_BYTES = 4096
 EPOCH = f"{7:016x}"
@@ -94,3 +94,12 @@ def wait_for_neighbour(node: Node, swarm: ext.Swarm, peer: str, up: bool, timeou
         item = node.wait(ext.NEIGHBOUR, conn=swarm.id, timeout=timeout)
         if item[2:] == (peer, up):
             return
+
+
+def dial_until(swarm: ext.Swarm, peer: str, condition: Callable[[], object]) -> None:
+    """Ask to join a peer until a condition holds. A request is lost if it meets a connection that is being closed."""
+    for _ in range(int(TIMEOUT)):
+        swarm.join_peers([peer])
+        with suppress(AssertionError):
+            return wait_until(condition, 1.0)
+    raise AssertionError(f"the condition did not become true; the neighbours are {swarm.neighbours()}")

@@ -26,6 +26,7 @@ from tests.ext.swarms import (
     ID,
     MESSAGE_BYTES,
     TOPIC,
+    dial_until,
     event,
     events,
     introduce_peers,
@@ -60,8 +61,7 @@ def test_an_unlisted_peer_is_refused_in_the_handshake_and_counted() -> None:
         at_a, at_b = a.endpoint.join(TOPIC, ID, []), b.endpoint.join(TOPIC, ID, [a.node_id])
         wait_until(lambda: a.endpoint.counters()["refused_not_admitted"] == 1)
         a.endpoint.admit_peers([b.node_id])
-        at_b.join_peers([a.node_id])
-        wait_for_neighbour(a, at_a, b.node_id, up=True)
+        dial_until(at_b, a.node_id, at_a.neighbours)
         assert a.endpoint.counters()["refused_banned"] == 0
 
 
@@ -71,15 +71,13 @@ def test_a_removed_peer_is_disconnected_and_stays_out() -> None:
         wait_until(lambda: all(len(swarm.neighbours()) == 2 for swarm in swarms))
         for _ in range(3):
             a.endpoint.admit_peers([b.node_id])
-            at_b.join_peers([a.node_id])
-            wait_until(lambda: b.node_id in at_a.neighbours() and a.node_id in at_b.neighbours())
+            dial_until(at_b, a.node_id, lambda: b.node_id in at_a.neighbours() and a.node_id in at_b.neighbours())
             a.endpoint.admit_peers([], [b.node_id])
             wait_for_neighbour(a, at_a, b.node_id, up=False)
             wait_for_neighbour(b, at_b, a.node_id, up=False)
         assert at_a.neighbours() == [c.node_id]
         assert a.endpoint.counters()["gossip_cut"] >= 1
-        at_b.join_peers([a.node_id])
-        wait_until(lambda: a.endpoint.counters()["refused_not_admitted"] >= 1)
+        dial_until(at_b, a.node_id, lambda: a.endpoint.counters()["refused_not_admitted"] >= 1)
         at_a.join_peers([b.node_id])  # it does not dial an unlisted peer either
         wait_until(lambda: a.endpoint.counters()["gossip_dials_failed"] >= 1)
         assert b.node_id not in at_a.neighbours()
@@ -103,11 +101,9 @@ def test_a_denied_peer_loses_its_gossip_connections_and_is_refused_as_banned() -
         a.endpoint.admit(open=True, allow=[], deny=[b.node_id])
         wait_for_neighbour(a, at_a, b.node_id, up=False)
         wait_for_neighbour(b, at_b, a.node_id, up=False)
-        at_b.join_peers([a.node_id])
-        wait_until(lambda: a.endpoint.counters()["refused_banned"] >= 1)
+        dial_until(at_b, a.node_id, lambda: a.endpoint.counters()["refused_banned"] >= 1)
         a.endpoint.admit(open=True, allow=[], deny=[])
-        at_b.join_peers([a.node_id])
-        wait_for_neighbour(a, at_a, b.node_id, up=True)
+        dial_until(at_b, a.node_id, at_a.neighbours)
 
 
 def test_peers_may_gossip_with_a_spoke_that_admits_nobody_else() -> None:
@@ -219,8 +215,7 @@ def test_a_partitioned_swarm_is_reunited_by_join_peers() -> None:
         wait_for_neighbour(a, at_a, middle.node_id, up=False)
         wait_for_neighbour(b, at_b, middle.node_id, up=False)
         introduce_peers([a, b])
-        at_a.join_peers([b.node_id])
-        wait_for_neighbour(a, at_a, b.node_id, up=True)
+        dial_until(at_a, b.node_id, lambda: at_a.neighbours() and at_b.neighbours())
         assert at_b.publish(EPOCH, 1, [event(b.node_id, 1)])
         assert receive_events(a, at_a, 1) == {1: event(b.node_id, 1)}
 

@@ -17,6 +17,7 @@ from tests.ext.swarms import (
     EPOCH,
     ID,
     TOPIC,
+    dial_until,
     event,
     events,
     join,
@@ -296,11 +297,10 @@ def test_another_topic_on_the_same_id_is_counted_and_its_sender_blocked() -> Non
         wait_for_neighbour(b, at_b, a.node_id, up=False)
         assert ext.BATCH not in b.kinds()
         assert b.endpoint.counters()["gossip_cut"] == 1
-        at_a.join_peers([b.node_id])
-        wait_until(lambda: b.endpoint.counters()["refused_banned"] >= 1)
+        dial_until(at_a, b.node_id, lambda: b.endpoint.counters()["refused_banned"] >= 1)
         at_b.leave()  # this also unblocks the neighbour
         again = b.endpoint.join("orders.other", ID, [a.node_id])
-        wait_for_neighbour(b, again, a.node_id, up=True)
+        dial_until(again, a.node_id, again.neighbours)
 
 
 def test_malformed_arguments_say_what_is_wrong() -> None:
