@@ -10,7 +10,7 @@ import pytest
 from broker import _gossip_ext as ext
 from broker import connect, keys
 from broker.protocol.ticket import Ticket
-from tests.cli.processes import Running, cli, rows
+from tests.cli.processes import Running, broker, cli, rows
 from tests.relay_server.rig import RelayRig, relay_only_ticket
 
 pytestmark = pytest.mark.slow
@@ -25,8 +25,8 @@ def hub(tmp_path):
         yield hub
 
 
-def _doctor(status, *args):
-    done = cli("doctor", *args, "--json")
+def _doctor(status, *args, run=cli):
+    done = run("doctor", *args, "--json")
     assert done.returncode == status, done.stdout + done.stderr
     return {row["check"]: row for row in rows(done.stdout)}
 
@@ -66,7 +66,7 @@ async def test_it_reports_a_key_in_use_and_leaves_its_program_connected(tmp_path
         connect(relay_only_ticket(hub), secret=secret, options=rig.relay_only_options) as service,
     ):
         options = ("--key", key, "--relay-ca", rig.ca, "--connect-timeout", 5)
-        doctor = asyncio.create_task(asyncio.to_thread(_doctor, 0, hub.ticket, *options))
+        doctor = asyncio.create_task(asyncio.to_thread(_doctor, 0, hub.ticket, *options, run=broker))
         while not doctor.done():
             await service.call("hub.topics", timeout=5)
             await asyncio.wait([doctor], timeout=0.1)
