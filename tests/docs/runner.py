@@ -55,7 +55,7 @@ def run(document: str, markdown: str, directory: Path, *, makefile: str = "", ti
             stderr=subprocess.STDOUT,
             cwd=directory,
             env=_environment(directory),
-            start_new_session=True,
+            process_group=0,
         )
         try:
             outcome = f"ended with {shell.wait(timeout)}"

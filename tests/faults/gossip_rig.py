@@ -62,7 +62,7 @@ class Program:
         with stdin_file.open("rb") as file, self.out.open("wb") as stdout, self._err.open("wb") as stderr:
             stdin = subprocess.PIPE if input is None else file
             self.process = subprocess.Popen(
-                command, stdin=stdin, stdout=stdout, stderr=stderr, env=environment(**env), start_new_session=True
+                command, stdin=stdin, stdout=stdout, stderr=stderr, env=environment(**env), process_group=0
             )
 
     @property

@@ -87,8 +87,9 @@ def test_simultaneous_runs_fail_for_a_missed_expectation_and_for_late_events(sta
 
 
 def test_events_that_leave_the_hubs_ring_are_lost(start):
+    """The ring holds 64 of the 100 events, and the uplink carries one a second, so a slow publisher overruns it too."""
     run = start(
-        f"--nodes 1 --size {MAX_SIZE} --rate 200 --duration 0.5s --hub-uplink 20mbit --delay 0 --wait 10s "
+        f"--nodes 1 --size {MAX_SIZE} --rate 200 --duration 0.5s --hub-uplink 8mbit --delay 0 --wait 40s "
         "--carrier stream --json"
     )
     [row] = run.row()["results"]
