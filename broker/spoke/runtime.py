@@ -333,6 +333,7 @@ class SpokeRuntime:
                 self.link, self.calls, self.publisher, self.datagrams, self._call_drain, timeout
             )
         finally:
+            self.controls = dict(self.link.controls)  # a late message must not revive a closed component
             for component in self.components:
                 component.close()
             if not flushed:

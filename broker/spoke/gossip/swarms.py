@@ -612,8 +612,7 @@ class SpokeSwarms(Component):
 
     def _tick(self) -> None:
         now = self._clock.monotonic()
-        # Without an endpoint the spoke is closed; a last message from the hub may still have set this timer.
-        for entry in list(self._topics.values()) if self._link.endpoint is not None else []:
+        for entry in list(self._topics.values()):
             if entry.heads.tick(now):
                 self._send_head(entry)
             if (due := entry.report_due) is not None and due <= now:

@@ -163,15 +163,3 @@ def capture_repair_responses(
 def exhaust_repair_rate(spoke: Spoke) -> None:
     """Put the spoke 1,000 bytes over its rate limit for repair responses."""
     spoke._repairs._tokens = -1_000.0
-
-
-async def timer_is_set_after_a_tick_on_close(spoke: Spoke) -> bool:
-    """Close a spoke, fire its swarm timer with every topic due, and return whether the timer was set again."""
-    swarms = spoke._swarms
-    topics = dict(swarms._topics)
-    await spoke.close()
-    swarms._topics.update(topics)
-    for entry in topics.values():
-        entry.membership.next_due = lambda: 0.0  # type: ignore[method-assign]
-    swarms._tick()
-    return swarms._alarm._timer is not None

@@ -16,6 +16,7 @@ from broker.config import GossipConfig
 from broker.errors import TopicError
 from broker.events import Event
 from broker.protocol.ticket import Ticket
+from broker.spoke.gossip.swarms import SpokeSwarms
 from broker.spoke.topics.publisher import SWARM_ACK_TIMEOUT
 from tests.hub.gossip.rig import GossipPeer
 from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, cut, spokes, until
@@ -32,7 +33,6 @@ from tests.spoke.gossip.rig import (
     stop_receiving,
     swarm_of,
     swarms_of,
-    timer_is_set_after_a_tick_on_close,
 )
 
 pytestmark = pytest.mark.timeout(120)
@@ -61,10 +61,21 @@ async def test_all_of_a_flood_arrives_everywhere_and_not_by_the_hub() -> None:
         assert all(spoke.carrier(TOPIC) == "gossip" for spoke in five)
 
 
-async def test_a_timer_that_a_hub_set_in_the_last_moment_finds_a_closed_spoke() -> None:
-    async with swarm_of(2) as (_, (one, two)), reading(one), reading(two):
-        await until(lambda: one.gossip_counts().get("neighbours"))
-        assert not await timer_is_set_after_a_tick_on_close(one)
+async def test_an_invitation_that_arrives_while_a_spoke_closes_is_ignored(monkeypatch) -> None:
+    seen, handle = [], SpokeSwarms.on_invitation
+    monkeypatch.setattr(SpokeSwarms, "on_invitation", lambda self, detail: seen.append(detail) or handle(self, detail))
+    async with swarm_of(1) as (_, (one,)), reading(one):
+        await until(lambda: seen)
+        link, close, late = link_of(one), link_of(one).close, seen[0] | {"topic": "late"}
+
+        async def close_after_an_invitation():
+            link.frames(link._conn, [orjson.dumps({"type": "topic.swarm", "detail": late})])
+            await close()
+
+        with monkeypatch.context() as patch:
+            patch.setattr(link, "close", close_after_an_invitation)
+            await one.close()
+        assert late not in seen
 
 
 async def test_its_own_events_reach_a_publisher_that_subscribes() -> None:
