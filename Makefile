@@ -149,11 +149,15 @@ test-slow: setup  ## Run the tests that take a second or more
 
 .PHONY: test-system
 test-system: setup system-packages $(DOCS_STAMP) $(WHEELS_STAMP)  ## Run the tests that need Debian packages, Docker, namespaces or a browser
-	$(PYTEST) -m system -n $(AT_ONCE) --dist loadscope --max-worker-restart 0 $(ARGS)
+	$(PYTEST) -m 'system and not alone' -n $(AT_ONCE) --dist loadscope --max-worker-restart 0 $(ARGS)
+
+.PHONY: test-alone
+test-alone: setup system-packages  ## Run the system tests that need the processors to themselves, such as the Compose testbed
+	$(PYTEST) -m alone $(ARGS)
 
 .PHONY: test-all
 test-all:  ## Run the quick, the slow and the system tests, even if some fail
-	$(MAKE) --jobs=1 --keep-going test test-slow test-system
+	$(MAKE) --jobs=1 --keep-going test test-slow test-system test-alone
 
 .PHONY: budget
 budget: setup  ## Check the work for each event against benchmarks/budget.json (record a new budget: ARGS=--save)

@@ -106,13 +106,8 @@ def _restore_logging() -> Generator[None]:
     logging.captureWarnings(False)
 
 
-FIRST_FOLDERS = ("tests/testbed", "tests/nat", "tests/redis", "tests/targets", "tests/faults")
-"""The folders whose system tests start first, in this order. The whole run waits for the first two.
-
-The floods and storms of tests/faults must be over before test_testbed.py, which comes last in its folder, starts its
-containers. Linux gives all Docker containers together as much processor time as one busy session, and those tests
-start many sessions. Starved hubs then miss their scrapes, and starved nodes leave their hub.
-"""
+FIRST_FOLDERS = ("tests/redis", "tests/nat", "tests/wan", "tests/testbed", "tests/faults", "tests/browser")
+"""The folders whose system tests take longest, and so start first."""
 
 
 class ByFolder(LoadScopeScheduling):

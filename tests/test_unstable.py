@@ -147,7 +147,7 @@ MAKEFILE = f"""
 .PHONY: test test-slow test-system
 test test-slow test-system:
 	{sys.executable} -m pytest $@ $(ARGS)
-prepare lint-text lint-rust lint-python budget:
+prepare test-alone lint-text lint-rust lint-python budget:
 	@echo $@ says {{0}}
 	@{{0}}
 """
@@ -177,13 +177,13 @@ def test_ci_ends_with_its_times_and_the_names_of_unstable_tests(outcomes: Path) 
 def test_ci_runs_every_target_and_never_reruns_a_quick_test(outcomes: Path) -> None:
     run = ci(outcomes.parent, others="false", test=FAILS_ONCE, test_slow=FAILS_ALWAYS, test_system=FAILS_ONCE)
     assert run.returncode == 1
-    for target in ("lint-text", "lint-rust", "lint-python", "budget"):
+    for target in ("test-alone", "lint-text", "lint-rust", "lint-python", "budget"):
         assert f"{target} says false" in run.stdout
     *_, quick, slow, unstable, targets = run.stdout.splitlines()
     assert quick.startswith("FAILED test/test_test.py::test_fails_once")
     assert slow.startswith("failed: test-slow/test_test_slow.py::test_fails_always: AssertionError: run 1")
     assert unstable == "unstable: test-system/test_test_system.py::test_fails_once: AssertionError: the first time"
-    assert targets == "failed: test lint-text/lint-rust test-slow lint-python/budget"
+    assert targets == "failed: test lint-text/lint-rust test-slow test-alone lint-python/budget"
 
 
 def test_the_option_as_two_arguments_is_a_usage_error(

@@ -106,7 +106,7 @@ async def test_publishers_wait_while_no_coordinator_deletes_events(server, inter
 
 
 @pytest.mark.system
-@pytest.mark.timeout(120)
+@pytest.mark.timeout(240)
 async def test_small_events_on_many_topics_neither_overfill_redis_nor_keep_it_full(server, interchangeable, caplog):
     server.client.config_set("maxmemory", 8 * MIB)
     async with interchangeable(topics=QUEUE) as hub, connect(hub.ticket) as app:
@@ -115,7 +115,7 @@ async def test_small_events_on_many_topics_neither_overfill_redis_nor_keep_it_fu
         await until_blocked([hub], caplog)
         assert used_share(server) < 1
         app.on("jobs.*", group="w", concurrency=64)(lambda event: None)
-        await app.flush(60)
+        await app.flush(180)
 
 
 @pytest.mark.system

@@ -64,6 +64,7 @@ async def test_a_sentinel_takes_a_user_name_and_its_refusals_are_reported(tmp_pa
             assert not any(secret in str(caught.value) for secret in (PASSWORD, "mistaken"))
 
 
+@pytest.mark.alone
 async def test_a_command_may_take_longer_than_the_timeout_while_it_makes_progress(server, monkeypatch):
     monkeypatch.setattr("broker.redis.server.REPLY_TIMEOUT", 2.0)
     value = bytes(range(256)) * 200_000

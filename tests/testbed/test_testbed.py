@@ -22,7 +22,7 @@ from grafana.boards import BOARDS, fill
 from grafana.draw import dashboard
 from tests.testbed.testbed import ROOT, Testbed, fresh_wheel, run, until
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.system, pytest.mark.alone, pytest.mark.timeout(1200)]
 
 CHAOS_TIMEOUT = 300.0
 """Seconds for three scenarios. Each may take RECOVERY_TIMEOUT (broker/lab/chaos.py) three times."""

@@ -114,6 +114,7 @@ async def test_auto_goes_back_to_streams_when_the_subscribers_cannot_forward_fas
     assert set((await fleet.carriers(TOPIC)).values()) == {"stream"}
 
 
+@pytest.mark.alone
 async def test_auto_stays_on_a_slow_swarm_when_the_hubs_uplink_is_slower_still(lab):
     hosts = spoke_hosts(20)
     lab.wan.configure(HUB, up_mbit=10)

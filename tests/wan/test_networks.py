@@ -22,6 +22,7 @@ async def test_the_line_of_a_shop_with_six_devices_carries_about_one_copy(tmp_pa
     assert shops["copies_up"] <= 1
 
 
+@pytest.mark.alone
 async def test_24_homes_without_a_relay_get_most_copies_from_each_other(tmp_path):
     (homes,) = await run(tmp_path, "homes")
     assert 1 <= homes["hub_copies"] <= 8
