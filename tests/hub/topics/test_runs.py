@@ -2,6 +2,7 @@
 
 import pytest
 
+from broker.hub.access.limits import NodeLimits
 from broker.protocol.codec import encode
 from broker.protocol.topics.tracker import MAX_SEQ
 from tests.hub.stepped import event, stepped_hub
@@ -41,8 +42,10 @@ BURSTS = {
 
 
 @pytest.mark.parametrize("name", BURSTS)
-def test_a_burst_has_the_same_outcome_as_its_frames_one_by_one(tmp_path, name):
+def test_a_burst_has_the_same_outcome_as_its_frames_one_by_one(tmp_path, monkeypatch, name):
     def outcome(file, reads):
+        charged = []
+        monkeypatch.setattr(NodeLimits, "on_published", lambda self, session, count: charged.append(count))
         with stepped_hub(tmp_path / file, topics={"retention": {"volatile": False}}) as hub:
             assert (hub.connect("topic.acks"), hub.connect()) == (PUBLISHER, SUBSCRIBER)
             hub.send(SUBSCRIBER, encode("__subscribe", {"topics": ["*"]}))
@@ -52,6 +55,7 @@ def test_a_burst_has_the_same_outcome_as_its_frames_one_by_one(tmp_path, name):
             hub.router.batch_done(1)
             hub.advance(0.1)
             assert sum(one.meta is not None for one in hub.received(SUBSCRIBER)) >= 9
-            return hub.received(SUBSCRIBER), hub.received(PUBLISHER), hub.endpoint.ended
+            limits = hub.endpoint.ended or (sum(charged), [one.credit for one in hub.router.topics.by_name.values()])
+            return hub.received(SUBSCRIBER), hub.received(PUBLISHER), limits
 
     assert outcome("together.db", [BURSTS[name]]) == outcome("apart.db", [[frame] for frame in BURSTS[name]])
