@@ -106,6 +106,9 @@ class Injection:
             await asyncio.sleep(0.5)
 
         async def delete() -> bool:
+            for store in cluster.stores:  # Sentinel cannot demote a former primary while that is full
+                with suppress(RedisError):
+                    await store.client.delete(*FOREIGN_KEYS)
             return not await cluster.primary.client.delete(*FOREIGN_KEYS) and await cluster.is_whole()
 
         await poll(delete)
