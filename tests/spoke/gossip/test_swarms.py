@@ -69,7 +69,7 @@ async def test_an_invitation_that_arrives_while_a_spoke_closes_is_ignored(monkey
         link, close, late = link_of(one), link_of(one).close, seen[0] | {"topic": "late"}
 
         async def close_after_an_invitation():
-            link.frames(link._conn, [orjson.dumps({"type": "topic.swarm", "detail": late})])
+            link.frames(link.conn, [orjson.dumps({"type": "topic.swarm", "detail": late})])
             await close()
 
         with monkeypatch.context() as patch:
