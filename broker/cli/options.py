@@ -20,7 +20,7 @@ from broker import keys
 from broker.cli.default_ticket import with_default_ticket
 from broker.cli.logs import LogFormat, LogLevel, start_logging
 from broker.cli.output import LineWriter, note
-from broker.discovery.ticket_file import is_ticket_pending, read_ticket
+from broker.discovery.ticket_file import read_ticket
 from broker.errors import TicketError, UsageError
 from broker.protocol.connect_timeout import CONNECT_TIMEOUT
 from broker.protocol.ticket import Ticket
@@ -318,19 +318,13 @@ def _is_invite(ticket: str) -> bool:
 
 
 def check_invite_has_key(ticket: str, key: Path | None) -> str:
-    """Return ``ticket`` unchanged, after checking that it is not a single-use invite that is about to be spent on a
-    temporary identity.
-
-    Without ``key`` an invite raises UsageError on a terminal, and prints a warning otherwise.
-    """
-    # A ticket file that does not exist yet is a starting hub's, and not an invite.
-    if not is_ticket_pending(ticket) and key is None and Ticket.read(read_ticket(ticket)).secret is not None:
-        what = (
-            "this ticket is an invite: it admits one identity, once; without --key that is lost when this command ends"
+    """Return ``ticket`` unchanged. Raise UsageError if it is an invite that a user at a terminal is about to spend on a
+    temporary identity; elsewhere the spoke only warns."""
+    if key is None and sys.stderr.isatty() and _is_invite(ticket):
+        raise UsageError(
+            "this ticket is an invite, and without --key the identity that it admits is lost when this command ends\n"
+            "give --key me.key each time; the first run creates that file"
         )
-        if sys.stderr.isatty():
-            raise UsageError(f"{what}\ngive --key me.key each time; the first run creates that file")
-        note(what)
     return ticket
 
 

@@ -47,7 +47,8 @@ def test_an_invite_is_spent_once_also_after_the_hub_was_killed(start: Start, tmp
     done = cli("ls", spent)
     assert (done.returncode, "spent, expired or not of this hub" in done.stderr) == (3, True), done.stderr
     assert cli("ls", hub.ticket, "--key", key).returncode == 0
-    assert cli("ls", unspent).returncode == 0
+    done = cli("ls", unspent)
+    assert (done.returncode, done.stderr.count("this ticket is an invite")) == (0, 1), done.stderr
     assert cli("ls", unspent).returncode == 3
 
 

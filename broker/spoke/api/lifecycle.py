@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import os
 from functools import partial
@@ -23,6 +24,8 @@ from broker.spoke.options import SpokeOptions
 from broker.spoke.topics.progress import hard_if_cancelled
 
 __all__ = ["Lifecycle"]
+
+log = logging.getLogger("broker.spoke")
 
 DEFAULT_LEAVE_TIMEOUT = ProgressTimeout(LEAVE_TIMEOUT)
 START_POLL = 0.005
@@ -131,6 +134,11 @@ class Lifecycle(SpokeState):
         hub = self._link.hubs.primary
         if hub is None:
             self._bind(parsed)
+            if parsed.secret is not None and self._has_generated_key:
+                log.warning(
+                    "this ticket is an invite, and the identity that it admits is lost when this program ends. To keep "
+                    "it, pass secret=broker.keys.load_or_create(FILE) in Python, or give a command --key FILE"
+                )
             self._link.start(parsed, file)
         elif hub != parsed.node_id and not file:
             raise RuntimeError(f"this spoke is already running with hub {hub[:10]}; close it, or create another spoke")

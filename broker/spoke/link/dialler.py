@@ -153,7 +153,7 @@ class HubDialler:
 
     def on_dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
         node_id, hubs = self._dials.pop(token).node_id, self._link.hubs
-        failure = dial_error(kind, code, message, self._link.node_id)
+        failure = dial_error(kind, code, message, self._link.node_id, has_invite=hubs.invite_for(node_id) is not None)
         if isinstance(failure, Refused) and is_wrong_node(message):
             self._replaced.add(node_id)
             # A refusal would end the program's wait.

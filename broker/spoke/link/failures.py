@@ -73,11 +73,11 @@ class FailureLog:
         return True
 
 
-def dial_error(kind: str, code: int | None, message: str, node_id: str) -> ConnectError:
+def dial_error(kind: str, code: int | None, message: str, node_id: str, *, has_invite: bool = False) -> ConnectError:
     """Build the error for a failed dial of a hub. ``node_id`` is the spoke's own."""
     message = explain(message)
     if kind == "refused":
-        return refusal_error(code, message, node_id)
+        return refusal_error(code, message, node_id, has_invite=has_invite)
     return Unreachable(with_advice(unanswered(message), QUESTION))
 
 
@@ -91,7 +91,7 @@ def is_refusal(code: int | None, *, registered: bool) -> bool:
     return code in ADMISSION_CODES or (code in PROTOCOL_ERROR_CODES and not registered)
 
 
-def refusal_error(code: int | None, reason: str, node_id: str) -> Refused:
+def refusal_error(code: int | None, reason: str, node_id: str, *, has_invite: bool = False) -> Refused:
     """Build the Refused error for a hub's close code and reason, with advice if the spoke was not admitted."""
     text = f"the hub refused this spoke: {reason}"
     if "web.origins" in reason:
@@ -100,4 +100,6 @@ def refusal_error(code: int | None, reason: str, node_id: str) -> Refused:
         # The transport words its reason for any kind of endpoint, and includes the NodeId.
         text = text.replace(f"NodeId {node_id} is not on this node's", "it is not on the hub's")
         text += f" (code {code}); its NodeId is {node_id}: ask whoever runs the hub to admit it"
+        if has_invite and code == CloseCode.NOT_ADMITTED:  # a hub with no unspent invite refuses before it sees this one
+            text += ". The ticket's invite may be spent or expired; if an earlier run has used it, give that run's key"
     return Refused(text, close_code=code or 0, reason=reason)

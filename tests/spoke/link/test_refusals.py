@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from pathlib import Path
 
 import pytest
 
-from broker.errors import Closed, ConnectError, ExecutionFailed, HubAway
+from broker import connect
+from broker.errors import Closed, ConnectError, ExecutionFailed, HubAway, Refused
+from tests.hub.access.rig import admin_of, closed_hub, identity
 from tests.rig import TIMEOUT, a_hub, serving, spokes, until
 
 
@@ -33,3 +36,31 @@ async def test_a_ban_of_a_connected_spoke_is_reported(caplog: pytest.LogCaptureF
         assert (said.levelno, "refused this spoke: banned" in said.message) == (logging.WARNING, True)
     with pytest.raises(Closed):
         await caller.call("t.waits")
+
+
+@pytest.mark.parametrize("invites", [1, 2], ids=["in the handshake", "after the registration"])
+async def test_a_spoke_without_a_key_warns_of_an_invite_and_its_next_run_is_told_why_it_is_refused(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, invites: int
+) -> None:
+    async with closed_hub(tmp_path) as hub, admin_of(hub) as admin:
+        ticket, *_ = [(await admin.call("hub.invite", {}))["ticket"] for _ in range(invites)]
+        async with connect(ticket):
+            assert caplog.text.count("load_or_create") == 1
+        with pytest.raises(Refused, match="invite may be spent"):
+            await connect(ticket)
+
+
+async def test_an_invite_is_mentioned_only_where_it_can_be_the_cause(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    secret, node_id = identity()
+    async with closed_hub(tmp_path) as hub, admin_of(hub) as admin:
+        with pytest.raises(Refused) as uninvited:
+            await connect(hub.ticket)
+        ticket = (await admin.call("hub.invite", {}))["ticket"]
+        async with connect(ticket, secret=secret):
+            hub.router.admission.ban(node_id)
+        with pytest.raises(Refused) as banned:
+            await connect(ticket, secret=secret)
+    assert "may be spent" not in f"{uninvited.value} {banned.value}"
+    assert "load_or_create" not in caplog.text
