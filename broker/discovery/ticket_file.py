@@ -9,12 +9,14 @@ import os
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Final, overload
 
 from broker import _gossip_ext as ext
 from broker.errors import TicketError
 from broker.protocol.ticket import Ticket, is_short_form
 from broker.protocol.values import as_utf8
+from broker.runtime.files import FileWatcher
 
 __all__ = ["POLL_INTERVAL", "TicketFile", "TicketNotWritten", "default_ticket", "is_ticket_pending", "read_ticket"]
 
@@ -25,7 +27,7 @@ MAX_FILE_BYTES: Final = 65_536
 """Maximum size of a ticket file in bytes, so that a wrong path to a large file is detected without reading
 all of it."""
 POLL_INTERVAL: Final = 0.25
-"""Seconds between checks for a ticket file that does not exist yet."""
+"""Seconds between checks for a ticket file that does not exist yet, or whose hub does not answer."""
 
 
 class TicketNotWritten(TicketError):
@@ -113,6 +115,10 @@ class TicketFile:
     def read(self) -> Ticket:
         """Read and parse the file's current ticket. Raises TicketError if there is none."""
         return Ticket.read(read_ticket(self.argument))
+
+    def watcher(self) -> FileWatcher:
+        """Return a watcher that notices changes to the file from now on."""
+        return FileWatcher(Path(os.path.expanduser(self.argument[1:])))
 
     async def wait(
         self,

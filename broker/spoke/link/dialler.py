@@ -20,12 +20,14 @@ from typing import Final, NamedTuple, Protocol
 
 from broker.discovery.connector import Connector
 from broker.discovery.routes import NetworkReader, NetworkWatch
+from broker.discovery.ticket_file import POLL_INTERVAL
 from broker.errors import Closed, ConnectError, ConnectionLost, Refused, Unreachable
 from broker.protocol.backoff import backoff_delay
 from broker.protocol.dial_failure import is_turned_away
 from broker.protocol.ticket import Ticket
-from broker.runtime.clock import Clock
+from broker.runtime.clock import Clock, Timer
 from broker.runtime.ffi import explain, is_wrong_node
+from broker.runtime.files import FileWatcher
 from broker.spoke.link.connections import HANDSHAKE_LINGER
 from broker.spoke.link.failures import FailureLog, dial_error
 from broker.spoke.link.hubs import KnownHubs
@@ -110,6 +112,7 @@ class HubDialler:
         self._restart_delay: float | None = None
         """Set when the loop is to start afresh: the seconds to wait before that."""
         self._watch: NetworkWatch | None = None
+        self._file_poll: Timer | None = None
         self._search: MemberSearch | None = None
         self._listed: set[str] = set()
         """The hubs that member lists have named in this outage."""
@@ -182,6 +185,12 @@ class HubDialler:
             upkeep.renewal.on_network_change(presumed_dead)
         self._restart(self._link.rng.uniform(0.0, NETWORK_JITTER))
 
+    def _poll_ticket_file(self, watcher: FileWatcher) -> None:
+        """Dial afresh if the file has another ticket. Rewriting the same one must not cut off a slow dial."""
+        self._file_poll = self._link.clock.call_later(POLL_INTERVAL, self._poll_ticket_file, watcher)
+        if watcher.changed() and self._link.hubs.rewritten_ticket() is not None:
+            self._restart()
+
     def hurry(self, seconds: float) -> None:
         """Limit the backoff, including one that has begun, to `HURRIED_BACKOFF` for the next ``seconds``."""
         self._hurried_until = max(self._hurried_until, self._link.clock.monotonic() + seconds)
@@ -253,10 +262,12 @@ class HubDialler:
             self._listed.clear()
 
     async def _prepare(self) -> None:
-        """Watch the network, and bring the endpoint up to date with what is known of the hubs."""
+        """Watch the network and the ticket file, and bring the endpoint up to date with what is known of the hubs."""
         link = self._link
         if self._watch is None and (read := link.network_reader()) is not None:
             self._watch = NetworkWatch(read, link.clock, self.on_network_change)
+        if self._file_poll is None and link.hubs.ticket_file is not None:
+            self._poll_ticket_file(link.hubs.ticket_file.watcher())
         if (upkeep := link.upkeep) is None:
             link.hubs.reload_ticket_file()
             return
@@ -382,5 +393,8 @@ class HubDialler:
         if self._watch is not None:
             self._watch.stop()
             self._watch = None
+        if self._file_poll is not None:
+            self._file_poll.cancel()
+            self._file_poll = None
         if self._link.upkeep is not None:
             self._link.upkeep.stop_trial()

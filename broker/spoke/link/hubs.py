@@ -84,15 +84,19 @@ class KnownHubs:
         self._invite = ticket.secret
         self._may_shuffle |= ticket.cluster is not None
 
-    def reload_ticket_file(self) -> Ticket | None:
-        """Read the ticket file again. If it has been rewritten, switch to its ticket and return that."""
+    def rewritten_ticket(self) -> Ticket | None:
+        """Read the ticket file again, and return its ticket if that is not the spoke's."""
         if self._file is None:
             return None
         try:
             ticket = self._file.read()
         except TicketError:  # the file is missing or being written
             return None
-        if ticket == self._ticket:
+        return None if ticket == self._ticket else ticket
+
+    def reload_ticket_file(self) -> Ticket | None:
+        """Read the ticket file again. If it has been rewritten, switch to its ticket and return that."""
+        if self._file is None or (ticket := self.rewritten_ticket()) is None:
             return None
         is_same_cluster = ticket.cluster and self.cluster and ticket.cluster.key == self.cluster.key
         if ticket.node_id != self.primary and not is_same_cluster:

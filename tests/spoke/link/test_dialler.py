@@ -10,6 +10,7 @@ import pytest
 from broker import Spoke, SpokeOptions
 from broker import _gossip_ext as ext
 from broker.discovery.routes import NetworkState
+from broker.discovery.ticket_file import TicketFile
 from broker.errors import Unreachable
 from broker.protocol.connect_timeout import StepTimeout
 from broker.protocol.ticket import Ticket
@@ -32,11 +33,11 @@ class FakeNetwork:
         self.state = NetworkState(frozenset({"eth0"}), 0.0)
         self.carried = self.bytes_per_check = self.checks = 0
 
-    def start(self, ticket, **options):
+    def start(self, ticket, file=None, **options):
         bound = BoundTransport(self, lambda: None, lambda _: None, read_network=self.read)
         link = hub_link(Spoke(options=SpokeOptions(gossip=False, **options), network=lambda *_: bound))
         link.bind(ticket)
-        link.start(ticket)
+        link.start(ticket, file)
         return link
 
     def read(self, _addrs):
@@ -117,6 +118,25 @@ async def test_only_a_new_route_or_sleep_ends_the_backoff():
     await asyncio.sleep(0.6)
     assert network.readings == readings, "a connected spoke does not poll"
     link.closed(1, None, "gone", False)
+    await link.close()
+
+
+@pytest.mark.parametrize("during", ["a dial", "the backoff"])
+async def test_another_ticket_in_the_file_is_dialled_immediately(tmp_path, monkeypatch, during):
+    monkeypatch.setattr("broker.spoke.link.dialler.POLL_INTERVAL", 0.001)
+    monkeypatch.setattr("broker.discovery.routes.POLL_INTERVAL", 0.01)
+    network, file = FakeNetwork(), tmp_path / "hub.ticket"
+    file.write_text(ONE.encode())
+    link = network.start(ONE, TicketFile(f"@{file}"), dial_timeout=1e6, backoff_first=1e9, backoff_most=1e9)
+    first = await network.dial_number(1)
+    if during == "the backoff":
+        link.dial_failed(first.token, "unreachable", None, "nobody")
+    for no_news in ("", f"{ONE.encode()}\n"):
+        file.write_text(no_news)
+        await network.change("eth0")  # many polls pass
+    assert len(network.dials) == 1
+    file.write_text(TWO.encode())
+    assert (await network.dial_number(2)).node_id == TWO.node_id
     await link.close()
 
 
