@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from broker import keys
+from broker.config import load_config
 from broker.errors import ConfigError, KeyFileError
 
 
@@ -200,3 +201,21 @@ def test_a_share_that_does_not_sync_directories_is_good_enough(tmp_path: Path, m
     monkeypatch.setattr(os, "fsync", fsync)
     keys.write_atomically(tmp_path / "state", b"whole")
     assert (tmp_path / "state").read_bytes() == b"whole"
+
+
+def test_a_path_may_be_a_string(tmp_path: Path) -> None:
+    file, data = str(tmp_path / "device.key"), str(tmp_path / "data")
+    watched = keys.Watched(file)
+    assert keys.load_or_create(file) == keys.load(file)
+    assert watched.changed()
+    keys.save(file, bytes(32))
+    assert keys.load(file) == bytes(32) != keys.create(file, overwrite=True)
+    for write in (keys.load_or_create, lambda path: keys.save(path, bytes(32))):
+        with pytest.raises(KeyFileError, match="cannot be made"):
+            write(f"{data}/device.key")
+    with keys.claim_data_dir(data) as claimed:
+        keys.write_state(data, keys.HubState(port=7))
+        assert keys.read_state(data).port == 7
+        assert keys.key_path(data).parent == keys.admin_key_path(data).parent == claimed == Path(data)
+    keys.write_atomically(f"{data}/hub.toml", b"open = true")
+    assert load_config(f"{data}/hub.toml", {}).open

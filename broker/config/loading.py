@@ -31,7 +31,7 @@ from broker.config.toml_lines import key_lines
 from broker.errors import ConfigError
 from broker.protocol.values import as_utf8
 from broker.redis import SCHEMES
-from broker.runtime.files import describe_error, read_whole
+from broker.runtime.files import StrPath, describe_error, read_whole
 
 __all__ = [
     "ENTRY_MODELS",
@@ -55,7 +55,7 @@ ENTRY_MODELS: Final[dict[str, type[Table]]] = {"access.scopes": ScopeConfig, "to
 
 
 def load_config(
-    path: Path | None = None,
+    path: StrPath | None = None,
     env: Mapping[str, str] | None = None,
     overrides: Mapping[str, Any] | None = None,
 ) -> HubConfig:
@@ -89,7 +89,7 @@ class Overridden(NamedTuple):
 def load(
     model: type[T],
     prefix: str,
-    path: Path | None = None,
+    path: StrPath | None = None,
     env: Mapping[str, str] | None = None,
     overrides: Mapping[str, Any] | None = None,
 ) -> T:
@@ -114,7 +114,7 @@ def load(
 def load_with_defaults(
     model: type[T],
     prefix: str,
-    path: Path | None = None,
+    path: StrPath | None = None,
     env: Mapping[str, str] | None = None,
     overrides: Mapping[str, Any] | None = None,
     *,
@@ -126,7 +126,7 @@ def load_with_defaults(
     ``defaults`` receives the values that the file, variables and overrides set, before they are validated.
     The keys that variables and overrides set are added to ``overridden``, under their current names.
     """
-    path = path and expand_home(path)
+    path = None if path is None else expand_home(Path(path))
     text, merged = _read_file(path)
     in_file = deepcopy(merged)
     sources: dict[str, tuple[str, str]] = {}

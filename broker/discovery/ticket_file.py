@@ -9,7 +9,6 @@ import os
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Final, overload
 
 from broker import _gossip_ext as ext
@@ -118,7 +117,7 @@ class TicketFile:
 
     def watcher(self) -> FileWatcher:
         """Return a watcher that notices changes to the file from now on."""
-        return FileWatcher(Path(os.path.expanduser(self.argument[1:])))
+        return FileWatcher(os.path.expanduser(self.argument[1:]))
 
     async def wait(
         self,

@@ -15,7 +15,7 @@ from typing import Final
 import orjson
 
 from broker.errors import ConfigError
-from broker.runtime.files import describe_error, write_atomically
+from broker.runtime.files import StrPath, describe_error, write_atomically
 
 __all__ = ["HubState", "admin_key_path", "claim_data_dir", "claim_node_id", "key_path", "read_state", "write_state"]
 
@@ -47,7 +47,7 @@ class HubState:
 
 
 @contextmanager
-def claim_data_dir(directory: Path) -> Iterator[Path]:
+def claim_data_dir(directory: StrPath) -> Iterator[Path]:
     """Create a data directory (mode 0700) and lock it against other hubs for the duration of the block.
 
     The lock is also released if the process dies.
@@ -55,6 +55,7 @@ def claim_data_dir(directory: Path) -> Iterator[Path]:
     Raises:
         ConfigError: The directory is not writable, or another running hub has locked it.
     """
+    directory = Path(directory)
     try:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         fd = os.open(directory / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -101,23 +102,23 @@ def claim_node_id(node_id: str) -> Iterator[bool]:
         yield is_only_hub
 
 
-def key_path(directory: Path) -> Path:
+def key_path(directory: StrPath) -> Path:
     """Return the path of the hub's own key file in a data directory."""
-    return directory / KEY_FILE
+    return Path(directory, KEY_FILE)
 
 
-def admin_key_path(directory: Path) -> Path:
+def admin_key_path(directory: StrPath) -> Path:
     """Return the path of the administrator's key file in a data directory."""
-    return directory / ADMIN_KEY_FILE
+    return Path(directory, ADMIN_KEY_FILE)
 
 
-def read_state(directory: Path) -> HubState:
+def read_state(directory: StrPath) -> HubState:
     """Read the state that the previous hub saved in a data directory. Returns an empty state if there is none.
 
     Raises:
         ConfigError: ``state.json`` is unreadable or malformed.
     """
-    path = directory / STATE_FILE
+    path = Path(directory, STATE_FILE)
     try:
         value = orjson.loads(path.read_bytes())
     except FileNotFoundError:
@@ -148,13 +149,13 @@ def _bad_state(path: Path, reason: str) -> ConfigError:
     )
 
 
-def write_state(directory: Path, state: HubState) -> None:
+def write_state(directory: StrPath, state: HubState) -> None:
     """Save a hub's state in its data directory, replacing the previous state atomically.
 
     Raises:
         ConfigError: The directory cannot be written.
     """
     try:
-        write_atomically(directory / STATE_FILE, orjson.dumps(asdict(state)) + b"\n", mode=0o600)
+        write_atomically(Path(directory, STATE_FILE), orjson.dumps(asdict(state)) + b"\n", mode=0o600)
     except OSError as error:
         raise ConfigError(f"{directory} cannot be written: {describe_error(error, directory)}", key="data") from None

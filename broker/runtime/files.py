@@ -16,6 +16,7 @@ from broker.protocol.wire import MAX_HUB_FRAME_BYTES
 __all__ = [
     "MAX_FILE_BYTES",
     "FileWatcher",
+    "StrPath",
     "describe_error",
     "read_whole",
     "sync_directory",
@@ -30,15 +31,18 @@ It is twice the largest frame that a hub can be configured to accept, which leav
 """
 CHUNK_BYTES: Final = 2**20
 
+StrPath = str | os.PathLike[str]
+"""A path as public functions take it."""
 
-def describe_error(error: OSError, path: Path) -> str:
+
+def describe_error(error: OSError, path: StrPath) -> str:
     """Return the reason for a failed operation on a file or directory.
 
     For a denied permission, add this process's uid and the owner and mode of ``path``, or of its nearest ancestor that
     can be examined.
     """
     if isinstance(error, PermissionError):
-        for one in (path, *path.absolute().parents):
+        for one in (Path(path), *Path(path).absolute().parents):
             with contextlib.suppress(OSError):
                 status = one.stat()
                 return (
@@ -64,7 +68,7 @@ def read_whole(file: IO[bytes]) -> bytes:
     return b"".join(chunks)
 
 
-def write_atomically(path: Path, content: bytes, *, mode: int = 0o644, overwrite: bool = True) -> None:
+def write_atomically(path: StrPath, content: bytes, *, mode: int = 0o644, overwrite: bool = True) -> None:
     """Replace a file so that readers see the old content or the new, never a part, even after a power cut.
 
     Args:
@@ -77,6 +81,7 @@ def write_atomically(path: Path, content: bytes, *, mode: int = 0o644, overwrite
         FileExistsError: The file exists and ``overwrite`` is False.
         OSError: The file cannot be written.
     """
+    path = Path(path)
     temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
     fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
     try:
@@ -101,7 +106,7 @@ def sync_file(fd: int) -> None:
     os.fsync(fd)
 
 
-def sync_directory(directory: Path) -> None:
+def sync_directory(directory: StrPath) -> None:
     """Flush a directory to disk, so that files created or renamed in it survive a power cut.
 
     Network shares and some disks do not support this and answer EINVAL, which is ignored.
@@ -126,8 +131,8 @@ def _write_through(fd: int, content: bytes) -> None:
 class FileWatcher:
     """Detects that any of some files was modified, replaced or removed, by polling their metadata."""
 
-    def __init__(self, *paths: Path | None) -> None:
-        self._paths = [path for path in paths if path is not None]
+    def __init__(self, *paths: StrPath | None) -> None:
+        self._paths = [Path(path) for path in paths if path is not None]
         self._seen = self._stamps()
 
     def changed(self) -> bool:

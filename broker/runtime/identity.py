@@ -20,7 +20,7 @@ from broker import _gossip_ext as ext
 from broker.errors import KeyFileError
 from broker.protocol.access.login import secret_of
 from broker.protocol.values import as_utf8
-from broker.runtime.files import describe_error, write_atomically
+from broker.runtime.files import StrPath, describe_error, write_atomically
 
 __all__ = ["check_node_ids", "create", "load", "load_or_create", "save"]
 
@@ -31,7 +31,7 @@ MAX_FILE_BYTES: Final = 1_024
 """The most bytes read from a key file. A valid one has 65, so a wrong path to a large file is detected quickly."""
 
 
-def load(path: Path) -> bytes:
+def load(path: StrPath) -> bytes:
     """Read the private key from a key file.
 
     Args:
@@ -58,7 +58,7 @@ def load(path: Path) -> bytes:
         os.close(fd)
 
 
-def _check_mode(path: Path, fd: int) -> None:
+def _check_mode(path: StrPath, fd: int) -> None:
     mode = os.fstat(fd).st_mode
     if not stat.S_ISREG(mode):
         raise KeyFileError(f"the identity file {path} is not a regular file")
@@ -76,7 +76,7 @@ def _check_mode(path: Path, fd: int) -> None:
         )
 
 
-def _parse(path: Path, content: bytes) -> bytes:
+def _parse(path: StrPath, content: bytes) -> bytes:
     text = as_utf8(content).strip()
     if not text:
         raise KeyFileError(f"the identity file {path} is empty\nmake a new one with `broker key new --force {path}`")
@@ -87,7 +87,7 @@ def _parse(path: Path, content: bytes) -> bytes:
     return bytes.fromhex(text.decode())
 
 
-def create(path: Path, overwrite: bool = False) -> bytes:
+def create(path: StrPath, overwrite: bool = False) -> bytes:
     """Generate a private key and write it to a new key file with mode 0600.
 
     Args:
@@ -106,11 +106,13 @@ def create(path: Path, overwrite: bool = False) -> bytes:
     except FileExistsError:
         raise KeyFileError(f"{path} already exists\nuse --force to replace it, which loses its NodeId") from None
     except OSError as error:
-        raise KeyFileError(f"the identity file {path} cannot be made: {describe_error(error, path.parent)}") from None
+        raise KeyFileError(
+            f"the identity file {path} cannot be made: {describe_error(error, Path(path).parent)}"
+        ) from None
     return secret
 
 
-def load_or_create(path: Path) -> bytes:
+def load_or_create(path: StrPath) -> bytes:
     """Read the private key from a key file, creating the file first if it does not exist.
 
     Returns:
@@ -128,7 +130,7 @@ def load_or_create(path: Path) -> bytes:
     return load(path)
 
 
-def save(path: Path, secret: bytes) -> None:
+def save(path: StrPath, secret: bytes) -> None:
     """Write an existing private key to a key file with mode 0600, replacing the file's content.
 
     Raises:
@@ -137,7 +139,9 @@ def save(path: Path, secret: bytes) -> None:
     try:
         write_atomically(path, _encode(secret), mode=0o600)
     except OSError as error:
-        raise KeyFileError(f"the identity file {path} cannot be made: {describe_error(error, path.parent)}") from None
+        raise KeyFileError(
+            f"the identity file {path} cannot be made: {describe_error(error, Path(path).parent)}"
+        ) from None
 
 
 def _encode(secret: bytes) -> bytes:

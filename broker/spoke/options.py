@@ -95,7 +95,7 @@ class SpokeOptions:
     advertise: tuple[str, ...] = ()
     accept: bool = False
     hubs: tuple[str, ...] = ()
-    address_book: Path | None = None
+    address_book: Path | str | None = None
     lookup: str | None = None
     max_frame_bytes: int = _Default(MAX_FRAME_BYTES)
     dial_timeout: float = 10.0

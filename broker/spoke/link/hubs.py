@@ -33,7 +33,7 @@ class KnownHubs:
     """A spoke's list of hubs for failover. ``book`` is the address book file; with None, addresses are remembered only
     in memory."""
 
-    def __init__(self, book: Path | None) -> None:
+    def __init__(self, book: Path | str | None) -> None:
         self._book = AddressBook(None if book is None else Path(book))
         self._hubs: dict[str, Ticket] = {}
         """The ticket of each known hub by NodeId. The primary hub is the first, unless it has been removed."""
