@@ -101,7 +101,11 @@ def pub(
     ] = None,
     max_offline: Annotated[
         float | None,
-        typer.Option(metavar="S", min=0.0, help="With --receipts: ignore subscribers offline for S seconds or longer."),
+        typer.Option(
+            metavar="S",
+            min=0.0,
+            help="With --receipts: ignore subscribers offline for S seconds or longer; 24 hours by default.",
+        ),
     ] = None,
     drain_timeout: DrainTimeout = 10.0,
     *,

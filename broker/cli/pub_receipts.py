@@ -19,6 +19,7 @@ __all__ = ["ReceiptWait", "print_receipts"]
 PARTIAL: Final = {
     "cluster": "this hub is part of a cluster and lists only its own subscribers",
     "restarted": "the hub has just restarted without a complete list, so subscribers may still be reconnecting",
+    "forgotten": "a hub has forgotten offline subscribers that may have had this topic; try a shorter --max-offline",
 }
 
 

@@ -3,6 +3,7 @@
 import asyncio
 import signal
 from contextlib import asynccontextmanager
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -10,6 +11,7 @@ import pytest
 from broker import _gossip_ext as ext
 from broker import connect
 from broker.hub.reports import shared_roster
+from broker.protocol.reports.departures import FORGOTTEN, Departures
 from broker.protocol.ticket import Ticket
 from tests.redis.test_membership import SECRET, ask, at, hubs, linked, others  # noqa: F401 - hubs is a fixture
 from tests.rig import TIMEOUT, take, until
@@ -17,6 +19,7 @@ from tests.rig import TIMEOUT, take, until
 # ruff: noqa: F811
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
 
+DAY = 86_400
 KEYS = {name: ext.generate_secret() for name in ("near", "far", "new")}
 
 
@@ -148,10 +151,8 @@ async def test_a_hub_that_stored_nothing_is_missed_until_it_is_upgraded_or_banne
         await incomplete_until(operator, event, near="received", far="offline")
 
 
-async def test_events_change_no_record_and_an_expired_subscriber_leaves_none(hubs, monkeypatch):
-    monkeypatch.setattr("broker.hub.reports.receipts.EXPIRY_INTERVAL", 0.05)
-    monkeypatch.setattr("broker.protocol.reports.departures.UNSUBSCRIBE_GRACE", 0)
-    monkeypatch.setattr("broker.protocol.reports.departures.MAX_AGE", 0.5)
+async def test_events_change_no_record_and_an_evicted_subscriber_leaves_only_a_trace(hubs, monkeypatch):
+    monkeypatch.setattr("broker.hub.reports.receipts.Departures", partial(Departures, 0))
     hub = await hubs.start()
     async with at(hub) as operator, device(hub, "near") as events:
         await until(lambda: stored(hub))
@@ -161,4 +162,25 @@ async def test_events_change_no_record_and_an_expired_subscriber_leaves_none(hub
             await events.settle(TIMEOUT)
             assert await operator.receipts("config", event, timeout=TIMEOUT)
         assert hub.router.topics.store.records(shared_roster.KIND) == before
-    await until(lambda: not stored(hub))
+    await until(lambda: stored(hub) == {FORGOTTEN})
+    await hubs.stop(hub)
+    hub = await hubs.start()
+    await until(lambda: stored(hub))
+    async with at(hub) as operator:
+        assert (await operator.receipts("config", await operator.publish("config", 1))).partial == "forgotten"
+
+
+async def test_a_device_that_has_been_off_for_days_is_taken_over_and_listed_on_request(hubs, monkeypatch):
+    a, b = await hubs.cluster(2)
+    with monkeypatch.context() as patch:
+        restore = Departures.restore
+        patch.setattr(Departures, "restore", lambda *args: restore(*args[:-1], args[-1] - 2 * DAY))
+        await visit(b, "far")
+        await until(lambda: len(b.router.sessions) == 1)
+    async with at(a) as operator, device(a, "near"):
+        event = await operator.publish("config", 1)
+        for stopped in ((), (b,)):
+            await hubs.stop(*stopped)
+            assert await operator.receipts("config", event, timeout=TIMEOUT)
+            receipts = await operator.receipts("config", event, max_offline=30 * DAY)
+            assert [(one.name, round(one.offline_for / DAY)) for one in receipts.missing] == [("far", 2)]

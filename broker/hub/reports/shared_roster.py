@@ -18,7 +18,7 @@ from broker.hub.cluster_state import Cluster
 from broker.hub.reports.roster import Subscriber
 from broker.hub.store.shared_store import SharedStore
 from broker.hub.store.topic_store import StoreListener
-from broker.protocol.reports.positions import MAX_AGE, Received
+from broker.protocol.reports.positions import Received
 from broker.protocol.schema import validator
 from broker.runtime.clock import Clock
 
@@ -106,10 +106,10 @@ class SharedRoster(StoreListener):
 
         self._store.when_stored(check)
 
-    def required_hubs(self, max_offline: float | None, retired: Collection[str]) -> dict[str, str | None]:
+    def required_hubs(self, max_offline: float, retired: Collection[str]) -> dict[str, str | None]:
         """Return the names, by NodeId, of the other hubs with subscribers. This hub is included if it cannot tell."""
         hubs = {hub: self._hub(hub) for hub in self._stored if hub != self._cluster.hub}
-        oldest = self._store.now() - max(MAX_AGE if max_offline is None else max_offline, TAKEOVER_DELAY)
+        oldest = self._store.now() - max(max_offline, TAKEOVER_DELAY)
         if self._is_stale and (self._has_secret or self._cluster.has_other_hubs):
             hubs[self._cluster.hub] = self._own
         return {
@@ -144,21 +144,17 @@ class SharedRoster(StoreListener):
     def _on_missing(self, hub: str, seconds: float) -> None:
         record = self._hub(hub)
         if record.state != "unstored":
-            is_due = seconds >= (0 if record.state == "stopped" else TAKEOVER_DELAY)
-        elif record.left_at is not None:
-            is_due = self._store.now() >= record.left_at + MAX_AGE
-        else:
+            if seconds >= (0 if record.state == "stopped" else TAKEOVER_DELAY):
+                self._adopt(hub)
+                for node_id in list(self._stored[hub]):
+                    self._put(hub, node_id, None)
+        elif record.left_at is None:
             log.warning(
                 "hub %s has left without storing its subscribers, so receipts are partial until it returns, for up to "
-                "24 hours. If it will not return, ban that NodeId to give up its offline subscribers",
+                "max_offline (24 hours by default). If it will not return, ban that NodeId to give up its subscribers",
                 hub,
             )
             self._put(hub, "", replace(record, left_at=self._store.now()))
-            return
-        if is_due:
-            self._adopt(hub)
-            for node_id in list(self._stored[hub]):
-                self._put(hub, node_id, None)
 
     def _adopt(self, hub: str) -> None:
         for node_id in self._stored.get(hub, set()) - {""}:

@@ -1,16 +1,34 @@
-"""The hub's record of ended subscriptions, so that delivery receipts can list subscribers that are offline."""
+"""The hub's record of ended subscriptions, so that delivery receipts can list subscribers that are offline.
+
+A subscriber that has disconnected stays until a size limit evicts it. The made-up subscriber `FORGOTTEN` then gets its
+pattern, and widens its own oldest ones when it has too many. It is saved, taken over and merged like any other
+subscriber, and makes receipts partial wherever it would be listed.
+"""
 
 from __future__ import annotations
 
-from collections import OrderedDict
+import heapq
+import math
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final, NamedTuple
 
-from broker.protocol.reports.positions import MAX_AGE
 from broker.protocol.topics.trie import TopicTrie
 
-__all__ = ["MAX_DEPARTURES", "MAX_PATTERNS", "UNSUBSCRIBE_GRACE", "Departure", "Departures"]
+__all__ = [
+    "DEFAULT_MAX_OFFLINE",
+    "FORGOTTEN",
+    "MAX_DEPARTURES",
+    "MAX_PATTERNS",
+    "UNSUBSCRIBE_GRACE",
+    "Departure",
+    "Departures",
+    "widen",
+]
 
+DEFAULT_MAX_OFFLINE: Final = 86_400.0
+"""Seconds for which receipts list an offline subscriber by default. Hubs of 0.3.0 forget it after that time."""
+FORGOTTEN: Final = "forgotten"
+"""The name and NodeId that stand for all evicted subscribers."""
 MAX_DEPARTURES: Final = 50_000
 """The most ended subscriptions (pairs of NodeId and pattern) that the hub remembers to list offline subscribers in
 delivery receipts."""
@@ -32,20 +50,27 @@ class Departure(NamedTuple):
     expires: float
 
 
+def widen(pattern: str) -> str:
+    """Return a pattern that covers this one and its siblings: ``a.b.c`` gives ``a.b.>``, and that gives ``a.>``."""
+    return ".".join([*pattern.removesuffix(".>").split(".")[:-1], ">"])
+
+
 class Departures:
     """Remembers ended subscriptions by NodeId and pattern, so that delivery receipts can list offline subscribers.
 
-    An entry stays when its subscriber returns. ``on_removed`` is called with the NodeId of an expired or evicted one.
+    An entry stays when its subscriber returns. ``on_changed`` is called with a NodeId that expiry or eviction changes.
     """
 
-    def __init__(self, capacity: int = MAX_DEPARTURES, on_removed: Callable[[str], None] = lambda _: None) -> None:
-        self._capacity, self._size, self._on_removed = capacity, 0, on_removed
-        self._by_node: OrderedDict[str, dict[str, Departure]] = OrderedDict()
+    def __init__(self, capacity: int = MAX_DEPARTURES, on_changed: Callable[[str], None] = lambda _: None) -> None:
+        self._capacity, self._size, self._on_changed = capacity, 0, on_changed
+        self._by_node: dict[str, dict[str, Departure]] = {}
+        self._by_time: list[tuple[float, str, str]] = []
+        """A heap of (time, NodeId, pattern), since entries are not restored in order. Some may be stale."""
         self._by_pattern: dict[str, set[str]] = {}
         self._patterns = TopicTrie()
 
     def __len__(self) -> int:
-        return self._size
+        return self._size - len(self._by_node.get(FORGOTTEN, ()))
 
     def __contains__(self, node_id: object) -> bool:
         return node_id in self._by_node
@@ -67,8 +92,8 @@ class Departures:
     def restore(self, node_id: str, name: str, patterns: Iterable[str], at: float) -> int:
         """Record the subscription patterns of a subscriber that has been offline since the time ``at``; return the
         number of older entries evicted."""
-        known, departure = self._by_node.get(node_id, {}), Departure(name, at, at + MAX_AGE)
-        newer = [pattern for pattern in patterns if known.get(pattern, departure).expires <= departure.expires]
+        known, departure = self._by_node.get(node_id, {}), Departure(name, at, math.inf)
+        newer = [one for one in patterns if (old := known.get(one, departure)).at <= at or old.expires < math.inf]
         return self._add(node_id, newer, departure)
 
     def offline(self, now: float, only: str | None = None) -> Iterator[tuple[str, Departure, list[str]]]:
@@ -99,7 +124,7 @@ class Departures:
         )
 
     def expire(self, now: float) -> None:
-        """Remove the ended subscriptions that have expired."""
+        """Remove the unsubscribes that no disconnect has followed."""
         for node_id, known in list(self._by_node.items()):
             for pattern in [pattern for pattern, departure in known.items() if departure.expires <= now]:
                 self._remove(node_id, pattern)
@@ -107,19 +132,48 @@ class Departures:
     def _add(self, node_id: str, patterns: Iterable[str], departure: Departure) -> int:
         evicted = 0
         for pattern in patterns:
-            known = self._by_node.setdefault(node_id, {})
-            self._by_node.move_to_end(node_id)
-            self._size += known.pop(pattern, None) is None
-            known[pattern] = departure
-            if pattern not in self._by_pattern:
-                self._by_pattern[pattern] = set()
-                self._patterns.add(pattern)
-            self._by_pattern[pattern].add(node_id)
-            if len(known) > MAX_PATTERNS or self._size > self._capacity:
-                victim = node_id if len(known) > MAX_PATTERNS else next(iter(self._by_node))
-                self._remove(victim, next(iter(self._by_node[victim])))
-                evicted += 1
+            self._put(node_id, pattern, departure)
+            while (victim := self._next_victim(node_id)) is not None:
+                self._evict(*victim, departure.at)
+                evicted += victim[0] != FORGOTTEN
         return evicted
+
+    def _put(self, node_id: str, pattern: str, departure: Departure) -> None:
+        known = self._by_node.setdefault(node_id, {})
+        self._size += known.pop(pattern, None) is None
+        known[pattern] = departure
+        if pattern not in self._by_pattern:
+            self._by_pattern[pattern] = set()
+            self._patterns.add(pattern)
+        self._by_pattern[pattern].add(node_id)
+        heapq.heappush(self._by_time, (departure.at, node_id, pattern))
+        if len(self._by_time) > 2 * self._size:
+            self._by_time = sorted(filter(self._is_evictable, set(self._by_time)))
+
+    def _is_evictable(self, entry: tuple[float, str, str]) -> bool:
+        at, node_id, pattern = entry
+        departure = self._by_node.get(node_id, {}).get(pattern)
+        return departure is not None and departure.at == at and node_id != FORGOTTEN
+
+    def _next_victim(self, grown: str) -> tuple[str, str] | None:
+        """Return the NodeId and pattern of an entry that exceeds a limit after the NodeId ``grown`` has got one."""
+        for node_id in (grown, FORGOTTEN):
+            if len(known := self._by_node.get(node_id, ())) > MAX_PATTERNS:
+                return node_id, next(iter(known))
+        while len(self) > self._capacity:
+            if self._is_evictable(entry := heapq.heappop(self._by_time)):
+                return entry[1:]
+        return None
+
+    def _evict(self, node_id: str, pattern: str, now: float) -> None:
+        departure = self._by_node[node_id][pattern]
+        self._remove(node_id, pattern)
+        if departure.expires <= now:
+            return
+        trace = widen(pattern) if node_id == FORGOTTEN else pattern
+        at = max(departure.at, self._by_node.get(FORGOTTEN, {}).get(trace, departure).at)
+        self._put(FORGOTTEN, trace, Departure(FORGOTTEN, at, math.inf))
+        self._on_changed(FORGOTTEN)
 
     def _remove(self, node_id: str, pattern: str) -> None:
         self._size -= 1
@@ -130,4 +184,4 @@ class Departures:
         if not self._by_pattern[pattern]:
             del self._by_pattern[pattern]
             self._patterns.remove(pattern)
-        self._on_removed(node_id)
+        self._on_changed(node_id)

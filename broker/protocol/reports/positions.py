@@ -19,8 +19,7 @@ MAX_POSITIONS: Final = 100_000
 """The most records of what one subscriber has received from one publisher on one topic that the hub keeps for delivery
 receipts."""
 MAX_AGE: Final = 86_400.0
-"""Seconds for which the hub remembers a subscriber for delivery receipts after its last report, and after it
-disconnects."""
+"""Seconds for which the hub remembers what a subscriber has received, after its last report."""
 
 SequenceKey = tuple[str, str, str]
 """The topic, publisher and epoch that identify a sequence of events."""

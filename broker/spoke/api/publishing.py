@@ -230,7 +230,7 @@ class Publishing(Sending):
             last: A later event on the topic. A subscriber then needs all events from ``event`` to ``last``.
             timeout: Seconds to wait for subscribers that are behind or offline, or for a first subscriber.
                 With 0 the current state is returned.
-            max_offline: Leave out subscribers that have been offline for this many seconds or longer.
+            max_offline: Leave out subscribers that have been offline for this many seconds or longer. None is 24 hours.
         Returns:
             The state of each subscriber, also after the timeout. Check ``complete``.
         Raises:

@@ -47,8 +47,8 @@ class Receipts:
 
     subscribers: tuple[Receipt, ...]
     partial: str | None = None
-    """The reason why the list of receipts may lack subscribers: ``cluster`` (it lacks those of another hub) or
-    ``restarted`` (a hub crashed recently). None if the list is whole."""
+    """The reason why the list of receipts may lack subscribers: ``cluster`` (it lacks those of another hub),
+    ``restarted`` (a hub crashed recently) or ``forgotten`` (a hub has dropped offline ones). None if it is whole."""
     unanswered: tuple[str, ...] = ()
     """The names of the cluster's hubs that did not answer, and whose subscribers the list therefore lacks."""
 

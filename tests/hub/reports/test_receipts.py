@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from contextlib import AsyncExitStack
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
 from broker import Published, connect
 from broker import _gossip_ext as ext
 from broker.errors import AccessDenied, ValidationFailed
+from broker.protocol.reports.departures import Departures
 from broker.protocol.reports.message import REPORTS
 from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, a_peer, cut, spokes, take, until
 
@@ -203,6 +206,45 @@ async def test_a_restart_forgets_neither_who_is_offline_nor_who_missed_an_event(
             await until(lambda: pub.counts()["connects"] == 2)
             await pub.publish(TOPIC, 2)
             assert not await eventually(pub, event, {"a": "received", "returns": "missed", "gone": "offline"})
+
+
+async def test_max_offline_reaches_back_for_days_and_says_if_the_hub_has_forgotten_somebody(tmp_path, monkeypatch):
+    file, day = tmp_path / "subscribers.json", 86_400
+
+    async def results():
+        async with a_hub(data=tmp_path) as hub, spokes(hub.ticket, "a") as (a,), AsyncExitStack() as stack:
+            await subscribed(stack, a)
+            event = await a.publish(TOPIC, 1)
+            assert await a.receipts(TOPIC, event, timeout=TIMEOUT, max_offline=0)
+            found = [await a.receipts(TOPIC, event, max_offline=days and days * day) for days in (None, 3, 30)]
+        return [({one.name for one in receipts.missing} - {"a"}, receipts.partial) for receipts in found]
+
+    async with a_hub(data=tmp_path) as hub:
+        for name in ("2", "9"):
+            async with connect(hub.ticket, name=name) as device, AsyncExitStack() as its:
+                await subscribed(its, device)
+        await until(lambda: not hub.router.sessions)
+    roster = json.loads(file.read_text())
+    for saved in roster["subscribers"]:
+        saved["offline_since"] -= int(saved["name"]) * day
+    file.write_text(json.dumps(roster))
+    assert await results() == [(set(), None), ({"2"}, None), ({"2", "9"}, None)]
+    with monkeypatch.context() as patch:
+        patch.setattr("broker.hub.reports.receipts.Departures", partial(Departures, 2))
+        assert await results() == [(set(), None), ({"2"}, None), ({"2"}, "forgotten")]
+    assert (await results())[2] == (set(), "forgotten"), "it outlasts a restart"
+
+
+async def test_patterns_that_are_too_many_to_save_make_receipts_partial_after_a_crash(tmp_path, monkeypatch):
+    monkeypatch.setattr("broker.hub.reports.receipts.MAX_DEPARTURES", 0)
+    monkeypatch.setattr("broker.hub.reports.receipts.RESTART_GRACE", 0)
+    file = tmp_path / "subscribers.json"
+    async with a_hub(data=tmp_path) as hub, spokes(hub.ticket, "a") as (a,), a.subscribe(TOPIC):
+        await until(lambda: file.exists() and a.node_id in file.read_text())
+        before_the_stop = file.read_text()
+    file.write_text(before_the_stop)
+    async with a_hub(data=tmp_path) as hub, spokes(hub.ticket, "pub") as (pub,):
+        assert (await pub.receipts(TOPIC, await pub.publish(TOPIC, 1))).partial == "forgotten"
 
 
 async def test_a_subscriber_that_unsubscribes_and_then_disconnects_is_saved_before_the_hub_stops(tmp_path, monkeypatch):

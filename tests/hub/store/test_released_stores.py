@@ -136,7 +136,7 @@ async def test_the_log_has_its_order_and_its_positions_resume_with_exactly_the_r
 async def test_receipts_list_the_saved_subscribers(start_hub, tmp_path):
     file = tmp_path / "data/subscribers.json"
     roster = json.loads(file.read_text())
-    for saved in roster["subscribers"]:  # a hub forgets those that have been offline for a day
+    for saved in roster["subscribers"]:  # receipts leave out those that have been offline for a day
         saved["offline_since"] = saved["offline_since"] and time.time() - 3600
     file.write_text(json.dumps(roster))
     async with start_hub() as hub, connect(hub.ticket, secret=ANN, timeout=TIMEOUT) as publisher:

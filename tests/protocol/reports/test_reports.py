@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from unittest.mock import patch
 
 import pytest
 from hypothesis import given
@@ -10,11 +11,12 @@ from hypothesis import strategies as st
 
 from broker.protocol.reports.allowance import Allowances
 from broker.protocol.reports.clocks import ClockOffsets
-from broker.protocol.reports.departures import MAX_PATTERNS, UNSUBSCRIBE_GRACE, Departures
+from broker.protocol.reports.departures import FORGOTTEN, MAX_PATTERNS, UNSUBSCRIBE_GRACE, Departures
 from broker.protocol.reports.message import MAX_SAMPLES, Counts, SequenceReport
 from broker.protocol.reports.positions import MAX_AGE, PositionTable
 from broker.protocol.reports.savings import Totals, diagnose
 from broker.protocol.reports.tally import Arrivals, SequenceView, Tally
+from broker.protocol.topics.patterns import matches
 from broker.protocol.topics.sequence import Sequences
 
 KEY = ("t", "a", "e")
@@ -103,8 +105,8 @@ def test_an_unsubscribe_is_forgotten_unless_a_disconnect_follows():
     departures.on_disconnect("stops", "stops", [], 1.0)
     departures.on_disconnect("stays", "stays", [], UNSUBSCRIBE_GRACE + 1)
     assert set(departures.of_topic("a.b", UNSUBSCRIBE_GRACE + 2)) == {"stops"}
-    departures.expire(MAX_AGE + 1)
-    assert (len(departures), departures.of_topic("a.b", 0.0)) == (0, {})
+    departures.expire(1e9)
+    assert (len(departures), set(departures.of_topic("a.b", 1e9))) == (1, {"stops"})
 
 
 def test_departures_are_bounded():
@@ -114,6 +116,29 @@ def test_departures_are_bounded():
     assert set(departures.of_topic("a", 0.0)) == {"first"}
     assert sum(departures.on_disconnect(str(number), "", ["a"], 0.0) for number in range(10)) == 6
     assert len(departures) == MAX_PATTERNS + 5
+
+
+PATTERNS = st.sampled_from(["a", "a.x", "a.y", "a.x.z", "a.>", "b.y", "*.x", ">"])
+
+
+@given(st.lists(st.tuples(st.sampled_from("uvw"), PATTERNS, st.integers(0, 9))))
+def test_an_evicted_subscriber_leaves_a_trace_that_is_no_older(ended):
+    departures, topics = Departures(capacity=3), ("a", "a.x", "a.x.z", "b.y", "e", "e.x")
+    with patch("broker.protocol.reports.departures.MAX_PATTERNS", 2):
+        for node_id, pattern, at in ended:
+            departures.restore(node_id, "", [pattern], at)
+    assert sum(len(patterns) for *_, patterns in departures.offline(10)) <= 3 + 2
+    for node_id, pattern, at in ended:
+        for listed in (departures.of_topic(topic, 10) for topic in topics if matches(pattern, topic)):
+            assert any(one in listed and listed[one].at >= at for one in (node_id, FORGOTTEN))
+
+
+def test_eviction_takes_the_longest_offline_and_casts_doubt_only_on_its_topics():
+    departures = Departures(capacity=2)
+    for node_id, at in (("returned", 0.0), ("recent", 9.0), ("returned", 8.0), ("old", 1.0)):
+        departures.restore(node_id, "", ["a.b"], at)
+    listed = {node_id: one.at for node_id, one in departures.of_topic("a.b", 10.0).items()}
+    assert (listed, departures.of_topic("a.c", 10.0)) == ({"recent": 9.0, "returned": 8.0, FORGOTTEN: 1.0}, {})
 
 
 def test_counts_ahead_of_the_hub_are_credited_later_and_accounts_are_bounded():

@@ -9,7 +9,10 @@ const STATUSES = { // in the order of the table
   late: ["dim", "subscribed after it was published"],
   received: ["good", "has it"],
 };
-const RESTARTED = "The hub has just restarted, so subscribers may be missing from this list.";
+const PARTIAL = {
+  restarted: "The hub has just restarted, so subscribers may be missing from this list.",
+  forgotten: "The hub has forgotten offline subscribers, so some may be missing from this list.",
+};
 
 export const preview = ({ detail = null, cut }) => (cut ? "(too large to show)" : clip(JSON.stringify(detail), 300));
 export const content = ({ detail = null, meta, cut }) => h("pre", pretty(cut ? { meta } : { detail, meta }));
@@ -44,7 +47,7 @@ function receipts({ type: topic, meta: { author, epoch, seq } }, listing) {
       const expected = rows.filter(row => row.status !== "late"), received = expected.filter(row => row.status === "received");
       const isComplete = received.length && received.length === expected.length && !partial;
       const summary = `${count(received.length)} of ${count(expected.length)} subscribers have confirmed it.`;
-      set(status, partial === "restarted" ? `${summary} ${RESTARTED}` : summary, isComplete ? "good" : "warn");
+      set(status, partial in PARTIAL ? `${summary} ${PARTIAL[partial]}` : summary, isComplete ? "good" : "warn");
       set(button, "Ask again");
       all.show(Object.assign(new Map(rows.map(row => [row.node_id, row])), { unanswered }));
       all.hidden = false;
