@@ -664,7 +664,7 @@ class Voucher:
         endpoint: The hub's endpoint, which must have relays.
         members: The NodeIds that the hub admits by name.
         banned: The NodeIds that it refuses, even if they are members.
-        invites: The hash of each invite, with its expiry in Unix seconds, or with None if it is spent.
+        invites: The hash of each invite, with its expiry in Unix seconds, or None if it is spent, and its uses.
     """
 
     def __new__(
@@ -672,10 +672,10 @@ class Voucher:
         endpoint: Endpoint,
         members: Sequence[str],
         banned: Sequence[str],
-        invites: Sequence[tuple[str, float | None]],
+        invites: Sequence[tuple[str, float | None, int]],
     ) -> Voucher: ...
     def update(
-        self, members: Sequence[str], banned: Sequence[str], invites: Sequence[tuple[str, float | None]]
+        self, members: Sequence[str], banned: Sequence[str], invites: Sequence[tuple[str, float | None, int]]
     ) -> None:
         """Replace the lists. The relays disconnect the NodeIds for which the hub no longer vouches."""
 

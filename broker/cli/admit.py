@@ -1,4 +1,4 @@
-"""``broker invite``, ``ban``, ``unban`` and ``kick``: change which NodeIds a running hub admits.
+"""``broker invite``, ``withdraw``, ``assign``, ``ban``, ``unban`` and ``kick``: change whom a running hub admits.
 
 Each command calls an operation of the hub that only administrators may call, so it needs an administrator's ``--key``.
 """
@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import Callable
+from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Annotated, Any
 
@@ -20,11 +21,15 @@ from broker.cli.options import (
 )
 from broker.cli.output import LineWriter, print_stderr, warn_unanswered
 from broker.cli.running import run
-from broker.errors import UsageError
+from broker.discovery.ticket_file import read_ticket
+from broker.errors import ExecutionFailed, UsageError
+from broker.protocol.access.admissions import ID_LENGTH
+from broker.protocol.access.invites import invite_hash
+from broker.protocol.text import format_count
 from broker.protocol.ticket import Ticket
 from broker.protocol.url import HubUrl
 
-__all__ = ["ban", "invite", "kick", "unban"]
+__all__ = ["assign", "ban", "invite", "kick", "unban", "withdraw"]
 
 NodeIdArgument = Annotated[
     str,
@@ -68,22 +73,35 @@ def invite(
             show_default=False,
         ),
     ] = None,
+    uses: Annotated[
+        int | None,
+        typer.Option(
+            "--uses",
+            metavar="N",
+            min=1,
+            help="Admit this many devices, and record the name of each. \\[default: one NodeId]",
+            show_default=False,
+        ),
+    ] = None,
     *,
     common: ClientOptions,
 ) -> int:
-    """Create a single-use invite: a ticket that admits the first NodeId that connects with it."""
+    """Create an invite: a ticket that admits the first NodeId that connects with it, or a fleet of devices."""
     names = [name.strip() for text in scopes or () for name in text.split(",") if name.strip()]
     try:
         page = None if web is None else HubUrl.parse(web)
     except ValueError as error:
         raise UsageError(f"--web must be a hub's URL, such as https://hub.example.org: {error}") from None
-    return run(_invite(common, ticket, page, {"scopes": names} | ({} if ttl is None else {"ttl": ttl})))
+    given = {key: value for key, value in {"ttl": ttl, "uses": uses}.items() if value is not None}
+    return run(_invite(common, ticket, page, {"scopes": names, **given}))
 
 
 async def _invite(common: ClientOptions, ticket: str, page: HubUrl | None, input: dict[str, Any]) -> int:
     writer = LineWriter()
     async with common.connect(ticket, "broker invite") as spoke:
         answer = await spoke.call("hub.invite", input)
+    if "uses" in input and "uses" not in answer:
+        raise ExecutionFailed("the hub is of a release that has no --uses; upgrade it first")
     if warning := answer.get("warning"):
         print_stderr(logging.WARNING, [f"warning: {warning}"])
     shown = answer["ticket"]
@@ -96,9 +114,48 @@ async def _invite(common: ClientOptions, ticket: str, page: HubUrl | None, input
     else:
         until = datetime.fromtimestamp(answer["expires"], UTC).astimezone().strftime("%Y-%m-%d %H:%M:%S")
         usable = f"admits one NodeId, once, until {until}; that NodeId stays admitted until it is banned"
+        if uses := answer.get("uses"):
+            usable = f"admits {format_count(uses, 'device')} by name until {until}; each stays admitted until banned"
         duration = "" if answer["durable"] else "; this is lost when the hub stops, because it has no --data"
         await writer.text(f"{shown}\n\n{usable}{duration}", wrap=False)
     return 0
+
+
+@client_command
+def withdraw(
+    ticket: TicketArgument,
+    invite: Annotated[
+        str | None,
+        typer.Argument(
+            metavar="[INVITE]",
+            help="The invite, @FILE with it, or its id from hub.admissions. \\[default: TICKET is the invite]",
+            show_default=False,
+        ),
+    ] = None,
+    *,
+    common: ClientOptions,
+) -> int:
+    """Withdraw an invite, so that it admits nobody else. The NodeIds that it has admitted stay."""
+    if invite is None or not re.fullmatch(f"[0-9a-f]{{{ID_LENGTH}}}", invite):
+        given = Ticket.read(read_ticket(invite or ticket))
+        if given.secret is None:
+            raise UsageError("this is a hub's ordinary ticket; give the invite that `broker invite` printed, or its id")
+        if invite in (None, ticket):  # connecting with the invite would redeem it
+            ticket = given.url or replace(given, secret=None).encode()
+        invite = invite_hash(given.secret)[:ID_LENGTH]
+    return run(_change(common, ticket, "withdraw", {"id": invite}))
+
+
+@client_command
+def assign(
+    ticket: TicketArgument,
+    name: Annotated[str, typer.Argument(metavar="NAME", help="The device's name.", show_default=False)],
+    node_id: NodeIdArgument,
+    *,
+    common: ClientOptions,
+) -> int:
+    """Give a device's name and scopes to its replacement, and ban the device. A new name goes to an admitted NodeId."""
+    return run(_change(common, ticket, "assign", {"name": name, "node_id": _parse_node_id(node_id)}))
 
 
 def _node_command(verb: str, text: str) -> Callable[..., int]:
@@ -112,7 +169,7 @@ def _node_command(verb: str, text: str) -> Callable[..., int]:
         *,
         common: ClientOptions,
     ) -> int:
-        return run(_change(common, ticket, verb, _parse_node_id(node_id)))
+        return run(_change(common, ticket, verb, {"node_id": _parse_node_id(node_id)}))
 
     command.__name__, command.__doc__ = verb, text
     return command
@@ -130,10 +187,10 @@ def _parse_node_id(node_id: str) -> str:
     return node_id.lower()
 
 
-async def _change(common: ClientOptions, ticket: str, verb: str, node_id: str) -> int:
+async def _change(common: ClientOptions, ticket: str, verb: str, input: dict[str, str]) -> int:
     writer = LineWriter()
     async with common.connect(ticket, f"broker {verb}") as spoke:
-        answer = await spoke.call(f"hub.{verb}", {"node_id": node_id})
+        answer = await spoke.call(f"hub.{verb}", input)
     until = " until it learns of the ban" if verb == "ban" else ""
     warn_unanswered(answer.get("unanswered", ()), f"connections to it may stay open{until}")
     if common.plain(writer):
@@ -147,6 +204,11 @@ def _describe(verb: str, answer: dict[str, Any]) -> str:
     duration = "" if answer.get("durable", True) else " until the hub stops, because it has no --data"
     ended = f"{answer.get('connections', 0)} of its connections were closed"
     match verb:
+        case "withdraw":
+            return f"withdrawn{duration}; it had {format_count(answer['uses_left'], 'use')} left"
+        case "assign":
+            replaced = f"; it replaces {answer['replaced']}, which is banned" if answer["replaced"] else ""
+            return f"this NodeId is {answer['name']}{duration}{replaced}"
         case "kick":
             return f"{ended}; it may reconnect"
         case "ban":

@@ -44,11 +44,11 @@ HELP = {"help_option_names": ["-h", "--help"]}
 PANELS = {
     **dict.fromkeys(("hub", "relay", "demo", "serve", "bridge"), "Run"),
     **dict.fromkeys(("call", "pub", "sub", "ls"), "Use"),
-    **dict.fromkeys(("group", "purge", "invite", "ban", "unban", "kick"), "Administer"),
+    **dict.fromkeys(("group", "purge", "invite", "withdraw", "assign", "ban", "unban", "kick"), "Administer"),
     **dict.fromkeys(("bench", "check", "doctor", "monitoring", "store", "key", "ticket", "lab"), "Tools"),
 }
 """The commands, each with its section of the help."""
-MODULES = dict.fromkeys(("invite", "ban", "unban", "kick"), "admit")
+MODULES = dict.fromkeys(("invite", "withdraw", "assign", "ban", "unban", "kick"), "admit")
 """The modules that do not have the name of their command."""
 
 

@@ -33,6 +33,7 @@ from broker.config.values import (
     PkarrUrl,
     RelayUrl,
     ScopeName,
+    ScopeTopicPatterns,
     StoreEngine,
     TableOrBoolean,
     TopicPattern,
@@ -89,15 +90,18 @@ class AdmissionConfig(Table):
 
 
 class ScopeConfig(Table):
-    """The permissions of one scope, as patterns: ``*`` matches one token, and a final ``>`` matches one or more."""
+    """The permissions of one scope, as patterns: ``*`` matches one token, and a final ``>`` matches one or more.
+
+    The token ``{name}`` stands for the holder's recorded name, and matches nothing if it has none.
+    """
 
     call: OperationPatterns = ()
     """Patterns of the operations that holders of the scope may call."""
     offer: OperationPatterns = ()
     """Patterns of the operations that holders of the scope may offer."""
-    publish: TopicPatterns = ()
+    publish: ScopeTopicPatterns = ()
     """Patterns of the topics that holders of the scope may publish to."""
-    subscribe: TopicPatterns = ()
+    subscribe: ScopeTopicPatterns = ()
     """Patterns of the topics that holders of the scope may subscribe to."""
 
 

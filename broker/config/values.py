@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import ipaddress
 import re
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Final, Literal
 
@@ -16,7 +18,7 @@ from broker import _gossip_ext as ext
 from broker.config.origins import normalize_origin
 from broker.config.paths import expand_home
 from broker.errors import TopicError, UsageError
-from broker.protocol.access.policy import ADMIN, MAX_ENTRIES, check_operation_pattern
+from broker.protocol.access.policy import ADMIN, MAX_ENTRIES, NAME, check_operation_pattern
 from broker.protocol.address import bind_addresses, dial_address, join_address, split_address, udp_address
 from broker.protocol.relay_ticket import UrlWithSecret, decode_relay_ticket, is_relay_ticket
 from broker.protocol.ticket import MAX_TEXT
@@ -44,6 +46,7 @@ __all__ = [
     "PkarrUrl",
     "RelayUrl",
     "ScopeName",
+    "ScopeTopicPatterns",
     "StoreEngine",
     "TableOrBoolean",
     "TopicPattern",
@@ -178,8 +181,15 @@ def _topic_pattern(text: str) -> str:
     return text
 
 
-def _operation_pattern(text: str) -> str:
-    check_operation_pattern(text)
+def _scope_pattern(check: Callable[[str], object], text: str) -> str:
+    """Validate a pattern of a scope with ``check``, reading the token ``{name}`` as an ordinary one."""
+    first, *rest = text.split(".")
+    if first == NAME:
+        raise ValueError(f"{text!r} would let a device take any prefix by its choice of name: write 'devices.{text}'")
+    plain = ".".join([first, *("NAME" if token == NAME else token for token in rest)])
+    if "{" in plain:
+        raise ValueError(f"{text!r}: the only placeholder is {NAME}, as a whole token between dots")
+    check(plain)
     return text
 
 
@@ -268,8 +278,9 @@ NodeIds = Annotated[tuple[NodeId, ...], AfterValidator(_node_ids)]
 ScopeName = Annotated[str, AfterValidator(_definable_scope)]
 TopicPattern = Annotated[str, AfterValidator(_topic_pattern)]
 TopicPatterns = tuple[TopicPattern, ...]
+ScopeTopicPatterns = tuple[Annotated[str, AfterValidator(partial(_scope_pattern, _topic_pattern))], ...]
 CarrierChoice = Literal["auto", "stream", "gossip"]
-OperationPatterns = tuple[Annotated[str, AfterValidator(_operation_pattern)], ...]
+OperationPatterns = tuple[Annotated[str, AfterValidator(partial(_scope_pattern, check_operation_pattern))], ...]
 PkarrUrl = Annotated[str, AfterValidator(_pkarr_url)]
 RelayUrl = Annotated[str, WrapValidator(_relay)]
 AnyCase = BeforeValidator(lambda value: value.lower() if isinstance(value, str) else value)

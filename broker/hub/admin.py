@@ -1,7 +1,8 @@
-"""The hub's administrative operations: invites, bans, kicks, outgoing connections to spokes, and purges.
+"""The hub's administrative operations: invites, names, bans, kicks, outgoing connections to spokes, and purges.
 
-They are ordinary operations that only an administrator's NodeId may call: ``hub.invite``, ``hub.ban``, ``hub.unban``,
-``hub.kick``, ``hub.admissions``, ``hub.dial``, ``hub.undial``, ``hub.dials`` and ``hub.purge``.
+They are ordinary operations that only an administrator's NodeId may call: ``hub.invite``, ``hub.withdraw``,
+``hub.assign``, ``hub.ban``, ``hub.unban``, ``hub.kick``, ``hub.admissions``, ``hub.dial``, ``hub.undial``,
+``hub.dials`` and ``hub.purge``.
 """
 
 from __future__ import annotations
@@ -27,8 +28,12 @@ from broker.hub.spokes.dialling import Dialler
 from broker.hub.store.purge import PURGE_INPUT, Progress, Purge, PurgeRequest
 from broker.hub.store.stored_topic import StoredTopic
 from broker.hub.topics.topics import Topics
+from broker.protocol.access.admissions import ID_LENGTH, check_name
+from broker.protocol.access.invites import invite_hash
+from broker.protocol.access.policy import ADMIN, MAX_ENTRIES
 from broker.protocol.registration import Kind
 from broker.protocol.ticket import Ticket
+from broker.protocol.wire import CLUSTER_SCOPE, DEVICE_NAMES
 
 __all__ = ["add_admin_operations"]
 
@@ -61,7 +66,18 @@ _INVITE_INPUT: Final = {
     "properties": {
         "scopes": {"type": "array", "items": {"type": "string"}},
         "ttl": {"type": "number", "exclusiveMinimum": 0, "description": "seconds in which the invite can be used"},
+        "uses": {"type": "integer", "minimum": 1, "description": "the number of devices, whose names are recorded"},
     },
+}
+_WITHDRAW_INPUT: Final = {
+    "type": "object",
+    "properties": {"id": {"type": "string", "description": "the invite's id, from hub.invite or hub.admissions"}},
+    "required": ["id"],
+}
+_ASSIGN_INPUT: Final = {
+    "type": "object",
+    "properties": {"name": {"type": "string"}, "node_id": {"type": "string", "pattern": "^[0-9a-fA-F]{64}$"}},
+    "required": ["name", "node_id"],
 }
 
 
@@ -86,13 +102,42 @@ def add_admin_operations(
         ticket: Returns the hub's ticket with the given invite secret in it.
     """
 
+    def check_uses(is_privileged: bool) -> None:
+        """Raise ValidationFailed unless the hubs can count the uses of an invite."""
+        if is_privileged:
+            raise ValidationFailed("uses are for devices: an invite for an administrator or a hub works only once")
+        if queries.other_hubs() and not cluster.shares_store:
+            raise ValidationFailed(
+                "hubs without a shared Redis cannot agree on uses and names; make one invite for each device"
+            )
+        if older := [one.label for one in sessions.hubs() if DEVICE_NAMES not in one.registration.capabilities]:
+            raise ValidationFailed(f"hub {older[0]} is of a release that cannot count uses; upgrade it first")
+
     def invite(wanted: dict[str, Any], _: str) -> dict[str, Any]:
-        secret, expires = admission.create_invite(**wanted)
-        answer = {"ticket": ticket(secret).encode(), "expires": expires, "scopes": list(wanted["scopes"])}
-        if warning := admission.scope_warning(wanted["scopes"]):
+        scopes, uses = wanted["scopes"], wanted["uses"]
+        is_privileged = ADMIN in scopes or CLUSTER_SCOPE in scopes
+        if uses:
+            check_uses(is_privileged)
+        elif not is_privileged and admission.rules.permissions(scopes).lacks_name:
+            uses = 1
+        secret, expires = admission.create_invite(scopes, wanted["ttl"], uses)
+        answer = {"ticket": ticket(secret).encode(), "expires": expires, "scopes": list(scopes)}
+        answer |= {"id": invite_hash(secret)[:ID_LENGTH]} | ({"uses": uses} if uses else {})
+        if warning := admission.scope_warning(scopes):
             log.warning("%s", warning)
             answer["warning"] = warning
         return {**answer, "secret": secret, "durable": admission.durable}
+
+    def withdraw(invite_id: str, _: str) -> Row:
+        return {"id": invite_id, "uses_left": admission.withdraw(invite_id), "durable": admission.durable}
+
+    def assign(wanted: dict[str, Any], caller: str) -> Row:
+        name, node_id = wanted["name"], wanted["node_id"]
+        former = admission.holder_of(name)
+        if node_id in cluster.hubs or former == caller != node_id:
+            raise ValidationFailed("a hub cannot have a device's name, and you cannot replace and so ban yourself")
+        admission.assign(name, node_id)
+        return {**wanted, "replaced": None if former == node_id else former, "durable": admission.durable}
 
     def ask_others(kind: str, node_id: str) -> Future[Row] | None:
         """Ask the other hubs to count or close a NodeId's connections. Return None if there are no others, or if the
@@ -207,7 +252,9 @@ def add_admin_operations(
         kind: Kind = "query" if read is None else "mutation"
         operations.add(id, f"{description} (administrators)", checked, kind=kind, input_schema=schema)
 
-    add("hub.invite", "Create a single-use invite ticket", invite, _INVITE_INPUT, _parse_invite)
+    add("hub.invite", "Create an invite ticket", invite, _INVITE_INPUT, _parse_invite)
+    add("hub.withdraw", "Withdraw an unspent invite", withdraw, _WITHDRAW_INPUT, _parse_invite_id)
+    add("hub.assign", "Give a name to a device, and ban its former holder", assign, _ASSIGN_INPUT, _parse_assignment)
     add("hub.ban", "Disconnect a NodeId and refuse it from now on", ban, _NODE_INPUT, _parse_node_id)
     add("hub.unban", "Lift the ban of a NodeId", unban, _NODE_INPUT, _parse_node_id)
     add("hub.kick", "Disconnect a NodeId, which may reconnect", kick, _NODE_INPUT, _parse_node_id)
@@ -238,6 +285,20 @@ def _parse_node_id(input: Any) -> str:
     return node_id.lower()
 
 
+def _parse_invite_id(input: Any) -> str:
+    invite_id = input.get("id") if isinstance(input, dict) else None
+    if not isinstance(invite_id, str) or not re.fullmatch(f"[0-9a-f]{{{ID_LENGTH}}}", invite_id):
+        raise ValidationFailed(f"id must be the {ID_LENGTH} hex digits that hub.admissions lists for the invite")
+    return invite_id
+
+
+def _parse_assignment(input: Any) -> dict[str, Any]:
+    try:
+        return {"node_id": _parse_node_id(input), "name": check_name(input.get("name"))}
+    except ValueError as error:
+        raise ValidationFailed(str(error)) from None
+
+
 def _parse_dial_target(input: Any) -> tuple[str, list[str], list[str]]:
     """Return the ticket or NodeId, the addresses and the relay URLs from the input of ``hub.dial``."""
     given = input if isinstance(input, dict) else {}
@@ -260,10 +321,13 @@ def _parse_invite(input: Any) -> dict[str, Any]:
     """Validate the input of ``hub.invite``, and return the keyword arguments for ``Admission.create_invite``."""
     given = {} if input is None else input
     if not isinstance(given, dict):
-        raise ValidationFailed("the input must be an object with scopes and ttl, or null")
-    scopes, ttl = given.get("scopes") or [], given.get("ttl")
+        raise ValidationFailed("the input must be an object with scopes, ttl and uses, or null")
+    scopes, ttl, uses = given.get("scopes") or [], given.get("ttl"), given.get("uses")
     if not isinstance(scopes, list) or len(scopes) > MAX_SCOPES or not all(isinstance(one, str) for one in scopes):
         raise ValidationFailed(f"scopes must be a list of at most {MAX_SCOPES} names")
     if ttl is not None and type(ttl) not in (int, float):
         raise ValidationFailed("ttl must be a number of seconds")
-    return {"scopes": tuple(dict.fromkeys(scopes)), "ttl": DEFAULT_TTL if ttl is None else float(ttl)}
+    if uses is not None and (type(uses) is not int or not 1 <= uses <= MAX_ENTRIES):
+        raise ValidationFailed(f"uses must be a whole number from 1 to {MAX_ENTRIES}")
+    ttl = DEFAULT_TTL if ttl is None else float(ttl)
+    return {"scopes": tuple(dict.fromkeys(scopes)), "ttl": ttl, "uses": uses or 0}

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from broker import _gossip_ext as ext
 from broker.config import HubConfig
 from broker.discovery.address_book import AddressBook
-from broker.hub.access.admission import Admission, AdmissionState
+from broker.hub.access.admission import Admission
 from broker.hub.access.gate import Gate
 from broker.hub.access.limits import NodeLimits
 from broker.hub.admin import add_admin_operations
@@ -72,6 +72,7 @@ from broker.hub.topics.shared_topics import SharedTopics
 from broker.hub.topics.shared_watermarks import SharedWatermarks
 from broker.hub.topics.topics import Topics
 from broker.hub.topics.watermarks import Watermarks
+from broker.protocol.access.admissions import AdmissionState
 from broker.protocol.calls.table import CallLimits, CallTable
 from broker.protocol.ticket import Ticket, is_host
 from broker.protocol.topics.patterns import SubscriptionTable

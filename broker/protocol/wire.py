@@ -71,6 +71,8 @@ STORING: Final = "hub.storing"
 """The message with which hubs compare their stores, and the capability of a peer that supports ``needsStore``."""
 REMOVED: Final = "hub.removed"
 """The message with which a spoke asks which hubs have been removed, and the capability of a hub that answers it."""
+DEVICE_NAMES: Final = "devices/1"
+"""The capability of a hub that records devices' names, and counts the uses of an invite together with other hubs."""
 CLUSTER_SCOPE: Final = "realm"
 """The scope of an invite that admits another hub to the cluster."""
 

@@ -405,3 +405,16 @@ async def test_a_silent_program_is_replaced_and_gets_its_place_back(
                 proxy.resume()
                 await until(lambda: relay.relay.counters()["refused"] > before, TIMEOUT)
                 await first.admitted()
+
+
+async def test_thirty_devices_hold_one_invite_at_the_relay_and_enrol_together(hub: Hub, relay: RelayServer) -> None:
+    ticket, keys = await invite(hub, uses=30), [identity()[0] for _ in range(30)]
+    with ExitStack() as stack:  # as on slow links, all are at the relay before any has reached the hub
+        lurkers = [stack.enter_context(Lurker(Ticket.decode(ticket), key)) for key in keys]
+        await until(lambda: all(one.is_connected for one in lurkers), TIMEOUT)
+        REPLACE
+    async with AsyncExitStack() as stack:
+        connecting = (connect(ticket, name=f"k{n}", secret=key, options=FAR, timeout=60) for n, key in enumerate(keys))
+        spokes = await asyncio.gather(*map(stack.enter_async_context, connecting))
+        assert all(await asyncio.gather(*map(works, spokes)))
+    await assert_refused(ticket, "invite spent")

@@ -12,9 +12,9 @@ from __future__ import annotations
 
 import hmac
 import logging
-import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any, Final, NamedTuple, Protocol
@@ -22,20 +22,20 @@ from typing import Any, Final, NamedTuple, Protocol
 import orjson
 
 from broker.config import HubConfig, scope_name
-from broker.errors import ConfigError, ExecutionFailed, ValidationFailed
+from broker.errors import ConfigError, ExecutionFailed, FrameError, ValidationFailed
 from broker.hub.component import Component
 from broker.hub.data_dir import admin_key_path
 from broker.protocol.access import bans
-from broker.protocol.access.bans import Bans
+from broker.protocol.access.admissions import MAX_INVITES, AdmissionState, Invite, InvitedNode
 from broker.protocol.access.invites import invite_hash
 from broker.protocol.access.policy import ADMIN, MAX_ENTRIES, Permissions, Policy, Scope
-from broker.protocol.wire import CLUSTER_SCOPE
+from broker.protocol.wire import CLUSTER_SCOPE, CloseCode
 from broker.runtime.clock import Alarm, Clock
 from broker.runtime.files import write_atomically
 from broker.runtime.identity import check_node_ids
 from broker.transport import Transport
 
-__all__ = ["Admission", "AdmissionState", "Invite", "Membership", "SharedInvites", "read_admissions"]
+__all__ = ["Admission", "Membership", "SharedInvites", "read_admissions"]
 
 log = logging.getLogger("broker.hub")
 
@@ -44,65 +44,23 @@ SECRET_BYTES: Final = 32
 DEFAULT_TTL: Final = 86_400.0
 """Default number of seconds after which an unused invite expires."""
 MAX_TTL: Final = 31_536_000.0
-MAX_INVITES: Final = 1_000
-"""Maximum number of unspent invites. The secret that a new peer presents is compared with each of them, which takes 0.2
-ms at this limit."""
-MAX_SHARED_INVITES: Final = 10 * MAX_INVITES
-"""Maximum number of unspent invites including those of other hubs, which each may have reached the limit alone."""
-MAX_ENDED_INVITES: Final = 1_000
-"""Maximum number of spent and expired invites that are remembered, so that a refusal can say which it was."""
 MAX_SCOPES: Final = 64
 """Maximum number of scopes (named sets of permissions) that can be granted by one invite."""
-MAX_CACHED_PERMISSIONS: Final = 1_000
-"""Maximum number of distinct sets of scopes whose permissions are cached."""
+MAX_CACHED_PERMISSIONS: Final = MAX_ENTRIES
+"""Maximum number of cached permissions. Each set of scopes has its own, and so has each device with a recorded name."""
 
 HUB_PERMISSIONS: Final = Permissions((CLUSTER_SCOPE,), (), everything=True)
 
-_HEX_64: Final = re.compile(r"[0-9a-f]{64}")
-"""Matches a NodeId or a SHA-256 hash in lower-case hex."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Invite:
-    """An unspent invite. ``hash`` is the SHA-256 of its secret in hex, and ``expires`` is in Unix seconds."""
-
-    hash: str
-    scopes: tuple[str, ...] = ()
-    expires: float = 0.0
-
-
-class InvitedNode(NamedTuple):
-    """The scopes (named sets of permissions) that a NodeId received by redeeming an invite.
-
-    ``version`` grows with each invite that the NodeId redeems; it is 0 in entries from hubs that record no versions.
-    When two hubs disagree, the greater tuple wins. That is the later entry if one hub knew the other's, and otherwise
-    an arbitrary one that is the same at every hub.
-    """
-
-    version: int
-    scopes: tuple[str, ...]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class AdmissionState:
-    """The admissions, bans and unspent invites made at run time, as stored in ``admissions.json``."""
-
-    admitted: Mapping[str, InvitedNode] = field(default_factory=dict)
-    bans: Bans = field(default_factory=dict)
-    """A counter (version) for each NodeId that is or was banned. Each ban or unban raises it, so an odd value means
-    banned (protocol/access/bans.py)."""
-    invites: tuple[Invite, ...] = ()
-    ended: Mapping[str, float | None] = field(default_factory=dict)
-    """The hashes of the latest invites that can no longer be used, oldest first. Each has its expiry in Unix seconds,
-    or None if it was spent."""
-
 
 class Membership(NamedTuple):
-    """The lists from which a hub answers its relays. ``invites`` has each hash with its expiry, or None if spent."""
+    """The lists from which a hub answers its relays.
+
+    ``invites`` has each hash with its expiry, or None if it is spent, and the number of NodeIds that it admits.
+    """
 
     members: list[str]
     banned: list[str]
-    invites: list[tuple[str, float | None]]
+    invites: list[tuple[str, float | None, int]]
 
 
 class SharedInvites(Protocol):
@@ -116,10 +74,10 @@ class SharedInvites(Protocol):
     def is_contested(self) -> bool:
         """Whether another hub may be presented with the same invite."""
 
-    def claim(self, invite: Invite, node_id: str, on_result: Callable[[bool | None], None]) -> bool:
-        """Start to spend an invite for a NodeId, and return False if too many are waiting.
+    def claim(self, change: Callable[[AdmissionState], AdmissionState], on_result: Callable[[bool], None]) -> bool:
+        """Start to apply ``change`` to the latest state of all hubs, and return False if that is not possible now.
 
-        ``on_result`` is called later with True if the NodeId has it, False if another has, and None without an answer.
+        ``on_result`` is called later: with True once this hub has the result, and with False without an answer.
         """
 
 
@@ -156,7 +114,7 @@ class Admission(Component):
         self._sorted_lists: tuple[list[str], list[str]] | None = None
         """Cache of the admitted and the banned NodeIds in sorted order; None until they are next listed."""
         self._state = state or (AdmissionState() if self._path is None else read_admissions(self._path))
-        self._permissions: dict[tuple[str, ...], Permissions] = {}
+        self._permissions: dict[tuple[tuple[str, ...], str | None], Permissions] = {}
         self._hubs: frozenset[str] = frozenset()
         self._hub_admins: Mapping[str, str] = {}
         self.shared_invites: SharedInvites | None = None
@@ -169,6 +127,10 @@ class Admission(Component):
         self.policy = self._build_policy(self.rules)
         self._schedule_expiry()
         self._update_transport()
+
+    @property
+    def state(self) -> AdmissionState:
+        return self._state
 
     @property
     def durable(self) -> bool:
@@ -194,8 +156,13 @@ class Admission(Component):
         An open hub vouches for no more than these, or it would open its relays to everybody.
         """
         policy, state = self.policy, self._state
-        invites = [*state.ended.items(), *((invite.hash, invite.expires) for invite in state.invites)]
+        invites = [(key, expires, 0) for key, expires in state.ended.items()]
+        invites += [(one.hash, one.expires, one.uses or 1) for one in state.invites]
         return Membership([*policy.allow, *policy.admins], list(policy.deny), invites)
+
+    def holder_of(self, name: str) -> str | None:
+        """Return the NodeId that has a recorded name, even if it is offline or banned, or None if nobody has it."""
+        return self._state.holders.get(name)
 
     def permissions_of(self, node_id: str) -> Permissions:
         """Return the permissions of a NodeId. Hubs of the cluster may do everything."""
@@ -204,10 +171,11 @@ class Admission(Component):
         scopes = self.policy.scopes_of(node_id)
         if CLUSTER_SCOPE in scopes:
             return HUB_PERMISSIONS
-        if (grant := self._permissions.get(scopes)) is None:
+        key = scopes, self._state.name_of(node_id)
+        if (grant := self._permissions.get(key)) is None:
             if len(self._permissions) >= MAX_CACHED_PERMISSIONS:
                 self._permissions.clear()
-            grant = self._permissions[scopes] = self.policy.permissions(scopes)
+            grant = self._permissions[key] = self.policy.permissions(*key)
         return grant
 
     def scope_warning(self, scopes: Iterable[str]) -> str | None:
@@ -259,38 +227,17 @@ class Admission(Component):
             self._apply()
 
     def shared_state(self) -> dict[str, Any]:
-        """Return the admissions and bans in the form that is sent to the other hubs of the cluster. Invites are
+        """Return the admissions, names and bans in the form that is sent to the other hubs of the cluster. Invites are
         included only if Redis can decide who has spent one."""
-        state, is_shared = self._state, self.shared_invites is not None
-        invites = self._usable_invites() if is_shared else ()
-        return {
-            "admitted": {node_id: list(one.scopes) for node_id, one in state.admitted.items()},
-            "admissions": _versions(state.admitted),
-            "banned": sorted(bans.banned(state.bans)),
-            "bans": dict(state.bans),
-            "invites": {one.hash: {"scopes": list(one.scopes), "expires": one.expires} for one in invites},
-            "spent": [key for key in state.ended if self.is_spent(key)] if is_shared else [],
-        }
+        return self._state.to_message(self._clock.time(), with_invites=self.shared_invites is not None)
 
     def merge(self, detail: Mapping[str, Any]) -> bool:
-        """Merge the admissions, bans and invites that another hub sent, and return whether anything changed.
+        """Merge the `shared_state` of another hub, and return whether anything changed.
 
-        A ban of one of the cluster's hubs is ignored. Raises ValueError if ``detail`` is malformed or exceeds the
-        limits.
+        Raises ValueError if ``detail`` is malformed or exceeds the limits.
         """
-        state = self._state
-        admitted = dict(state.admitted)
-        for node_id, one in _parse_admitted(detail["admitted"], detail.get("admissions", {})).items():
-            if node_id not in admitted or (one.version and one > admitted[node_id]):
-                admitted[node_id] = one
-        received = bans.received_versions(state.bans, detail["banned"], detail.get("bans"))
-        received = {_parse_node_id(one): number for one, number in received.items() if one not in self._hubs}
-        merged = bans.merge(state.bans, received, MAX_ENTRIES)
-        state = replace(state, admitted=admitted, bans=merged)
-        if self.shared_invites is not None:
-            state = self._with_invites(state, detail.get("invites", {}), frozenset(detail.get("spent", ())))
-        if len(state.admitted) > MAX_ENTRIES:
-            raise ValueError(f"more than {MAX_ENTRIES} NodeIds are admitted")
+        is_shared = self.shared_invites is not None
+        state = self._state.merged(detail, self._clock.time(), with_invites=is_shared, hubs=self._hubs)
         if state == self._state:
             return False
         self._apply_or_roll_back(state)
@@ -299,26 +246,6 @@ class Admission(Component):
         except ExecutionFailed as error:
             log.error("admissions and bans from another hub are in effect, but could not be saved: %s", error)
         return True
-
-    def _with_invites(self, state: AdmissionState, rows: Mapping[str, Any], spent: frozenset[str]) -> AdmissionState:
-        """Return ``state`` with another hub's usable invites added, and without those that it knows to be spent."""
-        now, known = self._clock.time(), {one.hash for one in state.invites}.union(state.ended, spent)
-        received = (_parse_invite({**row, "hash": key}) for key, row in rows.items() if key not in known)
-        new = [one for one in received if one.expires > now]
-        ended = {one.hash: None for one in state.invites if one.hash in spent}
-        if not new and not ended:
-            return state
-        expired = {one.hash: one.expires for one in state.invites if one.expires <= now}
-        rest = [one for one in state.invites if one.hash not in ended and one.hash not in expired]
-        return replace(state, invites=(*rest, *new)[:MAX_SHARED_INVITES], ended=self._with_ended({**expired, **ended}))
-
-    def is_spent(self, invite_hash: str) -> bool:
-        """Return whether this hub remembers that the invite with this hash was spent."""
-        return self._state.ended.get(invite_hash, 0.0) is None
-
-    def _usable_invites(self) -> tuple[Invite, ...]:
-        now = self._clock.time()
-        return tuple(invite for invite in self._state.invites if invite.expires > now)
 
     # Changes.
 
@@ -336,94 +263,137 @@ class Admission(Component):
         self.rules = rules
         self._apply()
 
-    def create_invite(self, scopes: tuple[str, ...], ttl: float) -> tuple[str, float]:
-        """Create an invite that is usable for ``ttl`` seconds. Return its secret and its expiry in Unix seconds."""
+    def create_invite(self, scopes: tuple[str, ...], ttl: float, uses: int = 0) -> tuple[str, float]:
+        """Create an invite that is usable for ``ttl`` seconds. Return its secret and its expiry in Unix seconds.
+
+        With ``uses`` it admits that many devices, and records their names.
+        """
         for scope in scopes:
             self._check_scope(scope)
         if not 0 < ttl <= MAX_TTL:
             raise ValidationFailed(f"ttl must be more than 0 and at most {MAX_TTL:.0f} seconds, not {ttl:g}")
-        now, live = self._clock.time(), self._usable_invites()
-        if len(live) >= MAX_INVITES:
+        now = self._clock.time()
+        if len(self._state.usable_invites(now)) >= MAX_INVITES:
             raise ExecutionFailed(
                 f"{MAX_INVITES} invites are unspent, which is the limit; wait until some are used or expire"
             )
         secret = self._rng.randbytes(SECRET_BYTES).hex()
-        made = Invite(hash=invite_hash(secret), scopes=scopes, expires=now + ttl)
-        ended = self._with_ended({one.hash: one.expires for one in self._state.invites if one.expires <= now})
-        self._save_and_apply(replace(self._state, invites=(*live, made), ended=ended))
+        made = Invite(hash=invite_hash(secret), scopes=scopes, expires=now + ttl, uses=uses)
+        self._save_and_apply(self._state.with_invites(now, new=[made]))
         return secret, made.expires
 
-    def _find_invite(self, node_id: str, secret: object) -> Invite | None:
-        """Return the usable invite that has this secret, unless the NodeId is denied."""
+    def withdraw(self, invite_id: str) -> int:
+        """End an unspent invite, and return the uses that it had left. The NodeIds that it has admitted stay."""
+        now = self._clock.time()
+        found = next((one for one in self._state.usable_invites(now) if one.id == invite_id), None)
+        if found is None:
+            raise ValidationFailed(
+                f"this hub has no unspent invite {invite_id}: it is spent, withdrawn or expired, or of another hub"
+            )
+        left = self._state.uses_left(found)
+        self._save_and_apply(self._state.with_invites(now, spent=[found.hash]))
+        return left
+
+    def _find_invite(self, state: AdmissionState, node_id: str, secret: object) -> Invite | None:
+        """Return the usable invite that has this secret, unless the NodeId cannot redeem it.
+
+        An administrator is no device, so it can connect with a fleet's invite without enrolling.
+        """
         if not isinstance(secret, str) or len(secret) > 2 * SECRET_BYTES or node_id in self.policy.deny:
             return None
         wanted, now, found = invite_hash(secret), self._clock.time(), None
-        for invite in self._state.invites:  # no early exit, so that timing reveals nothing
+        for invite in state.invites:  # no early exit, so that timing reveals nothing
             if hmac.compare_digest(invite.hash, wanted) and invite.expires > now:
                 found = invite
-        return found
+        return None if found and found.uses and node_id in self.policy.admins else found
 
-    def needs_claim(self, node_id: str, secret: object) -> bool:
-        """Return whether ``secret`` belongs to a usable invite that another hub could also accept. Such an invite must
-        go to `claim` instead of `redeem`."""
-        shared = self.shared_invites
-        if shared is None or not shared.is_contested or self._is_full_for(node_id):
-            return False
-        return self._find_invite(node_id, secret) is not None
+    def _redeemed(self, state: AdmissionState, invite: Invite, node_id: str, name: str | None) -> AdmissionState:
+        """Return the state after a NodeId has presented a usable invite. Raises ValueError if it is refused."""
+        self._check_room(node_id)
+        return state.redeemed(invite, node_id, name, self._clock.time())
 
-    def claim(self, node_id: str, secret: object, on_done: Callable[[bool], None] = lambda _decided: None) -> bool:
-        """Start to redeem an invite for which `needs_claim` is true, and return False if too many are waiting.
+    def _check_room(self, node_id: str) -> None:
+        if node_id not in self._state.admitted and len(self.policy.allow) >= MAX_ENTRIES:
+            raise ValueError(f"the hub has admitted {MAX_ENTRIES:,} NodeIds, which is its limit")
 
-        ``on_done`` is called later, with True if the invite is now spent, by this NodeId or by another.
+    def _attempt(self, node_id: str, secret: object, name: str | None, state: AdmissionState) -> AdmissionState:
+        """Return the state after a NodeId has presented a secret, which is ``state`` itself if it is refused."""
+        try:
+            invite = self._find_invite(state, node_id, secret)
+            return state if invite is None else self._redeemed(state, invite, node_id, name)
+        except ValueError:
+            return state
+
+    def needs_claim(self, node_id: str, secret: object, name: str | None) -> bool:
+        """Return whether ``secret`` would spend an invite that another hub could also accept. Such an invite must go to
+        `claim` before `redeem`."""
+        shared, state = self.shared_invites, self._state
+        return shared is not None and shared.is_contested and self._attempt(node_id, secret, name, state) is not state
+
+    def claim(
+        self, node_id: str, secret: object, name: str | None, on_done: Callable[[bool], None] = lambda _decided: None
+    ) -> bool:
+        """Start to redeem an invite for which `needs_claim` is true, and return False if that is not possible now.
+
+        ``on_done`` is called later, with True if the cluster has admitted or refused the NodeId.
         """
-        if (invite := self._find_invite(node_id, secret)) is None or self.shared_invites is None:
-            return False
+        before = self._state.admitted.get(node_id)
 
-        def on_result(is_granted: bool | None) -> None:
+        def on_result(is_decided: bool) -> None:
             try:
-                if is_granted is False:
-                    self._state = self._with_invites(self._state, {}, frozenset([invite.hash]))
-                on_done(self._spend(invite, node_id) if is_granted else is_granted is not None)
+                if self._state.admitted.get(node_id) != before:
+                    self._log_joined(node_id)
+                on_done(is_decided)
             finally:
                 self._open_claims -= 1
-                self._on_change(self._update_transport())
+                if not self._open_claims:
+                    self._on_change(self._update_transport())
 
-        is_started = self.shared_invites.claim(invite, node_id, on_result)
+        change = partial(self._attempt, node_id, secret, name)
+        is_started = self.shared_invites is not None and self.shared_invites.claim(change, on_result)
         self._open_claims += is_started
         return is_started
 
-    def redeem(self, node_id: str, secret: object) -> bool:
-        """Admit a NodeId if ``secret`` belongs to an unspent invite, and return whether it did. The invite is then
-        spent."""
-        return (found := self._find_invite(node_id, secret)) is not None and self._spend(found, node_id)
+    def redeem(self, node_id: str, secret: object, name: str | None = None) -> bool:
+        """Admit a NodeId that calls itself ``name`` if ``secret`` is that of an unspent invite. Return whether it is.
 
-    def explain_unredeemed(self, node_id: str, secret: object) -> str | None:
-        """Return why `redeem` failed although the invite is usable, or None if it is not usable."""
-        if self._find_invite(node_id, secret) is None:
-            return None
-        if self._is_full_for(node_id):
-            return f"the invite is valid, but the hub has admitted {MAX_ENTRIES:,} NodeIds, which is its limit"
-        return "the invite is valid, but the hub cannot save the admission; see its log"
-
-    def _is_full_for(self, node_id: str) -> bool:
-        return node_id not in self._state.admitted and len(self.policy.allow) >= MAX_ENTRIES
-
-    def _spend(self, found: Invite, node_id: str) -> bool:
-        state = self._state
-        if self._is_full_for(node_id):
-            log.error("an invite cannot be used: %d NodeIds are admitted, which is the limit", MAX_ENTRIES)
+        Raises:
+            FrameError: The invite is valid but cannot be used, and the peer lacks admission or a name without it.
+        """
+        if (invite := self._find_invite(self._state, node_id, secret)) is None:
             return False
-        version, scopes = state.admitted.get(node_id, (0, ()))
-        decided = InvitedNode(version + 1, found.scopes or scopes)
-        rest = tuple(invite for invite in state.invites if invite.hash != found.hash)
-        admitted, ended = {**state.admitted, node_id: decided}, self._with_ended({found.hash: None})
         try:
-            self._save_and_apply(replace(state, admitted=admitted, invites=rest, ended=ended))
-        except ExecutionFailed as error:
+            if (state := self._redeemed(self._state, invite, node_id, name)) is not self._state:
+                self._save_and_apply(state)
+                self._log_joined(node_id)
+            return True
+        except (ValueError, ExecutionFailed) as error:
+            if invite.uses or not self.policy.admitted(node_id):
+                reason = f"not admitted: the invite is valid, but {getattr(error, 'message', error)}"
+                raise FrameError(reason, close_code=CloseCode.NOT_ADMITTED) from None
             log.error("an invite cannot be used: %s", error)
             return False
-        log.info("%s joins with an invite (scopes: %s)", node_id[:10], ", ".join(decided.scopes) or "the default ones")
-        return True
+
+    def _log_joined(self, node_id: str) -> None:
+        name, scopes = self._state.name_of(node_id), ", ".join(self._state.admitted[node_id].scopes)
+        label = f"{name} ({node_id[:10]})" if name else node_id[:10]
+        log.info("%s joins with an invite (scopes: %s)", label, scopes or "the default ones")
+
+    def assign(self, name: str, node_id: str) -> None:
+        """Record a NodeId's name. If another has that name, this one is admitted in its place, and that one banned."""
+        if node_id in self.policy.deny:
+            raise ValidationFailed("this NodeId is banned or denied; lift that first")
+        try:
+            if self.holder_of(name) is None and node_id not in self.policy.allow:
+                raise ValueError(f"no device has the name {name!r}, and this NodeId is not admitted: invite it instead")
+            self._check_room(node_id)
+            check_node_ids([node_id])
+            state = self._state.assigned(name, node_id)
+            if max(len(state.devices), len(self.rules.deny | bans.banned(state.bans))) > MAX_ENTRIES:
+                raise ValueError(f"{MAX_ENTRIES:,} NodeIds are named or banned, which is the limit")
+        except ValueError as error:
+            raise ValidationFailed(str(error)) from None
+        self._save_and_apply(state)
 
     def ban(self, node_id: str) -> bool:
         """Ban a NodeId, and return False if it was already banned.
@@ -452,16 +422,12 @@ class Admission(Component):
         self._save_and_apply(replace(self._state, bans=bans.trimmed(decided, MAX_ENTRIES)))
         return True
 
-    def _with_ended(self, invites: Mapping[str, float | None]) -> dict[str, float | None]:
-        """Return the invites that can no longer be used, with these added and the oldest beyond the limit dropped."""
-        return dict([*self._state.ended.items(), *invites.items()][-MAX_ENDED_INVITES:])
-
     def _save_and_apply(self, state: AdmissionState) -> None:
         """Save new admissions, bans and invites to disk, and then apply them. In this order, a hub that is killed in
         between has not acted on a change that it then forgets."""
         self._save(state)
         before, had_invites, self._state = self._state, self.has_usable_invites, state
-        if (state.admitted, state.bans) != (before.admitted, before.bans):
+        if (state.admitted, state.devices, state.bans) != (before.admitted, before.devices, before.bans):
             self._apply()
             return
         self._schedule_expiry()  # only invites changed, so no permissions did; but guests may now be let in
@@ -546,16 +512,9 @@ class Admission(Component):
     def _save(self, state: AdmissionState) -> None:
         if self._path is None:
             return
-        content = {
-            "admitted": {node_id: {"scopes": one.scopes} for node_id, one in state.admitted.items()},
-            "admissions": _versions(state.admitted),
-            "banned": sorted(bans.banned(state.bans)),
-            "bans": state.bans,
-            "invites": [{"hash": one.hash, "scopes": one.scopes, "expires": one.expires} for one in state.invites],
-            "ended_invites": state.ended,
-        }
+        content = orjson.dumps(state.to_file(), option=orjson.OPT_INDENT_2)
         try:
-            write_atomically(self._path, orjson.dumps(content, option=orjson.OPT_INDENT_2) + b"\n", mode=0o600)
+            write_atomically(self._path, content + b"\n", mode=0o600)
         except OSError as error:
             raise ExecutionFailed(f"the hub cannot write {self._path.name}: {error.strerror}") from None
 
@@ -580,20 +539,22 @@ class Admission(Component):
         """
         if self._sorted_lists is None:
             self._sorted_lists = sorted(self.policy.allow | self.policy.admins), sorted(self.policy.deny)
-        (admitted, banned), now = self._sorted_lists, self._clock.time()
-        live = (one for one in self._state.invites if one.expires > now)
+        (admitted, banned), state = self._sorted_lists, self._state
+        live = state.usable_invites(self._clock.time())
         invites = {f"{one.expires:020.6f} {number:04}": one for number, one in enumerate(live)}
 
         def admitted_row(node_id: str) -> dict[str, Any]:
             listed = (self.rules.allow, self.rules.admins, self._extra_admins, self._hub_admins.values())
             by = "config" if any(node_id in one for one in listed) else "invite"
-            return {"node_id": node_id, "scopes": list(self.policy.scopes_of(node_id)), "by": by}
+            row = {"node_id": node_id, "scopes": list(self.policy.scopes_of(node_id)), "by": by}
+            return row | ({"name": name} if (name := state.name_of(node_id)) else {})
 
         def banned_row(node_id: str) -> dict[str, Any]:
             return {"node_id": node_id, "by": "config" if node_id in self.rules.deny else "command"}
 
         def invite_row(key: str) -> dict[str, Any]:
-            return {"scopes": list(invites[key].scopes), "expires": invites[key].expires}
+            one = invites[key]
+            return {"scopes": list(one.scopes), "expires": one.expires, "id": one.id, "uses_left": state.uses_left(one)}
 
         return {
             "admitted": (admitted, admitted_row),
@@ -621,15 +582,7 @@ def read_admissions(path: Path) -> AdmissionState:
     A damaged or unreadable file raises ConfigError, because a hub must not start without its bans.
     """
     try:
-        value = orjson.loads(path.read_bytes())
-        state = AdmissionState(
-            admitted=_parse_admitted(
-                {node_id: row["scopes"] for node_id, row in value["admitted"].items()}, value.get("admissions", {})
-            ),
-            bans=_parse_bans(value["banned"], value.get("bans")),
-            invites=tuple(map(_parse_invite, value["invites"])),
-            ended=_parse_ended(value.get("ended_invites", {})),
-        )
+        state = AdmissionState.from_file(orjson.loads(path.read_bytes()))
         check_node_ids((*state.admitted, *state.bans))
         return state
     except FileNotFoundError:
@@ -640,53 +593,3 @@ def read_admissions(path: Path) -> AdmissionState:
             "the hub forgets who is banned and who was invited",
             file=str(path),
         ) from None
-
-
-def _parse_node_id(value: Any) -> str:
-    if not isinstance(value, str) or not _HEX_64.fullmatch(value):
-        raise ValueError(f"{str(value)[:80]!r} is not a NodeId")
-    return value
-
-
-def _parse_hash(value: str) -> str:
-    if not _HEX_64.fullmatch(value):
-        raise ValueError("the hash of an invite must be 64 hex digits")
-    return value
-
-
-def _parse_invite(row: Mapping[str, Any]) -> Invite:
-    return Invite(hash=_parse_hash(row["hash"]), scopes=_parse_scopes(row["scopes"]), expires=float(row["expires"]))
-
-
-def _parse_ended(rows: Mapping[str, Any]) -> dict[str, float | None]:
-    return {_parse_hash(one): None if expires is None else float(expires) for one, expires in rows.items()}
-
-
-def _parse_admitted(scopes: Mapping[str, Any], raw_versions: Any) -> dict[str, InvitedNode]:
-    versions = bans.parse_versions(raw_versions)
-    return {
-        _parse_node_id(one): InvitedNode(versions.get(one, 0), _parse_scopes(names)) for one, names in scopes.items()
-    }
-
-
-def _versions(admitted: Mapping[str, InvitedNode]) -> dict[str, int]:
-    return {node_id: one.version for node_id, one in admitted.items() if one.version}
-
-
-def _parse_bans(names: list[Any], stored_versions: Any) -> dict[str, int]:
-    """Read the bans stored in ``admissions.json``, and return each NodeId's count of bans and unbans (odd means
-    banned).
-
-    ``names`` lists the banned NodeIds. It takes precedence if a manual edit has made it disagree with the counts in
-    ``stored_versions``.
-    """
-    banned = frozenset(map(_parse_node_id, names))
-    versions = bans.received_versions({}, names, stored_versions)
-    every = {_parse_node_id(one): versions.get(one, 0) for one in (*versions, *names)}
-    return {one: version + (version % 2 != (one in banned)) for one, version in every.items()}
-
-
-def _parse_scopes(value: Any) -> tuple[str, ...]:
-    if not isinstance(value, list) or not all(isinstance(name, str) for name in value):
-        raise ValueError("scopes must be a list of names")
-    return tuple(value)

@@ -24,6 +24,7 @@ from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
 from broker.protocol.codec import decode
+from broker.protocol.registration import RegistrationCredentials
 from broker.protocol.wire import CloseCode
 from broker.runtime.clock import Clock
 from broker.transport import Transport
@@ -98,12 +99,12 @@ class Gate(Component):
             session = self._sessions.get(conn)
             node_id = self.guests.get(conn, ("",))[0] if session is None or session.closing else session.node_id
             try:
-                invite = _invite_in(frames[0])
+                invite, name = _invite_in(frames[0])
             except FrameError:
                 return False
-            if not node_id or not self._admission.needs_claim(node_id, invite):
+            if not node_id or not self._admission.needs_claim(node_id, invite, name):
                 return False
-            if not self._admission.claim(node_id, invite, partial(self._on_claim_done, conn, resume)):
+            if not self._admission.claim(node_id, invite, name, partial(self._on_claim_done, conn, resume)):
                 self._postpone(conn)
                 return True
             self._held[conn] = []
@@ -142,20 +143,18 @@ class Gate(Component):
             return None
         node_id, _ = self.guests.pop(conn)
         try:
-            invite = _invite_in(frame)
+            invite, name = _invite_in(frame)
+            self._admission.redeem(node_id, invite, name)
         except FrameError as error:
-            self._metrics.record_refusal(error.close_code)
-            self._transport.close_connection(conn, error.close_code, str(error))
+            self._refuse(conn, node_id, str(error), logged=str(error), code=error.close_code)
             return None
-        if self._admission.redeem(node_id, invite) or self._admission.policy.admitted(node_id):
+        if self._admission.policy.admitted(node_id):
             return self._admit(conn, node_id, True, 0)
         if invite is None:
             self._refuse(conn, node_id, NOT_ADMITTED)
-        elif reason := self._admission.explain_unredeemed(node_id, invite):
-            self._refuse(conn, node_id, f"not admitted: {reason}", logged=reason)
         else:
-            spent = "not admitted: the invite of this ticket is spent, expired or not of this hub"
-            self._refuse(conn, node_id, spent, logged="its invite is spent, expired or for another hub")
+            spent = "not admitted: the invite of this ticket is spent, expired or not of this hub, or was withdrawn"
+            self._refuse(conn, node_id, spent, logged="its invite is spent, expired or for another hub, or withdrawn")
         return None
 
     def on_closed(self, conn: int, code: int | None, reason: str) -> Session | None:
@@ -207,13 +206,16 @@ class Gate(Component):
         self._on_admitted(session)
         return session
 
-    def _refuse(self, conn: int, node_id: str, reason: str, logged: str | None = None) -> None:
-        self.refusals.add(node_id, CloseCode.NOT_ADMITTED, logged)
-        self._metrics.record_refusal(CloseCode.NOT_ADMITTED)
-        self._transport.close_connection(conn, CloseCode.NOT_ADMITTED, reason)
+    def _refuse(
+        self, conn: int, node_id: str, reason: str, logged: str | None = None, code: int = CloseCode.NOT_ADMITTED
+    ) -> None:
+        self.refusals.add(node_id, code, logged)
+        self._metrics.record_refusal(code)
+        self._transport.close_connection(conn, code, reason)
 
 
-def _invite_in(frame: bytes) -> object:
-    """Return the invite that a frame presents, or None. Raises FrameError if the frame is malformed."""
+def _invite_in(frame: bytes) -> tuple[str | None, str | None]:
+    """Return the invite and the name that a frame presents. Raises FrameError if the frame is malformed."""
     type, detail, _meta = decode(frame)
-    return detail.get("invite") if type == "hub.register" and isinstance(detail, dict) else None
+    presented = RegistrationCredentials.read_leniently(detail if type == "hub.register" else {})
+    return presented.invite, presented.name

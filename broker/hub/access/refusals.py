@@ -18,7 +18,7 @@ REASONS: Final[dict[int, str]] = {
 nothing about the peer and are not logged."""
 RELAY_REASONS: Final = {
     2: REASONS[CloseCode.BANNED],
-    3: "another NodeId has redeemed its invite",
+    3: "another NodeId has redeemed its invite, or the invite was withdrawn",
     4: "its invite has expired",
     6: REASONS[CloseCode.NOT_ADMITTED],
 }

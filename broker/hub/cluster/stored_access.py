@@ -4,10 +4,14 @@ every hub, and decides which NodeId gets an invite that is presented at several 
 Running hubs learn of changes over their links. Each hub also merges what Redis has, by the same rules, and then writes
 the entries that Redis lacks. So a running hub restores what Redis has lost.
 
+A *claim* is a change that needs the agreement of all hubs: redeeming an invite. A hub applies its waiting claims to
+the state that it has just read, and writes the result only if nobody has written since. Otherwise it starts again.
+
 The keys, under ``broker:cluster:CLUSTER_ID:``:
 
-access     a hash of signed entries, with the fields "admitted NODEID", "ban NODEID", "admin HUB", "invite HASH" and
-           "generations"; the entry of a spent invite stays until the invite would have expired
+access     a hash of signed entries, with the fields "admitted NODEID", "device NODEID", "ban NODEID", "admin HUB",
+           "invite HASH", "naming HASH" and "generations"; a spent invite of either kind has an "invite" entry until it
+           would have expired
 revision   a random value that every write to the hash replaces
 """
 
@@ -18,15 +22,17 @@ import contextlib
 import logging
 import secrets
 import time
+from collections import defaultdict
 from collections.abc import Callable, Mapping
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from broker.errors import ConfigError
-from broker.hub.access.admission import Admission, Invite
+from broker.hub.access.admission import Admission
 from broker.hub.cluster.links import ClusterLinks
 from broker.hub.cluster.secret import ClusterSecret
 from broker.hub.cluster_state import Cluster
 from broker.hub.store.redis_history import pairs
+from broker.protocol.access.admissions import AdmissionState
 from broker.redis.server import RedisFails, Server, script
 
 __all__ = ["StoredAccess"]
@@ -43,24 +49,26 @@ FINAL_WRITE_TIMEOUT: Final = 1.0
 EXPIRY_MARGIN: Final = 3_600.0
 """Seconds for which Redis has an invite after its expiry, because the hubs' clocks may differ."""
 
-# Takes a new revision and (field, expected entry, new entry) triples, in which '' stands for no entry.
+INVITE_KINDS: Final = ("invite", "naming")
+
+# Takes a new revision, the expected one ('*' for any), and (field, expected entry, new entry) triples, in which ''
+# stands for no entry. Returns whether the revision was as expected.
 _WRITE: Final = """#!lua flags=allow-oom
-for at = 2, #ARGV, 3 do
+if ARGV[2] ~= '*' and (redis.call('GET', KEYS[2]) or '') ~= ARGV[2] then return 0 end
+for at = 3, #ARGV, 3 do
   local field, expected, entry = ARGV[at], ARGV[at + 1], ARGV[at + 2]
   if (redis.call('HGET', KEYS[1], field) or '') == expected then
     if entry == '' then redis.call('HDEL', KEYS[1], field) else redis.call('HSET', KEYS[1], field, entry) end
   end
 end
 redis.call('SET', KEYS[2], ARGV[1])
+return 1
 """
-# Takes a new revision, an invite's field, and its entry as spent. Returns the entry that the field has afterwards.
-_SPEND: Final = """#!lua flags=allow-oom
-local entry = redis.call('HGET', KEYS[1], ARGV[2])
-if entry and entry:find('"spent_by":', 1, true) then return entry end
-redis.call('HSET', KEYS[1], ARGV[2], ARGV[3])
-redis.call('SET', KEYS[2], ARGV[1])
-return ARGV[3]
-"""
+
+
+class _Claim(NamedTuple):
+    change: Callable[[AdmissionState], AdmissionState]
+    on_result: Callable[[bool], None]
 
 
 class StoredAccess:
@@ -75,7 +83,8 @@ class StoredAccess:
         self._values: dict[str, Any] = {}
         """The values of those entries whose signature is valid."""
         self._changed = asyncio.Event()
-        self._claims: set[asyncio.Task[None]] = set()
+        self._claims: dict[_Claim, asyncio.TimerHandle] = {}
+        """The waiting claims, oldest first, each with the timer of its timeout."""
         self.is_reachable = True
 
     async def load(self) -> None:
@@ -108,6 +117,7 @@ class StoredAccess:
                 if self.is_reachable:
                     log.warning("admissions, bans and invites cannot be stored in Redis, retrying: %s", error)
                 self.is_reachable, self._revision = False, b""
+                self._end_claims(list(self._claims), False)
                 await asyncio.sleep(POLL_INTERVAL)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(POLL_INTERVAL):
@@ -115,9 +125,8 @@ class StoredAccess:
 
     async def close(self) -> None:
         """Write the last changes, if Redis answers soon."""
-        for task in self._claims:
-            task.cancel()
-        await asyncio.gather(*self._claims, return_exceptions=True)
+        while self._claims:
+            self._claims.popitem()[1].cancel()
         if self.is_reachable:
             with contextlib.suppress(RedisFails, ValueError, ConfigError, TimeoutError):
                 async with asyncio.timeout(FINAL_WRITE_TIMEOUT):
@@ -130,24 +139,19 @@ class StoredAccess:
     def is_contested(self) -> bool:
         return self._cluster.has_other_hubs
 
-    def claim(self, invite: Invite, node_id: str, on_result: Callable[[bool | None], None]) -> bool:
+    def claim(self, change: Callable[[AdmissionState], AdmissionState], on_result: Callable[[bool], None]) -> bool:
         if len(self._claims) >= MAX_CLAIMS:
             return False
-        task = asyncio.create_task(self._claim(invite, node_id, on_result), name="broker-invite")
-        self._claims.add(task)
-        task.add_done_callback(self._claims.discard)
+        claim = _Claim(change, on_result)
+        self._claims[claim] = asyncio.get_running_loop().call_later(CLAIM_TIMEOUT, self._end_claims, [claim], False)
+        self._changed.set()
         return True
 
-    async def _claim(self, invite: Invite, node_id: str, on_result: Callable[[bool | None], None]) -> None:
-        field = f"invite {invite.hash}"
-        entry = self._secret.sign(field, {"expires": invite.expires, "spent_by": node_id})
-        try:
-            async with asyncio.timeout(CLAIM_TIMEOUT):
-                stored = await self._server.execute(script(_SPEND, self._keys, secrets.token_hex(8), field, entry))
-        except (RedisFails, TimeoutError):
-            on_result(None)
-        else:
-            on_result(stored == entry)
+    def _end_claims(self, claims: list[_Claim], is_decided: bool) -> None:
+        for claim in claims:
+            if (timer := self._claims.pop(claim, None)) is not None:
+                timer.cancel()
+                asyncio.get_running_loop().call_soon(claim.on_result, is_decided)  # it runs a peer's messages
 
     # Reading and writing.
 
@@ -157,13 +161,26 @@ class StoredAccess:
         if not (has_news or self._changed.is_set()):
             return
         self._changed.clear()
+        claims, state = list(self._claims), self._admission.state
+        for claim in claims:
+            state = claim.change(state)
+        decided = state.to_message(time.time(), with_invites=True) if claims else {}
+        if not await self._write(self._differences(decided), (self._revision or b"") if claims else b"*"):
+            self._changed.set()
+        elif claims:
+            self._admission.merge(decided)
+            self._end_claims(claims, True)
+
+    async def _write(self, values: Mapping[str, Any], revision: bytes) -> bool:
+        """Write entries, and return False if Redis no longer has ``revision``. An entry that another hub has changed
+        meanwhile is written after the next read."""
         arguments = [
             part
-            for field, value in self._differences().items()
+            for field, value in values.items()
             for part in (field, self._signed.get(field, b""), b"" if value is None else self._secret.sign(field, value))
         ]
-        if arguments:  # an entry that another hub has changed meanwhile is written after the next read
-            await self._server.execute(script(_WRITE, self._keys, secrets.token_hex(8), *arguments))
+        command = script(_WRITE, self._keys, secrets.token_hex(8), revision, *arguments)
+        return not arguments or bool(await self._server.execute(command))
 
     async def _read(self) -> bool:
         """Read the entries if they have changed, and return whether they have."""
@@ -181,18 +198,23 @@ class StoredAccess:
         self._revision, self._signed, self._values = revision, signed, values
         return True
 
-    def _differences(self) -> dict[str, Any]:
-        """Return the values to write by field, with None for an entry to delete. What Redis has is already merged."""
+    def _differences(self, decided: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the values to write by field, with None for an entry to delete. What Redis has is already merged.
+
+        ``decided`` has the fields of the cluster's state as the waiting claims leave them.
+        """
         stored, state = self._values, self._links.shared_state()
-        own = _to_entries(state)
+        own, spent = _to_entries({**state, **decided}), set(decided.get("spent", state["spent"]))
         changes = {field: value for field, value in own.items() if _replaces(field, value, stored.get(field))}
-        for field, value in stored.items():
+        # Another hub may know an invite before Redis does, so the claim that spends it must leave an entry.
+        for field, value in ({**_to_entries(state), **stored} if decided else stored).items():
             kind, _, key = field.partition(" ")
-            has_expired = kind == "invite" and value["expires"] + EXPIRY_MARGIN < time.time()
+            has_expired = kind in INVITE_KINDS and value["expires"] + EXPIRY_MARGIN < time.time()
             if has_expired or (kind == "admin" and field not in own):
                 changes[field] = None
-            elif kind == "invite" and "spent_by" not in value and self._admission.is_spent(key):
-                changes[field] = {"expires": value["expires"], "spent_by": None}
+            elif kind in INVITE_KINDS and "spent_by" not in value and key in spent:
+                changes[field] = None
+                changes[f"invite {key}"] = {"expires": value["expires"], "spent_by": None}
         return changes
 
 
@@ -203,7 +225,7 @@ def _replaces(field: str, own: Any, stored: Any) -> bool:
         return bool(own != stored)
     if kind == "admitted" and not own[0]:  # an admission without a version replaces no other
         return False
-    return kind != "invite" and own > stored
+    return kind not in INVITE_KINDS and own > stored
 
 
 def _to_entries(state: Mapping[str, Any]) -> dict[str, Any]:
@@ -211,9 +233,11 @@ def _to_entries(state: Mapping[str, Any]) -> dict[str, Any]:
     versions = state["admissions"]
     entries: dict[str, Any] = {
         **{f"admitted {node_id}": [versions.get(node_id, 0), scopes] for node_id, scopes in state["admitted"].items()},
+        **{f"device {node_id}": device for node_id, device in state["devices"].items()},
         **{f"ban {node_id}": version for node_id, version in state["bans"].items()},
         **{f"admin {hub}": list(admin) for hub, admin in state["admins"].items()},
         **{f"invite {key}": invite for key, invite in state["invites"].items()},
+        **{f"naming {key}": invite for key, invite in state["naming"].items()},
     }
     if state["base"] > 1:
         entries["generations"] = {"base": state["base"], "kept": state["kept"]}
@@ -222,16 +246,18 @@ def _to_entries(state: Mapping[str, Any]) -> dict[str, Any]:
 
 def _to_state(values: Mapping[str, Any]) -> dict[str, Any]:
     """Assemble the values of entries into the form of a ``hub.realm`` message."""
-    kinds: dict[str, dict[str, Any]] = {"admitted": {}, "ban": {}, "admin": {}, "invite": {}}
+    kinds: dict[str, dict[str, Any]] = defaultdict(dict)
     for field, value in values.items():
         kind, _, key = field.partition(" ")
-        kinds.setdefault(kind, {})[key] = value
+        kinds[kind][key] = value
     return {
         **values.get("generations", {"base": 1, "kept": {}}),
         "hubs": [],
         "admins": kinds["admin"],
         "admitted": {node_id: scopes for node_id, (_, scopes) in kinds["admitted"].items()},
         "admissions": {node_id: version for node_id, (version, _) in kinds["admitted"].items() if version},
+        "devices": kinds["device"],
+        "naming": kinds["naming"],
         "banned": [],
         "bans": kinds["ban"],
         "invites": {key: invite for key, invite in kinds["invite"].items() if "spent_by" not in invite},

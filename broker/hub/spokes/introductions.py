@@ -146,7 +146,8 @@ class Introductions(Component):
 
     def _find_callee(self, spoke: str, caller: str) -> Session:
         here = [one for one in self._sessions.values() if one.registered and not one.is_hub and not one.closing]
-        found = [one for one in here if spoke in (one.node_id, one.registration.name)]
+        wanted = self._admission.holder_of(spoke) or spoke
+        found = [one for one in here if wanted in (one.node_id, one.registration.name)]
         # A spoke that has restarted may still have its dead connection.
         found = [one for one in found if one.silent_since is None] or found
         if len({one.node_id for one in found}) > 1:

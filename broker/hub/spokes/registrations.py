@@ -43,6 +43,7 @@ from broker.protocol.wire import (
     BEGIN,
     CALL_HEADERS,
     CLUSTER_CAPABILITY,
+    DEVICE_NAMES,
     DIRECT,
     GOSSIP,
     GROUP_POLICY,
@@ -88,7 +89,7 @@ CAPABILITIES = (
     LEAVING,
 )
 GOSSIP_CAPABILITIES = (GOSSIP, MANAGED_GOSSIP)
-CLUSTER_CAPABILITIES = (CLUSTER_CAPABILITY, CLUSTER_CALLS, HISTORY, QUERIES, SHARED_PRESENCE, LINKED_TOPICS)
+CLUSTER_CAPABILITIES = (CLUSTER_CAPABILITY, CLUSTER_CALLS, HISTORY, QUERIES, SHARED_PRESENCE, LINKED_TOPICS, DEVICE_NAMES)
 
 
 class Registrations(Component):
@@ -135,12 +136,13 @@ class Registrations(Component):
 
     def on_register(self, session: Session, detail: Any) -> None:
         """Handle a peer's ``hub.register``. A later registration on the same connection replaces the earlier one."""
-        if (secret := RegistrationCredentials.read_leniently(detail).invite) is not None:
+        if (presented := RegistrationCredentials.read_leniently(detail)).invite is not None:
             # A spent invite is not an error: reconnecting spokes send theirs again.
-            if self._admission.needs_claim(session.node_id, secret):
-                self._admission.claim(session.node_id, secret)
+            request = session.node_id, presented.invite, presented.name
+            if self._admission.needs_claim(*request):
+                self._admission.claim(*request)
             else:
-                self._admission.redeem(session.node_id, secret)
+                self._admission.redeem(*request)
         if self._intercept(session, detail):
             if session.is_hub:
                 name = session.registration.name
@@ -210,7 +212,9 @@ class Registrations(Component):
 
     def update_operations(self, session: Session) -> None:
         """Make the RPC operations that a spoke has registered callable, as far as its permissions and the limits allow.
-        The spoke is told of those that are refused."""
+        The spoke is told of those that are refused. A recorded name replaces the one that the spoke claims."""
+        if (name := session.permissions.name) is not None:
+            session.registration = replace(session.registration, name=name)
         registration, grant = session.registration, session.permissions
         allowed = tuple(one for one in registration.operations if grant.may("offer", one.id))
         if len(allowed) < len(registration.operations):

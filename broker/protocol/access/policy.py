@@ -5,6 +5,7 @@ Rules:
 2. Admission checks ``deny`` first, then ``admins``, then ``allow``, then ``open``.
 3. A connected NodeId may do what the patterns of its scopes allow. One without scopes has the default ones.
    Administrators may do everything, and so may everybody if no scope is defined.
+   The token ``{name}`` in a pattern stands for the NodeId's recorded name. Without one, the pattern matches nothing.
 4. A subscription is allowed only if every topic that it can ever match is allowed.
 5. The reason for a refusal goes to the log and to the refused peer, so it never says who else is allowed.
 
@@ -16,7 +17,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple, get_args
 
 from broker.errors import ConfigError
 from broker.protocol.topics.patterns import MAX_TOPIC_BYTES, contains
@@ -24,6 +25,7 @@ from broker.protocol.topics.patterns import MAX_TOPIC_BYTES, contains
 __all__ = [
     "ADMIN",
     "MAX_ENTRIES",
+    "NAME",
     "Action",
     "Decision",
     "Permissions",
@@ -37,13 +39,18 @@ MAX_ENTRIES: Final = 20_000
 measured 6 us per entry, so a ban takes at most a quarter of a second. Longer lists belong in a directory service."""
 MAX_CACHED_DECISIONS: Final = 4_096
 """Maximum number of decisions that a Permissions object caches for each action. A full cache is cleared."""
+MAX_CACHED_DEVICE_DECISIONS: Final = 256
+"""That limit for a device with a recorded name, which shares its cache with no other."""
 MAX_QUOTED_CHARACTERS: Final = 80
 """Maximum number of characters of a peer's own text that an error message quotes."""
 ADMIN: Final = "admin"
 """The name of the scope (permission set) that the hub gives to administrators. A config may not define it."""
+NAME: Final = "{name}"
+"""The token in a scope's pattern that stands for the recorded name of the NodeId that has the scope."""
 
 Action = Literal["call", "offer", "publish", "subscribe"]
 
+_ACTIONS: Final[tuple[Action, ...]] = get_args(Action)
 _NODE_ID: Final = re.compile(r"[0-9a-f]{64}")
 _TOKEN: Final = re.compile(r"[A-Za-z0-9_-]+|\*")
 
@@ -76,22 +83,32 @@ class Scope:
     publish: tuple[str, ...] = ()
     subscribe: tuple[str, ...] = ()
 
+    @property
+    def needs_name(self) -> bool:
+        return any(NAME in pattern for action in _ACTIONS for pattern in getattr(self, action))
+
+    def patterns(self, action: Action, name: str | None) -> list[str]:
+        """Return the patterns that allow an action to a NodeId with this recorded name."""
+        return [one.replace(NAME, name or "") for one in getattr(self, action) if name or NAME not in one]
+
 
 class Permissions:
     """The combined permissions of a set of scopes: which operations and topics their holder may call, offer, publish or
     subscribe to. Decisions are cached, so a check on the hot path is one lookup."""
 
-    __slots__ = ("_cache", "_patterns", "everything", "scopes")
+    __slots__ = ("_cache", "_patterns", "everything", "lacks_name", "name", "scopes")
 
-    def __init__(self, scopes: tuple[str, ...], allowed: Iterable[Scope], *, everything: bool = False) -> None:
-        self.scopes, self.everything = scopes, everything
+    def __init__(
+        self, scopes: tuple[str, ...], allowed: Iterable[Scope], *, everything: bool = False, name: str | None = None
+    ) -> None:
+        self.scopes, self.everything, self.name = scopes, everything, name
         every = tuple(allowed)
-        actions: tuple[Action, ...] = ("call", "offer", "publish", "subscribe")
+        self.lacks_name = name is None and any(scope.needs_name for scope in every)
         self._patterns: dict[Action, tuple[str, ...]] = {
-            action: tuple(dict.fromkeys(pattern for scope in every for pattern in getattr(scope, action)))
-            for action in actions
+            action: tuple(dict.fromkeys(pattern for scope in every for pattern in scope.patterns(action, name)))
+            for action in _ACTIONS
         }
-        self._cache: dict[Action, dict[str, bool]] = {action: {} for action in actions}
+        self._cache: dict[Action, dict[str, bool]] = {action: {} for action in _ACTIONS}
 
     def may(self, action: Action, name: str) -> bool:
         """Return whether the action is allowed on an operation or topic. For ``subscribe``, ``name`` may be
@@ -103,14 +120,14 @@ class Permissions:
         if found is None:
             if len(name) > MAX_TOPIC_BYTES:
                 return False  # too long for an operation or topic, and not worth caching
-            if len(known) >= MAX_CACHED_DECISIONS:
+            if len(known) >= (MAX_CACHED_DEVICE_DECISIONS if self.name else MAX_CACHED_DECISIONS):
                 known.clear()
             found = known[name] = contains(self._patterns[action], name)
         return found
 
     def same_as(self, other: Permissions) -> bool:
-        """Return whether ``other`` has the same scope names, and the same patterns in any order."""
-        if (self.scopes, self.everything) != (other.scopes, other.everything):
+        """Return whether ``other`` has the same scope names and recorded name, and the same patterns in any order."""
+        if (self.scopes, self.everything, self.name) != (other.scopes, other.everything, other.name):
             return False
         return self.everything or all(set(own) == set(other._patterns[key]) for key, own in self._patterns.items())
 
@@ -122,9 +139,9 @@ class Permissions:
         """Return the error message for a peer whose action was denied."""
         if not self.scopes:
             return f"this NodeId has no scope, and needs one to {action} {name[:MAX_QUOTED_CHARACTERS]!r}"
-        return (
-            f"this NodeId's scopes ({', '.join(self.scopes)}) do not let it {action} {name[:MAX_QUOTED_CHARACTERS]!r}"
-        )
+        holder = f"{self.name}'s" if self.name else "this NodeId's"
+        hint = f"; {NAME} in them matches nothing, because it has no recorded name" if self.lacks_name else ""
+        return f"{holder} scopes ({', '.join(self.scopes)}) do not let it {action} {name[:MAX_QUOTED_CHARACTERS]!r}{hint}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -169,11 +186,11 @@ class Policy:
         mine = tuple(self.nodes.get(node_id, ())) or self.default
         return (ADMIN, *mine) if self.is_admin(node_id) else mine
 
-    def permissions(self, scopes: tuple[str, ...]) -> Permissions:
-        """Return the combined permissions of the scopes (permission sets) with these names. An undefined scope name
-        allows nothing."""
-        everything = not self.scopes or ADMIN in scopes
-        return Permissions(scopes, [self.scopes[name] for name in scopes if name in self.scopes], everything=everything)
+    def permissions(self, scopes: tuple[str, ...], name: str | None = None) -> Permissions:
+        """Return the combined permissions of these scopes (permission sets) for a NodeId with this recorded name. An
+        undefined scope allows nothing."""
+        defined = [self.scopes[one] for one in scopes if one in self.scopes]
+        return Permissions(scopes, defined, everything=not self.scopes or ADMIN in scopes, name=name)
 
 
 def _node_ids(key: str, value: Iterable[Any]) -> frozenset[str]:

@@ -30,12 +30,12 @@ pub struct Voucher {
     task: AbortHandle,
 }
 
-type Invites = Vec<(String, Option<f64>)>;
+type Invites = Vec<(String, Option<f64>, usize)>;
 
 fn membership(members: &[String], banned: &[String], invites: &Invites) -> Result<Membership> {
     let invites = invites
         .iter()
-        .map(|(hash, expires)| Ok((bytes_32(hash)?, *expires)));
+        .map(|(hash, expires, uses)| Ok((bytes_32(hash)?, (*expires, *uses))));
     Ok(Membership {
         members: node_set(members)?,
         banned: node_set(banned)?,

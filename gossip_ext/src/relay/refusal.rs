@@ -36,7 +36,7 @@ impl Refusal {
             }
             Self::ByHub(Answer::Banned) => "banned: the hub has banned this NodeId",
             Self::ByHub(Answer::InviteSpent) => {
-                "invite spent: another NodeId has redeemed this invite; use that key (--key), or ask for a new invite"
+                "invite spent: another NodeId has redeemed this invite, or it was withdrawn; use that key (--key), or ask for a new invite"
             }
             Self::ByHub(Answer::InviteExpired) => {
                 "invite expired: ask for a new one (`broker invite`)"

@@ -12,8 +12,8 @@ use crate::wire::claim::{self, InviteHash, Proof};
 /// The most questions or answers in one message, which keeps it below 7 kB.
 pub const MAX_ENTRIES: usize = 100;
 
-/// The most NodeIds that one unspent invite admits at one relay. A further one replaces the earliest.
-const MAX_HOLDERS: usize = 16;
+/// How many more NodeIds than it has uses an unspent invite admits at one relay. A further one replaces the earliest.
+const SPARE_HOLDERS: usize = 15;
 
 /// A QUIC packet of a reserved version. Every iroh endpoint answers it with a list of its versions, and a voucher with
 /// [`Message::Alive`], so the relay can tell whether a program is still there.
@@ -45,7 +45,7 @@ pub enum Answer {
     Invited = 1,
     /// The NodeId is banned.
     Banned = 2,
-    /// Another NodeId has redeemed the invite.
+    /// Other NodeIds have redeemed the invite, or it was withdrawn.
     InviteSpent = 3,
     /// The invite has expired.
     InviteExpired = 4,
@@ -161,8 +161,8 @@ pub struct Membership {
     pub members: HashSet<Node>,
     /// The NodeIds that it refuses, even if they are members.
     pub banned: HashSet<Node>,
-    /// Each invite with its expiry in Unix seconds, or with `None` if it is spent.
-    pub invites: HashMap<InviteHash, Option<f64>>,
+    /// Each invite with its expiry in Unix seconds, or with `None` if it is spent, and its number of uses.
+    pub invites: HashMap<InviteHash, (Option<f64>, usize)>,
 }
 
 impl Membership {
@@ -177,9 +177,9 @@ impl Membership {
         let by_invite = || match invite.map(|invite| self.invites.get(invite)) {
             None => Answer::NotMember,
             Some(None) => Answer::InviteUnknown,
-            Some(Some(None)) => Answer::InviteSpent,
-            Some(Some(Some(expires))) if *expires > now => Answer::Invited,
-            Some(Some(Some(_))) => Answer::InviteExpired,
+            Some(Some((None, _))) => Answer::InviteSpent,
+            Some(Some((Some(expires), _))) if *expires > now => Answer::Invited,
+            Some(Some((Some(_), _))) => Answer::InviteExpired,
         };
         self.answer_by_name(node).unwrap_or_else(by_invite)
     }
@@ -230,7 +230,8 @@ impl Vouched {
             holders.retain(|holder| *holder != node);
             holders.push(node);
             self.replaced.retain(|holder| *holder != node);
-            if holders.len() > MAX_HOLDERS {
+            let uses = membership.invites.get(invite).map_or(0, |(_, uses)| *uses);
+            if holders.len() > uses + SPARE_HOLDERS {
                 self.replaced.push(holders.remove(0));
             }
         }

@@ -127,7 +127,7 @@ const INVITE: [u8; 32] = [42; 32];
 
 fn with_invite(expires: Option<f64>) -> Membership {
     Membership {
-        invites: [(INVITE, expires)].into(),
+        invites: [(INVITE, (expires, 1))].into(),
         ..Membership::default()
     }
 }
@@ -189,4 +189,15 @@ fn an_invite_admits_a_bounded_number_of_node_ids_until_it_expires() {
         .map(|number| ([number; 32], Answer::InviteExpired))
         .collect();
     assert_eq!(vouched.changed_holders(&membership, 10.0), rest);
+}
+
+#[test]
+fn each_further_use_of_an_invite_admits_one_more_node_id() {
+    let (mut membership, mut vouched) = (Membership::default(), Vouched::default());
+    membership.invites.insert(INVITE, (Some(10.0), 30));
+    for number in 0..46 {
+        vouched.answer(&membership, holder([number; 32]), 0.0);
+    }
+    let changes = vouched.changed_holders(&membership, 1.0);
+    assert_eq!(changes, [([0; 32], Answer::NotMember)]);
 }

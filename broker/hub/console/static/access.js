@@ -12,12 +12,14 @@ const DONE = {
 };
 
 export function access({ hub, about, listing, whileOpen }) {
-  const search = searchField("Search NodeIds and scopes"), policy = h("p.dim");
+  const search = searchField("Search NodeIds, names and scopes"), policy = h("p.dim");
   const all = table("Admissions", [
     { ...nodeIds, text: id => short(id) + (id === hub.nodeId ? " (you)" : "") },
     { title: "State", value: row => STATES[row.list], tone: row => (row.list === "banned" ? "bad" : "") },
+    { title: "Name", value: row => row.name },
     { title: "Scopes", value: row => row.scopes?.join(", "), width: 2 },
     { title: "By", value: row => row.by },
+    { title: "Uses left", value: row => row.uses_left },
     { title: "Link expires", value: row => row.expires, text: moment },
   ], { search, empty: "No NodeId is admitted, invited or banned.", rank: row => row.list !== "admitted" });
   const invites = inviteForm(hub, refresh), tools = h(".split", invites, banForm(hub, about, refresh));

@@ -1,0 +1,300 @@
+"""The admissions, names, bans and invites that a hub records at run time, as an immutable value.
+
+A *naming invite* has a number of uses, and records the name of each NodeId that redeems it. That NodeId is a *device*.
+
+Rules:
+1. A naming invite refuses a name that is taken or is not one token, and then spends no use. A ban frees no name.
+2. A NodeId uses an invite once, and no invite changes the name that it has.
+3. A replacement takes over a device's name, scopes and uses, and that device is banned.
+4. Names and naming invites have fields of their own on disk and between hubs. Earlier releases ignore those fields, so
+   they cannot redeem a naming invite without recording the name.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from typing import Any, Final, NamedTuple
+
+from broker.protocol.access import bans
+from broker.protocol.access.bans import Bans
+from broker.protocol.access.policy import ADMIN, MAX_ENTRIES, MAX_QUOTED_CHARACTERS
+
+__all__ = ["ID_LENGTH", "MAX_INVITES", "AdmissionState", "Invite", "InvitedNode", "check_name"]
+
+MAX_INVITES: Final = 1_000
+"""Maximum number of unspent invites. The secret that a new peer presents is compared with each of them, which takes 0.2
+ms at this limit."""
+MAX_SHARED_INVITES: Final = 10 * MAX_INVITES
+"""Maximum number of unspent invites including those of other hubs, which each may have reached the limit alone."""
+MAX_ENDED_INVITES: Final = 1_000
+"""Maximum number of spent and expired invites that are remembered, so that a refusal can say which it was."""
+ID_LENGTH: Final = 16
+"""Hex digits of an invite's id, which is the start of its hash. The whole hash would admit its holder at relays."""
+
+_HEX_64: Final = re.compile(r"[0-9a-f]{64}")
+"""Matches a NodeId or a SHA-256 hash in lower-case hex."""
+_NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,63}")
+"""Matches a device's name: a token of a topic, as long as a host name's label, and so too short for a NodeId."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Invite:
+    """An unspent invite. ``hash`` is the SHA-256 of its secret in hex, and ``expires`` is in Unix seconds."""
+
+    hash: str
+    scopes: tuple[str, ...] = ()
+    expires: float = 0.0
+    uses: int = 0
+    """The number of devices that a naming invite admits in all, and 0 for any other invite."""
+
+    @property
+    def id(self) -> str:
+        return self.hash[:ID_LENGTH]
+
+
+class InvitedNode(NamedTuple):
+    """The scopes (named sets of permissions) that a NodeId received by redeeming an invite.
+
+    ``version`` grows with each invite that the NodeId redeems; it is 0 in entries from hubs that record no versions.
+    When two hubs disagree, the greater tuple wins. That is the later entry if one hub knew the other's, and otherwise
+    an arbitrary one that is the same at every hub.
+    """
+
+    version: int = 0
+    scopes: tuple[str, ...] = ()
+
+
+class Device(NamedTuple):
+    """A NodeId's recorded name, which is "" once it was replaced, and the ids of the naming invites that it has used.
+
+    When two hubs disagree, the greater tuple wins, as for `InvitedNode`.
+    """
+
+    version: int = 0
+    name: str = ""
+    invites: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, kw_only=True)
+class AdmissionState:
+    """The admissions, names, bans and unspent invites made at run time, as stored in ``admissions.json``."""
+
+    admitted: Mapping[str, InvitedNode] = field(default_factory=dict)
+    devices: Mapping[str, Device] = field(default_factory=dict)
+    bans: Bans = field(default_factory=dict)
+    """A counter (version) for each NodeId that is or was banned. Each ban or unban raises it, so an odd value means
+    banned (bans.py)."""
+    invites: tuple[Invite, ...] = ()
+    ended: Mapping[str, float | None] = field(default_factory=dict)
+    """The hashes of the latest invites that can no longer be used, oldest first. Each has its expiry in Unix seconds,
+    or None if it was spent or withdrawn."""
+
+    @cached_property
+    def holders(self) -> dict[str, str]:
+        """The NodeId that has each name. If two hubs have given one name away, every hub picks the same holder."""
+        rows = sorted((one.version, node_id, one.name) for node_id, one in self.devices.items() if one.name)
+        return {name: node_id for _, node_id, name in rows}
+
+    def name_of(self, node_id: str) -> str | None:
+        """Return the recorded name of a NodeId, or None."""
+        name = self.devices.get(node_id, Device()).name
+        return name if self.holders.get(name) == node_id else None
+
+    def uses_left(self, invite: Invite) -> int:
+        """Return how many more NodeIds an unspent invite admits."""
+        return invite.uses - sum(invite.id in one.invites for one in self.devices.values()) if invite.uses else 1
+
+    def usable_invites(self, now: float) -> tuple[Invite, ...]:
+        return tuple(invite for invite in self.invites if invite.expires > now)
+
+    # Changes.
+
+    def with_invites(self, now: float, *, new: Collection[Invite] = (), spent: Collection[str] = ()) -> AdmissionState:
+        """Return the state with ``new`` invites, and without the expired ones and those whose hash is in ``spent``."""
+        ended = {one.hash: None for one in self.invites if one.hash in spent}
+        if not new and not ended:
+            return self
+        ended_or_expired = {one.hash: one.expires for one in self.invites if one.expires <= now} | ended
+        rest = [one for one in self.invites if one.hash not in ended_or_expired]
+        latest = dict([*self.ended.items(), *ended_or_expired.items()][-MAX_ENDED_INVITES:])
+        return replace(self, invites=(*rest, *new)[:MAX_SHARED_INVITES], ended=latest)
+
+    def redeemed(self, invite: Invite, node_id: str, name: str | None, now: float) -> AdmissionState:
+        """Return the state after a NodeId that calls itself ``name`` has presented an unspent invite.
+
+        Raises:
+            ValueError: The invite refuses the name.
+        """
+        state, device = self, self.devices.get(node_id, Device())
+        if invite.id in device.invites:
+            return self
+        if invite.uses:
+            if self.holders.get(name := self.name_of(node_id) or check_name(name), node_id) != node_id:
+                raise ValueError(f"the name {name!r} is taken; if this device replaces that one, use `broker assign`")
+            used = tuple(one.id for one in self.invites if one is invite or one.id in device.invites)
+            state = replace(self, devices={**self.devices, node_id: Device(device.version + 1, name, used)})
+        state = state._with_scopes(node_id, invite.scopes)
+        return state if invite.uses and state.uses_left(invite) > 0 else state.with_invites(now, spent=[invite.hash])
+
+    def assigned(self, name: str, node_id: str) -> AdmissionState:
+        """Return the state after a name has been given to a NodeId, which replaces the device that has it."""
+        former, own = self.holders.get(name), self.devices.get(node_id, Device())
+        if former == node_id:
+            return self
+        devices = {key: Device(one.version + 1) if one.name == name else one for key, one in self.devices.items()}
+        used = {*own.invites, *self.devices.get(former or "", Device()).invites}
+        devices[node_id] = Device(own.version + 1, name, tuple(sorted(used)))
+        if former is None:
+            return replace(self, devices=devices)
+        state = replace(self, devices=devices, bans=bans.set_banned(self.bans, former, True))
+        scopes = self.admitted.get(former, InvitedNode()).scopes
+        return state._with_scopes(node_id, tuple(scope for scope in scopes if scope != ADMIN))
+
+    def _with_scopes(self, node_id: str, scopes: tuple[str, ...]) -> AdmissionState:
+        known = self.admitted.get(node_id, InvitedNode())
+        admitted = {**self.admitted, node_id: InvitedNode(known.version + 1, scopes or known.scopes)}
+        return replace(self, admitted=admitted)
+
+    # Between hubs.
+
+    def to_message(self, now: float, *, with_invites: bool) -> dict[str, Any]:
+        """Return the fields of the ``hub.realm`` message that carry this state to another hub."""
+        invites = self.usable_invites(now) if with_invites else ()
+        return {
+            **self._shared_fields(),
+            "admitted": {node_id: list(one.scopes) for node_id, one in self.admitted.items()},
+            "invites": {one.hash: _invite_row(one) for one in invites if not one.uses},
+            "naming": {one.hash: _invite_row(one) for one in invites if one.uses},
+            "spent": [key for key, expires in self.ended.items() if expires is None and with_invites],
+        }
+
+    def merged(
+        self, detail: Mapping[str, Any], now: float, *, with_invites: bool, hubs: Collection[str]
+    ) -> AdmissionState:
+        """Return the state merged with another hub's `to_message`. Bans of the cluster's ``hubs`` are ignored.
+
+        Raises:
+            ValueError: ``detail`` is malformed or exceeds the limits.
+        """
+        admitted, devices = dict(self.admitted), dict(self.devices)
+        for node_id, one in _parse_admitted(detail["admitted"], detail.get("admissions", {})).items():
+            if node_id not in admitted or (one.version and one > admitted[node_id]):
+                admitted[node_id] = one
+        for node_id, device in _parse_devices(detail).items():
+            devices[node_id] = max(device, devices.get(node_id, device))
+        if max(len(admitted), len(devices)) > MAX_ENTRIES:
+            raise ValueError(f"more than {MAX_ENTRIES} NodeIds are admitted")
+        received = bans.received_versions(self.bans, detail["banned"], detail.get("bans"))
+        received = {_parse_node_id(one): number for one, number in received.items() if one not in hubs}
+        state = replace(self, admitted=admitted, devices=devices, bans=bans.merge(self.bans, received, MAX_ENTRIES))
+        if not with_invites:
+            return state
+        spent, rows = set(detail.get("spent", ())), {**detail.get("invites", {}), **detail.get("naming", {})}
+        known = {one.hash for one in self.invites}.union(self.ended, spent)
+        unknown = [_parse_invite({**row, "hash": key}) for key, row in rows.items() if key not in known]
+        state = state.with_invites(now, new=[one for one in unknown if one.expires > now], spent=spent)
+        return state.with_invites(now, spent=[one.hash for one in state.invites if state.uses_left(one) <= 0])
+
+    def _shared_fields(self) -> dict[str, Any]:
+        return {
+            "admissions": {node_id: one.version for node_id, one in self.admitted.items() if one.version},
+            "devices": {node_id: [one.version, one.name, list(one.invites)] for node_id, one in self.devices.items()},
+            "banned": sorted(bans.banned(self.bans)),
+            "bans": dict(self.bans),
+        }
+
+    # On disk.
+
+    def to_file(self) -> dict[str, Any]:
+        """Return the content of ``admissions.json``."""
+        return {
+            "admitted": {node_id: {"scopes": one.scopes} for node_id, one in self.admitted.items()},
+            **self._shared_fields(),
+            "invites": [{"hash": one.hash, **_invite_row(one)} for one in self.invites if not one.uses],
+            "naming": [{"hash": one.hash, **_invite_row(one)} for one in self.invites if one.uses],
+            "ended_invites": self.ended,
+        }
+
+    @classmethod
+    def from_file(cls, value: Any) -> AdmissionState:
+        """Parse the content of ``admissions.json``, as any release wrote it."""
+        ended = value.get("ended_invites", {})
+        return cls(
+            admitted=_parse_admitted(
+                {node_id: row["scopes"] for node_id, row in value["admitted"].items()}, value.get("admissions", {})
+            ),
+            devices=_parse_devices(value),
+            bans=_parse_bans(value["banned"], value.get("bans")),
+            invites=tuple(map(_parse_invite, [*value["invites"], *value.get("naming", ())])),
+            ended={_parse_hash(one): None if expires is None else float(expires) for one, expires in ended.items()},
+        )
+
+
+def check_name(name: object) -> str:
+    """Return ``name`` if it can be a device's name, and otherwise raise ValueError."""
+    if not isinstance(name, str) or not _NAME.fullmatch(name):
+        given = f"not {name!a:.{MAX_QUOTED_CHARACTERS}}" if name else "and none was given"
+        raise ValueError(f"a device's name must be 1 to 63 letters, digits, '_' and '-', {given}")
+    return name
+
+
+def _parse_node_id(value: Any) -> str:
+    if not isinstance(value, str) or not _HEX_64.fullmatch(value):
+        raise ValueError(f"{str(value)[:80]!r} is not a NodeId")
+    return value
+
+
+def _parse_hash(value: str) -> str:
+    if not _HEX_64.fullmatch(value):
+        raise ValueError("the hash of an invite must be 64 hex digits")
+    return value
+
+
+def _invite_row(invite: Invite) -> dict[str, Any]:
+    return {"scopes": list(invite.scopes), "expires": invite.expires} | ({"uses": invite.uses} if invite.uses else {})
+
+
+def _parse_invite(row: Mapping[str, Any]) -> Invite:
+    scopes, uses = _parse_names(row["scopes"], "scopes"), row.get("uses", 0)
+    if type(uses) is not int or not 0 <= uses <= MAX_ENTRIES:
+        raise ValueError(f"the uses of an invite must be a whole number up to {MAX_ENTRIES}")
+    return Invite(hash=_parse_hash(row["hash"]), scopes=scopes, expires=float(row["expires"]), uses=uses)
+
+
+def _parse_admitted(scopes: Mapping[str, Any], raw_versions: Any) -> dict[str, InvitedNode]:
+    versions = bans.parse_versions(raw_versions)
+    return {
+        _parse_node_id(one): InvitedNode(versions.get(one, 0), _parse_names(names, "scopes"))
+        for one, names in scopes.items()
+    }
+
+
+def _parse_devices(fields: Mapping[str, Any]) -> dict[str, Device]:
+    rows = fields.get("devices", {})
+    bans.parse_versions({one: row[0] for one, row in rows.items()})
+    return {
+        _parse_node_id(one): Device(version, "" if name == "" else check_name(name), _parse_names(used, "invites"))
+        for one, (version, name, used, *_later_fields) in rows.items()
+    }
+
+
+def _parse_bans(names: list[Any], stored_versions: Any) -> dict[str, int]:
+    """Read the bans stored in ``admissions.json``, and return each NodeId's count of bans and unbans (odd means
+    banned).
+
+    ``names`` lists the banned NodeIds. It takes precedence if a manual edit has made it disagree with the counts in
+    ``stored_versions``.
+    """
+    banned = frozenset(map(_parse_node_id, names))
+    versions = bans.received_versions({}, names, stored_versions)
+    every = {_parse_node_id(one): versions.get(one, 0) for one in (*versions, *names)}
+    return {one: version + (version % 2 != (one in banned)) for one, version in every.items()}
+
+
+def _parse_names(value: Any, what: str) -> tuple[str, ...]:
+    if not isinstance(value, list) or not all(isinstance(name, str) for name in value):
+        raise ValueError(f"{what} must be a list of names")
+    return tuple(value)

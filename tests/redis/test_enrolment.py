@@ -1,0 +1,127 @@
+"""An invite's uses and the devices' names hold across the hubs of a cluster on Redis."""
+
+# ruff: noqa: F811 - fixtures of other files
+import asyncio
+import secrets
+import signal
+
+import pytest
+
+from broker import connect
+from broker.errors import AccessDenied, Refused, ValidationFailed
+from broker.protocol.ticket import Ticket
+from tests import releases
+from tests.cli.processes import broker
+from tests.hub.access.rig import identity
+from tests.redis.test_membership import ADMIN, DERIVED, SECRET, ask, hubs  # noqa: F401 - a fixture
+from tests.rig import FAST, TIMEOUT, until
+
+pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
+
+CONFIG = {"open": False, "access": {"scopes": {"kiosk": {"publish": ["sales.{name}"]}}}}
+
+
+def device(hub, invite, name, secret=None):
+    ticket = Ticket(hub.node_id, Ticket.decode(hub.ticket).addrs, secret=invite and invite["secret"])
+    return connect(ticket, name=name, secret=secret, options=FAST, timeout=3 * TIMEOUT)
+
+
+async def enrol(hub, invite, name, secret=None):
+    """Return whether a device is admitted. If so, it can publish under its name immediately."""
+    try:
+        async with device(hub, invite, name, secret) as spoke:
+            await spoke.publish(f"sales.{name}", 1, confirm=True)
+    except Refused:
+        return False
+    return True
+
+
+async def fleet_invite(cluster, uses):
+    invite = await ask(cluster[0], "hub.invite", {"uses": uses, "scopes": ["kiosk"]})
+    await until(lambda: all(hub.router.admission.has_usable_invites for hub in cluster))
+    return invite
+
+
+async def uses_left(hub):
+    return [row["uses_left"] for row in (await ask(hub, "hub.admissions"))["invites"]]
+
+
+async def test_devices_that_enrol_together_at_three_hubs_get_each_name_and_use_once(hubs):
+    cluster = await hubs.cluster(3, **CONFIG)
+    invite = await fleet_invite(cluster, 10)
+    for name in "abc":
+        assert sum(await asyncio.gather(*(enrol(hub, invite, name) for hub in cluster))) == 1
+    assert sum(await asyncio.gather(*(enrol(cluster[n % 3], invite, f"k{n}") for n in range(18)))) == 7
+    await until(lambda: not any(hub.router.admission.has_usable_invites for hub in cluster))
+
+
+async def test_names_and_uses_survive_an_emptied_redis_and_the_replacement_of_every_hub(hubs, server):
+    cluster, (key, _) = await hubs.cluster(2, **CONFIG), identity()
+    invite = await fleet_invite(cluster, 3)
+    assert await enrol(cluster[1], invite, "k1", key)
+    server.client.delete(DERIVED.redis_key("access"), DERIVED.redis_key("revision"))
+    assert await enrol(cluster[0], invite, "k2")
+    await hubs.stop(*cluster)
+    hub = await hubs.start(**CONFIG)
+    assert await uses_left(hub) == [1]
+    assert [await enrol(hub, invite, "k1"), await enrol(hub, invite, "k1", key)] == [False, True]
+    assert [await enrol(hub, invite, name) for name in ("k3", "k4")] == [True, False]
+    await hubs.stop(hub)
+    assert await uses_left(await hubs.start(**CONFIG)) == []
+
+
+async def test_an_enrolled_device_reconnects_while_redis_is_away(hubs, server):
+    cluster, (key, _) = await hubs.cluster(2, **CONFIG), identity()
+    invite = await fleet_invite(cluster, 3)
+    assert await enrol(cluster[0], invite, "k1", key)
+    server.kill()
+    async with device(cluster[0], invite, "k1", key):
+        server.start()
+
+
+async def test_a_withdrawal_and_a_replacement_apply_at_every_hub(hubs):
+    a, b = cluster = await hubs.cluster(2, **CONFIG)
+    invite, (old_key, _), (new_key, new_id) = await fleet_invite(cluster, 5), identity(), identity()
+    async with device(a, invite, "k1", old_key) as old:
+        await until(lambda: b.router.admission.holder_of("k1"))
+        await ask(b, "hub.withdraw", {"id": invite["id"]})
+        await ask(b, "hub.assign", {"name": "k1", "node_id": new_id})
+        await until(lambda: "banned" in (old.trouble() or ""))
+    assert [await enrol(a, invite, "k1", new_key), await enrol(a, invite, "k2")] == [True, False]
+    await hubs.stop(a, b)
+    hub = await hubs.start(**CONFIG)
+    assert [await enrol(hub, invite, "k1", key) for key in (old_key, new_key)] == [False, True]
+    assert not await enrol(hub, invite, "k2")
+
+
+@pytest.mark.timeout(1800)  # the first use of a release compiles it
+async def test_a_hub_of_an_earlier_release_prevents_uses_and_damages_no_name(hubs, server, start, tmp_path):
+    new = await hubs.start(**CONFIG)
+    invite = await fleet_invite([new], 3)
+    assert await enrol(new, invite, "k1", key := secrets.token_bytes(32))
+    env = await asyncio.to_thread(releases.environment, "76e1512")
+    old = start("hub", "--http", "off", "--json", BROKER_STORE_ENGINE=server.url, BROKER_CLUSTER_SECRET=SECRET, **env)
+    old.ready = await asyncio.to_thread(old.row)
+    old.node_id = Ticket.decode(old.ticket).node_id
+    await until(lambda: list(new.router.sessions.hubs()), 3 * TIMEOUT)
+    with pytest.raises(ValidationFailed, match="cannot count uses"):
+        await fleet_invite([new], 2)
+    (admin_key := tmp_path / "admin.key").touch(0o600)
+    admin_key.write_text(ADMIN.hex())
+    alone = Ticket(old.node_id, Ticket.decode(old.ticket).addrs).encode()
+    done = await asyncio.to_thread(broker, "invite", alone, "--uses", 2, "--key", admin_key)
+    assert (done.returncode != 0, done.stdout, "has no --uses" in done.stderr) == (True, "", True), done.stderr
+    assert not await enrol(old, invite, "k2")
+    assert await enrol(new, invite, "k2")
+    single = await ask(new, "hub.invite")
+    async with device(new, single, "any"):
+        pass
+    assert await asyncio.to_thread(old.end, signal.SIGTERM) == 0, old.errors
+    assert "Traceback" not in old.errors
+    await hubs.stop(new)
+    hub = await hubs.start(**CONFIG)
+    assert await uses_left(hub) == [1, 1], "the fleet's invite, and the one that the command did not print"
+    async with device(hub, None, None, key) as spoke:
+        await spoke.publish("sales.k1", 1, confirm=True)
+        with pytest.raises(AccessDenied):
+            await spoke.publish("sales.k2", 1, confirm=True)
