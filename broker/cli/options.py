@@ -91,6 +91,16 @@ SpokeName = Annotated[
     str | None,
     typer.Option("--name", metavar="NAME", help="Display name of this spoke in `broker ls`.", show_default=False),
 ]
+CommandName = Annotated[
+    str | None,
+    typer.Option(
+        "--spoke-name",
+        envvar="BROKER_SPOKE_NAME",
+        metavar="NAME",
+        help="Name of this spoke, which a fleet's invite records. \\[default: the command's name]",
+        show_default=False,
+    ),
+]
 
 
 def _keep_default_timeout(context: typer.Context, param: typer.CallbackParam, value: float) -> float:
@@ -165,6 +175,7 @@ class ClientOptions:
 
     json: bool
     key: Path | None = None
+    spoke_name: str | None = None
     connect_timeout: float = CONNECT_TIMEOUT
     relays: tuple[str, ...] = ()
     relay_ca: Path | None = None
@@ -176,6 +187,7 @@ class ClientOptions:
         *,
         json: Json = False,
         key: KeyFile = None,
+        spoke_name: CommandName = None,
         connect_timeout: ConnectTimeout = CONNECT_TIMEOUT,
         relay: RelaysOption = None,
         relay_ca: RelayCaOption = None,
@@ -190,6 +202,7 @@ class ClientOptions:
         return ClientOptions(
             json=json,
             key=key,
+            spoke_name=spoke_name,
             connect_timeout=connect_timeout,
             relays=relay_urls(relay),
             relay_ca=relay_ca,
@@ -198,7 +211,7 @@ class ClientOptions:
         )
 
     def connect(self, ticket: str, name: str) -> AbstractAsyncContextManager[Spoke]:
-        """Return a context manager that connects a spoke called ``name`` to the ticket's hub."""
+        """Return a context manager that connects a spoke, by default called ``name``, to the ticket's hub."""
         from broker import connect
         from broker.spoke.draining import LEAVE_TIMEOUT
         from broker.spoke.options import SpokeOptions
@@ -206,7 +219,7 @@ class ClientOptions:
         log.info("connecting")
         return connect(
             check_invite_has_key(ticket, self.key),
-            name=name,
+            name=self.spoke_name or name,
             secret=load_key(self.key, ticket),
             timeout=self.connect_timeout,
             leave_timeout=LEAVE_TIMEOUT,  # not extended, because a command leaves the block normally after a signal

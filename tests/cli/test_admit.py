@@ -52,6 +52,23 @@ def test_an_invite_is_spent_once_also_after_the_hub_was_killed(start: Start, tmp
     assert cli("ls", unspent).returncode == 3
 
 
+def test_commands_enrol_replace_and_withdraw(start: Start, tmp_path: Path) -> None:
+    data, old, new = tmp_path / "data", tmp_path / "old.key", tmp_path / "new.key"
+    hub = a_hub(start, data)
+    fleet, single = admin(data, "invite", hub.ticket, "--uses", 3), admin(data, "invite", hub.ticket)
+    assert "not 'broker ls'" in cli("ls", fleet["ticket"], "--key", old).stderr
+    assert cli("ls", fleet["ticket"], "--key", old, "--spoke-name", "k1").returncode == 0
+    refusal = cli("ls", fleet["ticket"], "--key", new, "--spoke-name", "k1").stderr
+    assert "'k1' is taken" in refusal
+    old_id, new_id = (json.loads(cli("key", "show", key, "--json").stdout)["node_id"] for key in (old, new))
+    assert new_id in refusal
+    assert admin(data, "assign", hub.ticket, "k1", new_id)["replaced"] == old_id
+    assert [cli("ls", fleet["ticket"], "--key", key).returncode for key in (old, new)] == [3, 0]
+    assert admin(data, "withdraw", hub.ticket, fleet["id"])["uses_left"] == 2
+    assert admin(data, "withdraw", single["ticket"])["id"] == single["id"]
+    assert "ordinary ticket" in cli("withdraw", hub.ticket, "--key", data / "admin.key").stderr
+
+
 def test_a_ban_is_reported_and_persists_until_it_is_lifted(start: Start, tmp_path: Path) -> None:
     data, key = tmp_path / "data", tmp_path / "spoke.key"
     hub, id = a_hub(start, data, "--open"), node_id(key)

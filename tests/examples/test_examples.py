@@ -127,6 +127,15 @@ def test_fleet_config(example: Example) -> None:
     assert printed(example("11_fleet_config")) == ["2 of 3 received it", "osaka: offline", "3 of 3 received it"]
 
 
+def test_closed_fleet(example: Example) -> None:
+    assert printed(example("12_closed_fleet")) == [
+        "lima runs version 1 on disk-2",
+        "berlin may not publish as lima",
+        "missing: lima",
+        "lima runs version 2 on disk-3",
+    ]
+
+
 def test_web_back_end(example: Example, tmp_path: Path) -> None:
     web = example("07_web_back_end", 0)
     url = line(web).split()[-2]

@@ -2,7 +2,6 @@
 
 # ruff: noqa: F811 - fixtures of other files
 import asyncio
-import secrets
 import signal
 
 import pytest
@@ -96,9 +95,9 @@ async def test_a_withdrawal_and_a_replacement_apply_at_every_hub(hubs):
 
 @pytest.mark.timeout(1800)  # the first use of a release compiles it
 async def test_a_hub_of_an_earlier_release_prevents_uses_and_damages_no_name(hubs, server, start, tmp_path):
-    new = await hubs.start(**CONFIG)
+    new, (key, _) = await hubs.start(**CONFIG), identity()
     invite = await fleet_invite([new], 3)
-    assert await enrol(new, invite, "k1", key := secrets.token_bytes(32))
+    assert await enrol(new, invite, "k1", key)
     env = await asyncio.to_thread(releases.environment, "76e1512")
     old = start("hub", "--http", "off", "--json", BROKER_STORE_ENGINE=server.url, BROKER_CLUSTER_SECRET=SECRET, **env)
     old.ready = await asyncio.to_thread(old.row)

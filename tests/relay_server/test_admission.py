@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import AsyncIterator
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, closing
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack, asynccontextmanager, closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -411,8 +411,12 @@ async def test_thirty_devices_hold_one_invite_at_the_relay_and_enrol_together(hu
     ticket, keys = await invite(hub, uses=30), [identity()[0] for _ in range(30)]
     with ExitStack() as stack:  # as on slow links, all are at the relay before any has reached the hub
         lurkers = [stack.enter_context(Lurker(Ticket.decode(ticket), key)) for key in keys]
-        await until(lambda: all(one.is_connected for one in lurkers), TIMEOUT)
-        REPLACE
+        await asyncio.gather(*(one.admitted() for one in lurkers))
+        other = await administer(hub, "hub.invite")
+        await (last := stack.enter_context(Lurker(Ticket.decode(other["ticket"])))).admitted()
+        await administer(hub, "hub.withdraw", id=other["id"])
+        await last.refused("invite spent")  # the relay has heard of any earlier surplus holder by now
+        assert cut(relay) == 1
     async with AsyncExitStack() as stack:
         connecting = (connect(ticket, name=f"k{n}", secret=key, options=FAR, timeout=60) for n, key in enumerate(keys))
         spokes = await asyncio.gather(*map(stack.enter_async_context, connecting))

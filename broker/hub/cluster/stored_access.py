@@ -140,7 +140,7 @@ class StoredAccess:
         return self._cluster.has_other_hubs
 
     def claim(self, change: Callable[[AdmissionState], AdmissionState], on_result: Callable[[bool], None]) -> bool:
-        if len(self._claims) >= MAX_CLAIMS:
+        if not self.is_reachable or len(self._claims) >= MAX_CLAIMS:
             return False
         claim = _Claim(change, on_result)
         self._claims[claim] = asyncio.get_running_loop().call_later(CLAIM_TIMEOUT, self._end_claims, [claim], False)

@@ -141,7 +141,9 @@ class Permissions:
             return f"this NodeId has no scope, and needs one to {action} {name[:MAX_QUOTED_CHARACTERS]!r}"
         holder = f"{self.name}'s" if self.name else "this NodeId's"
         hint = f"; {NAME} in them matches nothing, because it has no recorded name" if self.lacks_name else ""
-        return f"{holder} scopes ({', '.join(self.scopes)}) do not let it {action} {name[:MAX_QUOTED_CHARACTERS]!r}{hint}"
+        return (
+            f"{holder} scopes ({', '.join(self.scopes)}) do not let it {action} {name[:MAX_QUOTED_CHARACTERS]!r}{hint}"
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

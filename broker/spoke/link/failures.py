@@ -100,8 +100,7 @@ def refusal_error(code: int | None, reason: str, node_id: str, *, has_invite: bo
         # The transport words its reason for any kind of endpoint, and includes the NodeId.
         text = text.replace(f"NodeId {node_id} is not on this node's", "it is not on the hub's")
         text += f" (code {code}); its NodeId is {node_id}: ask whoever runs the hub to admit it"
-        if (
-            has_invite and code == CloseCode.NOT_ADMITTED
-        ):  # a hub with no unspent invite refuses before it sees this one
+        # A hub with no unspent invite refuses before it sees this one. Otherwise its reason is about the invite.
+        if has_invite and code == CloseCode.NOT_ADMITTED and "invite" not in reason:
             text += ". The ticket's invite may be spent or expired; if an earlier run has used it, give that run's key"
     return Refused(text, close_code=code or 0, reason=reason)

@@ -57,11 +57,11 @@ async def test_a_device_may_use_only_what_has_its_recorded_name(tmp_path):
         async with device(ticket, "k2"), device(ticket, "k2", secret) as liar:
             assert [await may_publish(liar, f"sales.{name}") for name in ("k1", "k2")] == [True, False]
             async with liar.subscribe("config.k1.>") as own:
-                await own.settle(TIMEOUT)
+                assert await own.settle(TIMEOUT) == "complete"
             for pattern in "config.k2.>", "config.*.a":
                 with pytest.raises(AccessDenied, match="k1's scopes"):
                     async with liar.subscribe(pattern) as events:
-                        await events.settle(TIMEOUT)
+                        await take(events, 1)
             for operation in "kiosk.k1", "kiosk.k2":
                 liar.offer(operation, lambda input, call: asyncio.sleep(0))
             await until(lambda: liar.denied)

@@ -12,7 +12,9 @@ INVITE = Invite(hash="a" * 64, expires=10.0, uses=100)
 
 
 def merged(state, other):
-    return state.merged(orjson.loads(orjson.dumps(other.to_message(0, with_invites=True))), 0, with_invites=True, hubs=())
+    return state.merged(
+        orjson.loads(orjson.dumps(other.to_message(0, with_invites=True))), 0, with_invites=True, hubs=()
+    )
 
 
 @pytest.mark.parametrize("seed", range(30))
