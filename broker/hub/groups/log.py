@@ -57,6 +57,7 @@ class GroupLog(StoreListener):
         self._index = GroupIndex()
         self._history, self._numbering = history, history.numbering
         self._store.add_listener(self)
+        self._store.retention.on_spared = self._on_spared
 
     # Groups.
 
@@ -209,8 +210,14 @@ class GroupLog(StoreListener):
         stored = self._store.topics[topic]
         for group, track in self.tracks_of(topic):
             lost = group.progress.lost
-            group.on_events_removed(track, stored.first, stored.removal_reason)
+            group.on_events_removed(track, stored.first, stored.removal_reason, stored.aged)
             self._on_removed(group, lost)
+
+    def _on_spared(self, stored: StoredTopic) -> None:
+        for group, track in self.tracks_of(stored.name):
+            if stored.aged_at <= group.progress.began:  # no loss: retention had merely not found it yet
+                group.progress.skip(track, stored.aged - 1, stored.aged)
+        self.on_events_removed(stored.name)
 
     def on_topic_deleted(self, topic: str) -> None:
         stored = self._store.topics[topic]
@@ -273,7 +280,8 @@ class GroupLog(StoreListener):
         if (letters := tracks.get(group.dead_letter_topic)) is not None:
             for index in _truncated_dead_letters(run for run in page.runs if run.topic == letters.topic):
                 group.progress.lose(letters, index, index + 1, "size")
-        group.progress.on_read(request, _event_runs(tracks, page.runs, in_order=True), page.end)
+        jobs = self._store.retention.as_jobs(page.runs)
+        group.progress.on_read(request, _event_runs(tracks, jobs, in_order=True), page.end)
         self._on_answered(reader)
 
     def _on_reread(self, reader: _Reader, request: Reread, page: LogPage) -> None:
@@ -290,7 +298,7 @@ class GroupLog(StoreListener):
 
 def bounds_of(topic: StoredTopic) -> TopicBounds:
     return TopicBounds(
-        topic.name, topic.created_offset, topic.first, topic.stored, topic.last_offset, topic.removal_reason
+        topic.name, topic.created_offset, topic.first, topic.stored, topic.last_offset, topic.removal_reason, topic.aged
     )
 
 

@@ -413,7 +413,7 @@ class GroupManager(Component, StoreListener):
         self._create_new(join, starts, self.store.now.date(), None)
         for pattern in join.topics:
             self.store.release(pattern)
-        if skipped := 0 if join.since else sum(start - topic.first for topic, start in starts.items()):
+        if skipped := 0 if join.since else sum(start - max(topic.first, topic.aged) for topic, start in starts.items()):
             log.warning("%s", describe_skipped(join.name, skipped))
         return skipped
 

@@ -122,6 +122,8 @@ class Policies:
         for topic in topics if last != configured else ():
             old_rule, new_rule = (_effective_rule(rules, topic) for rules in (last, configured))
             old, new = self._policy(last, old_rule, topic), self._policy(configured, new_rule, topic)
+            if old_rule is None and new_rule is not None:  # any rule's age also deletes the last value
+                shortened.append(topic)
             if old is None or (new is not None and _loosest(old, new) == new):
                 continue
             if old_rule is not None and old_rule not in configured and _effective_rule(both, topic) == old_rule:

@@ -3,6 +3,9 @@ the whole store is out of space.
 
 For space, events that no consumer group waits for go first. A topic whose policy has ``until_acked`` (a *protected*
 topic) gives up a needed event only when its own ttl has passed; topics/holding.py makes its publishers wait instead.
+
+The default age *spares* a topic's newest event, its last value, for subscribers. Consumer groups lose it as if it were
+deleted.
 """
 
 from __future__ import annotations
@@ -19,9 +22,11 @@ from typing import Final, Protocol, TypeVar
 from broker.hub.store import StoredRun, StoreReader, TopicRow
 from broker.hub.store.consumers import Consumption, FirstUnfinished
 from broker.hub.store.policies import Policies
-from broker.hub.store.redis_memory import RedisMemory
+from broker.hub.store.redis_memory import TOPIC_OVERHEAD, RedisMemory
+from broker.hub.store.sizes import SizeIndex
 from broker.hub.store.stored_topic import StoredTopic
 from broker.hub.store.timeline import Timeline
+from broker.protocol.topics.retention import RetentionPolicy
 from broker.protocol.wire import DEAD_LETTER_PREFIX
 from broker.runtime.clock import Alarm, Clock
 
@@ -40,6 +45,8 @@ PROTECTED_SHARE: Final = 0.9
 """The share of the store that protected topics may fill. The rest lets the other topics go on."""
 OTHER_SHARE: Final = 0.01
 """The share of the store that the other topics keep even if it has shrunk below what the protected ones hold."""
+SPARED_SHARE: Final = 0.1
+"""The share of a full store beyond which spared last values are deleted before any newer event."""
 HEADROOM_SHARE: Final = 0.9
 """The share of a byte limit from which protected topics lose acknowledged events, so that their publishers do not
 wait for that at the limit itself."""
@@ -137,11 +144,15 @@ class Retention:
         self._due: dict[str, float] = {}
         """The time of each topic's next retention check. Entries of the heap ``_later`` that differ from it
         are stale."""
+        self._spared = SizeIndex()
+        """The topics that have only a spared last value."""
         self._reading = self._step_again = False
         self.is_active = True
         """Whether this hub deletes events. Of the hubs on a shared log, only one does."""
         self.on_advanced: Callable[[StoredTopic], None] = lambda topic: None
         """Called with a topic whose oldest unfinished event may be a later one than before."""
+        self.on_spared: Callable[[StoredTopic], None] = lambda topic: None
+        """Called with a topic whose `StoredTopic.aged` has advanced."""
         self.removed = Counter[str]()
         """Number of stored events that have been deleted, by reason."""
 
@@ -150,6 +161,8 @@ class Retention:
     def on_appended(self, topic: StoredTopic, run: StoredRun | None = None) -> None:
         """Handle a topic that was loaded, or whose new events were committed, beginning with the row ``run``."""
         self.consumption.on_resized(topic)
+        if topic.aged and topic.name in self._spared:
+            self._cancel_check(topic.name)
         if topic.name not in self._due:
             if run is not None and run.start == topic.first:
                 self._schedule_check(topic, run)
@@ -185,6 +198,7 @@ class Retention:
         self._due.pop(name, None)
         self._soon.pop(name, None)
         self._unread.pop(name, None)
+        self._spared.discard(name)
 
     def review(self, topic: StoredTopic) -> None:
         """Schedule a retention check of a topic whose policy has changed."""
@@ -216,6 +230,19 @@ class Retention:
     def first_needed(self, topic: StoredTopic) -> int:
         """Return the index of a topic's first event that is still needed; see `Consumption.first_needed`."""
         return self.consumption.first_needed(topic)
+
+    def as_jobs(self, runs: list[StoredRun]) -> list[StoredRun]:
+        """Return stored rows as consumer groups must see them: expired if they are older than the default age.
+
+        A hub that has just started has yet to find the spared last values, and a group may read one before that.
+        """
+        age, now, has_rule = RetentionPolicy().age, self._store.now(), self.policies.has_rule
+        return [
+            run
+            if run.at + age > now or has_rule(run.topic)
+            else run._replace(expires=min(run.expires or math.inf, run.at + age))
+            for run in runs
+        ]
 
     def protects(self, pattern: str) -> bool:
         """Return whether a rule with ``until_acked`` may apply to some topic that matches a pattern."""
@@ -302,7 +329,9 @@ class Retention:
         """Return which topics must give up events for lack of space, or None if none must or none can."""
         topics, consumption = self._store.topics, self.consumption
         excess = self._store.size - max(self._capacity, consumption.protected_bytes + int(self._capacity * OTHER_SHARE))
+        spared = self._spared.estimate_total() + TOPIC_OVERHEAD * len(self._spared) if excess > 0 else 0
         for wanted, indexes in (
+            (min(excess, spared - int(self._capacity * SPARED_SHARE)), [self._spared]),
             (self._protected_excess(), [consumption.spare_protected]),
             (excess, [consumption.spare, consumption.spare_protected]),
             (excess, [consumption.awaited]),
@@ -310,7 +339,8 @@ class Retention:
             if wanted > 0 and any(indexes):
                 names = [name for index in indexes for name in islice(index.largest_first(), MAX_TOPICS_PER_STEP)]
                 names = heapq.nlargest(MAX_TOPICS_PER_STEP, names, key=lambda name: topics[name].size)
-                return _Shortage(wanted, names, topics[names[0]].size // 2, consumption.awaited in indexes)
+                takes_awaited = consumption.awaited in indexes or self._spared in indexes
+                return _Shortage(wanted, names, topics[names[0]].size // 2, takes_awaited)
         return None
 
     def _on_first_row(self, topic: StoredTopic, run: StoredRun | None) -> None:
@@ -391,7 +421,8 @@ class Retention:
                 continue
             is_short = shortage is not None and shortage.bytes > size - topic.size and topic.size > shortage.min_size
             takes_awaited = shortage is not None and shortage.takes_awaited
-            reason, end = _verdict(topic, run, now, for_space=is_short and (run.end <= needed or takes_awaited))
+            for_space = is_short and (run.end <= needed or takes_awaited)
+            reason, end = _verdict(topic, run, now, for_space=for_space, spares_last=self._spares_last(topic, run))
             is_kept = policy.until_acked and end > needed and reason != "expired"
             if is_kept:
                 end = needed
@@ -419,6 +450,8 @@ class Retention:
         self.consumption.on_resized(topic)
         if topic.first == topic.next:
             self.consumption.on_advanced(topic)
+            if topic.name in self._spared:
+                self._cancel_check(topic.name)
         self._store.on_trimmed(topic, size)
 
     def _count_removed(self, topic: StoredTopic, count: int, reason: str) -> None:
@@ -433,9 +466,19 @@ class Retention:
         elif reason != "size" and topic.name in self._unchecked:
             self._overdue[label] += count
 
+    def _spares_last(self, topic: StoredTopic, run: StoredRun) -> bool:
+        """Return whether a row ends with a topic's last value, which is older than the default age that applies."""
+        if run.end != topic.stored or run.at + topic.policy.age > (now := self._store.now()):
+            return False
+        return not (0 < run.expires <= now or self.policies.has_rule(topic.name))
+
     def _schedule_check(self, topic: StoredTopic, oldest: StoredRun) -> None:
         """Schedule a topic's next check for when its oldest stored row becomes too old or expires."""
         age = 0 if self.consumption.is_pinned(topic.name) else topic.policy.age
+        if oldest.end == topic.first + 1 and self._spares_last(topic, oldest):
+            topic.aged, topic.aged_at, age = oldest.end, oldest.at + age, 0
+            self._spared.put(topic.name, topic.size)
+            self.on_spared(topic)
         due = self._due[topic.name] = min(oldest.at + (age or math.inf), oldest.expires or math.inf)
         if len(self._later) > 2 * len(self._due):
             self._later = sorted((at, name) for name, at in self._due.items())
@@ -448,14 +491,14 @@ def _byte_limit(topic: StoredTopic) -> float:
     return topic.policy.bytes * (HEADROOM_SHARE if topic.policy.until_acked else 1) or math.inf
 
 
-def _verdict(topic: StoredTopic, run: StoredRun, now: float, *, for_space: bool) -> tuple[str, int]:
+def _verdict(topic: StoredTopic, run: StoredRun, now: float, *, for_space: bool, spares_last: bool) -> tuple[str, int]:
     """Return why, and up to which topic index, a topic's oldest stored row exceeds a limit. With ``for_space``, the
-    store needs its bytes."""
+    store needs its bytes. With ``spares_last``, its last event is not deleted for its age."""
     policy = topic.policy
     if 0 < run.expires <= now:
         return "expired", run.end
-    if policy.age and run.at + policy.age <= now:
-        return "age", run.end
+    if policy.age and run.at + policy.age <= now and run.end - spares_last > topic.first:
+        return "age", run.end - spares_last
     if topic.size > _byte_limit(topic) and run.end < topic.stored:
         return "size", run.end
     if for_space:

@@ -35,5 +35,9 @@ class SizeIndex:
             del self._names[bits][name]
         return bits is not None
 
+    def estimate_total(self) -> int:
+        """Return the sum of the sizes, each rounded up to a power of two."""
+        return sum(len(names) << bits for bits, names in enumerate(self._names))
+
     def largest_first(self) -> Iterator[str]:
         return chain.from_iterable(reversed(self._names))

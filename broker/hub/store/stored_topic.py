@@ -33,6 +33,8 @@ class StoredTopic:
         "_new",
         "_runs",
         "_writing",
+        "aged",
+        "aged_at",
         "created_offset",
         "expires",
         "first",
@@ -51,6 +53,9 @@ class StoredTopic:
         self.first, self.size, self.removal_reason, self.expires = row.first, row.size, row.removal_reason, row.expires
         self.last_offset, self.removed_offset = row.last_offset, row.removed_offset
         self.created_offset = row.created_offset
+        self.aged, self.aged_at = 0, 0.0
+        """The index after the latest event that retention has spared as the last value, and when that became too old.
+        Consumer groups regard it as deleted. Neither is stored, because retention finds them again."""
         self.waiting_bytes = 0
         """Bytes of this topic's events that are not committed yet, as last added to the store's total."""
         self._new: list[StoredRun] = []

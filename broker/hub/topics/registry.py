@@ -34,6 +34,7 @@ class _Rank(NamedTuple):
     is_awaited: bool = False
     has_own_rule: bool = False
     has_no_group: bool = False
+    is_recent: bool = False
     events: int = 0
     has_subscribers: bool = False
 
@@ -225,12 +226,16 @@ class TopicRegistry:
         stored, has_subscribers = state.stored, _is_in_use(state)
         if stored is None or stored.first == stored.next:
             return _Rank(has_subscribers=has_subscribers)
+        if stored.aged == stored.next:
+            return _Rank(events=1, has_subscribers=has_subscribers)
         is_awaited = self._consumption.first_needed(stored) < stored.next
         is_protected = is_awaited and stored.policy.until_acked
         if stored.name.startswith(PRESENCE_PREFIX):
-            return _Rank(is_protected, has_subscribers=has_subscribers)
+            return _Rank(is_protected, is_recent=True, has_subscribers=has_subscribers)
         has_rule, is_unconsumed = (
             self._policies.has_own_rule(stored.name),
             not self._consumption.is_consumed(stored.name),
         )
-        return _Rank(is_protected, is_awaited, has_rule, is_unconsumed, stored.next - stored.first, has_subscribers)
+        return _Rank(
+            is_protected, is_awaited, has_rule, is_unconsumed, True, stored.next - stored.first, has_subscribers
+        )

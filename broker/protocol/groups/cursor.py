@@ -116,4 +116,4 @@ class Cursor:
         """Return whether the cursor and its window tell correctly which events of a topic are settled."""
         if track.last_offset < self.offset:
             track.passed = track.end
-        return track.listed <= min(track.settled.first_missing(0), max(track.passed, track.first))
+        return track.listed <= min(track.settled.first_missing(0), max(track.passed, track.removed))

@@ -33,6 +33,7 @@ class TopicBounds(NamedTuple):
         stored: The index after its newest committed event.
         last_offset: The offset of that event.
         removal_reason: Why events were last removed.
+        aged: The index after a last value that is retained although it is too old for consumer groups.
     """
 
     topic: str
@@ -41,6 +42,7 @@ class TopicBounds(NamedTuple):
     stored: int
     last_offset: int
     removal_reason: str
+    aged: int = 0
 
 
 class ConsumerGroup:
@@ -115,21 +117,21 @@ class ConsumerGroup:
         track, progress = self.track(bounds.topic, bounds.created), self.progress
         known, start = track.end, max(start, bounds.first)
         progress.extend(track, max(start, bounds.stored), bounds.last_offset if start <= bounds.stored else math.inf)
-        progress.skip(track, known, start)
+        progress.skip(track, known, max(start, bounds.aged))
         if at_cursor:
             track.passed = start
         else:
             progress.cursor.list_through(track, track.end)
-        self.on_events_removed(track, bounds.first, bounds.removal_reason)
+        self.on_events_removed(track, bounds.first, bounds.removal_reason, bounds.aged)
         return track
 
-    def on_events_removed(self, track: TopicProgress, first: int, reason: str) -> None:
+    def on_events_removed(self, track: TopicProgress, first: int, reason: str, aged: int = 0) -> None:
         """Record that the store has removed a topic's events before the index ``first``.
 
-        Those that the consumer group had not finished count as lost.
+        Those that the consumer group had not finished count as lost, and so do those before ``aged``.
         """
         lost = self.progress.lost
-        self.progress.remove(track, first, reason)
+        self.progress.remove(track, first, reason, aged)
         if self.progress.lost > lost:
             self.dispatcher.drop_lost()
 
@@ -310,7 +312,7 @@ def restore(
             continue
         if cursor is None or topic == group.dead_letter_topic:
             progress.cursor.list_through(track, track.end)
-        progress.remove(track, bounds.first, bounds.removal_reason)
+        progress.remove(track, bounds.first, bounds.removal_reason, bounds.aged)
     progress.unload()
     return group
 

@@ -137,9 +137,12 @@ class GroupProgress:
         if not self._unfetched:
             self._position = self._head
 
-    def remove(self, track: TopicProgress, first: int, reason: str) -> None:
+    def remove(self, track: TopicProgress, first: int, reason: str, aged: int = 0) -> None:
         """Record that the store has removed a topic's events before the index ``first``, and count those that the
-        consumer group had not finished as lost."""
+        consumer group had not finished as lost. Those before ``aged`` are too old, and are treated in the same way."""
+        track.removed = first
+        if aged > first:
+            first, reason = aged, "age"
         track.first, track.removal_reason = first, reason
         if track.settled.first_missing(0) < first:
             self.lose(track, 0, first, reason)

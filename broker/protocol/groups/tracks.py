@@ -131,7 +131,9 @@ class TopicProgress:
     settled: IndexRanges = field(default_factory=IndexRanges)
     """The events that are acknowledged, dead-lettered, lost or skipped."""
     first: int = 0
-    """The oldest event that the store retains."""
+    """The oldest event that the store retains for consumer groups."""
+    removed: int = 0
+    """The oldest event that the store has. It precedes ``first`` if it is retained only as the topic's last value."""
     removal_reason: str = ""
     """Why the store last removed events of the topic."""
     end: int = 0

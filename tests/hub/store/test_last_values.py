@@ -1,0 +1,175 @@
+"""The default age spares a topic's last value for subscribers, and not for consumer groups."""
+
+import asyncio
+import time
+
+import pytest
+
+from broker.hub.store import retention
+from broker.runtime.clock import SystemClock
+from tests.groups.test_consumer_groups import stage
+from tests.hub.store.test_durable_topics import publish_all, read
+from tests.hub.store.test_no_silent_deletion import DAY, prompt_retention, retention_has_run, set_clock, start_hub
+from tests.hub.store.test_until_acked import retained
+from tests.rig import TIMEOUT, MetricValues, a_hub, details, spokes, take, until
+
+__all__ = ["prompt_retention", "set_clock", "start_hub"]
+
+
+async def last_values(hub, pattern):
+    """Return the last values, after checking that a log reader gets the same."""
+    values, verdict = await read(hub, pattern, "last")
+    async with spokes(hub.ticket, "log") as (spoke,), spoke.subscribe(pattern, since="last", carrier="log") as events:
+        assert await events.settle(TIMEOUT) == verdict == "complete"
+        assert sorted(details(await take(events, events.queued))) == sorted(values)
+    return sorted(values)
+
+
+async def work(hub, group, pattern="t", since="start"):
+    """Acknowledge all jobs of a group, and return them."""
+    jobs = []
+
+    async def collect(events):
+        async for job in events:
+            jobs.append(job.detail)  # noqa: PERF401 - the loop is cancelled
+
+    async with spokes(hub.ticket, "worker") as (worker,), worker.subscribe(pattern, group=group, since=since) as events:
+        collecting = asyncio.create_task(collect(events))
+        await until(lambda: group in hub.router.groups.rows() and not backlog(hub, group)[0])
+        collecting.cancel()
+    return jobs
+
+
+def backlog(hub, group):
+    """Return a group's unfinished and lost events, and the share of the age that the oldest has used."""
+    row = hub.router.groups.rows()[group]
+    return row["waiting"] + row["out"], row["lost"], round(row["aged"])
+
+
+@pytest.fixture
+def days_pass(monkeypatch):
+    """Return a function that lets days pass for a running hub, as in a suspend."""
+    passed = []
+    monkeypatch.setattr(SystemClock, "suspended", staticmethod(lambda: sum(passed) * DAY))
+    monkeypatch.setattr(SystemClock, "time", staticmethod(lambda: time.time() + sum(passed) * DAY))
+    return passed.append
+
+
+@pytest.mark.slow
+async def test_only_the_default_age_spares_a_last_value_and_only_until_the_next(start_hub, set_clock):
+    rules = {"t.aged": {"age": 7 * DAY}, "t.ruled": True}
+    async with start_hub(rules) as hub:
+        await publish_all(hub, "t.burst", ["old", "older", "burst"])
+        await publish_all(hub, "t.apart", ["old", "apart"], apart=True)
+        for topic in ("t.aged", "t.ruled", "t.cleared"):
+            await publish_all(hub, topic, [topic])
+        await publish_all(hub, "t.cleared", [None], ttl=0)
+        await publish_all(hub, "t.short", ["short"], ttl=DAY)
+        await publish_all(hub, "t.long", ["long"], ttl=9 * DAY)
+    for days, expected in ((8, ["apart", "burst", "long"]), (10, ["apart", "burst"])):
+        set_clock(days * DAY)
+        async with start_hub(rules) as hub:
+            await retention_has_run(hub)
+            assert await last_values(hub, "t.*") == expected
+            assert sorted((await read(hub, "t.*"))[0]) == expected
+    async with start_hub(rules) as hub:
+        await retention_has_run(hub)
+        await publish_all(hub, "t.burst", ["new"])
+        await publish_all(hub, "t.apart", [None], ttl=0)
+        await until(lambda: (retained(hub, "t.burst"), retained(hub, "t.apart")) == (1, 0))
+        assert await last_values(hub, "t.*") == ["new"]
+
+
+@pytest.mark.slow
+async def test_groups_lose_a_spared_value_once_and_new_ones_skip_it(start_hub, set_clock):
+    rules, both = {"job.kept": {"age": 0}}, "job.*"
+    async with start_hub(rules) as hub:
+        await work(hub, "old", both)
+        await publish_all(hub, "job.kept", ["job"])  # it holds the groups' cursors before the spared event
+        await publish_all(hub, "job.t", [1, 2])
+    set_clock(8 * DAY)
+    async with start_hub(rules) as hub:
+        await until(lambda: "old" in hub.router.groups.rows() and backlog(hub, "old") == (1, 2, 0))
+        hub.router.groups.create("new", [both], {}, 0.0, 0, in_order=False)
+        assert (await work(hub, "last", "job.t", since="last"), backlog(hub, "last")) == ([], (0, 0, 0))
+    async with start_hub(rules) as hub:
+        await retention_has_run(hub)
+        assert (backlog(hub, "old"), backlog(hub, "new")) == ((1, 2, 0), (1, 0, 0))
+        assert await last_values(hub, "job.t") == [2]
+        await publish_all(hub, "job.t", [3])
+        for group, lost in (("old", 2), ("new", 0)):
+            assert (await work(hub, group, both), backlog(hub, group)) == (["job", 3], (0, lost, 0))
+
+
+async def test_no_group_gets_a_spared_value_before_a_restarted_hub_has_checked_it(tmp_path, set_clock, monkeypatch):
+    async with a_hub(data=tmp_path) as hub:
+        await work(hub, "old")
+        await publish_all(hub, "t", [1])
+    set_clock(8 * DAY)
+    monkeypatch.setattr(retention, "CHECK_INTERVAL", 3_600)
+    async with a_hub(data=tmp_path) as hub:
+        hub.router.groups.create("idle", ["t"], {}, 0.0, 0, in_order=False)
+        assert (await work(hub, "old"), await work(hub, "new")) == ([], [])
+        hub.router.topics.store.retention.wake(0)
+        await until(lambda: not backlog(hub, "idle")[0])
+        assert [backlog(hub, group)[1] for group in ("old", "new", "idle")] == [1, 0, 0]
+
+
+async def test_a_job_that_becomes_too_old_in_progress_is_not_retried_but_stays_the_last_value(days_pass):
+    async with a_hub() as hub, spokes(hub.ticket, "worker") as (worker,), worker.subscribe("t", group="g") as events:
+        await events.settle(TIMEOUT)
+        await publish_all(hub, "t", [1])
+        (job,) = await take(events, 1)
+        days_pass(8)
+        await retention_has_run(hub)
+        job.retry()
+        await until(lambda: backlog(hub, "g") == (0, 1, 0))
+        assert await last_values(hub, "t") == [1]
+
+
+async def test_a_purged_topic_ages_again(tmp_path, days_pass):
+    async with stage(data=tmp_path) as (hub, admin):
+        await publish_all(hub, "t", [1])
+        days_pass(8)
+        await retention_has_run(hub)
+        assert (await admin.call("hub.purge", {"topic": "t"}))["events"] == 1
+        await publish_all(hub, "t", [2, 3])
+        days_pass(8)
+        await retention_has_run(hub)
+        assert (await read(hub, "t"))[0] == [3]
+
+
+@pytest.mark.slow
+async def test_a_full_store_deletes_large_spared_values_before_newer_events(tmp_path, days_pass):
+    pad = "x" * 20_000
+    async with a_hub(data=tmp_path, store={"bytes": 1 << 20}) as hub, spokes(hub.ticket, "pub") as (pub,):
+        for number in range(45):
+            await pub.publish(f"blob.{number}", pad)
+        await pub.publish("config", 1, confirm=True)
+        days_pass(8)
+        await retention_has_run(hub)
+        assert not MetricValues(hub)("store_removed_total", why="room")
+        await publish_all(hub, "stream", [pad] * 45, apart=True)
+        await until(lambda: hub.router.topics.store.size <= 1 << 20)
+        assert (retained(hub, "stream"), retained(hub, "config")) == (45, 1)
+
+
+async def test_a_spared_value_is_evicted_after_empty_topics_and_before_all_others(tmp_path, days_pass):
+    async with a_hub(data=tmp_path, topics={"max_topics": 3}) as hub:
+        await publish_all(hub, "spared", [1])
+        days_pass(8)
+        await work(hub, "g", "finished")
+        await publish_all(hub, "finished", [1])
+        await work(hub, "g", "finished")
+        await retention_has_run(hub)
+        for topic, remaining in (("a", {"spared", "finished", "a"}), ("b", {"finished", "a", "b"})):
+            await publish_all(hub, topic, [1])
+            assert hub.router.topics.store.topics.keys() == remaining
+
+
+async def test_a_new_rule_that_deletes_a_spared_value_is_logged(tmp_path, set_clock, caplog):
+    async with a_hub(data=tmp_path) as hub:
+        await publish_all(hub, "t", [1])
+    set_clock(40 * DAY)
+    async with a_hub(data=tmp_path, topics={"retention": {">": {"age": 30 * DAY}}}):
+        await until(lambda: "deleted 1 event(s): 1 of t (age)" in caplog.text)
