@@ -22,6 +22,7 @@ from broker.cli.output import LineWriter, table
 from broker.cli.running import run
 from broker.discovery.ticket_file import POLL_INTERVAL, is_ticket_pending
 from broker.errors import CallError, ConnectionLost, HubAway, OperationNotFound, UsageError
+from broker.protocol.calls.caller import check_target
 
 if TYPE_CHECKING:
     from broker import Spoke
@@ -65,19 +66,30 @@ def call(
         bool, typer.Option("--stream", help="Call a streaming operation, and print each item as it arrives.")
     ] = False,
     header: HeaderOption = None,
+    to: Annotated[
+        str | None,
+        typer.Option("--to", metavar="SPOKE", help="Call the spoke with this name or NodeId, and never another one."),
+    ] = None,
     *,
     common: ClientOptions,
 ) -> int:
     """Call an operation (RPC) and print its output as JSON."""
     if all and stream:
         raise UsageError("--all and --stream cannot be combined; choose one")
+    if to is not None:
+        if all:
+            raise UsageError("--all and --to cannot be combined; choose one")
+        try:
+            check_target(operation, to)
+        except ValueError as error:
+            raise UsageError(f"--to: {error}") from None
     headers = parse_headers(header)
     value = read_json(input, "INPUT")
     if all:
         return run(_roll_call(common, ticket, operation, value, headers, timeout or ROLL_CALL_TIMEOUT))
     if stream:
-        return run(_stream(common, ticket, operation, value, headers, timeout))
-    return run(_call(common, ticket, operation, value, headers, timeout or CALL_TIMEOUT))
+        return run(_stream(common, ticket, operation, value, headers, timeout, to))
+    return run(_call(common, ticket, operation, value, headers, timeout or CALL_TIMEOUT, to))
 
 
 @asynccontextmanager
@@ -93,7 +105,7 @@ async def _connect_for_call(common: ClientOptions, ticket: str, operation: str) 
 
 
 async def _call(
-    common: ClientOptions, ticket: str, operation: str, value: Any, headers: Headers, seconds: float
+    common: ClientOptions, ticket: str, operation: str, value: Any, headers: Headers, seconds: float, to: str | None
 ) -> int:
     writer = LineWriter()
     # If the ticket file does not exist yet, the provider is probably starting with the hub, so wait for it too.
@@ -102,7 +114,7 @@ async def _call(
         until = time.monotonic() + provider_wait
         while True:
             try:
-                output = await spoke.call(operation, value, timeout=seconds, headers=headers)
+                output = await spoke.call(operation, value, timeout=seconds, headers=headers, to=to)
             except OperationNotFound:
                 if time.monotonic() >= until:
                     raise
@@ -113,7 +125,13 @@ async def _call(
 
 
 async def _stream(
-    common: ClientOptions, ticket: str, operation: str, value: Any, headers: Headers, seconds: float | None
+    common: ClientOptions,
+    ticket: str,
+    operation: str,
+    value: Any,
+    headers: Headers,
+    seconds: float | None,
+    to: str | None,
 ) -> int:
     writer = LineWriter()
     async with (
@@ -121,7 +139,7 @@ async def _stream(
         _connect_for_call(common, ticket, operation) as spoke,
         # Closing the generator cancels the call if this command ends first.
         aclosing(
-            cast("AsyncGenerator[Any]", spoke.stream(operation, value, timeout=seconds, headers=headers))
+            cast("AsyncGenerator[Any]", spoke.stream(operation, value, timeout=seconds, headers=headers, to=to))
         ) as items,
     ):
         async for item in items:

@@ -74,6 +74,7 @@ from broker.hub.topics.topics import Topics
 from broker.hub.topics.watermarks import Watermarks
 from broker.protocol.access.admissions import AdmissionState
 from broker.protocol.calls.table import CallLimits, CallTable
+from broker.protocol.calls.targets import Targets
 from broker.protocol.ticket import Ticket, is_host
 from broker.protocol.topics.patterns import SubscriptionTable
 from broker.protocol.topics.ring import Ring
@@ -152,6 +153,10 @@ class HubRouter(Router):
             _call_limits(config),
             leg_prefix=rng.randbytes(4).hex(),
             other_hubs=lambda: self.links.status.expected_names(),
+            targets=Targets(
+                holder_of=lambda name: self.admission.holder_of(name),
+                may_list=lambda peer: sessions[peer].permissions.may("call", "hub.spokes"),
+            ),
         )
 
         # Access.

@@ -373,6 +373,13 @@ async def test_events_and_calls_carry_headers(page, site):
         assert await page.evaluate("heard") == HEADERS
 
 
+async def test_a_call_goes_only_to_the_named_spoke(page, site):
+    async with joined(page, site) as (hub, _), serving(hub.ticket, "k1", who=lambda: "k1"):
+        code = """const ask = to => hub.call("who", null, { to }).catch(error => error.details?.reason ?? error.name);
+            return Promise.all(["k1", "k2", "", null].map(ask));"""
+        assert await run(page, code) == ["k1", "unknown", "TypeError", "TypeError"]
+
+
 async def test_a_page_moves_before_its_hub_stops_and_its_calls_finish(page, site, tmp_path, unused_tcp_port):
     started, release = asyncio.Event(), asyncio.Event()
 

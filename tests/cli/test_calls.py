@@ -100,6 +100,16 @@ def test_call_all_asks_every_provider(start: Start, hub: Running) -> None:
     assert [spoke["name"] for spoke in last["spokes"]] == ["two"]
 
 
+def test_call_to_asks_one_provider(start: Start, hub: Running) -> None:
+    serve(start, hub, "--exec", "who.is=echo 1", "--exec-stream", "who.are=echo 1", "--name", "one")
+    assert cli("call", hub.ticket, "who.is", "--to", "one").stdout == "1\n"
+    for operation in (["who.is"], ["who.are", "--stream"]):
+        done = cli("call", hub.ticket, *operation, "--to", "two")
+        assert (done.returncode, done.stdout, "'two' is unknown" in done.stderr) == (1, "", True)
+    for wrong in (["who.is", "--to", ""], ["who.is", "--to", "one", "--all"], ["hub.spokes", "--to", "one"]):
+        assert cli("call", hub.ticket, *wrong).returncode == 2
+
+
 def test_a_call_that_times_out_ends_its_command(start: Start, hub: Running, tmp_path: Path) -> None:
     pid = tmp_path / "pid"
     serve(start, hub, "--exec", "slow.one=" + SLEEPER.replace("PIDFILE", str(pid)))

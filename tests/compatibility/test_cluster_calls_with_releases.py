@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import sys
 from dataclasses import replace
 
 import pytest
 
-from broker.errors import OperationNotFound
+from broker.errors import ExecutionFailed, OperationNotFound
 from broker.protocol.ticket import Ticket
 from tests import releases
 from tests.faults.hub_process import hub_process
+from tests.hub.calls.test_call_targets import assert_reaches, becomes, kiosk
 from tests.hub.cluster.rig import invite_ticket
 from tests.hub.cluster.test_cluster_calls import echo, knows, only
 from tests.rig import a_hub, serving, spokes, until
@@ -53,3 +56,35 @@ async def test_calls_cross_to_and_from_a_released_hub(commit, tmp_path):
             roll = await caller.roll_call("t.echo", {"text": "x"})
             assert sorted(one.name for one in roll.answers) == ["far", "near"]
             assert not roll.missing
+
+
+async def test_a_call_to_one_spoke_crosses_to_0_3_0_but_does_not_start_there(tmp_path):
+    release = await asyncio.to_thread(releases.environment, "76e1512")
+    async with (
+        a_hub() as hub,
+        kiosk(only(hub), "near") as near,
+        hub_process(tmp_path, env=release, join=invite_ticket(hub, "realm").encode()) as (_, old),
+        kiosk(old_ticket := replace(Ticket.decode(old["ticket"]), others=()).encode(), "k1") as k1,
+        kiosk(old_ticket, "k2") as k2,
+        spokes(only(hub), "caller") as (caller,),
+    ):
+        await knows(hub, "who", providers=3)
+        for spoke in (near, k1, k2):
+            await assert_reaches(caller, spoke)
+        with pytest.raises(ExecutionFailed, match="upgrade"):
+            await k1.call("who", to="k2")
+        await k2.close()
+        await becomes("unknown", caller, "k2")
+
+
+async def test_a_spoke_of_0_3_0_is_called_by_name():
+    release = await asyncio.to_thread(releases.environment, "76e1512")
+    async with a_hub() as hub, kiosk(hub.ticket, "caller") as caller:
+        command = ["-m", "broker", "serve", hub.ticket, "--name", "k1", "--exec", "who=echo 1"]
+        process = await asyncio.create_subprocess_exec(sys.executable, *command, env=os.environ | release)
+        try:
+            await until(lambda: hub.router.calls.count_providers("who") == 2, timeout=120)
+            assert [await caller.call("who", to="k1") for _ in range(3)] == [1, 1, 1]
+        finally:
+            process.kill()
+            await process.wait()

@@ -12,6 +12,8 @@ from broker.protocol.ticket import Ticket
 from tests import releases
 from tests.cli.processes import broker
 from tests.hub.access.rig import identity
+from tests.hub.calls.test_call_targets import becomes, kiosk
+from tests.hub.cluster.test_cluster_calls import knows, only
 from tests.redis.test_membership import ADMIN, DERIVED, SECRET, ask, hubs  # noqa: F401 - a fixture
 from tests.rig import FAST, TIMEOUT, until
 
@@ -52,6 +54,17 @@ async def test_devices_that_enrol_together_at_three_hubs_get_each_name_and_use_o
         assert sum(await asyncio.gather(*(enrol(hub, invite, name) for hub in cluster))) == 1
     assert sum(await asyncio.gather(*(enrol(cluster[n % 3], invite, f"k{n}") for n in range(18)))) == 7
     await until(lambda: not any(hub.router.admission.has_usable_invites for hub in cluster))
+
+
+async def test_a_call_reaches_the_holder_of_a_name_at_another_hub_or_nobody(hubs):
+    one, two = await hubs.cluster(2)
+    invite = await ask(two, "hub.invite", {"uses": 1})
+    ticket = Ticket(two.node_id, Ticket.decode(two.ticket).addrs, secret=invite["secret"])
+    async with kiosk(only(one), "k1", "impostor") as caller:
+        async with kiosk(ticket, "k1"):
+            await knows(one, "who", 2)
+            await becomes("k1", caller, "k1")
+        await becomes("offline", caller, "k1")
 
 
 async def test_names_and_uses_survive_an_emptied_redis_and_the_replacement_of_every_hub(hubs, server):

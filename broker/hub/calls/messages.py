@@ -170,7 +170,7 @@ class CallRouter(Component):
 
     def _log_not_offered(self, call: CallEnded) -> None:
         """Log the name of an operation that nobody offers, which the metrics may show only as ``other``."""
-        if (session := self._sessions.get(call.caller)) is not None:
+        if (session := self._sessions.get(call.caller)) is not None and not self.table.count_providers(call.operation):
             name, now = call.operation[:MAX_QUOTED_LENGTH], self._clock.monotonic()
             self._not_offered.warn(now, name, "%s called %r, which no connected spoke offers", session.label, name)
 

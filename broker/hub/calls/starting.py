@@ -1,8 +1,9 @@
 """Holds back the calls that a hub of a cluster gets before it has learned the other hubs' providers.
 
 A hub accepts spokes as soon as it starts, which can be before it has connected to the other hubs. A call would then
-fail although its provider is running, and a scatter-gather call would miss providers. After the restart of a single
-hub, a caller can reconnect before its provider; that call fails at once, but as retryable.
+fail although its provider is running, a scatter-gather call would miss providers, and an ambiguous name could look
+unique. After the restart of a single hub, a caller can reconnect before its provider; that call fails at once, but as
+retryable.
 """
 
 from __future__ import annotations
@@ -79,7 +80,9 @@ class StartingCalls:
     def refusal(self, request: Any) -> CallRefused | None:
         """Return a retryable refusal if the operation's providers may be about to reconnect, or be at a hub that is not
         connected yet."""
-        if type(request) is not dict or request.get("all") or "again" in request or not self._lacks_providers(request):
+        if type(request) is not dict or request.get("all") or "again" in request or "target" in request:
+            return None
+        if not self._lacks_providers(request):
             return None
         if self._table.has_unreachable_hubs():
             reason = "this hub has just started and not reached all other hubs"
@@ -97,4 +100,4 @@ class StartingCalls:
         operation = request.get("operationId")
         if type(operation) is not str or operation.startswith("hub."):
             return False
-        return request.get("all") is True or not self._table.count_providers(operation)
+        return request.get("all") is True or "target" in request or not self._table.count_providers(operation)

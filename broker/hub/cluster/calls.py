@@ -1,4 +1,6 @@
-"""Shares calls with the cluster's other hubs: announces this hub's providers, and accepts calls for them.
+"""Shares calls with the cluster's other hubs: announces this hub's spokes, and accepts calls for them.
+
+Spokes that offer nothing are announced too, because they can make a name ambiguous (protocol/calls/targets.py).
 
 A call crosses one link, as ordinary ``call.*`` messages. The caller's hub checks the caller's permissions and limits,
 chooses the provider and counts the call in its metrics. The provider's hub trusts the identity in the request.
@@ -32,13 +34,13 @@ __all__ = ["ClusterCalls"]
 
 @dataclass(slots=True)
 class _Link:
-    """The providers that this hub has announced over one link to another hub, by connection id."""
+    """The spokes that this hub has announced over one link to another hub, by connection id."""
 
     changed: dict[int, None]
-    """The providers whose current state has yet to be announced. Changes are merged here while the link is full."""
+    """The spokes whose current state has yet to be announced. Changes are merged here while the link is full."""
     announced: set[int] = field(default_factory=set)
     is_listed: bool = False
-    """Whether the first list of providers has been sent completely."""
+    """Whether the first list of spokes has been sent completely."""
     chunks: ChunkAssembler = field(default_factory=lambda: ChunkAssembler(MAX_OPERATIONS))
 
 
@@ -67,16 +69,16 @@ class ClusterCalls(Component):
         """Start sharing calls over a connection to another hub, if that hub supports it."""
         if session.closing or session.peer in self._links or CLUSTER_CALLS not in session.registration.capabilities:
             return
-        self._links[session.peer] = _Link(dict.fromkeys(filter(self._table.operations_of, self._sessions)))
+        self._links[session.peer] = _Link({one.peer: None for one in self._sessions.values() if _is_spoke(one)})
         self._table.add_link(session.peer, name, is_preferred=session.incoming == (session.node_id < self._node_id))
         self._calls.add_link(session)
         self._scheduler.schedule_flush(self)
 
-    # Announcing this hub's providers.
+    # Announcing this hub's spokes.
 
     def on_registered(self, session: Session) -> None:
         for link in self._links.values():
-            if session.peer in link.announced or self._table.operations_of(session.peer):
+            if session.peer in link.announced or _is_spoke(session):
                 link.changed[session.peer] = None
 
     def on_access_changed(self, sessions: Sequence[Session]) -> None:
@@ -170,3 +172,7 @@ class ClusterCalls(Component):
         if (link := self._links.get(session.peer)) is None:
             self._sessions.deny_hub_message(session, type)
         return link
+
+
+def _is_spoke(session: Session) -> bool:
+    return session.registered and not session.is_hub

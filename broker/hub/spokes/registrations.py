@@ -19,6 +19,7 @@ from broker.hub.gossip.swarms import SwarmManager
 from broker.hub.session import Session
 from broker.hub.sessions import MAX_ERROR_CHARS, Sessions
 from broker.hub.spokes.dialling import Dialler
+from broker.protocol.calls.caller import CALL_TARGET
 from broker.protocol.calls.remote import CLUSTER_CALLS
 from broker.protocol.calls.table import HUB, CallTable
 from broker.protocol.codec import encode
@@ -78,6 +79,7 @@ CAPABILITIES = (
     "call.credit",
     "call.all",
     CALL_HEADERS,
+    CALL_TARGET,
     DIRECT,
     SHORTCUT,
     GROUP_POLICY,

@@ -24,8 +24,10 @@ from typing import Any, NamedTuple, TypeAlias
 from broker.errors import ExecutionFailed
 from broker.protocol.codec import MAX_REQUEST_ID, new_tuple, request_id_of
 from broker.protocol.deadlines import Deadlines
+from broker.protocol.registration import MAX_NAME
 
 __all__ = [
+    "CALL_TARGET",
     "CallFailed",
     "CallResolved",
     "Effect",
@@ -36,8 +38,11 @@ __all__ = [
     "StreamFinished",
     "StreamItem",
     "StrictTimeout",
+    "check_target",
 ]
 
+CALL_TARGET = "call.target"
+"""The capability of a hub that gives a call only to the spoke that its ``target`` names."""
 MAX_CALLS = 1_024
 """Maximum number of calls that one spoke has in flight, equal to a hub's default limit per caller."""
 MAX_ROLL_CALL_ANSWERS = 65_536
@@ -385,6 +390,17 @@ class OutgoingCalls:
     def _end(self, call: _OutgoingCall) -> None:
         call.live = False
         del self._calls[call.request_id]
+
+
+def check_target(operation: str, target: object) -> str:
+    """Return the name or NodeId of the spoke that is to run ``operation``, or raise TypeError or ValueError."""
+    if not isinstance(target, str):
+        raise TypeError(f"the spoke to call must be a string, its name or NodeId, not {target!r:.60}")
+    if not 0 < len(target) <= MAX_NAME:
+        raise ValueError(f"the spoke to call must be a name or NodeId of 1 to {MAX_NAME} characters: {target!r:.60}")
+    if str(operation).startswith("hub."):
+        raise ValueError(f"{operation:.60} is always answered by the caller's hub, so it cannot go to {target!r}")
+    return target
 
 
 @lru_cache(maxsize=64)  # a program uses few distinct timeouts

@@ -24,10 +24,12 @@ Invariants:
 9. A leg to a provider at another hub (remote.py) goes over the link to that hub, and names the provider in ``to``.
    There the link is the caller, and the call goes to that provider or is returned, but never to a third hub. Only a
    returned call, which has not run, is sent to another provider.
+10. A call with a ``target`` (targets.py) goes to that spoke or fails, also if it is returned. The caller's hub finds
+    the spoke, so the provider's hub need not know the field.
 
-This project extends ``call.requested`` with ``timeoutMs``, ``all``, ``credit``, ``again``, ``headers`` and ``stream``
-(true: items until ``call.completed``, even from a query; false: only the first response, even from a subscription;
-absent: the operation's kind decides).
+This project extends ``call.requested`` with ``timeoutMs``, ``all``, ``credit``, ``again``, ``headers``, ``target`` and
+``stream`` (true: items until ``call.completed``, even from a query; false: only the first response, even from a
+subscription; absent: the operation's kind decides).
 """
 
 from __future__ import annotations
@@ -61,6 +63,7 @@ from broker.protocol.calls.records import (
     SendToPeer,
 )
 from broker.protocol.calls.remote import OffersMessage, RemoteProviders
+from broker.protocol.calls.targets import Targets
 from broker.protocol.codec import request_id_of
 from broker.protocol.deadlines import Deadlines
 from broker.protocol.liveness import Liveness
@@ -136,7 +139,7 @@ class CallLimits:
         if len(spokes) == 1 and len(spokes[0].legs) >= limit and spokes[0].peer != HUB:
             raise CallRefused(
                 "EXECUTION_ERROR",
-                "every provider of this operation has reached its limit of calls in flight",
+                "every provider that this call can go to has reached its limit of calls in flight",
                 _RETRYABLE,
             )
 
@@ -155,13 +158,15 @@ class CallTable:
         *,
         leg_prefix: str = "h",
         other_hubs: Callable[[], Mapping[str, str | None]] = dict,
+        targets: Targets | None = None,
     ):
         self.limits = limits or CallLimits()
         self.stray = 0
         self._prefix = leg_prefix
         self._peers: dict[Peer, CallPeer] = {HUB: CallPeer(HUB, "hub", "hub")}
         self._balancer: LoadBalancer[CallPeer] = LoadBalancer()
-        self._remote = RemoteProviders(self._balancer, other_hubs)
+        self._targets = targets or Targets()
+        self._remote = RemoteProviders(self._balancer, self._targets, other_hubs)
         self._deadlines: Deadlines[RoutedCall] = Deadlines()
         self._aborted: dict[str, None] = {}
         self._legs_made = 0
@@ -204,6 +209,8 @@ class CallTable:
             spoke = self._peers[peer] = CallPeer(peer, node_id, name)
         spoke.node_id, spoke.name = node_id, name
         self._balancer.replace(spoke, registration.operations, now)
+        if peer != HUB:
+            self._targets.add(spoke)
 
     def operations_of(self, peer: Peer) -> tuple[Operation, ...]:
         spoke = self._peers.get(peer)
@@ -434,6 +441,7 @@ class CallTable:
             return effects
         spoke.live = False
         self._balancer.replace(spoke, (), now)
+        self._targets.remove(spoke)
         if peer == HUB:
             self._peers[HUB] = CallPeer(HUB, spoke.node_id, spoke.name)
         while spoke.calls:
@@ -561,7 +569,11 @@ class CallTable:
         to: Peer | None,
     ) -> list[Effect]:
         operation, is_roll_call, stream, again = parse_request(detail)
-        picked = None if is_roll_call or again or to else self._balancer.pick(operation)
+        picked: CallPeer | None
+        if has_target := "target" in detail:
+            picked = self._targets.find(caller.peer, detail, knows_all_hubs=not self.has_unreachable_hubs())
+        else:
+            picked = None if is_roll_call or again or to else self._balancer.pick(operation)
         unreachable = self._remote.unreachable_hubs() if is_roll_call and not operation.startswith("hub.") else None
         if picked is not None:
             spokes = [picked]
@@ -575,6 +587,8 @@ class CallTable:
         call = RoutedCall(caller, request_id, operation, kind, now, is_roll_call, stream)
         if unreachable:
             call.missing = unreachable
+        if has_target:
+            call.returns = MAX_RETURNS  # so that it never goes to another provider
         request = {"requestId": "", "operationId": operation, "input": detail.get("input"), "identity": identity}
         window = 0
         if kind == "subscription":

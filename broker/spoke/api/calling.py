@@ -7,6 +7,7 @@ from contextlib import AsyncExitStack, aclosing
 from functools import partial
 from typing import Any, TypeVar, overload
 
+from broker.protocol.calls.caller import check_target
 from broker.spoke.api.sending import Sending
 from broker.spoke.calls.client import Answer, RollCall
 from broker.spoke.calls.server import parent_call
@@ -29,6 +30,7 @@ class Calling(Sending):
         *,
         timeout: float = DEFAULT_TIMEOUT,
         headers: Mapping[str, str] | None = None,
+        to: str | None = None,
     ) -> Any: ...
 
     @overload
@@ -40,6 +42,7 @@ class Calling(Sending):
         timeout: float = DEFAULT_TIMEOUT,
         result: type[T],
         headers: Mapping[str, str] | None = None,
+        to: str | None = None,
     ) -> T: ...
 
     @overload
@@ -51,6 +54,7 @@ class Calling(Sending):
         timeout: float = DEFAULT_TIMEOUT,
         result: object,
         headers: Mapping[str, str] | None = None,
+        to: str | None = None,
     ) -> Any: ...
 
     async def call(
@@ -61,6 +65,7 @@ class Calling(Sending):
         timeout: float = DEFAULT_TIMEOUT,
         result: Any = None,
         headers: Mapping[str, str] | None = None,
+        to: str | None = None,
     ) -> Any:
         """Call an operation and return its output (RPC, request/reply). The call runs at most once.
 
@@ -70,30 +75,35 @@ class Calling(Sending):
             timeout: Seconds to wait for the response.
             result: A type to convert the output to: a pydantic model, a dataclass, or any type built from JSON.
             headers: Strings to send with the call, which the handler reads as ``call.headers``; at most 8 KiB.
+            to: The name or NodeId of the one spoke that is to answer, at any hub of the cluster. The call runs there
+                or fails, and always goes through the hub.
         Returns:
             The output, as an instance of ``result`` if that is given.
         Raises:
-            OperationNotFound: No connected spoke offers the operation.
-            ValidationFailed: The input does not match the operation's schema, or the output does not match ``result``.
+            OperationNotFound: No connected spoke offers the operation, or ``to`` is offline, is unknown or lacks it.
+            ValidationFailed: The input does not match the operation's schema, the output does not match ``result``,
+                or several spokes claim the name ``to``.
             CallTimeout: No response arrived in time.
             HubAway: There is no connection to the hub.
             CallError: The call failed otherwise; ``code`` says how. This is the base class of the errors above.
-            TypeError: A header's name or value is not a string.
-            ValueError: The headers are too large.
+            TypeError: A header's name or value, or ``to``, is not a string.
+            ValueError: The headers are too large, or ``to`` is empty or given for an operation of the hub.
         """
+        if to is not None:
+            check_target(operation, to)
         if timeout is not DEFAULT_TIMEOUT:
             self._warn_if_negative(timeout)
         if headers is None and not self._middleware and not self._owner.is_foreign():
-            return await self._call(operation, input, timeout, result, None)
+            return await self._call(operation, input, timeout, result, None, to)
         with self._sending("call", operation, copy_headers(headers)) as sent:
-            return await self._owner.run(partial(self._call, operation, input, timeout, result, sent))
+            return await self._owner.run(partial(self._call, operation, input, timeout, result, sent, to))
 
     def _call(
-        self, operation: str, input: Any, timeout: float, result: Any, headers: dict[str, str] | None
+        self, operation: str, input: Any, timeout: float, result: Any, headers: dict[str, str] | None, to: str | None
     ) -> Awaitable[Any]:
-        route = self._runtime.shortcuts.find_route(operation)
+        route = self._runtime.shortcuts.find_route(operation) if to is None else None
         return self._calls.call(
-            operation, input, timeout=timeout, parent=parent_call(), route=route, result=result, headers=headers
+            operation, input, timeout=timeout, parent=parent_call(), route=route, result=result, headers=headers, to=to
         )
 
     @overload
@@ -106,6 +116,7 @@ class Calling(Sending):
         window: int = 256,
         result: type[T],
         headers: Mapping[str, str] | None = None,
+        to: str | None = None,
     ) -> AsyncIterator[T]: ...
 
     @overload
@@ -118,6 +129,7 @@ class Calling(Sending):
         window: int = 256,
         result: object = None,
         headers: Mapping[str, str] | None = None,
+        to: str | None = None,
     ) -> AsyncIterator[Any]: ...
 
     def stream(
@@ -129,6 +141,7 @@ class Calling(Sending):
         window: int = 256,
         result: Any = None,
         headers: Mapping[str, str] | None = None,
+        to: str | None = None,
     ) -> AsyncIterator[Any]:
         """Call a streaming operation and iterate over its outputs with ``async for``.
 
@@ -139,15 +152,18 @@ class Calling(Sending):
             window: The most outputs that are sent ahead of the reader.
             result: A type to convert each output to, as for :meth:`call`.
             headers: Strings to send with the call, which the handler reads as ``call.headers``; at most 8 KiB.
+            to: The name or NodeId of the one spoke that is to answer, as for :meth:`call`.
         Returns:
             An async iterator of the outputs. It raises the same errors as :meth:`call`.
         Raises:
-            TypeError: A header's name or value is not a string.
-            ValueError: The headers are too large.
+            TypeError: A header's name or value, or ``to``, is not a string.
+            ValueError: The headers are too large, or ``to`` is empty or given for an operation of the hub.
             Closed: The spoke is closed.
         """
         self._check_open()
         self._warn_if_negative(timeout)
+        if to is not None:
+            check_target(operation, to)
         find_route = partial(self._directs.find_route, operation, stream=True)
         start = partial(
             self._calls.stream,
@@ -158,6 +174,7 @@ class Calling(Sending):
             parent=parent_call(),
             find_route=find_route,
             result=result,
+            to=to,
         )
         given = copy_headers(headers)
         return self._stream_with_hooks(operation, given, start) if self._middleware else start(headers=given)
@@ -230,6 +247,7 @@ class Calling(Sending):
         """Open a direct connection to another spoke, and keep it up as far as the hub and the network allow.
 
         Calls and streams of that spoke's operations then use it automatically, and go through the hub while it is down.
+        This does not choose the provider: another spoke may still answer. For that, pass ``to`` to :meth:`call`.
 
         Args:
             spoke: The other spoke's name or NodeId.

@@ -11,7 +11,7 @@ from typing import Any, Final, TypeVar, cast, overload
 
 from broker.errors import CallTimeout, ConnectionLost, Unreachable
 from broker.events import Event
-from broker.protocol.calls.caller import StrictTimeout
+from broker.protocol.calls.caller import StrictTimeout, check_target
 from broker.protocol.connect_timeout import CONNECT_TIMEOUT, StepTimeout
 from broker.protocol.groups.policy import Backoff
 from broker.protocol.progress_timeout import ProgressTimeout, time_left
@@ -22,6 +22,8 @@ from broker.spoke.api.lifecycle import Lifecycle
 from broker.spoke.api.publishing import Publishing
 from broker.spoke.api.subscribing import Subscribing
 from broker.spoke.blocking.subscription import BlockingSubscription
+from broker.spoke.calls.client import RollCall
+from broker.spoke.reports.receipts import Receipts
 from broker.spoke.topics.publisher import Published
 from broker.spoke.topics.subscription import Policy, Since, Subscription
 
@@ -43,8 +45,9 @@ class SyncAccess(Calling, Publishing, Subscribing, Lifecycle):
     def sync(self) -> Blocking:
         """This spoke's blocking methods, for ``def`` handlers, ``def`` routes and other threads.
 
-        They are those of `Client`: ``publish``, ``call``, ``stream``, ``subscribe``, ``ack`` and ``wait_connected``.
-        On the spoke's own event loop they raise RuntimeError, and while it is not running they raise Closed.
+        They are those of `Client`: ``publish``, ``receipts``, ``call``, ``stream``, ``roll_call``, ``subscribe``,
+        ``ack`` and ``wait_connected``. On the spoke's own event loop they raise RuntimeError, and while it is not
+        running they raise Closed.
         """
         return _SpokeMethods(self)
 
@@ -147,6 +150,34 @@ class Blocking(ABC):
             lambda spoke, left: spoke.publish(topic, detail, timeout=left, confirm=confirm, **options), timeout
         )
 
+    def receipts(
+        self,
+        topic: str,
+        event: Published,
+        last: Published | None = None,
+        *,
+        timeout: float = 0.0,
+        max_offline: float | None = None,
+    ) -> Receipts:
+        """Ask the hub which subscribers have received an event that this client or spoke published.
+
+        Args:
+            topic: The event's topic.
+            event: What :meth:`publish` returned.
+            last: A later event on the topic. A subscriber then needs all events from ``event`` to ``last``.
+            timeout: Seconds to wait for subscribers, once there is a connection. With 0 the current state is returned.
+            max_offline: Leave out subscribers that have been offline for this long, as for `Spoke.receipts`.
+        Returns:
+            The state of each subscriber, also after the timeout. Check ``complete``.
+        Raises:
+            Unreachable: There was no connection within 10 s.
+            CallError: The query failed, as for `Spoke.receipts`.
+            Closed: The client or spoke is closed.
+        """
+        return self._run(
+            lambda spoke, _: spoke.receipts(topic, event, last, timeout=timeout, max_offline=max_offline), None
+        )
+
     @overload
     def call(
         self,
@@ -156,6 +187,7 @@ class Blocking(ABC):
         timeout: float = CALL_TIMEOUT,
         result: type[T],
         headers: Mapping[str, str] | None = None,
+        to: str | None = None,
     ) -> T: ...
 
     @overload
@@ -167,6 +199,7 @@ class Blocking(ABC):
         timeout: float = CALL_TIMEOUT,
         result: Any = None,
         headers: Mapping[str, str] | None = None,
+        to: str | None = None,
     ) -> Any: ...
 
     def call(
@@ -177,6 +210,7 @@ class Blocking(ABC):
         timeout: float = CALL_TIMEOUT,
         result: Any = None,
         headers: Mapping[str, str] | None = None,
+        to: str | None = None,
     ) -> Any:
         """Call an operation and return its output. The call runs at most once.
 
@@ -186,6 +220,7 @@ class Blocking(ABC):
             timeout: Seconds for connecting and for the response together. By default they have 10 s and 30 s.
             result: A type to convert the output to: a pydantic model, a dataclass, or any type built from JSON.
             headers: Strings to send with the call, which the handler reads as ``call.headers``.
+            to: The name or NodeId of the one spoke that is to answer. The call runs there or fails.
         Returns:
             The output, as an instance of ``result`` if that is given.
         Raises:
@@ -193,10 +228,11 @@ class Blocking(ABC):
             CallError: The call failed, as for `Spoke.call`.
             Closed: The client or spoke is closed.
         """
+        options = {"result": result, "headers": headers, **_target(operation, to)}
         return self._run(
-            lambda spoke, left: spoke.call(operation, input, timeout=_strict(left), result=result, headers=headers),
+            lambda spoke, left: spoke.call(operation, input, timeout=_strict(left), **options),
             timeout,
-            operation,
+            None if to else operation,
         )
 
     @overload
@@ -209,6 +245,7 @@ class Blocking(ABC):
         window: int = 256,
         result: type[T],
         headers: Mapping[str, str] | None = None,
+        to: str | None = None,
     ) -> Generator[T, None, None]: ...
 
     @overload
@@ -221,6 +258,7 @@ class Blocking(ABC):
         window: int = 256,
         result: Any = None,
         headers: Mapping[str, str] | None = None,
+        to: str | None = None,
     ) -> Generator[Any, None, None]: ...
 
     def stream(
@@ -232,6 +270,7 @@ class Blocking(ABC):
         window: int = 256,
         result: Any = None,
         headers: Mapping[str, str] | None = None,
+        to: str | None = None,
     ) -> Generator[Any, None, None]:
         """Call a streaming operation and iterate over its outputs. The call is sent at the first read.
 
@@ -242,6 +281,7 @@ class Blocking(ABC):
             window: The most outputs that are sent ahead of the reader.
             result: A type to convert each output to, as for :meth:`call`.
             headers: Strings to send with the call, which the handler reads as ``call.headers``.
+            to: The name or NodeId of the one spoke that is to answer. The call runs there or fails.
         Returns:
             A generator of the outputs, which raises the errors of :meth:`call`. Closing or discarding it aborts the
             call.
@@ -249,16 +289,46 @@ class Blocking(ABC):
             Unreachable: There was no connection in time.
             Closed: The client or spoke is closed.
         """
+        options = {"window": window, "result": result, "headers": headers, **_target(operation, to)}
 
         async def prepare(spoke: SyncAccess, left: float | None) -> AsyncIterator[Any]:
-            return spoke.stream(operation, input, timeout=_strict(left), window=window, result=result, headers=headers)
+            return spoke.stream(operation, input, timeout=_strict(left), **options)
 
-        outputs = cast(AsyncGenerator[Any, None], self._run(prepare, timeout, operation))
+        outputs = cast(AsyncGenerator[Any, None], self._run(prepare, timeout, None if to else operation))
         return self._keep_alive(self._loop().iterate_blocking(outputs))
 
     def _keep_alive(self, outputs: Generator[T, None, None]) -> Generator[T, None, None]:
         """Yield a stream's outputs from a generator that refers to this object, since a discarded `Client` closes."""
         yield from outputs
+
+    def roll_call(
+        self,
+        operation: str,
+        input: Any = None,
+        *,
+        timeout: float = 1.0,
+        result: Any = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> RollCall:
+        """Call an operation on every spoke that offers it, and collect the answers (scatter-gather).
+
+        Args:
+            operation: The operation's id.
+            input: The input; must be serialisable as JSON.
+            timeout: Seconds to wait for answers, once there is a connection.
+            result: A type to convert each output to, as for :meth:`call`.
+            headers: Strings to send with the call, which the handler reads as ``call.headers``.
+        Returns:
+            Each spoke's output or error, and the spokes that did not answer in time.
+        Raises:
+            Unreachable: There was no connection within 10 s. The call was not sent.
+            CallError: The call as a whole failed, as for `Spoke.roll_call`.
+            Closed: The client or spoke is closed.
+        """
+        # No `StrictTimeout`: the hub ends the call at the deadline, and giving up before that would lose all answers.
+        return self._run(
+            lambda spoke, _: spoke.roll_call(operation, input, timeout=timeout, result=result, headers=headers), None
+        )
 
     def subscribe(
         self,
@@ -338,6 +408,11 @@ class _SpokeMethods(Blocking):
 
     def _loop(self) -> OwnerLoop:
         return self._app._owner
+
+
+def _target(operation: str, to: str | None) -> dict[str, Any]:
+    """Return the argument ``to`` only if it is given, because a subclass may override the methods without it."""
+    return {} if to is None else {"to": check_target(operation, to)}
 
 
 def _strict(timeout: Any) -> Any:

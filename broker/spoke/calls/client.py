@@ -160,6 +160,7 @@ class CallClient(Component):
         self.hub_carries_headers = True
         """Whether the hub that is connected, or was last, forwards the headers of calls. If not, calls with headers are
         refused on direct connections too, because any call may have to be resumed through the hub."""
+        self._hub_finds_targets = False
         self.direct_count = self.resumed_count = 0
         """The number of calls sent on direct connections, bypassing the hub. ``resumed_count`` counts those that were
         then resumed through the hub."""
@@ -167,6 +168,7 @@ class CallClient(Component):
     def on_hub_connected(self, hub: ConnectedHub) -> None:
         self.hub_supports_roll_call = "call.all" in hub.registration.capabilities
         self.hub_carries_headers = CALL_HEADERS in hub.registration.capabilities
+        self._hub_finds_targets = caller.CALL_TARGET in hub.registration.capabilities
         self._loop = asyncio.get_running_loop()
 
     async def call(
@@ -179,11 +181,12 @@ class CallClient(Component):
         route: DirectRoute | None = None,
         result: Any = None,
         headers: dict[str, str] | None = None,
+        to: str | None = None,
     ) -> Any:
         """Call an operation, over the direct connection ``route`` if given, and return its output, converted to the
-        type ``result`` unless that is None."""
+        type ``result`` unless that is None. A call with ``to`` must have no ``route``."""
         request_id = next(self._ids)
-        self._start(request_id, operation, input, timeout, parent=parent, route=route, headers=headers)
+        self._start(request_id, operation, input, timeout, parent=parent, route=route, headers=headers, to=to)
         future: asyncio.Future[Any] = asyncio.Future(loop=self._loop)
         self._results[request_id] = future
         try:
@@ -208,6 +211,7 @@ class CallClient(Component):
         find_route: Callable[[], DirectRoute | None],
         result: Any = None,
         headers: dict[str, str] | None = None,
+        to: str | None = None,
     ) -> AsyncGenerator[Any, None]:
         """Call a streaming operation and yield its outputs.
 
@@ -224,14 +228,15 @@ class CallClient(Component):
                 find_route=find_route,
                 result=result,
                 headers=headers,
+                to=to,
             )
             async with aclosing(self._owner.iterate(same)) as outputs:
                 async for output in outputs:
                     yield output
             return
-        route = find_route()
+        route = find_route() if to is None else None
         async with aclosing(
-            self._items(operation, input, timeout, window, parent, scatter=False, route=route, headers=headers)
+            self._items(operation, input, timeout, window, parent, scatter=False, route=route, headers=headers, to=to)
         ) as items:
             async for item in items:
                 if isinstance(item, caller.StreamItem):
@@ -267,6 +272,7 @@ class CallClient(Component):
         scatter: bool,
         route: DirectRoute | None = None,
         headers: dict[str, str] | None = None,
+        to: str | None = None,
     ) -> AsyncGenerator[caller.StreamItem | caller.StreamFinished, None]:
         request_id = next(self._ids)
         stream = self._streams[request_id] = _StreamBuffer()
@@ -282,6 +288,7 @@ class CallClient(Component):
                 window=window,
                 route=route,
                 headers=headers,
+                to=to,
             )
             while True:
                 while stream.items:
@@ -449,6 +456,7 @@ class CallClient(Component):
         window: int = 256,
         route: DirectRoute | None = None,
         headers: dict[str, str] | None = None,
+        to: str | None = None,
     ) -> None:
         if self.before_call is not None:
             self.before_call(operation)
@@ -457,6 +465,9 @@ class CallClient(Component):
                 f"{operation} was not sent: this hub cannot carry the headers of calls; "
                 "upgrade the hub, or omit headers"
             )
+        # Checked for the connection that gets the request: an older hub would give it to any provider.
+        if to is not None and self._link.up and not self._hub_finds_targets:
+            raise ExecutionFailed(f"{operation} was not sent to {to!r}: this hub cannot call one spoke; upgrade it")
         now = self._clock.monotonic()
         detail = self._outgoing.start(
             request_id,
@@ -472,6 +483,8 @@ class CallClient(Component):
         )
         if headers:
             detail["headers"] = headers
+        if to is not None:
+            detail["target"] = to
         self.started_count += 1
         sent = False
         try:

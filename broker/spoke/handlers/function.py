@@ -23,9 +23,8 @@ __all__ = ["HandlerFunction", "add_thread_note", "run_without_waiting", "uses_as
 
 END: Final = object()
 THREAD_NOTE: Final = "a plain function runs in a thread of its own; with quick=True it runs in the event loop's"
-WAITS_FOR_LOOP: Final = frozenset(
-    [("asyncio", "run"), *(("sync", method) for method in ("publish", "call", "stream", "subscribe"))]
-)
+SYNC_METHODS: Final = ("publish", "receipts", "call", "stream", "roll_call", "subscribe")
+WAITS_FOR_LOOP: Final = frozenset([("asyncio", "run"), *(("sync", method) for method in SYNC_METHODS)])
 """The attribute accesses with which a function blocks on an event loop, so that it cannot run inside one."""
 LOOP_METHODS: Final = frozenset(["run_in_executor", "create_task", "create_future"])
 

@@ -263,6 +263,32 @@ async def test_the_callers_context_reaches_the_outgoing_middleware():
         await to_thread(work, client, "second")
 
 
+async def test_roll_call_and_receipts_connect_first_whatever_their_timeout():
+    async with (
+        a_hub() as hub,
+        serving(hub.ticket, "k1", pair=lambda n: [n, n]) as kiosk,
+        kiosk.subscribe("config") as events,
+        a_client(hub.ticket) as client,
+        a_client(hub.ticket) as unused,
+    ):
+        await events.wait_registered()
+        roll = await to_thread(client.roll_call, "pair", {"n": 1}, timeout=TIMEOUT, result=tuple[int, int])
+        assert [(one.name, one.output) for one in roll.answers] == [("k1", (1, 1))]
+        event = await to_thread(client.publish, "config")
+        receipts = await to_thread(client.receipts, "config", event, timeout=TIMEOUT)
+        assert (receipts.complete, [one.name for one in receipts.received]) == (True, ["k1"])
+        assert not await to_thread(unused.receipts, "other", event)
+
+
+async def test_sync_works_with_a_subclass_whose_call_does_not_take_to():
+    class Logged(Spoke):
+        async def call(self, operation, input=None, *, timeout=30, result=None, headers=None):
+            return operation
+
+    async with in_memory(app := Logged()):
+        assert await to_thread(app.sync.call, "a") == "a"
+
+
 async def test_sync_works_in_a_def_handler_during_a_drain():
     entered, go = threading.Event(), threading.Event()
 

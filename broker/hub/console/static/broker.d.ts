@@ -101,6 +101,8 @@ export interface CallOptions {
   timeout?: number;
   signal?: AbortSignal;
   headers?: HeadersOption;
+  /** The name or NodeId of the one spoke that is to answer. The call runs there or fails. */
+  to?: string;
 }
 
 export interface CallContext {

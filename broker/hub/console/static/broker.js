@@ -563,14 +563,16 @@ class Hub extends EventTarget {
     for await (const output of this.stream(id, input, { timeout: TIMEOUT, ...options, stream: false })) return output;
   }
   /** Call a streaming operation and yield its items. Leaving the loop cancels the call. */
-  async *stream(operationId, input, { timeout, signal, headers, credit = CREDIT, stream = true } = {}) {
+  async *stream(operationId, input, { timeout, signal, headers, to, credit = CREDIT, stream = true } = {}) {
     signal?.throwIfAborted();
     headers = checkHeaders(headers);
+    if (to !== undefined && (typeof to !== "string" || !to)) throw new TypeError("to must be a spoke's name or NodeId");
     if (this.state !== "open") throw this.error;
+    if (to && !this.#link.hubHas("call.target")) throw failure("EXECUTION_ERROR", "this hub cannot call one spoke; upgrade it");
     if (headers && !this.#link.hubHas("call.headers")) throw failure("EXECUTION_ERROR", "this hub cannot carry the headers of calls; upgrade the hub, or omit headers");
     if (this.#socket.bufferedAmount > MAX_SEND_BUFFER) throw retryable("the send buffer is full; retry later");
     const requestId = random(), queue = new Queue(), abort = () => queue.end(signal.reason);
-    this.#send("call.requested", { requestId, operationId, input, stream, timeoutMs: timeout, credit, headers });
+    this.#send("call.requested", { requestId, operationId, input, stream, timeoutMs: timeout, credit, headers, target: to });
     this.#calls.set(requestId, Object.assign(queue, { operationId }));
     const timer = timeout && setTimeout(() => queue.end(failure("TIMEOUT", `no response from ${operationId} within ${timeout} ms`)), timeout + 500);
     signal?.addEventListener("abort", abort);

@@ -1,0 +1,96 @@
+"""Finds the one spoke that a call names as its ``target``, at any hub of the cluster.
+
+Rules:
+
+1. A NodeId matches only that NodeId, and a recorded name only the NodeId that holds it, whoever claims either.
+2. Any other name matches the spokes that claim it in ``hub.register``. If they have several NodeIds it is ambiguous,
+   whatever they offer and even if one is silent.
+3. Of a NodeId's connections that offer the operation, the newest responsive one gets the call. An absent one gets
+   none, so that the caller knows that the call has not run.
+4. Only a caller that may list the spokes learns why none was found.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import Any, Final
+
+from broker.protocol.calls.answering import CallRefused
+from broker.protocol.calls.caller import check_target
+from broker.protocol.calls.records import CallPeer, Peer
+from broker.protocol.liveness import Liveness
+from broker.protocol.registration import MAX_OPERATION_ID
+
+__all__ = ["Targets"]
+
+_NODE_ID: Final = re.compile(r"[0-9a-fA-F]{64}")
+
+
+class Targets:
+    """The connections of the cluster's spokes, by NodeId and by claimed name.
+
+    ``holder_of`` returns the NodeId that holds a recorded name, or None. ``may_list`` returns whether a caller may list
+    the spokes.
+    """
+
+    def __init__(
+        self,
+        holder_of: Callable[[str], str | None] = lambda name: None,
+        may_list: Callable[[Peer], bool] = lambda caller: True,
+    ) -> None:
+        self._holder_of, self._may_list = holder_of, may_list
+        self._by_key: dict[str, dict[CallPeer, None]] = {}
+        self._keys: dict[CallPeer, set[str]] = {}
+
+    def add(self, spoke: CallPeer) -> None:
+        """Enter a connection under its NodeId and its present name."""
+        self.remove(spoke)
+        keys = self._keys[spoke] = {spoke.node_id}
+        if spoke.name and not _NODE_ID.fullmatch(spoke.name):
+            keys.add(spoke.name)
+        for key in keys:
+            self._by_key.setdefault(key, {})[spoke] = None
+
+    def remove(self, spoke: CallPeer) -> None:
+        for key in self._keys.pop(spoke, ()):
+            del self._by_key[key][spoke]
+            if not self._by_key[key]:
+                del self._by_key[key]
+
+    def find(self, caller: Peer, request: dict[str, Any], *, knows_all_hubs: bool) -> CallPeer:
+        """Return the connection that gets a ``call.requested`` with a ``target``, or raise CallRefused."""
+        operation, target = request["operationId"], _parse_target(request)
+        holder = target.lower() if _NODE_ID.fullmatch(target) else self._holder_of(target)
+        node_ids = {holder} if holder else {one.node_id for one in self._by_key.get(target, ())}
+        present = [one for id in node_ids for one in self._by_key.get(id, ()) if one.liveness is not Liveness.ABSENT]
+        offering = [one for one in present if operation in one.operations]
+        operation = operation[:MAX_OPERATION_ID]
+        if not offering and not self._may_list(caller):
+            message = f"no connected spoke {target!r} offers {operation}"
+            raise CallRefused("OPERATION_NOT_FOUND", message, {"retryable": True})
+        if len(node_ids) > 1:
+            message = f"{target!r} is ambiguous: several spokes claim this name; call one by its NodeId"
+            raise CallRefused("VALIDATION_ERROR", message, {"reason": "ambiguous"})
+        if offering:
+            return min(reversed(offering), key=lambda one: one.liveness)
+        if present:
+            reason, problem = "not_offered", f"is connected, but does not offer {operation}"
+        elif node_ids:
+            reason, problem = "offline", "is offline"
+        else:
+            reason, problem = "unknown", "is unknown: no connected spoke claims this name, and it is not recorded"
+        if not present and not knows_all_hubs:
+            problem += "; it may be at a hub of the cluster that this hub cannot call"
+        # A spoke that offers nothing may be starting or draining.
+        details = {"reason": reason, "retryable": not any(one.operations for one in present)}
+        raise CallRefused("OPERATION_NOT_FOUND", f"{target!r} {problem}", details)
+
+
+def _parse_target(request: dict[str, Any]) -> str:
+    if request.get("all") or "again" in request:
+        raise CallRefused("VALIDATION_ERROR", "target cannot be combined with all or again")
+    try:
+        return check_target(request["operationId"], request["target"])
+    except (TypeError, ValueError) as error:
+        raise CallRefused("VALIDATION_ERROR", str(error)) from None
