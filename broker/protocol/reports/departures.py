@@ -68,6 +68,8 @@ class Departures:
         """A heap of (time, NodeId, pattern), since entries are not restored in order. Some may be stale."""
         self._by_pattern: dict[str, set[str]] = {}
         self._patterns = TopicTrie()
+        self._unsubscribed: set[str] = set()
+        """The NodeIds that may have entries which expire."""
 
     def __len__(self) -> int:
         return self._size - len(self._by_node.get(FORGOTTEN, ()))
@@ -75,8 +77,12 @@ class Departures:
     def __contains__(self, node_id: object) -> bool:
         return node_id in self._by_node
 
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._by_node)
+
     def on_unsubscribe(self, node_id: str, name: str, patterns: Iterable[str], now: float) -> int:
         """Record patterns from which a connected spoke has unsubscribed, and return the number of entries evicted."""
+        self._unsubscribed.add(node_id)
         return self._add(node_id, patterns, Departure(name, now, now + UNSUBSCRIBE_GRACE))
 
     def on_disconnect(self, node_id: str, name: str, patterns: Iterable[str], now: float) -> int:
@@ -125,9 +131,12 @@ class Departures:
 
     def expire(self, now: float) -> None:
         """Remove the unsubscribes that no disconnect has followed."""
-        for node_id, known in list(self._by_node.items()):
+        for node_id in list(self._unsubscribed):
+            known = self._by_node.get(node_id, {})
             for pattern in [pattern for pattern, departure in known.items() if departure.expires <= now]:
                 self._remove(node_id, pattern)
+            if all(departure.expires == math.inf for departure in known.values()):
+                self._unsubscribed.remove(node_id)
 
     def _add(self, node_id: str, patterns: Iterable[str], departure: Departure) -> int:
         evicted = 0

@@ -105,7 +105,9 @@ def test_an_unsubscribe_is_forgotten_unless_a_disconnect_follows():
     departures.on_disconnect("stops", "stops", [], 1.0)
     departures.on_disconnect("stays", "stays", [], UNSUBSCRIBE_GRACE + 1)
     assert set(departures.of_topic("a.b", UNSUBSCRIBE_GRACE + 2)) == {"stops"}
+    departures.on_unsubscribe("later", "later", ["a.*"], 1e9 - 1)
     departures.expire(1e9)
+    departures.expire(2e9)
     assert (len(departures), set(departures.of_topic("a.b", 1e9))) == (1, {"stops"})
 
 

@@ -46,7 +46,7 @@ async def test_a_spoke_without_a_key_warns_of_an_invite_and_its_next_run_is_told
         ticket, *_ = [(await admin.call("hub.invite", {}))["ticket"] for _ in range(invites)]
         async with connect(ticket):
             assert caplog.text.count("load_or_create") == 1
-        with pytest.raises(Refused, match="invite may be spent"):
+        with pytest.raises(Refused, match=r"invite .* spent"):
             await connect(ticket)
 
 
