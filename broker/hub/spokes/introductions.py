@@ -146,8 +146,10 @@ class Introductions(Component):
 
     def _find_callee(self, spoke: str, caller: str) -> Session:
         here = [one for one in self._sessions.values() if one.registered and not one.is_hub and not one.closing]
-        wanted = self._admission.holder_of(spoke) or spoke
-        found = [one for one in here if wanted in (one.node_id, one.registration.name)]
+        holder = self._admission.holder_of(spoke)
+        found = [
+            one for one in here if (holder or spoke) == one.node_id or (not holder and spoke == one.registration.name)
+        ]
         # A spoke that has restarted may still have its dead connection.
         found = [one for one in found if one.silent_since is None] or found
         if len({one.node_id for one in found}) > 1:

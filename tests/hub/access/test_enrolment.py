@@ -180,6 +180,15 @@ async def test_a_connected_device_can_be_given_a_new_name(tmp_path):
         await enrol(ticket, "typo")
 
 
+async def test_direct_never_takes_a_claim_for_a_recorded_name(tmp_path):
+    async with closed_hub(tmp_path, open=True) as hub, admin_of(hub) as admin:
+        holder = await enrol((await administer(hub, "invite", uses=2))["ticket"], "k1")
+        await until(lambda: holder not in hub.router.sessions.by_node)
+        async with device(hub.ticket, "k1"), device(hub.ticket, holder):
+            with pytest.raises(CallError, match="no spoke 'k1' is connected"):
+                await admin.direct("k1")
+
+
 async def test_bad_requests_are_refused_and_change_nothing(tmp_path):
     async with closed_hub(tmp_path, access=ACCESS) as hub, admin_of(hub) as admin:
         known, banned = await enrol(await fleet_invite(hub, 1), "k1"), identity()[1]
