@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from broker.errors import BrokerError
 from broker.protocol.groups.messages import Presence
-from broker.protocol.messages import AccessMessage, HubError
+from broker.protocol.messages import AccessMessage, HubError, ReplayMessage
 from broker.protocol.registration import MAX_ADDRS, MAX_OPERATIONS, MAX_RELAYS, GossipAddress, Registration, to_detail
 from broker.protocol.reports.message import REPORTS
 from broker.protocol.text import format_count
@@ -78,6 +78,7 @@ CAPABILITIES: Final = (
     PENDING,
     REWIND,
     STARTS,
+    ReplayMessage.TYPE,
     LEAVING,
     STORING,
 )

@@ -22,6 +22,7 @@ RIGHT = {
         "again": True,
         "tag": "1",
         "settle": True,
+        "ordered": True,
     },
     m.UnsubscribeMessage: {"topics": ["t"]},
     m.PauseMessage: {"topics": ["t"]},

@@ -100,6 +100,7 @@ class SubscriptionRecord:
     arrivals: int = 0
     arrived: dict[Key, set[int]] = field(default_factory=dict)
     read: dict[Key, list[int]] = field(default_factory=dict)
+    in_order_read: list[tuple[Key, int]] = field(default_factory=list)
     dropped: dict[Key, set[int]] = field(default_factory=dict)
     reported_lost: dict[Key, set[int]] = field(default_factory=dict)
     expired: dict[Key, set[int]] = field(default_factory=dict)
@@ -313,6 +314,7 @@ class Checker:
         if self.resumes:
             self.resumes.on_read(record, event.key, event.seq)
         read.append(event.seq)
+        record.in_order_read.append((event.key, event.seq))
 
     def on_dropped(self, record: SubscriptionRecord, event: Event) -> None:
         record.dropped.setdefault(event.key, set()).add(event.seq)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Iterable
+from itertools import pairwise, product
 from typing import Any
 
 from broker.config import ScopeConfig
@@ -24,7 +25,9 @@ from tests.sim.network import Network
 from tests.sim.resume_checker import ResumeChecker
 from tests.sim.scenario import (
     TOPICS,
+    WITH_DISKS,
     WITH_GROUPS,
+    WITH_LAST_VALUES,
     WITH_LOG,
     WITH_RESUMES,
     Action,
@@ -418,7 +421,9 @@ class Run:
         and is asking the hub for its position, which must not reset the count of the others.
         """
         # The events that a killed publisher had announced stay pending for as long as it may return.
-        timeout = SETTLE_TIMEOUT + (RETURN_TIMEOUT if self.log else 0.0)
+        timeout = SETTLE_TIMEOUT + (
+            RETURN_TIMEOUT if self.log or WITH_LAST_VALUES <= self.scenario.seed < WITH_DISKS else 0.0
+        )
         until, needed = (
             self.world.now + timeout,
             QUIET_CHECKS_WITH_GOSSIP if self.scenario.hub_spec.gossips else QUIET_CHECKS,
@@ -475,6 +480,7 @@ class Run:
         for hub in self.hubs.values():
             hub.check_metrics(self.checker.accepted_by.get(hub.name, 0))
         self._check_hubs_agree()
+        self._check_last_values()
         if self.groups:
             self.groups.check_final()
         if (
@@ -503,6 +509,24 @@ class Run:
             for key, numbers in one.reported_lost.items() if one.host not in non_blocking else ():
                 if there := (numbers & self.checker.stored.get(key, set())) - self.checker.gone.get(key, set()):
                     raise Failure(f"{one.name}: was told that {key[0]} {sorted(there)[:5]} are lost, which are stored")
+
+    def _check_last_values(self) -> None:
+        """Check that each ``since="last"`` subscription has read its events in the hub's order, unless docs/presence.md
+        says that it need not."""
+        history = self.checker.verdicts.by_process[self.hubs["h1"].name]
+        has_large = self.scenario.hub_spec.carrier == "gossip" and "events in chunks" in self.gossip.counts
+        has_forgotten = len(self.checker.verdicts.histories) > 1 or history.accepted_twice or history.unstored
+        if self.gossip.unordered or has_large or has_forgotten:
+            return
+        for one in self.checker.records:
+            if one.since == "last" and not one.sub.why:
+                read = [event for event in one.in_order_read if event in history.index]
+                # Events that waited behind lost ones only have to come before the last.
+                for before, after in product(read, read[-1:]) if one.lost else pairwise(read):
+                    if history.index[before] > history.index[after]:
+                        first, second = (f"{seq} of {self.names[key[1]]}" for key, seq in (before, after))
+                        raise Failure(f"{one.name}: read {first} before {second}, unlike the hub's order")
+                self.checker.count("subscriptions in the hub's order")
 
     def _check_hubs_agree(self) -> None:
         """Check that all hubs of the cluster know each sequence up to the same number, as received or as lost."""

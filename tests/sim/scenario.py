@@ -41,7 +41,9 @@ RELEASED_SHARES = (0.0, 0.0, 0.0, 0.3, 0.3, 1.0)
 """Possible shares of a run's spokes that behave like a released version."""
 WITH_BURSTS = 500_000
 """First seed in which bursts make the delivery mode ``auto`` move a topic to gossip and back, up to `WITH_DISKS`."""
-KINDS = (0, WITH_BURSTS, WITH_DISKS, WITH_DEPARTURES, WITH_RESUMES, WITH_GROUPS, WITH_LOG)
+WITH_LAST_VALUES = 900_000
+"""First seed, up to `WITH_DISKS`, in which publishers take turns and all subscriptions start at the last value."""
+KINDS = (0, WITH_BURSTS, WITH_LAST_VALUES, WITH_DISKS, WITH_DEPARTURES, WITH_RESUMES, WITH_GROUPS, WITH_LOG)
 """The first seed of each kind of scenario."""
 TICKETS = (("h1",), ("h1", "h2"), ("h2", "h1"))
 
@@ -176,6 +178,8 @@ def draw(seed: int) -> Scenario:
     """Generate the scenario of a seed."""
     if seed >= WITH_LOG:
         return _draw_log(seed)
+    if WITH_LAST_VALUES <= seed < WITH_DISKS:
+        return _draw_last_values(seed)
     if WITH_BURSTS <= seed < WITH_DISKS:
         return _draw_bursts(seed)
     if WITH_DEPARTURES <= seed < WITH_RESUMES:
@@ -371,6 +375,39 @@ def _draw_bursts(seed: int) -> Scenario:
         spokes=(*subscribers, *others),
         actions=tuple(sorted(actions, key=lambda one: one.at)),
         length=max(one.at for one in actions) + 1.0,
+    )
+
+
+def _draw_last_values(seed: int) -> Scenario:
+    """Generate a scenario with bursts, in which several publishers' events surround each burst and each fault."""
+    rng, one = random.Random(f"last values/{seed}"), _draw_bursts(seed)
+    last = SubSpec(patterns=("t",), since="last")
+    actions = [replace(it, args=(last,)) if it.kind == "subscribe" else it for it in one.actions]
+    for at in [it.at for it in actions if rng.random() < 0.7]:
+        pause = rng.choice((0.0, 0.02, 0.5))
+        for turn in range(rng.choice((2, 3, 5))):
+            publish = "t", rng.choice((1, 1, 3)), rng.choice((0, 0, 5_000))
+            actions.append(Action(at + turn * pause, "publish", ("s21", "s22")[turn % 2], publish))
+    carrier: Any = rng.choice(("auto", "auto", "auto", "gossip", "stream"))
+    disk = rng.choice((None, DiskSpec(seconds=0.001, fails=0.0, retention=())))
+    if disk and not one.lossless and random.Random(f"retention/{seed}").random() < 0.5:
+        disk = replace(disk, retention=((">", {"events": 5}),))
+    return replace(
+        one,
+        hub_spec=replace(one.hub_spec, carrier=carrier, disk=disk),
+        profile=replace(one.profile, message_bytes=4_000),
+        spokes=tuple(
+            replace(
+                it,
+                subs=tuple(replace(sub, since="last") for sub in it.subs),
+                gossips=it.gossips and (carrier != "gossip" or it.name not in ("s21", "s22") or rng.random() < 0.3),
+                released=False,
+            )
+            for it in one.spokes
+        ),
+        actions=tuple(sorted(actions, key=lambda it: it.at)),
+        length=one.length + 2.0,
+        max_in_transit=rng.choice((2, 65_536)),
     )
 
 

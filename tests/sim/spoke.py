@@ -19,6 +19,7 @@ from broker.errors import FrameError
 from broker.events import Event as PublicEvent
 from broker.protocol.codec import decode, encode
 from broker.protocol.gossip.references import EventReferences
+from broker.protocol.messages import ReplayMessage
 from broker.protocol.registration import GossipAddress, Operation, Registration, parse, to_detail
 from broker.protocol.ticket import Ticket
 from broker.protocol.topics.publication import PublicationLimits
@@ -58,7 +59,8 @@ BACKOFF_FIRST, BACKOFF_MAX = 0.1, 5.0
 REFUSAL_CODES = (CloseCode.BANNED, CloseCode.NOT_ADMITTED)
 RESPONSE_TYPES = ("call.responded", "call.completed", "call.error")
 REQUEST_TYPES = ("call.requested", "call.aborted", "call.credit")
-UNRELEASED = (ASSIGNED_GOSSIP, MANAGED_GOSSIP, PENDING, STARTS, SYNC)
+GOSSIP_CAPABILITIES = (GOSSIP, MANAGED_GOSSIP, ASSIGNED_GOSSIP, ReplayMessage.TYPE)
+UNRELEASED = (ASSIGNED_GOSSIP, MANAGED_GOSSIP, PENDING, ReplayMessage.TYPE, STARTS, SYNC)
 """Capabilities that released spokes lack."""
 RETRY_DELAY = 0.02
 """Seconds after which an application retries a publish that found the buffer full."""
@@ -303,7 +305,7 @@ class SimSpoke(Process):
         self.link.connection = self.endpoint.connections[connection.id] = connection
         operations = tuple(Operation(id, OPERATIONS[id]) for id in self.spec.offers)  # type: ignore[arg-type]
         gossips = self.spec.gossips
-        capabilities = (BEGIN, PENDING, STARTS, *((GOSSIP, MANAGED_GOSSIP, ASSIGNED_GOSSIP) if gossips else ()))
+        capabilities = (BEGIN, PENDING, STARTS, *(GOSSIP_CAPABILITIES if gossips else ()))
         registration = Registration(
             operations=operations,
             name=self.name,

@@ -18,6 +18,7 @@ from broker.errors import FrameError, TopicError
 from broker.hub.component import earliest
 from broker.hub.gossip.context import SwarmContext
 from broker.hub.gossip.feed import Item, SwarmFeed
+from broker.hub.gossip.forwarding import MAX_RUN_BYTES, MAX_RUN_EVENTS
 from broker.hub.gossip.membership import SwarmMembership
 from broker.hub.gossip.ordering import REPAIR_DELAY, OrderedIngress
 from broker.hub.gossip.repairs import Key
@@ -26,7 +27,9 @@ from broker.protocol.codec import check_batch
 from broker.protocol.gossip.mode import MIN_SUBSCRIBERS, ModeSelector
 from broker.protocol.gossip.overlay import Overlay
 from broker.protocol.gossip.references import EventId, EventReferences, Frame, split_runs
-from broker.protocol.topics.positions import check_seq
+from broker.protocol.messages import ReplayMessage
+from broker.protocol.topics.order import with_mark
+from broker.protocol.topics.positions import Origin, check_seq
 
 __all__ = ["SwarmOwner", "TopicSwarm"]
 
@@ -105,6 +108,8 @@ class TopicSwarm(OrderedIngress):
         """The connections of the other hubs that are in this swarm, and send their own events into it."""
         self._foretold: dict[Key, range] = {}
         """Each sequence's numbers from the first that the swarm carries to the last that members were told of early."""
+        self._unsent_from: int | None = None
+        """The log position from which events wait in the ring to be sent into the swarm in a shared log's order."""
 
     # -- status
 
@@ -132,7 +137,8 @@ class TopicSwarm(OrderedIngress):
     @property
     def capacity(self) -> int:
         """The number of further bytes that fit into the queue of events for the gossip swarm."""
-        return MAX_QUEUED_BYTES - self.feed.queue.size
+        unsent = 0 if self._unsent_from is None else self.state.ring.bytes_from(self._unsent_from)
+        return MAX_QUEUED_BYTES - self.feed.queue.size - unsent
 
     @property
     def may_stand_by(self) -> bool:
@@ -188,6 +194,7 @@ class TopicSwarm(OrderedIngress):
         self.state.credit = 0  # the ingress throttle decides again
         if installed == (self.state.ingress is self):
             return
+        self._unsent_from = None
         if installed:
             self.install()
             self._note_foretold()
@@ -287,7 +294,8 @@ class TopicSwarm(OrderedIngress):
             self.apply_mode(now)
             if self.state.ingress is not self:
                 return len(frames)
-        self.references.add_batch(self.topic, publisher, epoch, first, frames)
+        if self.overlay.mode == "gossip":  # otherwise the hash may be that of an event which a hub has marked
+            self.references.add_batch(self.topic, publisher, epoch, first, frames)
         ordered: list[Item] = []
         is_local = self._cluster.has_other_hubs and self.membership.publisher_connection(publisher) is not None
         for start, run in runs:
@@ -338,19 +346,37 @@ class TopicSwarm(OrderedIngress):
             self._on_unfit_epoch(epoch, now)
         super().on_relayed(hub, publisher, epoch, first, frames)
 
-    def take_over(self, held: dict[Key, range], now: float) -> None:
+    def take_over(self, held: dict[Key, range]) -> None:
         """Send into the swarm the events that are in the ring already, and were held back from the members' streams."""
-        state, lagging = self.state, self._topics.lagging
-        runs = {key: state.ring.read_range(*key, seqs[0], seqs[-1], len(seqs))[0] for key, seqs in held.items()}
-        fits = all(len(runs[key]) == len(seqs) and HEX_EPOCH.fullmatch(key[1]) for key, seqs in held.items())
+        state, ring, lagging = self.state, self.state.ring, self._topics.lagging
+        before = {one: seqs[0] - 1 for key, seqs in held.items() if (one := ring.sequences.get(*key))}
+        fits = len(before) == len(held) and not ring.evicted_after(before)
+        fits = fits and all(HEX_EPOCH.fullmatch(epoch) for _, epoch in held)
         for peer in (state.held_back & state.gossip_subscribers) - state.paused if fits else ():
             if state.ring.lag_of(peer) == sum(map(len, held.values())):  # otherwise it has more to read
                 lagging.rejoin(state, peer)
         lagging.end_hold_back(state)
-        for key, seqs in held.items() if fits else ():
-            self._foretold[key] = seqs
-            self._before_append(key, [(key, *event) for event in enumerate(runs[key], seqs[0])], now)
+        if fits:
+            self._foretold |= held
+            index = ring.index_after(before)
+            self._unsent_from = index if self._unsent_from is None else min(index, self._unsent_from)
+            self.on_settled()
+
+    def on_settled(self) -> None:
+        if self._unsent_from is None:
+            return
+        ring, now = self.state.ring, self._clock.monotonic()
+        end = ring.stored if self._awaits_log() else ring.next_index
+        runs = ring.runs(max(self._unsent_from, ring.first_index), MAX_RUN_EVENTS, MAX_RUN_BYTES)
+        self._unsent_from = end if end < ring.next_index else None
+        for index, sequence, first, frames in [run for run in runs if run[0] < end]:
+            key = sequence.publisher, sequence.epoch
+            self._forward(key, [(key, *event) for event in enumerate(frames[: end - index], first)], index, now)
         self._touch()
+
+    def _awaits_log(self) -> bool:
+        awaits_log = self._topics.lagging.awaits_log
+        return awaits_log is not None and not self.hubs and awaits_log(self.state)
 
     def on_events_expected(self, key: Key, seq: int) -> None:
         super().on_events_expected(key, seq)
@@ -391,18 +417,40 @@ class TopicSwarm(OrderedIngress):
             self._gossiped[key] = seq
 
     def _before_append(self, key: Key, items: list[Item], now: float) -> None:
-        """Forward ordered events into the gossip swarm if necessary, and schedule the announcement of the newest."""
-        publisher, epoch = key
-        membership, state, gossiped = self.membership, self.state, self._gossiped.get(key, 0)
-        if key not in state.publishers and (peer := membership.publisher_connection(publisher)) is not None:
+        state = self.state
+        if key not in state.publishers and (peer := self.membership.publisher_connection(key[0])) is not None:
             state.remember_publisher(key, peer)
+        if self._unsent_from is None and self._awaits_log():
+            self._unsent_from = state.ring.stored
+        if self._unsent_from is None:
+            self._forward(key, items, state.ring.next_index, now)
+
+    def _forward(self, key: Key, items: list[Item], index: int, now: float) -> None:
+        """Forward events into the gossip swarm if necessary, and schedule the announcement of the newest. ``index`` is
+        the log position of the first."""
+        publisher, epoch = key
+        membership, gossiped = self.membership, self._gossiped.get(key, 0)
         if not HEX_EPOCH.fullmatch(epoch):
             return
         if membership.active and self.handles and (self.hubs or membership.overlay.has_receivers):
+            _, seq, frame = items[0]
+            previous = None if self.hubs or seq <= gossiped else self.state.ring.origin_before(index)
+            if previous is not None and previous[:2] != key:
+                items = [(key, seq, self._marked(frame, previous)), *items[1:]]
             self.feed.add(key, items, gossiped, now)
         if publisher != self._context.node_id:
             newest = items[-1][1]
             self.feed.schedule_head(key, newest, now, in_swarm=newest <= gossiped)
+
+    def _marked(self, frame: bytes, previous: Origin) -> bytes:
+        """Return an event with the mark that names its predecessor, unless a member might refuse the unmarked event
+        for differing from the hash in its batch. Only a large event has such a hash."""
+        marked, sessions = with_mark(frame, previous), self._context.directory.peers.sessions
+        if len(marked) <= min(handle.message_bytes() for handle in self.handles.values()):
+            return marked
+        capabilities = (sessions[peer].registration.capabilities for peer in self.overlay.members() if peer in sessions)
+        ignore_hashes = self.overlay.mode == "hub" and all(ReplayMessage.TYPE in one for one in capabilities)
+        return marked if ignore_hashes else frame
 
     # -- flow control
 

@@ -391,7 +391,7 @@ class IngressThrottle(Component, IngressHandler):
         if not logged or self._topics.by_name.get(state.topic) is not state:
             return
         if isinstance(swarm := state.ingress, TopicSwarm) and swarm.membership.active:
-            swarm.take_over(logged, self._clock.monotonic())
+            swarm.take_over(logged)
         else:
             self._topics.lagging.end_hold_back(state)
         self._topics.schedule_flush()

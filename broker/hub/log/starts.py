@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from broker.errors import FrameError
@@ -50,6 +51,8 @@ class Starts:
 
         if since in (None, "last"):
             self._place_at_head(reader, with_values=since == "last")
+            if since == "last" and self._store.has_other_hubs():
+                return partial(self._refresh_values, reader, self._count_published(patterns))
         elif since == "start":
             start = history.at_start(patterns)
             reader.start(start._replace(unknown=start.unknown or self._unknown_history(patterns)), {})
@@ -76,8 +79,23 @@ class Starts:
             unknown = self._history.unknown_in_past(reader.patterns, 0) or self._unknown_history(reader.patterns)
             start = start._replace(token=start.token._replace(values=1, origin=0), unknown=unknown)
             reader.values = None
+        now = self._store.now()
         uncommitted = [topic for topic in start.indexes if topic.settled_end > topic.stored]
-        reader.start(start, {topic: topic.settled_end - with_values for topic in uncommitted})
+        reader.start(start, {topic: topic.settled_end - (with_values and topic.has_last(now)) for topic in uncommitted})
+
+    def _refresh_values(self, reader: LogReader, published: int, done: Callable[[], None]) -> None:
+        """Move a reader's start to the log's true end, because other hubs may have acknowledged newer values. It stays
+        if that would pass over events which were published at this hub after the request."""
+
+        def looked() -> None:
+            if self._count_published(reader.patterns) == published:
+                self._place_at_head(reader, with_values=True)
+            done()
+
+        self._store.when_stored(looked)
+
+    def _count_published(self, patterns: Sequence[str]) -> int:
+        return sum(state.ring.newest(*key) for state in self._topics.matching(patterns) for key in state.publishers)
 
     def _place_at_watermark(self, reader: LogReader, positions: Mapping[str, Any], done: Callable[[], None]) -> None:
         """Start a reader at the watermark of an ordinary subscription. The subscriber drops what it has read since."""

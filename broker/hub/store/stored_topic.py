@@ -181,7 +181,10 @@ class StoredTopic:
 
     def has_last(self, now: float) -> bool:
         """Return whether the topic's newest event is still available: neither deleted nor expired."""
-        return self.stored < self.next or (self.first < self.next and not 0 < self.expires <= now)
+        if self.stored < self.next:  # a ttl starts at the commit, so only one of 0 has passed
+            *_, frames = next(self.ring.runs(self.next - 1, 1, MAX_RUN_BYTES))
+            return all(ttl != 0 for *_, ttl in by_ttl(frames))
+        return self.first < self.next and not 0 < self.expires <= now
 
 
 def any_expires(frames: list[bytes]) -> bool:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from broker import _gossip_ext as ext
 from broker.hub.metrics.metrics import HubMetrics
@@ -80,6 +80,10 @@ class LaggingSubscribers:
         self.supports_pending: set[int] = set()
         """The subscribers that understand ``topic.pending``, the reply that requested events are still on their way
         from the publisher."""
+        self.ordered = SubscriptionTable()
+        """The subscribed patterns for which each connection needs the hub's order across publishers (ordered.py)."""
+        self.awaits_log: Callable[[TopicState], bool] | None = None
+        """On a shared log, returns whether those subscribers must wait for the log to order a topic's events."""
         self._unread_topics: dict[int, set[str]] = {}
         """By connection, the topics whose unread events are sent to it when its send queue drains."""
         self._repairs: dict[int, deque[tuple[str, str, str, int, int]]] = {}
@@ -135,6 +139,9 @@ class LaggingSubscribers:
             self._announce_new_sequences(state)
         if not state.counters.labelled:
             state.counters = self._metrics.topic_with_events(state.topic, state.ingress.name, count)
+        if self.awaits_log is not None and self.awaits_log(state):
+            live = [peer for peer in self.ordered.match(state.topic) if peer in state.fan_out_set]
+            self._hold(state, live, state.ring.next_index - count)
         if fell_behind := self._fan_out.send_pending(state):
             self.on_fell_behind(state, fell_behind, state.ring.next_index - count)
 
@@ -218,7 +225,10 @@ class LaggingSubscribers:
         outgoing bandwidth."""
         self.flush_topic(state)
         state.swarm_first = True
-        for peer in self._start_lagging(state, state.fan_out_set.members(), state.ring.next_index):
+        self._hold(state, state.fan_out_set.members(), state.ring.next_index)
+
+    def _hold(self, state: TopicState, peers: Sequence[int], index: int) -> None:
+        for peer in self._start_lagging(state, peers, index):
             state.fan_out_set.remove(peer)
             state.held_back.add(peer)
 
@@ -294,9 +304,15 @@ class LaggingSubscribers:
         self.progressed[state] = None
         return peer in state.lagging
 
+    def readable_end(self, state: TopicState, peer: int) -> int:
+        """Return the log position before which a subscriber may be sent a topic's events."""
+        waits = self.awaits_log is not None and peer in self.ordered.match(state.topic) and self.awaits_log(state)
+        return state.ring.stored if waits else state.ring.next_index
+
     def read_ring(self, state: TopicState, peer: int) -> ReadBatch:
         """Read a lagging subscriber's next batch from a topic's ring buffer. The caller must send it."""
-        batch = state.ring.read(peer, MAX_READ_EVENTS, MAX_READ_BYTES, self._clock.monotonic())
+        end = self.readable_end(state, peer)
+        batch = state.ring.read(peer, MAX_READ_EVENTS, MAX_READ_BYTES, self._clock.monotonic(), end)
         state.counters.dropped += batch.too_slow
         return self._pack_batch(state, peer, batch)
 
@@ -591,6 +607,7 @@ class LaggingSubscribers:
         self._unread_topics.pop(peer, None)
         self.last_watermarks.pop(peer, None)
         self.supports_pending.discard(peer)
+        self.ordered.remove_peer(peer)
         self._repairs.pop(peer, None)
         self._notices.pop(peer, None)
         self._syncs.discard(peer)

@@ -282,7 +282,8 @@ class LogReader:
 
     def _next_arrival(self, state: TopicState) -> int | None:
         index = self._next_index(state)
-        return state.ring.arrivals(index, index + 1)[0] if index < state.ring.next_index else None
+        is_readable = index < self._lagging.readable_end(state, self.peer)
+        return state.ring.arrivals(index, index + 1)[0] if is_readable else None
 
     def _merge(self, states: list[TopicState], first: int, now: float) -> tuple[list[bytes], dict[TopicState, int]]:
         """Read one batch from the rings, whose oldest unread event has the arrival number ``first``. Return its frames,
@@ -293,7 +294,7 @@ class LogReader:
             spans = [
                 (state, begin, end)
                 for state, begin, _ in spans
-                if (end := state.ring.index_of_arrival(first + width)) > begin
+                if (end := min(state.ring.index_of_arrival(first + width), lagging.readable_end(state, peer))) > begin
             ]
             size = sum(state.ring.bytes_from(begin) - state.ring.bytes_from(end) for state, begin, end in spans)
             if width == 1 or size <= MAX_READ_BYTES:

@@ -9,6 +9,7 @@ from broker.hub.topics.abridger import Abridger, with_unnamed
 from broker.hub.topics.backlog import Backlog
 from broker.hub.topics.compact_positions import Continuations, find_continuations
 from broker.hub.topics.missing import MissingTopics
+from broker.hub.topics.ordered import reply_before_replay
 from broker.hub.topics.registry import TopicRegistry
 from broker.hub.topics.requests import SubscribeRequest
 from broker.hub.topics.start_times import StartTimes
@@ -95,6 +96,8 @@ class Replies:
             continuations=request.continuations,
             listed=listed,
         )
+        if request.resubscribe and any(peer in lagging.ordered.match(state.topic) for state in states):
+            reply_before_replay(lagging, peer, starts)
         if request.continuations:
             return {state: with_unnamed(state, start, request.continuations) for state, start in starts.items()}
         return starts

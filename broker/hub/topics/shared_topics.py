@@ -36,6 +36,8 @@ log = logging.getLogger("broker.hub")
 
 CATCH_UP_TIMEOUT: Final = 1.0
 """Seconds for which a request for past events waits until the hub has seen the log's end, unless it is to settle."""
+ORDER_TIMEOUT: Final = 1.0
+"""Seconds without an answer from the log after which subscribers that need its order get tentative events instead."""
 MAX_WAITING_BYTES: Final = 32 * 1024 * 1024
 """Maximum estimated size of one connection's requests that wait so. Beyond it the connection is closed."""
 
@@ -59,6 +61,10 @@ class SharedTopics(Topics):
         self._waiting_bytes: dict[int, int] = {}
         self._looks, self._is_looking = 0, False
         self._impatience = Alarm(self._clock, partial(self._release, None))
+        self.lagging.awaits_log, self.lagging.ordered.on_pattern_changed = self._awaits_log, self._on_ordered_pattern
+        self._unordered: dict[TopicState, None] = {}
+        """The topics in which subscribers may be waiting for the log to order tentative events."""
+        self._order_alarm = Alarm(self._clock, self._check_unordered)
 
     def _new_ring(self) -> Ring:
         config = self._config
@@ -103,6 +109,30 @@ class SharedTopics(Topics):
         super().on_publisher_head(peer, publisher, head)
         if state and state.stored:  # any tentative events of the publisher that remain are now this hub's to append
             self.store.on_appended(state.stored)
+
+    # Subscribers that need the log's order. Another hub may commit an event before those that this hub has accepted.
+
+    def _on_ordered_pattern(self, pattern: str, is_subscribed: bool) -> None:
+        (self.store.require if is_subscribed else self.store.release)(pattern)  # for prompt commits and polls
+
+    def _awaits_log(self, state: TopicState) -> bool:
+        store = self.store
+        if not (state.stored and self.lagging.ordered.match(state.topic) and store.has_other_hubs()):
+            return False
+        now = self._clock.monotonic()
+        if state not in self._unordered:
+            self._unordered[state] = None
+            self._order_alarm.set(now + ORDER_TIMEOUT)
+        return not store.failure and now < (store.commit_started or now) + ORDER_TIMEOUT
+
+    def _check_unordered(self) -> None:
+        """Deliver the tentative events that need wait no longer, because the log is away or has no other hub."""
+        unordered, self._unordered = self._unordered, {}
+        for state in unordered:
+            if self.by_name.get(state.topic) is state:
+                self.lagging.feed_all(state)
+                state.ingress.on_settled()
+        self.schedule_flush()
 
     # Subscribe requests. One for past events is answered once the hub has all that any hub had acknowledged before.
 
@@ -153,6 +183,7 @@ class SharedTopics(Topics):
 
     def stop(self) -> None:
         super().stop()
+        self._order_alarm.cancel()
         self._impatience.cancel()
 
     # Updates of the log. Until `finish_update`, the store's head stays at a version that all topics have reached.
@@ -191,6 +222,7 @@ class SharedTopics(Topics):
             self._registry.account(state)
             if state.lagging and begin < topic.stored:
                 self.lagging.feed_all(state)
+            state.ingress.on_settled()
             for peer in state.gossip_subscribers if begin < topic.stored and not runs else ():
                 self.lagging.send_heads(state, peer)
 

@@ -96,6 +96,9 @@ class IngressHandler:
         """Handle a sequence's events from the number ``first`` on that a shared log has, and the ring may lack. No
         earlier ones will come."""
 
+    def on_settled(self) -> None:
+        """Handle the news that a shared log has ordered more of the topic's events, or is too late to wait for."""
+
     def heads_beyond_ring(self) -> dict[tuple[str, str], int]:
         """Return the newest known sequence number of each (publisher, epoch) that has events which are not in the
         topic's ring buffer yet."""
@@ -304,14 +307,14 @@ class TopicState:
             shortened.append(row._replace(newest=newest))
         return shortened
 
-    def beginnings_from_last(self) -> list[SequenceStart]:
-        """Return each publisher's first and newest sequence number for a subscriber that starts with the topic's newest
-        event (``since="last"``)."""
+    def beginnings_from_last(self, index: int) -> list[SequenceStart]:
+        """Return each publisher's first and newest sequence number for a subscriber that starts with the topic's last
+        value (``since="last"``), which is the event at the log position ``index`` or one of those after it."""
         ring = self.ring
         last = {
-            (one.publisher, one.epoch): one.newest
+            (one.publisher, one.epoch): ring.first_buffered_seq(one, index) if one.indexes else one.newest
             for one in ring.sequences.all()
-            if one.newest_index == ring.next_index - 1
+            if one.newest_index >= index
         }
         return [row._replace(first=last.get(row[:2], row.first)) for row in self.beginnings(None)]
 

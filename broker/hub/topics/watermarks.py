@@ -100,7 +100,7 @@ class StartPosition(NamedTuple):
         self, state: TopicState, *, changed_only: bool = False, among: Sequence[RingSequence] | None = None
     ) -> list[SequenceStart]:
         if self.after is not None and self.watermark is None:
-            return state.beginnings_from_last()
+            return state.beginnings_from_last(self.after)
         return state.beginnings(self.since, self.after, changed_only=changed_only, among=among)
 
 
@@ -363,6 +363,11 @@ class Watermarks:
         """Translate the ``since`` of a subscribe request into a start position on one topic."""
         if since == "last":
             has_last = state.stored.has_last(self._store.now()) if state.stored else state.ring.next_index > 0
+            settled = (
+                state.stored.settled_end if state.stored and self._store.has_other_hubs() else state.ring.next_index
+            )
+            if settled < state.ring.next_index - 1:  # a shared log may put any of the later events last
+                return StartPosition(None, settled)
             return StartPosition(None, state.ring.next_index - 1 if has_last else None)
         if not isinstance(since, Mapping):
             return StartPosition(since)

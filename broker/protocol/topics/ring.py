@@ -50,7 +50,7 @@ from broker.protocol.topics.cursor import (
 )
 from broker.protocol.topics.entries import Entries
 from broker.protocol.topics.patterns import Peer, SubscribeOptions
-from broker.protocol.topics.positions import RingSince
+from broker.protocol.topics.positions import Origin, RingSince
 from broker.protocol.topics.sequence_table import SequenceTable, SequenceTableLimits
 
 __all__ = [
@@ -553,6 +553,14 @@ class Ring:
         must have one."""
         return self._entries.origin_at(sequence.indexes[bisect_left(sequence.indexes, index)])[1]
 
+    def origin_before(self, index: int) -> Origin | None:
+        """Return the event just before the log position ``index``, which is not before the ring; None if unknown."""
+        if index > self.first_index:
+            sequence, seq = self._entries.origin_at(index - 1)
+            return Origin(sequence.publisher, sequence.epoch, seq)
+        evicted = (one for one in self.sequences.all() if one.last_evicted_index == index - 1 >= 0)
+        return next((Origin(one.publisher, one.epoch, self.oldest_seq(one) - 1) for one in evicted), None)
+
     def pause(self, peer: Peer, options: SubscribeOptions | None = None) -> None:
         """Stop serving a subscriber whose queue is full. It keeps its position, and resumes with `seek` or
         `start_lagging`."""
@@ -600,6 +608,8 @@ class Ring:
         begin = cursor.index
         frames: list[bytes]
         indexes: Sequence[int]
+        if begin >= end:
+            return [], ()
         if cursor.skip:
             limits = max_events, max_bytes
             frames, indexes, cursor.index = self._entries.read_skipping(begin, end, cursor.skip, *limits)

@@ -51,9 +51,9 @@ class Declaring(SpokeState, Offering):
             pattern: Topic name, or a pattern in which ``*`` matches one token and a final ``>`` one or more.
             patterns: Further patterns. An event that matches several is delivered once.
             group: Consumer group to join, as in :meth:`subscribe`. Handlers that name the same group join it together,
-                with all their patterns. The next six arguments require it, except ``since`` with a ``carrier``.
+                with all their patterns. The next six arguments require it, except as they say.
             since: Where the group starts if it is new: "start", "last", a datetime, a timedelta (that long ago), or
-                None for now.
+                None for now. Without a group, "last" starts the handler with each topic's last value.
             concurrency: Maximum number of events that the handler processes at a time; 1 by default.
             in_order: Process all events of the group one at a time; other members stand by.
             max_attempts: Attempts after which an event of the group becomes a dead letter; ``math.inf`` for no limit.
@@ -86,8 +86,10 @@ class Declaring(SpokeState, Offering):
             options = GroupOptions(group, cast(GroupSince, since), concurrency or 1, bool(in_order), policy)
         elif given := policy.given():
             raise ValueError(f"only a consumer group has {' and '.join(given)}: pass group= to on()")
-        elif (since and carrier != "log") or concurrency not in (None, 1) or in_order:
-            raise ValueError("since, concurrency and in_order require a consumer group: pass group= to on()")
+        elif (since and since != "last" and carrier != "log") or concurrency not in (None, 1) or in_order:
+            raise ValueError(
+                "concurrency, in_order and a since other than 'last' require a consumer group: pass group= to on()"
+            )
         elif carrier == "log":
             parse_log_since(since)  # raises if it is invalid
 
@@ -96,7 +98,9 @@ class Declaring(SpokeState, Offering):
             return function
 
         def add(function: F) -> None:
-            self._listeners.add(function, patterns, options, carrier, since if carrier == "log" else None)
+            self._listeners.add(
+                function, patterns, options, carrier, since if carrier == "log" or since == "last" else None
+            )
             self._offers_changed()
 
         return declare

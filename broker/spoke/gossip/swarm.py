@@ -42,6 +42,8 @@ class SwarmTopic:
         self.sequences: dict[tuple[str, str], GossipedSequence] = {}
         self.waiters: list[asyncio.Future[None]] = []
         self.heads = HeadSchedule()
+        self.is_hub_fed = False
+        """Whether the hub has fed the swarm. It marks large events too then, so their hashes are not the originals'."""
         self.join_finished = False
         """Whether the attempt to join the topic's gossip swarm is over: this spoke has joined it, or the hub sends it
         the events instead."""

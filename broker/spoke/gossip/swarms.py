@@ -24,6 +24,7 @@ from broker.protocol.gossip.progress import REPORT_BYTES
 from broker.protocol.gossip.references import Frame, split_runs
 from broker.protocol.messages import Contact, InvitationMessage, PeerList
 from broker.protocol.reports.sizes import stream_bytes
+from broker.protocol.topics.order import MARK_TEXT, split_at_marks
 from broker.protocol.topics.patterns import check_topic, matches
 from broker.protocol.wire import MANAGED_GOSSIP, CloseCode
 from broker.runtime.clock import Alarm
@@ -232,6 +233,7 @@ class SpokeSwarms(Component):
         else:
             entry = self._get_or_create(topic)
             entry.hubs, entry.publishers = message.hubs, None if message.authors is None else frozenset(message.authors)
+            entry.is_hub_fed |= message.mode in ("hub", "standby")
             for swarm in entry.swarms.values():
                 swarm.allow(hubs=message.hubs, authors=_sorted(entry.publishers))
             self._step(
@@ -404,18 +406,20 @@ class SpokeSwarms(Component):
             elif isinstance(batch, tuple):
                 runs = [(first_seq, decode_parts(batch, topic, publisher, epoch, first_seq, Event))]
             else:
-                self._link.references.add_batch(topic, publisher, epoch, first_seq, batch)
+                self._link.references.add_batch(topic, publisher, epoch, first_seq, () if entry.is_hub_fed else batch)
                 runs = [(seq, decode_batch(run, Event)) for seq, run in split_runs(first_seq, batch)]
         except FrameError as error:
             self._counts["unreadable"] += 1
             log.warning("%s: dropped a signed batch of %s with invalid events: %s", topic, publisher[:10], error)
             return
-        for seq, events in runs:
-            if events:
-                size = stream_bytes(topic, first_seq, batch) * len(events) // count
-                self._subscriptions.on_gossip(topic, publisher, epoch, seq, events, size=size)
-            else:
-                self._subscriptions.on_swarm_head(topic, publisher, epoch, seq)
+        has_marks = MARK_TEXT in batch[1] if isinstance(batch, tuple) else isinstance(batch, list)
+        for first, run in runs:
+            for seq, events, previous in split_at_marks(first, run) if has_marks else [(first, run, None)]:
+                if events:
+                    size = stream_bytes(topic, first_seq, batch) * len(events) // count
+                    self._subscriptions.on_gossip(topic, publisher, epoch, seq, events, size=size, previous=previous)
+                else:
+                    self._subscriptions.on_swarm_head(topic, publisher, epoch, seq)
 
     # Sending, for the publisher (topics/publisher.py).
 
@@ -523,6 +527,9 @@ class SpokeSwarms(Component):
                     self._on_state_changed(entry, effect)
                 case m.Resubscribe():
                     self._subscriptions.switch_to_stream(entry.name)
+        if entry.membership.joined and not (entry.membership.neighbours or self._link.up):
+            for subscription in self._subscriptions.matching(entry.name):  # the hub should be first to end its outage
+                subscription.expect_replay([entry.name])
         if not entry.swarms:
             self._subscriptions.repair_delays.pop(entry.name, None)
         if entry.membership.idle and not entry.waiters:

@@ -39,7 +39,7 @@ class Declared:
     group: GroupOptions | None
     carrier: str = "auto"
     since: Any = None
-    """Where a handler with the carrier "log" starts."""
+    """Where a handler without a group starts."""
     refusal: str = ""
     """The reason for which the handler's subscription last failed; empty if none has."""
 

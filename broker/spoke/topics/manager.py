@@ -7,7 +7,6 @@ Patterns are reference-counted, so the spoke unsubscribes from one only when its
 from __future__ import annotations
 
 import logging
-import marshal
 import math
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
@@ -19,13 +18,22 @@ from broker import _gossip_ext as ext
 from broker.errors import AccessDenied, FrameError, TopicError
 from broker.events import Event
 from broker.protocol.codec import decode_parts
-from broker.protocol.messages import BeginMessage, HeadMessage, LostMessage, PendingMessage, StartsMessage, SyncMessage
+from broker.protocol.messages import (
+    BeginMessage,
+    HeadMessage,
+    LostMessage,
+    PendingMessage,
+    ReplayMessage,
+    StartsMessage,
+    SyncMessage,
+)
 from broker.protocol.reports.positions import SequenceKey
 from broker.protocol.reports.sizes import parts_bytes
 from broker.protocol.topics.handshake import CONFIRMED, HubWatermark
 from broker.protocol.topics.interleaved import MAX_INTERLEAVED_BYTES, decode_interleaved
+from broker.protocol.topics.order import GossipRun
 from broker.protocol.topics.patterns import PatternRefCounts, matches
-from broker.protocol.topics.positions import SequenceStart
+from broker.protocol.topics.positions import Origin, SequenceStart
 from broker.protocol.topics.sequence import MAX_REPAIR_REQUESTS, Repair
 from broker.protocol.topics.times import NO_TIMES, StartTime
 from broker.protocol.topics.trie import TopicTrie
@@ -34,6 +42,7 @@ from broker.runtime.clock import Alarm, Clock, SystemClock
 from broker.spoke.component import Component, ConnectedHub, HubRefusal
 from broker.spoke.topics.observer import Observer
 from broker.spoke.topics.subscription import Policy, Subscription
+from broker.spoke.topics.unread import copy_events, copy_value
 
 __all__ = ["SubscriptionManager"]
 
@@ -136,6 +145,7 @@ class SubscriptionManager(Component):
             "topic.head": self.on_head,
             "topic.lost": self.on_lost,
             PENDING: self._on_pending,
+            ReplayMessage.TYPE: lambda detail: self._replay(ReplayMessage.read(detail).topic),
             STARTS: self._on_starts,
             SYNC: self._on_sync,
         }
@@ -169,6 +179,8 @@ class SubscriptionManager(Component):
             for pattern in taken:
                 self._references.remove(pattern)
             raise
+        if subscription.since is not None:
+            self._replay_for_order(subscription)
         self._count += 1
         subscription.attach(str(self._count), self.observer)
         self._all[subscription] = None
@@ -208,6 +220,7 @@ class SubscriptionManager(Component):
 
     def resubscribe(self, subscription: Subscription) -> None:
         if self._connected:
+            self._replay_for_order(subscription)
             self._subscribe_from_position(subscription, settle=True)
             if subscription.paused and subscription in self._all:  # the hub treats a subscribe as a resume
                 self._update_pauses(subscription.patterns)
@@ -216,12 +229,28 @@ class SubscriptionManager(Component):
         self._update_pauses(subscription.patterns)
 
     def resume(self, subscription: Subscription, *, again: bool) -> None:
+        self._replay_for_order(subscription)
         if again and self._connected:
             self._subscribe_from_position(subscription, exact=True)
         else:
             self._update_pauses(subscription.patterns, subscription)
         self._with_gaps[subscription] = None
         self._schedule_repairs()
+
+    def _gossiped(self, subscription: Subscription) -> list[str]:
+        return [topic for topic in self.repair_delays if any(matches(one, topic) for one in subscription.patterns)]
+
+    def _replay_for_order(self, subscription: Subscription) -> None:
+        """Before the hub streams gossiped topics for one subscription, let those that need its order catch up."""
+        for topic in self._gossiped(subscription):
+            if any(one.order and one.handshake.has_start for one in self._route(topic)):
+                self._replay(topic)
+
+    def _replay(self, topic: str) -> None:
+        """Have the hub replay a topic, unless the subscriptions that need its order have just asked for that."""
+        orders = [one.order for one in self._route(topic) if one.order]
+        if not (orders and all(order.awaited.get(topic) for order in orders)):
+            self.switch_to_stream(topic)
 
     def _update_pauses(self, patterns: Iterable[str], resumed: Subscription | None = None) -> None:
         """Ask the hub to pause or resume each of these topic patterns, depending on whether its subscriptions can take
@@ -308,6 +337,7 @@ class SubscriptionManager(Component):
             subscription.handshake.on_connected()
             if subscription.handshake.has_start:
                 subscription.resumed(now, anew=True)
+                subscription.expect_replay(self._gossiped(subscription))
             self._subscribe_from_position(subscription)
         self._update_pauses([pattern for one in self._all if one.paused for pattern in one.patterns])
         self._with_gaps.update(self._all)
@@ -344,7 +374,7 @@ class SubscriptionManager(Component):
         events: Sequence[Event] = [event]
         if not seq:
             for subscription in route:
-                subscription.receive_unplaced(topic, detail if subscription is route[0] else _copy(detail), now)
+                subscription.receive_unplaced(topic, detail if subscription is route[0] else copy_value(detail), now)
         else:
             if at + 1 < len(frames):
                 parts = ext.run_parts(frames, at, at + MAX_RUN_EVENTS, (topic, publisher, epoch), seq)
@@ -363,7 +393,7 @@ class SubscriptionManager(Component):
                     publisher,
                     epoch,
                     seq,
-                    events if subscription is route[0] else _copy_events(events),
+                    events if subscription is route[0] else copy_events(events),
                     now,
                     size,
                 )
@@ -385,7 +415,7 @@ class SubscriptionManager(Component):
         for route, same in groupby(map(self._route, map(itemgetter(0), keys))):
             span = slice(end, end := end + len(list(same)))
             for subscription in route:
-                own = events[span] if subscription is route[0] else _copy_events(events[span])
+                own = events[span] if subscription is route[0] else copy_events(events[span])
                 subscription.receive_interleaved(keys[span], own, sizes[span], now)
                 self._to_wake[subscription] = None
         self.received += end
@@ -394,7 +424,7 @@ class SubscriptionManager(Component):
     def on_datagram(self, event: Event) -> None:
         """Deliver an event that arrived as a datagram to the subscriptions that match its topic."""
         for subscription in (route := self._datagram_route(event.type)):
-            subscription.receive_datagram(event if subscription is route[0] else _copy_events([event])[0])
+            subscription.receive_datagram(event if subscription is route[0] else copy_events([event])[0])
             self._to_wake[subscription] = None
 
     def wants(self, topic: str) -> bool:
@@ -415,27 +445,24 @@ class SubscriptionManager(Component):
         now: float | None = None,
         *,
         size: int = 0,
+        previous: Origin | None = None,
     ) -> None:
         """Deliver consecutive events of one publisher, received from a topic's gossip swarm, to the matching
         subscriptions.
 
         A subscription that the hub has not yet told where to start only notes that the events exist. ``size`` is the
-        bytes that they would take if the hub had sent them.
+        bytes that they would take if the hub had sent them, and ``previous`` the event before them in the hub's order.
         """
         now = self.clock.monotonic() if now is None else now
         self.received += len(events)
         self.observer.on_events((topic, publisher, epoch), events, size, now, gossip=True)
         for subscription in (route := self._route(topic)):
             if subscription.handshake.phase is CONFIRMED or subscription.handshake.accepts(topic):
-                subscription.receive(
-                    topic,
-                    publisher,
-                    epoch,
-                    seq,
-                    events if subscription is route[0] else _copy_events(events),
-                    now,
-                    size,
-                )
+                own = events if subscription is route[0] else copy_events(events)
+                if subscription.order is None:
+                    subscription.receive(topic, publisher, epoch, seq, own, now, size)
+                else:
+                    subscription.receive_gossip(GossipRun((topic, publisher, epoch), seq, own, size, previous), now)
             else:
                 subscription.announced(topic, publisher, epoch, seq + len(events) - 1, now=now)
             self._to_wake[subscription] = None
@@ -461,6 +488,7 @@ class SubscriptionManager(Component):
             patterns = [pattern for pattern in subscription.patterns if matches(pattern, topic)]
             if subscription.handshake.has_start:
                 subscription.resumed(now, anew=False)
+                subscription.expect_replay([topic])
             self._subscribe_from_position(subscription, patterns, exact=True)
             self._with_gaps[subscription] = None
             if subscription.paused:
@@ -500,7 +528,7 @@ class SubscriptionManager(Component):
             for subscription in self._route(topic):
                 if requester is None or requester is subscription:
                     subscription.listed(topic, start, now, answer=requester is not None, asked=message.asked)
-                    self._with_gaps[subscription] = None
+                    self._with_gaps[subscription] = self._to_wake[subscription] = None
         if requester is not None:
             listed = self._listed_so_far.setdefault(tag, set())
             listed.update((topic, publisher, epoch) for topic, publisher, epoch, *_ in rows)
@@ -527,6 +555,8 @@ class SubscriptionManager(Component):
             raise FrameError("topic.begin: a reply must have a mark", close_code=CloseCode.BAD_MESSAGE)
         del self._requests[tag]
         requester.handshake.close_request(tag)
+        if requester.order is not None:
+            requester.order.on_reply(tag)
         requester.answered(watermark, self._listed_so_far.pop(tag), now, gap=gap)
         self._to_wake[requester] = None
 
@@ -626,6 +656,8 @@ class SubscriptionManager(Component):
             tag = f"{tag}:{self._request_count}"
             self._requests[tag] = subscription
             subscription.handshake.open_request(tag, detail["topics"])
+            if subscription.order is not None and "since" in detail and "settle" not in detail:
+                subscription.order.on_request(tag, detail["topics"])
         self._send(type, {**detail, "tag": tag})
 
     def _subscribe(self, subscription: Subscription, fields: dict[str, Any], subset: Iterable[str] | None) -> None:
@@ -634,6 +666,8 @@ class SubscriptionManager(Component):
         groups: dict[tuple[Policy, float | None], list[str]] = {}
         for pattern in wanted:
             groups.setdefault(self._options(pattern), []).append(pattern)
+        if subscription.order is not None:
+            fields = {**fields, "ordered": True}
         for (policy, max_block), patterns in groups.items():
             options = {"policy": policy} if max_block is None else {"policy": policy, "patience": max_block}
             for first in range(0, len(patterns), MAX_PATTERNS_PER_MESSAGE):
@@ -729,19 +763,10 @@ class SubscriptionManager(Component):
                 self.repairs += self.ask_members(repair)
             else:
                 self.repairs += 1
-                self._send("topic.repair", repair.to_json())
+                ordered = any(one.order and one.order.wants_replay(repair) for one in self._route(repair.topic))
+                self._send("topic.repair", repair.to_json() | ({"ordered": True} if ordered else {}))
 
 
 def _add_losses(losses: tuple[int, int], subscription: Subscription) -> tuple[int, int]:
     lost, dropped = subscription.losses()
     return losses[0] + lost, losses[1] + dropped
-
-
-def _copy_events(events: Sequence[Event]) -> list[Event]:
-    """Return deep copies of events, so that changes made by one subscription's reader are not seen by another."""
-    return [Event(*fields) for fields in _copy([tuple(event) for event in events])]
-
-
-def _copy(value: Any) -> Any:
-    """Deep-copy a decoded JSON value, which may be nested too deeply for orjson or `copy.deepcopy`."""
-    return marshal.loads(marshal.dumps(value))

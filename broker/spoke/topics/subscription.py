@@ -17,7 +17,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
 from functools import partial
 from itertools import groupby
@@ -30,6 +30,7 @@ from broker.events import Event
 from broker.protocol.reports.positions import SequenceKey
 from broker.protocol.topics.checkpoints import Checkpoints
 from broker.protocol.topics.handshake import CONFIRMED, Handshake, HubWatermark
+from broker.protocol.topics.order import GossipOrder, GossipRun
 from broker.protocol.topics.patterns import MAX_BLOCK_SECONDS
 from broker.protocol.topics.positions import Positions, SequenceStart
 from broker.protocol.topics.retention import all_durable
@@ -212,6 +213,9 @@ class Subscription(Readable):
         self.since = self.handshake.since
         if self.since == "start":
             self._sequences.optional_to = self.handshake.replayed_up_to
+        self.order = GossipOrder(self._sequences, spare_bytes) if self.since == "last" else None
+        """What keeps a subscription that starts at the last values in the hub's order. It is internal to the spoke."""
+        self._awaited = {} if self.order is None else self.order.awaited
         self._loss_log = LossLog(self.patterns, self._sequences.summary, drops_by_choice=policy == "drop_oldest")
         self._unsequenced: dict[str, int] = {}
         """The last sequence number assigned locally in each topic whose events the hub does not number."""
@@ -345,6 +349,8 @@ class Subscription(Readable):
     def wake(self) -> None:
         """Wake the task that reads this subscription if there is something to read, and the callers of :meth:`settle`
         if no event is outstanding."""
+        while self.order is not None and (run := self.order.take_next()):
+            self._receive_runs([run], self._owner.clock.monotonic())
         self._wake_reader()
         if (registering := self._registering) is not None and (self._ended or self._is_registered()):
             self._registering = None
@@ -386,17 +392,38 @@ class Subscription(Readable):
         order for the program to read. Call :meth:`wake` after a batch."""
         if self._ended or not (self.handshake.phase is CONFIRMED or self.handshake.accepts(topic)):
             return
-        if self._has_capacity(len(events), size):
+        if self._has_capacity(len(events), size) and topic not in self._awaited:
             if ready := self._sequences.on_run(topic, publisher, epoch, first, events, now):
                 self._enqueue(ready, size if ready is events else None)
             return
         for seq, event in enumerate(events, first):
             self._receive_one(topic, publisher, epoch, seq, event, now, size // len(events))
 
+    def receive_gossip(self, run: GossipRun, now: float) -> None:
+        """Do what :meth:`receive` does for gossiped events, once they are next in the hub's order."""
+        assert self.order is not None
+        if self.order.is_next(run):
+            self._receive_runs([run], now)
+            return
+        self.order.hold(run)
+        for seq in (run.first - 1, run.last):  # the first is where a sequence that may have been forgotten continues
+            self.announced(*run.key, seq, now=now)
+        if run.previous is not None:
+            self.announced(run.key[0], *run.previous, now=now)
+
+    def _receive_runs(self, runs: Iterable[GossipRun], now: float) -> None:
+        for run in runs:
+            self.receive(*run.key, run.first, run.events, now, run.size)
+
     def receive_interleaved(self, keys: list[SequenceKey], events: list[Event], sizes: list[int], now: float) -> None:
         """Do what :meth:`receive` does for each of some events of any sequences, but queue them as one batch."""
         size = sum(sizes)
-        if self._ended or self.handshake.phase is not CONFIRMED or not self._has_capacity(len(events), size):
+        if (
+            self._ended
+            or self.handshake.phase is not CONFIRMED
+            or self._awaited
+            or not self._has_capacity(len(events), size)
+        ):
             for key, event, size in zip(keys, events, sizes, strict=True):
                 self.receive(*key, event.meta["seq"], [event], now, size)
             return
@@ -419,8 +446,10 @@ class Subscription(Readable):
         queue overflows."""
         if self._ended:
             return
-        if self._paused and self._count_overflow():
+        if topic in self._awaited or (self._paused and self._count_overflow()):
             # The event is known to exist now, so it is recorded as a gap until the hub sends it again.
+            if self.order is not None:
+                self._awaited.setdefault(topic, "")
             self._sequences.on_overflow(topic, publisher, epoch, seq, now)
             return
         ready = self._sequences.on_event(topic, publisher, epoch, seq, event, now)
@@ -524,7 +553,7 @@ class Subscription(Readable):
         if self._ended:
             return
         overflowed, self._overflowed = self._overflowed, False
-        self._owner.resume(self, again=overflowed)
+        self._owner.resume(self, again=overflowed or bool(self._awaited))
 
     # Control messages. The handshake and the trackers decide; these methods carry out the effects.
 
@@ -532,6 +561,8 @@ class Subscription(Readable):
         """Record the sequence number at which the hub starts this subscription for one publisher and topic. Events that
         arrived before this was known are then queued for reading."""
         if (ready := self.handshake.on_start(topic, row, now, is_reply=answer, asked=asked)) is not None:
+            if answer and self.order is not None:
+                self.order.on_listed((topic, row.publisher, row.epoch), row.newest)
             self._deliver(ready)
             self.observer.on_change((topic, row.publisher, row.epoch))
 
@@ -572,6 +603,7 @@ class Subscription(Readable):
         """Record a publisher's events with sequence numbers ``first`` to ``last`` as lost, and deliver those that were
         held back behind them. ``why`` is the hub's reason code, if any."""
         if self.handshake.accepts(topic):
+            self._receive_runs(self.order.take_through((topic, author, epoch), last) if self.order else (), now)
             self._loss_log.on_lost(why)
             self._deliver(self._sequences.on_lost(topic, author, epoch, first, last, now))
             self._loss_log.schedule(self._owner.clock)
@@ -583,6 +615,11 @@ class Subscription(Readable):
         self._overflowed = False
         self.handshake.on_resubscribe(now, reconnected=anew)
 
+    def expect_replay(self, topics: Iterable[str]) -> None:
+        """Take no event of some topics until the hub replays them, if the subscription needs the hub's order."""
+        if self.order is not None:
+            self._awaited.update(dict.fromkeys(topics, ""))
+
     # Repairs.
 
     def wanted(self, now: float) -> list[Repair]:
@@ -593,12 +630,15 @@ class Subscription(Readable):
         """
         if self._paused or self._ended:
             return []
-        if not self._owner.connected:
-            return self._sequences.due_repairs(now, unlimited=True)
-        for _, run in groupby(self._sequences.expire(now), _sequence_key):
-            self._deliver(list(run))
-        self._loss_log.schedule(self._owner.clock)
-        return self._sequences.due_repairs(now)
+        if connected := self._owner.connected:
+            for _, run in groupby(self._sequences.expire(now), _sequence_key):
+                self._deliver(list(run))
+            self._loss_log.schedule(self._owner.clock)
+        repairs = self._sequences.due_repairs(now, unlimited=not connected)
+        if self.order is None:
+            return repairs
+        self._receive_runs(self.order.take_overdue(connected=connected), now)
+        return [part for repair in repairs for part in self.order.without_held(repair)]
 
     def postpone(self, topic: str, publisher: str, epoch: str, seq: int, due: float) -> None:
         """Delay the request for a missing large event until ``due``, because its chunks are still arriving."""

@@ -11,15 +11,26 @@ import marshal
 from collections import deque
 from collections.abc import Iterator, Sequence
 from itertools import chain, islice
+from typing import Any
 
 from broker.events import Event
 
-__all__ = ["Interleaved", "UnreadQueue", "estimate_size"]
+__all__ = ["Interleaved", "UnreadQueue", "copy_events", "copy_value", "estimate_size"]
 
 
 def estimate_size(event: Event) -> int:
     """Estimate the size of an event as JSON, in bytes, for when its size on the wire is not available."""
     return len(marshal.dumps(tuple(event)))  # orjson does not write every depth that it reads
+
+
+def copy_events(events: Sequence[Event]) -> list[Event]:
+    """Return deep copies of events, so that changes made by one subscription's reader are not seen by another."""
+    return [Event(*fields) for fields in copy_value([tuple(event) for event in events])]
+
+
+def copy_value(value: Any) -> Any:
+    """Deep-copy a decoded JSON value, which may be nested too deeply for orjson or `copy.deepcopy`."""
+    return marshal.loads(marshal.dumps(value))
 
 
 class Interleaved(list[Event]):

@@ -1,0 +1,164 @@
+"""A subscription with ``since="last"`` gets several publishers' events in the hub's order, and so ends on the last
+value. tests/sim/test_last_values.py checks the same under random faults."""
+
+import asyncio
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from unittest.mock import patch
+
+import pytest
+
+from broker import Spoke
+from tests.rig import FAST, TIMEOUT, a_hub, cut, details, spokes, take, until
+from tests.spoke.gossip.rig import Reader, swarms_of
+from tests.spoke.handlers.rig import started
+
+TOPIC = "config"
+
+
+@asynccontextmanager
+async def fleet(mode, **config):
+    """Yield a hub, a device with its reader, and a function with which two workers publish versions in turns.
+
+    ``mode`` is "stream", "gossip" (publishers are members) or "hub" (the hub feeds the swarm, as with ``auto``).
+    """
+    topics = {"carrier": "auto" if mode == "hub" else mode}
+    async with a_hub(topics=topics, **config) as hub, AsyncExitStack() as stack:
+        device, other, *workers = await stack.enter_async_context(spokes(hub.ticket, "device", "other", "w0", "w1"))
+
+        async def publish(*versions, padding=0):
+            for version in versions:
+                await workers[version % 2].publish(TOPIC, [version, "x" * padding], confirm=True)
+
+        await publish(0, 1)
+        await stack.enter_async_context(other.subscribe(TOPIC))
+        reader = Reader(await stack.enter_async_context(device.subscribe(TOPIC, since="last")))
+        stack.callback(reader.task.cancel)
+        await until(lambda: reader.details)
+        state = hub.router.topics.by_name[TOPIC]
+        if mode == "hub":
+            stack.enter_context(patch("broker.protocol.gossip.mode.RETURN_DELAY", 3_600))
+            hub.router.swarms.open(state)
+        if mode != "stream":
+            await until(lambda: len(state.gossip_subscribers) == 2)
+        if mode == "gossip":
+            await until(lambda: all(swarms_of(worker).is_open(TOPIC) for worker in workers))
+        yield hub, device, reader, publish
+
+
+@contextmanager
+def missing_gossip(spoke):
+    """Discard the events and heads that reach a spoke by gossip. Yield the list of the discarded batches."""
+    swarms = swarms_of(spoke)
+    with patch.object(swarms, "accept_batch") as accept, patch.object(swarms, "headed"):
+        yield accept.call_args_list
+
+
+async def versions(reader, count):
+    await until(lambda: len(reader.details) >= count)
+    assert (await reader.events.settle(TIMEOUT)).startswith(("complete", "repaired"))
+    return [version for version, _ in reader.details]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("padding", [0, 100_000])
+async def test_an_event_that_the_hub_gossips_waits_for_another_publishers_lost_one(padding):
+    async with fleet("hub") as (_, device, reader, publish):
+        with missing_gossip(device) as missed:
+            await publish(2, padding=padding)
+            await until(lambda: missed)
+        await publish(3, padding=padding)
+        assert await versions(reader, 3) == [1, 2, 3]
+
+
+@pytest.mark.slow
+async def test_gossip_that_arrives_in_reverse_is_put_in_order_without_the_hub_and_without_marks():
+    async with fleet("hub") as (hub, device, reader, publish), device.subscribe(TOPIC) as plain:
+        await plain.settle(TIMEOUT)
+        with missing_gossip(device) as missed:
+            await publish(2, 3, 4, 5)
+            await until(lambda: len(missed) == 4)
+        with patch.object(hub.router.topics.lagging, "try_send", return_value=False):
+            for batch in reversed(missed):
+                swarms_of(device).accept_batch(*batch.args)
+            await until(lambda: plain.queued == 4)
+            reader.events.wake()
+            await until(lambda: len(reader.details) == 5)
+        assert await versions(reader, 5) == [1, 2, 3, 4, 5]
+        assert not any("follows" in event.meta for event in await take(plain, 4))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", ["gossip", "hub"])
+@pytest.mark.parametrize("end", ["next event", "from the store", "return", "demotion", "reconnect", "subscribe"])
+async def test_a_member_that_has_missed_events_catches_up_in_the_hubs_order(mode, end, tmp_path):
+    async with fleet(mode, data=tmp_path) as (hub, device, reader, publish):
+        membership, ring = hub.router.swarms.by_topic[TOPIC].membership, hub.router.topics.by_name[TOPIC].ring
+        (peer,) = hub.router.sessions.by_node[device.node_id]
+        with missing_gossip(device) as missed:
+            await publish(3, 4, 5, 6)
+            await until(lambda: len(missed) >= 4)
+            now = asyncio.get_running_loop().time()
+            if end == "from the store":
+                ring.leave_to_store(ring.stored)
+            elif end == "return":
+                membership.on_absent(peer, now)
+                membership.on_back(peer, now)
+            elif end == "demotion":
+                membership.demote(peer, now, slow=False)
+                membership.apply(now)
+            elif end == "reconnect":
+                cut(hub, "device")
+            elif end == "subscribe":
+                async with device.subscribe(TOPIC, since="last") as other:
+                    assert details(await take(other, 1)) == [[6, ""]]
+        await publish(7)
+        assert await versions(reader, 6) == [1, 3, 4, 5, 6, 7]
+
+
+@pytest.mark.slow
+async def test_one_publishers_lost_event_is_repaired_alone():
+    async with fleet("hub") as (hub, device, reader, publish):
+        with missing_gossip(device) as missed:
+            await publish(3)
+            await until(lambda: missed)
+        counters = hub.router.topics.by_name[TOPIC].counters
+        before = counters.repaired
+        await publish(5, 7, 9)
+        await until(lambda: len(reader.details) == 5)
+        assert counters.repaired - before == 1
+
+
+async def test_a_stream_keeps_the_order_across_a_reconnect():
+    async with fleet("stream") as (hub, _, reader, publish):
+        cut(hub, "device")
+        await publish(3, 4, 5)
+        assert await versions(reader, 4) == [1, 3, 4, 5]
+
+
+async def test_every_handler_without_a_group_starts_with_the_last_value():
+    apps, seen = [Spoke(options=FAST) for _ in range(2)], [[], []]
+    for app, own in zip(apps, seen, strict=True):
+        app.on(TOPIC, since="last")(lambda event, own=own: own.append(event.detail))
+    async with a_hub() as hub, spokes(hub.ticket, "operator") as [operator]:
+        for version in (0, 1):
+            await operator.publish(TOPIC, version, confirm=True)
+        async with started(hub, apps[0]), started(hub, apps[1]):
+            await operator.publish(TOPIC, 2)
+            await until(lambda: seen == [[1, 2], [1, 2]])
+    with pytest.raises(ValueError, match="other than 'last'"):
+        apps[0].on(TOPIC, since="start")
+
+
+@pytest.mark.parametrize("carrier", ["auto", "log"])
+async def test_a_value_is_cleared_before_the_clearing_event_is_committed(carrier, tmp_path):
+    async with a_hub(data=tmp_path) as hub, spokes(hub.ticket, "s") as [spoke]:
+        await spoke.publish(TOPIC, "old", confirm=True)
+        topics = hub.router.topics
+        async with AsyncExitStack() as stack:
+            with patch.object(topics.store, "schedule_commit"):
+                await spoke.publish(TOPIC, "cleared", ttl=0)
+                await until(lambda: topics.by_name[TOPIC].ring.next_index == 2)
+                events = await stack.enter_async_context(spoke.subscribe(TOPIC, since="last", carrier=carrier))
+                await until(lambda: len(topics.subscriptions) or len(topics.log_subscriptions))
+            await spoke.publish(TOPIC, "new", confirm=True)
+            assert (details(await take(events, 1)), await events.settle(TIMEOUT)) == (["new"], "complete")
