@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from broker import Hub, HubConfig, Spoke, connect, keys, run
+from broker import Event, Hub, HubConfig, Spoke, connect, keys, run
 from broker.errors import AccessDenied
 
 KIOSK = {"subscribe": ["fleet.config"], "publish": ["sales.{name}"], "offer": ["kiosk.*"]}
@@ -21,8 +21,8 @@ def kiosk(name: str, key_file: Path) -> Spoke:
     is_configured = asyncio.Event()
 
     @app.on("fleet.config", since="last")
-    async def configure(latest: dict[str, int]) -> None:
-        config.update(latest)
+    async def configure(event: Event) -> None:
+        config.update(event.detail)
         is_configured.set()
 
     @app.operation("kiosk.status")
