@@ -60,8 +60,9 @@ async def main(folder: Path) -> None:
         print("missing:", *(one.name for one in receipts.missing))
 
         spare = kiosk("lima", folder / "disk-3.key")
-        await admin.call("hub.assign", {"name": "lima", "node_id": spare.node_id})
-        await boot(spare)
+        async with spare.running(invite["ticket"]):  # the hub refuses it, and logs its NodeId
+            await admin.call("hub.assign", {"name": "lima", "node_id": spare.node_id})
+        await boot(kiosk("lima", folder / "disk-3.key"))
         print(await admin.call("kiosk.status", to="lima"))
 
 
