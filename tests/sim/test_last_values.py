@@ -7,7 +7,7 @@ from tests.sim.scenario import WITH_LAST_VALUES
 
 pytestmark = pytest.mark.slow
 
-SEEDS = (3, 5, 8, 25, 29, 31, 36, 43, 55, 74)
+SEEDS = (3, 5, 8, 25, 29, 31, 36, 43, 55, 74, 262)
 """Runs with overflowing queues, pauses, second subscriptions, congested replies and overwritten rings."""
 
 

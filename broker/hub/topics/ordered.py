@@ -33,6 +33,11 @@ def reply_before_replay(lagging: LaggingSubscribers, peer: int, starts: Mapping[
             lagging.count_lost(state, peer, lost)
             reply += (lost_frame(state.topic, *span) for span in lost)
     lagging.send_in_order(peer, reply)
+    for state, start in starts.items():
+        ring = state.ring
+        is_overwritten = not ring.durable and (start.after or 0) < ring.first_index
+        if start.since is None and len(ring) and (is_overwritten or not start.push):
+            ask_to_replay(lagging, state, peer)  # its watermark would leave gaps to repairs, which keep no order
 
 
 def repair_in_order(lagging: LaggingSubscribers, state: TopicState, peer: int, gap: Repair) -> bool:

@@ -8,7 +8,7 @@ from unittest.mock import patch
 import pytest
 
 from broker import Spoke
-from tests.rig import FAST, TIMEOUT, a_hub, cut, details, spokes, take, until
+from tests.rig import FAST, TIMEOUT, a_hub, cut, details, not_reading, spokes, take, until
 from tests.spoke.gossip.rig import Reader, swarms_of
 from tests.spoke.handlers.rig import started
 
@@ -133,6 +133,21 @@ async def test_a_stream_keeps_the_order_across_a_reconnect():
         cut(hub, "device")
         await publish(3, 4, 5)
         assert await versions(reader, 4) == [1, 3, 4, 5]
+
+
+async def test_an_outage_longer_than_the_ring_ends_on_the_last_value():
+    async with (
+        a_hub(topics={"ring_events": 16}) as hub,
+        spokes(hub.ticket, "device", "w0", "w1") as [device, *workers],
+        device.subscribe(TOPIC, since="last", policy="drop_oldest") as events,
+    ):
+        await events.settle(TIMEOUT)
+        with not_reading(device):
+            cut(hub, "device")
+            for version in range(21):
+                await workers[version == 20].publish(TOPIC, version, confirm=True)
+        assert details(await take(events, 16)) == list(range(5, 21))
+        assert await events.settle(TIMEOUT) == "lost([1, 5])"
 
 
 async def test_every_handler_without_a_group_starts_with_the_last_value():
