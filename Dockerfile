@@ -15,9 +15,9 @@ RUN apt-get update -qq \
 # as that part has the same content.
 FROM toolchain AS sources
 COPY . /src
-# A prebuilt wheel in dist/ saves minutes, but must be newer than the sources. Without one, the crate is compiled.
+# A wheel for this processor in dist/ saves minutes, but must be newer than the sources. Otherwise the crate is compiled.
 RUN cd /src && mkdir -p /inputs/crate /inputs/package \
-    && if wheel=$(ls -t dist/*.whl 2>/dev/null | head -n 1) && [ -n "$wheel" ]; then \
+    && if wheel=$(ls -t dist/*_"$(uname -m)".whl 2>/dev/null | head -n 1) && [ -n "$wheel" ]; then \
         newer=$(find broker gossip_ext pyproject.toml -type f -newer "$wheel" | head -n 1); \
         if [ -n "$newer" ]; then echo "$newer is newer than $wheel: rebuild the wheel or remove it" >&2; exit 1; fi; \
         python3 -m pip install --quiet --no-deps --no-index --no-compile --target /inputs/package "$wheel" \

@@ -172,6 +172,11 @@ wasm:  ## Build iroh for web pages into build/wasm (docs/browser-iroh.md; minute
 test-wasm: setup system-packages wasm  ## Run the browser tests of that build, which is too slow for CI
 	$(PYTEST) -m wasm tests/browser $(ARGS)
 
+.PHONY: test-arm
+test-arm: setup  ## Install and run the ARM wheel of make wheels under qemu-user, which is too slow for CI
+	$(MAKE) system-packages SYSTEM_PACKAGES="mmdebstrap qemu-user"
+	.venv/bin/python -m tests.install.arm
+
 .PHONY: prepare
 prepare: setup base-images more-tools  ## Build and install all that the tests need (faster with -j2)
 
@@ -268,7 +273,7 @@ docs: setup $(DOCS_STAMP)  ## Build the documentation site: build/site/index.htm
 	.venv/bin/python -m sphinx --quiet --fail-on-warning --conf-dir docs . build/site
 
 .PHONY: wheels
-wheels: $(WHEELS_STAMP)  ## Build and check an sdist and a manylinux wheel in dist/ (REPOSITORY=https://...)
+wheels: $(WHEELS_STAMP)  ## Build and check an sdist, and wheels for this machine and for 64-bit ARM, in dist/ (REPOSITORY=https://...)
 	MAKEFLAGS= .venv/bin/python -m scripts.wheels --repository '$(REPOSITORY)' $(ARGS)
 
 .PHONY: pictures

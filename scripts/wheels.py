@@ -1,5 +1,7 @@
-"""``make wheels`` builds an sdist and a manylinux wheel for PyPI. It checks, installs and runs them, then copies them
-to dist/.
+"""``make wheels`` builds an sdist and manylinux wheels for PyPI, checks them and copies them to dist/.
+
+The wheel for this machine is also installed and run. The one for 64-bit ARM is cross-built with tools from conda-forge,
+and is left out if they cannot be installed.
 
 PyPI shows the README without the repository's files, so the packages get a README whose links point to this commit in
 the public repository. If no repository is known, such links become plain text and such images are removed.
@@ -9,6 +11,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import platform
 import re
 import shutil
 import subprocess
@@ -21,6 +24,11 @@ from urllib.parse import unquote
 
 ROOT = Path(__file__).resolve().parent.parent
 TOOLS = {**os.environ, "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
+
+ARM_TARGET = "aarch64-unknown-linux-gnu"
+ARM_PACKAGES = "rust=1.94", f"rust-std-{ARM_TARGET}=1.94", "gcc_impl_linux-aarch64=14", "sysroot_linux-aarch64=2.28"
+"""The cross-compilers. The sysroot's version is the oldest glibc that the wheel runs on."""
+ARM_HOME = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "iroh-broker/arm"
 
 ADDRESS = re.compile(r"(https://[\w.:-]+(?:/[\w.-]+?)+)(?:\.git)?/?")
 PUBLIC_REMOTE = re.compile(r"(?:\w+://)?(?:[^/]*@)?(git(?:hub|lab)\.com)(?::\d+(?=/.+/))?[:/](.+)")
@@ -83,8 +91,8 @@ def description(markdown: str, repository: Repository | None) -> str:
     return LINK.sub(link, markdown)
 
 
-def run(*command: str | Path, cwd: Path) -> None:
-    if status := subprocess.run(command, cwd=cwd, env=TOOLS, check=False).returncode:
+def run(*command: str | Path, cwd: Path, env: dict[str, str] = TOOLS) -> None:
+    if status := subprocess.run(command, cwd=cwd, env=env, check=False).returncode:
         sys.exit(f"{' '.join(map(str, command))} failed with exit status {status}")
 
 
@@ -111,21 +119,77 @@ def source(folder: Path, repository: Repository | None) -> Path:
     return tree
 
 
-def build(out: Path, repository: Repository | None, profile: str) -> None:
+def install_arm_tools() -> str | None:
+    """Install the cross-compilers unless they are there already. Return the reason if that is not possible."""
+    if (sys.platform, platform.machine()) != ("linux", "x86_64"):
+        return "it is cross-built only on x86-64 Linux"
+    stamp, wanted = ARM_HOME / "tools/installed", " ".join(ARM_PACKAGES)
+    if stamp.exists() and stamp.read_text() == wanted:
+        return None
+    if shutil.which("micromamba") is None:
+        return "its compilers come from conda-forge; put micromamba on PATH (no root is needed)"
+    print(f"Installing {wanted} into {stamp.parent}", flush=True)
+    create = ["micromamba", "create", "--quiet", "--yes", "--override-channels", "--channel", "conda-forge"]
+    if subprocess.run([*create, "--prefix", stamp.parent, *ARM_PACKAGES], check=False).returncode:
+        return "micromamba could not install its compilers from conda-forge; see the error above"
+    for specs in stamp.parent.glob("lib/gcc/aarch64-*/*/specs"):
+        specs.unlink()  # it only adds an RPATH, with which the wheel would load libraries from this directory's path
+    stamp.write_text(wanted)
+    return None
+
+
+def arm_environment() -> dict[str, str]:
+    """Return the variables with which maturin builds for ARM."""
+    return TOOLS | {
+        "PATH": f"{ARM_HOME / 'tools/bin'}{os.pathsep}{TOOLS['PATH']}",
+        "CARGO_BUILD_TARGET": ARM_TARGET,
+        # The Makefile reads pyo3's configuration from the usual directory, and must not find the one for ARM there.
+        "CARGO_TARGET_DIR": str(ARM_HOME / "target"),
+        "CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER": "aarch64-conda-linux-gnu-gcc",
+        "CC_aarch64_unknown_linux_gnu": "aarch64-conda-linux-gnu-gcc",
+        "AR_aarch64_unknown_linux_gnu": "aarch64-conda-linux-gnu-ar",
+    }
+
+
+def build_wheel(tree: Path, built: Path, profile: str, env: dict[str, str]) -> Path:
+    """Build a wheel from ``tree`` into the new directory ``built``, and check it."""
+    checks = "--compatibility=pypi", "--auditwheel=check"
+    run("maturin", "build", "--profile", profile, *checks, "--out", built, cwd=tree, env=env)
+    [wheel] = built.glob("*.whl")
+    run("twine", "check", "--strict", wheel, cwd=built)
+    run("auditwheel", "show", wheel, cwd=built)
+    return wheel
+
+
+def run_demo(wheel: Path, folder: Path) -> None:
+    venv = folder / "venv"
+    run(sys.executable, "-m", "venv", "--without-pip", venv, cwd=folder)
+    run(sys.executable, "-m", "pip", "--python", venv, "install", "--quiet", "--no-compile", wheel, cwd=folder)
+    run(venv / "bin/broker", "demo", "--spokes", "1", "--seconds", "1", cwd=folder)
+
+
+def build(out: Path, repository: Repository | None, profile: str, only: str | None) -> None:
+    """Build the packages. Each is copied as soon as it is checked, so a failed cross-build leaves the others."""
+    out.mkdir(parents=True, exist_ok=True)
     with TemporaryDirectory() as name:
         folder = Path(name)
-        tree, built, venv = source(folder, repository), folder / "built", folder / "venv"
-        run("maturin", "sdist", "--out", built, cwd=tree)
-        checks = "--compatibility=pypi", "--auditwheel=check"
-        run("maturin", "build", "--profile", profile, *checks, "--out", built, cwd=tree)
-        [wheel] = built.glob("*.whl")
-        run("twine", "check", "--strict", *built.iterdir(), cwd=folder)
-        run("auditwheel", "show", wheel, cwd=folder)
-        run(sys.executable, "-m", "venv", "--without-pip", venv, cwd=folder)
-        run(sys.executable, "-m", "pip", "--python", venv, "install", "--quiet", "--no-compile", wheel, cwd=folder)
-        run(venv / "bin/broker", "demo", "--spokes", "1", "--seconds", "1", cwd=folder)
-        shutil.copytree(built, out, dirs_exist_ok=True)
-        print(*(out / path.name for path in sorted(built.iterdir())), sep="\n")
+        tree, copied, obstacle = source(folder, repository), [], None
+        if only != "arm":
+            wheel = build_wheel(tree, folder / "native", profile, TOOLS)
+            run_demo(wheel, folder)
+            run("maturin", "sdist", "--out", folder / "sdist", cwd=tree)
+            [sdist] = (folder / "sdist").iterdir()
+            run("twine", "check", "--strict", sdist, cwd=folder)
+            copied += [shutil.copy(sdist, out), shutil.copy(wheel, out)]
+        if only == "arm" or (only is None and platform.machine() != "aarch64"):
+            obstacle = install_arm_tools()
+            if obstacle is None:
+                copied.append(shutil.copy(build_wheel(tree, folder / "arm", profile, arm_environment()), out))
+    print(*copied, sep="\n")
+    if obstacle is not None:
+        print(f"The wheel for 64-bit ARM was left out: {obstacle}.", file=sys.stderr)
+    if not copied:
+        sys.exit(1)
 
 
 def main() -> None:
@@ -133,9 +197,11 @@ def main() -> None:
     parser.add_argument("--repository", default="", help="public URL of the repository; default: the remote origin")
     parser.add_argument("--out", type=Path, default=ROOT / "dist")
     parser.add_argument("--profile", default="release", help="cargo's profile; publish only the default, release")
+    parser.add_argument("--only", choices=("native", "arm"), help="build only this wheel; native includes the sdist")
     args = parser.parse_args()
     address = address_of(args.repository, git("remote", "get-url", "origin"))
-    build(args.out, Repository(address, git("rev-parse", "HEAD") or "HEAD") if address else None, args.profile)
+    repository = Repository(address, git("rev-parse", "HEAD") or "HEAD") if address else None
+    build(args.out, repository, args.profile, args.only)
     if address is None:
         print("Built without project URLs, file links and images. Set REPOSITORY=https://HOST/OWNER/NAME to add them.")
     elif not git("branch", "--remotes", "--contains", "HEAD"):

@@ -49,19 +49,37 @@ def test_sdist_holds_what_a_build_needs_and_no_more(sdist: Path) -> None:
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The script builds from the sdist, checks with twine and auditwheel, and runs the demo in a new environment.
 
-    With the development profile, it reuses the compiled dependencies.
+    With the development profile, it reuses the compiled dependencies. It must succeed without the wheel for ARM.
     """
     out = tmp_path_factory.mktemp("dist")
     command = [sys.executable, "-m", "scripts.wheels", "--repository", REPOSITORY_URL, "--profile=quick", "--out", out]
-    subprocess.run(command, cwd=ROOT, check=True)
+    subprocess.run(command, cwd=ROOT, env=without_arm_tools(tmp_path_factory.mktemp("cache")), check=True)
     [built] = out.glob("*.whl")
     return built
+
+
+def without_arm_tools(folder: Path) -> dict[str, str]:
+    """Return an environment with an empty cache and a micromamba that fails, so that nothing is cross-built."""
+    (folder / "micromamba").write_text("#!/bin/sh\nexit 1\n")
+    (folder / "micromamba").chmod(0o755)
+    return os.environ | {"PATH": f"{folder}{os.pathsep}{os.environ['PATH']}", "XDG_CACHE_HOME": str(folder)}
+
+
+@pytest.mark.slow
+def test_asking_for_only_the_arm_wheel_fails_without_its_compilers(tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "scripts.wheels", "--only=arm", "--out", tmp_path]
+    done = subprocess.run(command, cwd=ROOT, env=without_arm_tools(tmp_path), capture_output=True, text=True)
+    assert done.returncode == 1
+    assert "The wheel for 64-bit ARM was left out: " in done.stderr
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
-    [("-m", "scripts.wheels", "--out"), ("-c", "import maturin, sys; maturin.build_wheel(sys.argv[1])")],
+    [
+        ("-m", "scripts.wheels", "--only=native", "--out"),
+        ("-c", "import maturin, sys; maturin.build_wheel(sys.argv[1])"),
+    ],
     ids=["make wheels", "pip install"],
 )
 def test_packages_are_compiled_with_link_time_optimisation(command: tuple[str, ...], tmp_path: Path) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import platform
 import re
 import shutil
 import socket
@@ -53,12 +54,13 @@ def test_a_port_that_is_taken_is_named(tmp_path: Path) -> None:
 @pytest.mark.timeout(BUILD_TIMEOUT)
 def test_a_wheel_of_older_sources_is_refused(tmp_path: Path) -> None:
     shutil.copy(ROOT / "Dockerfile", tmp_path)
-    for name in ("broker/new.py", "gossip_ext/old.rs", "pyproject.toml", "dist/one.whl"):
+    wheel = f"dist/one_{platform.machine()}.whl"
+    for name in ("broker/new.py", "gossip_ext/old.rs", "pyproject.toml", wheel):
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).touch()
     os.utime(tmp_path / "gossip_ext/old.rs", (1e9, 1e9))
     os.utime(tmp_path / "pyproject.toml", (1e9, 1e9))
-    os.utime(tmp_path / "dist/one.whl", (1.1e9, 1.1e9))
+    os.utime(tmp_path / wheel, (1.1e9, 1.1e9))
     images = Testbed("nothing").env
     build = [
         "docker",
@@ -72,7 +74,7 @@ def test_a_wheel_of_older_sources_is_refused(tmp_path: Path) -> None:
     ]
     done = subprocess.run(build, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert done.returncode != 0
-    assert "broker/new.py is newer than dist/one.whl: rebuild the wheel or remove it" in done.stdout + done.stderr
+    assert f"broker/new.py is newer than {wheel}: rebuild the wheel or remove it" in done.stdout + done.stderr
 
 
 @pytest.fixture
@@ -131,10 +133,12 @@ def test_only_a_rust_edit_compiles_rust_again(checkout: Path, build) -> None:
 
 
 @pytest.mark.timeout(BUILD_TIMEOUT)
-def test_the_newest_wheel_is_installed(checkout: Path, build) -> None:
+def test_the_newest_wheel_for_this_processor_is_installed(checkout: Path, build) -> None:
     (checkout / "dist").mkdir()
-    for version, time in (("1", 4e9), ("2", 4.1e9), ("3", 1e9)):
-        path, info = checkout / f"dist/iroh_broker-{version}-py3-none-any.whl", f"iroh_broker-{version}.dist-info"
+    here = platform.machine()
+    for version, machine, time in (("1", here, 4e9), ("2", here, 4.1e9), ("3", here, 1e9), ("4", "s390x", 4.2e9)):
+        path = checkout / f"dist/iroh_broker-{version}-py3-none-linux_{machine}.whl"
+        info = f"iroh_broker-{version}.dist-info"
         with zipfile.ZipFile(path, "w") as wheel:
             wheel.writestr(f"{info}/METADATA", f"Metadata-Version: 2.1\nName: iroh-broker\nVersion: {version}\n")
             wheel.writestr(f"{info}/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\n")
