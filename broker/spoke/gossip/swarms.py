@@ -529,7 +529,7 @@ class SpokeSwarms(Component):
                     self._subscriptions.switch_to_stream(entry.name)
         if entry.membership.joined and not (entry.membership.neighbours or self._link.up):
             for subscription in self._subscriptions.matching(entry.name):  # the hub should be first to end its outage
-                subscription.expect_replay([entry.name])
+                subscription._expect_replay([entry.name])
         if not entry.swarms:
             self._subscriptions.repair_delays.pop(entry.name, None)
         if entry.membership.idle and not entry.waiters:

@@ -243,12 +243,12 @@ class SubscriptionManager(Component):
     def _replay_for_order(self, subscription: Subscription) -> None:
         """Before the hub streams gossiped topics for one subscription, let those that need its order catch up."""
         for topic in self._gossiped(subscription):
-            if any(one.order and one.handshake.has_start for one in self._route(topic)):
+            if any(one._order and one.handshake.has_start for one in self._route(topic)):
                 self._replay(topic)
 
     def _replay(self, topic: str) -> None:
         """Have the hub replay a topic, unless the subscriptions that need its order have just asked for that."""
-        orders = [one.order for one in self._route(topic) if one.order]
+        orders = [one._order for one in self._route(topic) if one._order]
         if not (orders and all(order.awaited.get(topic) for order in orders)):
             self.switch_to_stream(topic)
 
@@ -337,7 +337,7 @@ class SubscriptionManager(Component):
             subscription.handshake.on_connected()
             if subscription.handshake.has_start:
                 subscription.resumed(now, anew=True)
-                subscription.expect_replay(self._gossiped(subscription))
+                subscription._expect_replay(self._gossiped(subscription))
             self._subscribe_from_position(subscription)
         self._update_pauses([pattern for one in self._all if one.paused for pattern in one.patterns])
         self._with_gaps.update(self._all)
@@ -459,10 +459,10 @@ class SubscriptionManager(Component):
         for subscription in (route := self._route(topic)):
             if subscription.handshake.phase is CONFIRMED or subscription.handshake.accepts(topic):
                 own = events if subscription is route[0] else copy_events(events)
-                if subscription.order is None:
+                if subscription._order is None:
                     subscription.receive(topic, publisher, epoch, seq, own, now, size)
                 else:
-                    subscription.receive_gossip(GossipRun((topic, publisher, epoch), seq, own, size, previous), now)
+                    subscription._receive_gossip(GossipRun((topic, publisher, epoch), seq, own, size, previous), now)
             else:
                 subscription.announced(topic, publisher, epoch, seq + len(events) - 1, now=now)
             self._to_wake[subscription] = None
@@ -488,7 +488,7 @@ class SubscriptionManager(Component):
             patterns = [pattern for pattern in subscription.patterns if matches(pattern, topic)]
             if subscription.handshake.has_start:
                 subscription.resumed(now, anew=False)
-                subscription.expect_replay([topic])
+                subscription._expect_replay([topic])
             self._subscribe_from_position(subscription, patterns, exact=True)
             self._with_gaps[subscription] = None
             if subscription.paused:
@@ -555,8 +555,8 @@ class SubscriptionManager(Component):
             raise FrameError("topic.begin: a reply must have a mark", close_code=CloseCode.BAD_MESSAGE)
         del self._requests[tag]
         requester.handshake.close_request(tag)
-        if requester.order is not None:
-            requester.order.on_reply(tag)
+        if requester._order is not None:
+            requester._order.on_reply(tag)
         requester.answered(watermark, self._listed_so_far.pop(tag), now, gap=gap)
         self._to_wake[requester] = None
 
@@ -656,8 +656,8 @@ class SubscriptionManager(Component):
             tag = f"{tag}:{self._request_count}"
             self._requests[tag] = subscription
             subscription.handshake.open_request(tag, detail["topics"])
-            if subscription.order is not None and "since" in detail and "settle" not in detail:
-                subscription.order.on_request(tag, detail["topics"])
+            if subscription._order is not None and "since" in detail and "settle" not in detail:
+                subscription._order.on_request(tag, detail["topics"])
         self._send(type, {**detail, "tag": tag})
 
     def _subscribe(self, subscription: Subscription, fields: dict[str, Any], subset: Iterable[str] | None) -> None:
@@ -666,7 +666,7 @@ class SubscriptionManager(Component):
         groups: dict[tuple[Policy, float | None], list[str]] = {}
         for pattern in wanted:
             groups.setdefault(self._options(pattern), []).append(pattern)
-        if subscription.order is not None:
+        if subscription._order is not None:
             fields = {**fields, "ordered": True}
         for (policy, max_block), patterns in groups.items():
             options = {"policy": policy} if max_block is None else {"policy": policy, "patience": max_block}
@@ -763,7 +763,7 @@ class SubscriptionManager(Component):
                 self.repairs += self.ask_members(repair)
             else:
                 self.repairs += 1
-                ordered = any(one.order and one.order.wants_replay(repair) for one in self._route(repair.topic))
+                ordered = any(one._order and one._order.wants_replay(repair) for one in self._route(repair.topic))
                 self._send("topic.repair", repair.to_json() | ({"ordered": True} if ordered else {}))
 
 

@@ -213,9 +213,9 @@ class Subscription(Readable):
         self.since = self.handshake.since
         if self.since == "start":
             self._sequences.optional_to = self.handshake.replayed_up_to
-        self.order = GossipOrder(self._sequences, spare_bytes) if self.since == "last" else None
-        """What keeps a subscription that starts at the last values in the hub's order. It is internal to the spoke."""
-        self._awaited = {} if self.order is None else self.order.awaited
+        self._order = GossipOrder(self._sequences, spare_bytes) if self.since == "last" else None
+        """What keeps a subscription that starts at the last values in the hub's order."""
+        self._awaited = {} if self._order is None else self._order.awaited
         self._loss_log = LossLog(self.patterns, self._sequences.summary, drops_by_choice=policy == "drop_oldest")
         self._unsequenced: dict[str, int] = {}
         """The last sequence number assigned locally in each topic whose events the hub does not number."""
@@ -349,7 +349,7 @@ class Subscription(Readable):
     def wake(self) -> None:
         """Wake the task that reads this subscription if there is something to read, and the callers of :meth:`settle`
         if no event is outstanding."""
-        while self.order is not None and (run := self.order.take_next()):
+        while self._order is not None and (run := self._order.take_next()):
             self._receive_runs([run], self._owner.clock.monotonic())
         self._wake_reader()
         if (registering := self._registering) is not None and (self._ended or self._is_registered()):
@@ -399,13 +399,13 @@ class Subscription(Readable):
         for seq, event in enumerate(events, first):
             self._receive_one(topic, publisher, epoch, seq, event, now, size // len(events))
 
-    def receive_gossip(self, run: GossipRun, now: float) -> None:
+    def _receive_gossip(self, run: GossipRun, now: float) -> None:
         """Do what :meth:`receive` does for gossiped events, once they are next in the hub's order."""
-        assert self.order is not None
-        if self.order.is_next(run):
+        assert self._order is not None
+        if self._order.is_next(run):
             self._receive_runs([run], now)
             return
-        self.order.hold(run)
+        self._order.hold(run)
         for seq in (run.first - 1, run.last):  # the first is where a sequence that may have been forgotten continues
             self.announced(*run.key, seq, now=now)
         if run.previous is not None:
@@ -448,7 +448,7 @@ class Subscription(Readable):
             return
         if topic in self._awaited or (self._paused and self._count_overflow()):
             # The event is known to exist now, so it is recorded as a gap until the hub sends it again.
-            if self.order is not None:
+            if self._order is not None:
                 self._awaited.setdefault(topic, "")
             self._sequences.on_overflow(topic, publisher, epoch, seq, now)
             return
@@ -561,8 +561,8 @@ class Subscription(Readable):
         """Record the sequence number at which the hub starts this subscription for one publisher and topic. Events that
         arrived before this was known are then queued for reading."""
         if (ready := self.handshake.on_start(topic, row, now, is_reply=answer, asked=asked)) is not None:
-            if answer and self.order is not None:
-                self.order.on_listed((topic, row.publisher, row.epoch), row.newest)
+            if answer and self._order is not None:
+                self._order.on_listed((topic, row.publisher, row.epoch), row.newest)
             self._deliver(ready)
             self.observer.on_change((topic, row.publisher, row.epoch))
 
@@ -603,7 +603,7 @@ class Subscription(Readable):
         """Record a publisher's events with sequence numbers ``first`` to ``last`` as lost, and deliver those that were
         held back behind them. ``why`` is the hub's reason code, if any."""
         if self.handshake.accepts(topic):
-            self._receive_runs(self.order.take_through((topic, author, epoch), last) if self.order else (), now)
+            self._receive_runs(self._order.take_through((topic, author, epoch), last) if self._order else (), now)
             self._loss_log.on_lost(why)
             self._deliver(self._sequences.on_lost(topic, author, epoch, first, last, now))
             self._loss_log.schedule(self._owner.clock)
@@ -615,9 +615,9 @@ class Subscription(Readable):
         self._overflowed = False
         self.handshake.on_resubscribe(now, reconnected=anew)
 
-    def expect_replay(self, topics: Iterable[str]) -> None:
+    def _expect_replay(self, topics: Iterable[str]) -> None:
         """Take no event of some topics until the hub replays them, if the subscription needs the hub's order."""
-        if self.order is not None:
+        if self._order is not None:
             self._awaited.update(dict.fromkeys(topics, ""))
 
     # Repairs.
@@ -635,10 +635,10 @@ class Subscription(Readable):
                 self._deliver(list(run))
             self._loss_log.schedule(self._owner.clock)
         repairs = self._sequences.due_repairs(now, unlimited=not connected)
-        if self.order is None:
+        if self._order is None:
             return repairs
-        self._receive_runs(self.order.take_overdue(connected=connected), now)
-        return [part for repair in repairs for part in self.order.without_held(repair)]
+        self._receive_runs(self._order.take_overdue(connected=connected), now)
+        return [part for repair in repairs for part in self._order.without_held(repair)]
 
     def postpone(self, topic: str, publisher: str, epoch: str, seq: int, due: float) -> None:
         """Delay the request for a missing large event until ``due``, because its chunks are still arriving."""
