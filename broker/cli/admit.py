@@ -1,4 +1,4 @@
-"""``broker invite``, ``withdraw``, ``assign``, ``ban``, ``unban`` and ``kick``: change whom a running hub admits.
+"""``broker invite``, ``withdraw``, ``assign``, ``ban``, ``unban``, ``kick`` and ``forget``: manage a hub's NodeIds.
 
 Each command calls an operation of the hub that only administrators may call, so it needs an administrator's ``--key``.
 """
@@ -29,7 +29,7 @@ from broker.protocol.text import format_count
 from broker.protocol.ticket import Ticket
 from broker.protocol.url import HubUrl
 
-__all__ = ["assign", "ban", "invite", "kick", "unban", "withdraw"]
+__all__ = ["assign", "ban", "forget", "invite", "kick", "unban", "withdraw"]
 
 NodeIdArgument = Annotated[
     str,
@@ -159,8 +159,7 @@ def assign(
 
 
 def _node_command(verb: str, text: str) -> Callable[..., int]:
-    """Build the command ``ban``, ``unban`` or ``kick``, which calls ``hub.<verb>`` for one NodeId. ``text`` is its
-    help."""
+    """Build a command that calls ``hub.<verb>`` for one NodeId. ``text`` is its help."""
 
     @client_command
     def command(
@@ -178,6 +177,7 @@ def _node_command(verb: str, text: str) -> Callable[..., int]:
 ban = _node_command("ban", "Close a NodeId's connections and refuse it from now on.")
 unban = _node_command("unban", "Lift a ban. The NodeId is admitted again if it was before, or if the hub is open.")
 kick = _node_command("kick", "Close a NodeId's connections. It may reconnect immediately.")
+forget = _node_command("forget", "Remove an offline subscriber from receipts, until it subscribes again.")
 
 
 def _parse_node_id(node_id: str) -> str:
@@ -192,7 +192,8 @@ async def _change(common: ClientOptions, ticket: str, verb: str, input: dict[str
     async with common.connect(ticket, f"broker {verb}") as spoke:
         answer = await spoke.call(f"hub.{verb}", input)
     until = " until it learns of the ban" if verb == "ban" else ""
-    warn_unanswered(answer.get("unanswered", ()), f"connections to it may stay open{until}")
+    effect = "it may still list this NodeId" if verb == "forget" else f"connections to it may stay open{until}"
+    warn_unanswered(answer.get("unanswered", ()), effect)
     if common.plain(writer):
         await writer.json({"event": verb, **answer})
     else:
@@ -209,6 +210,8 @@ def _describe(verb: str, answer: dict[str, Any]) -> str:
         case "assign":
             replaced = f"; it replaces {answer['replaced']}, which is banned" if answer["replaced"] else ""
             return f"this NodeId is {answer['name']}{duration}{replaced}"
+        case "forget":
+            return f"removed {format_count(answer['subscriptions'], 'ended subscription')} from the receipts"
         case "kick":
             return f"{ended}; it may reconnect"
         case "ban":

@@ -44,11 +44,11 @@ HELP = {"help_option_names": ["-h", "--help"]}
 PANELS = {
     **dict.fromkeys(("hub", "relay", "demo", "serve", "bridge"), "Run"),
     **dict.fromkeys(("call", "pub", "sub", "ls"), "Use"),
-    **dict.fromkeys(("group", "purge", "invite", "withdraw", "assign", "ban", "unban", "kick"), "Administer"),
+    **dict.fromkeys(("group", "purge", "invite", "withdraw", "assign", "ban", "unban", "kick", "forget"), "Administer"),
     **dict.fromkeys(("bench", "check", "doctor", "monitoring", "store", "key", "ticket", "lab"), "Tools"),
 }
 """The commands, each with its section of the help."""
-MODULES = dict.fromkeys(("invite", "withdraw", "assign", "ban", "unban", "kick"), "admit")
+MODULES = dict.fromkeys(("invite", "withdraw", "assign", "ban", "unban", "kick", "forget"), "admit")
 """The modules that do not have the name of their command."""
 
 
@@ -141,7 +141,8 @@ def _report_failure(error: BaseException, args: Sequence[str]) -> int:
             return _report_usage_error(error, args)
         case BrokerError():
             code = _remote_error_code(error)
-            advice = ADVICE.get(code or "", "")
+            is_own_input = code == "VALIDATION_ERROR" and args[0] in MODULES  # the user has not written that JSON
+            advice = "" if is_own_input else ADVICE.get(code or "", "")
             if code == "TIMEOUT" and args[0] in COMMANDS_WITH_TIMEOUT:
                 advice = f"--timeout S waits longer; {advice}"
             _print_error("\n".join(filter(None, [str(error), advice])), code)

@@ -1,8 +1,8 @@
 """The hub's administrative operations: invites, names, bans, kicks, outgoing connections to spokes, and purges.
 
 They are ordinary operations that only an administrator's NodeId may call: ``hub.invite``, ``hub.withdraw``,
-``hub.assign``, ``hub.ban``, ``hub.unban``, ``hub.kick``, ``hub.admissions``, ``hub.dial``, ``hub.undial``,
-``hub.dials`` and ``hub.purge``.
+``hub.assign``, ``hub.ban``, ``hub.unban``, ``hub.kick``, ``hub.forget``, ``hub.admissions``, ``hub.dial``,
+``hub.undial``, ``hub.dials`` and ``hub.purge``.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from typing import Any, Final
 import orjson
 
 from broker.config import relay_url
+from broker.discovery.relays import all_on_loopback
 from broker.errors import AccessDenied, TicketError, Unreachable, ValidationFailed
 from broker.hub.access.admission import DEFAULT_TTL, MAX_SCOPES, Admission
 from broker.hub.calls.listings import Listings, concatenate_rows, rows_from_dict
@@ -30,7 +31,7 @@ from broker.hub.store.stored_topic import StoredTopic
 from broker.hub.topics.topics import Topics
 from broker.protocol.access.admissions import ID_LENGTH, check_name
 from broker.protocol.access.invites import invite_hash
-from broker.protocol.access.policy import ADMIN, MAX_ENTRIES
+from broker.protocol.access.policy import ADMIN, MAX_ENTRIES, Policy
 from broker.protocol.registration import Kind
 from broker.protocol.ticket import Ticket
 from broker.protocol.wire import CLUSTER_SCOPE, DEVICE_NAMES
@@ -93,12 +94,14 @@ def add_admin_operations(
     read_progress: Callable[[Callable[[Progress], object]], None],
     *,
     disconnect: Callable[[str, str], int],
+    forget: Callable[[str], int],
     ticket: Callable[[str | None], Ticket],
 ) -> None:
     """Register the operations that only administrators may call (invite, ban, kick, dial and others) with the hub.
 
     Args:
         disconnect: Closes a NodeId's connections with the given reason, and returns their number.
+        forget: Removes a NodeId's ended subscriptions from the receipts, and returns their number.
         ticket: Returns the hub's ticket with the given invite secret in it.
     """
 
@@ -121,9 +124,9 @@ def add_admin_operations(
         elif not is_privileged and admission.rules.permissions(scopes).lacks_name:
             uses = 1
         secret, expires = admission.create_invite(scopes, wanted["ttl"], uses)
-        answer = {"ticket": ticket(secret).encode(), "expires": expires, "scopes": list(scopes)}
+        answer = {"ticket": (made := ticket(secret)).encode(), "expires": expires, "scopes": list(scopes)}
         answer |= {"id": invite_hash(secret)[:ID_LENGTH]} | ({"uses": uses} if uses else {})
-        if warning := admission.scope_warning(scopes):
+        if warning := admission.scope_warning(scopes) or (uses > 1 and _fleet_warning(made, scopes, admission.rules)):
             log.warning("%s", warning)
             answer["warning"] = warning
         return {**answer, "secret": secret, "durable": admission.durable}
@@ -134,8 +137,8 @@ def add_admin_operations(
     def assign(wanted: dict[str, Any], caller: str) -> Row:
         name, node_id = wanted["name"], wanted["node_id"]
         former = admission.holder_of(name)
-        if node_id in cluster.hubs or former == caller != node_id:
-            raise ValidationFailed("a hub cannot have a device's name, and you cannot replace and so ban yourself")
+        if node_id in cluster.hubs or node_id in admission.policy.admins or former == caller:
+            raise ValidationFailed("a hub or an administrator cannot get a device's name, nor can you replace yourself")
         admission.assign(name, node_id)
         return {**wanted, "replaced": None if former == node_id else former, "durable": admission.durable}
 
@@ -162,6 +165,7 @@ def add_admin_operations(
 
     queries.serve("connections", count_for_hub)
     queries.serve("kick", kick_for_hub)
+    queries.serve("forget", lambda input, _: ({"subscriptions": forget(_parse_node_id(input))}, ()))
 
     def ban(node_id: str, caller: str) -> Row | Future[Row]:
         if node_id in (caller, cluster.hub):
@@ -186,6 +190,15 @@ def add_admin_operations(
     def kick(node_id: str, _: str) -> Row | Future[Row]:
         everywhere = ask_others("kick", node_id)
         return _updated({"node_id": node_id, "connections": disconnect(node_id, KICKED)}, everywhere)
+
+    def forget_everywhere(node_id: str, _: str) -> Future[Row]:
+        own = forget(node_id)
+
+        def combine(answers: Answers) -> Row:
+            total = own + sum(one.info["subscriptions"] for one in answers.by_hub.values())
+            return {"node_id": node_id, "subscriptions": total, "unanswered": answers.unanswered}
+
+        return queries.ask("forget", {"node_id": node_id}, combine, always=True)
 
     def resolve_target(input: Any) -> Ticket:
         try:
@@ -258,11 +271,21 @@ def add_admin_operations(
     add("hub.ban", "Disconnect a NodeId and refuse it from now on", ban, _NODE_INPUT, _parse_node_id)
     add("hub.unban", "Lift the ban of a NodeId", unban, _NODE_INPUT, _parse_node_id)
     add("hub.kick", "Disconnect a NodeId, which may reconnect", kick, _NODE_INPUT, _parse_node_id)
+    add("hub.forget", "Remove an offline subscriber from receipts", forget_everywhere, _NODE_INPUT, _parse_node_id)
     add("hub.dial", "Connect to a listening spoke and stay connected", dial, _DIAL_INPUT, resolve_target)
     add("hub.undial", "Stop dialling a spoke and disconnect it", undial, _NODE_INPUT, _parse_node_id)
     add("hub.purge", "Delete the stored events of a topic or pattern", purge, PURGE_INPUT, PurgeRequest.read)
     add("hub.dials", "List the spokes that this hub dials", dials)
     add("hub.admissions", "List admitted NodeIds, banned NodeIds and unspent invites", admissions)
+
+
+def _fleet_warning(invite: Ticket, scopes: tuple[str, ...], rules: Policy) -> str | None:
+    """Return what is probably wrong with an invite for many devices, before it goes into their disk image."""
+    if rules.scopes and not (scopes or rules.default):
+        return "this invite has no scopes and access.default is empty, so its devices may do nothing; add --scopes"
+    if all_on_loopback((*invite.addrs, *invite.hosts), invite.relays):
+        return "this invite works only on the hub's machine; for other devices, give the hub --bind or a relay first"
+    return None
 
 
 def _updated(output: Row, fields: Future[Row] | None) -> Row | Future[Row]:

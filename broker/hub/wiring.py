@@ -312,7 +312,7 @@ class HubRouter(Router):
         )
         add_admin_operations(
             operations, listings, sessions, admission, dialling, cluster, queries, topics, groups.log.read_progress,
-            disconnect=self.kick, ticket=ticket,
+            disconnect=self.kick, forget=lambda node_id: receipts.forget(node_id), ticket=ticket,
         )  # fmt: skip
         self.introductions = Introductions(
             transport, sessions, calls, admission, operations, metrics, scheduler, clock, rng, sign

@@ -69,6 +69,23 @@ def test_commands_enrol_replace_and_withdraw(start: Start, tmp_path: Path) -> No
     assert "ordinary ticket" in cli("withdraw", hub.ticket, "--key", data / "admin.key").stderr
 
 
+def test_an_administrator_forgets_its_own_look_at_a_topic_also_across_a_restart(start: Start, tmp_path: Path) -> None:
+    hub, key = a_hub(start, tmp_path), tmp_path / "admin.key"
+
+    def missing() -> list[str]:
+        done = cli("pub", hub.ticket, "a", 1, "--receipts", 0.1, "--key", key)
+        return [one["node_id"] for one in rows(done.stdout)[-1]["missing"]]
+
+    assert missing() == []
+    assert cli("sub", hub.ticket, "a", "--since", "last", "--count", 1, "--key", key).returncode == 0
+    (own,) = missing()
+    assert admin(tmp_path, "forget", hub.ticket, own)["subscriptions"] == 1
+    assert missing() == []
+    assert hub.end(signal.SIGTERM) == 0
+    hub = a_hub(start, tmp_path)
+    assert missing() == []
+
+
 def test_a_ban_is_reported_and_persists_until_it_is_lifted(start: Start, tmp_path: Path) -> None:
     data, key = tmp_path / "data", tmp_path / "spoke.key"
     hub, id = a_hub(start, data, "--open"), node_id(key)

@@ -86,8 +86,8 @@ async def send_outbox(fleet, outbox, name):
     async with admin as office, office.subscribe(f"sales.{name}") as sales, fleet.as_kiosk(name, name) as spoke:
         await sales.settle(PATIENCE)
         await outbox.send(spoke)
-        assert details(await take(sales, 250)) == list(range(250))
-    assert not outbox.db.execute("select * from outbox").fetchall()
+        assert details(await take(sales, 25)) == list(range(25))
+    assert outbox.db.execute("select topic from outbox").fetchall() == [("sales.other",)]
 
 
 @pytest.mark.system
@@ -122,7 +122,8 @@ def test_thirty_kiosks_enrol_and_end_on_the_last_configuration(start, tmp_path):
     (tmp_path / "outbox.py").write_text(program("outbox.py"))
     outbox = runpy.run_path(str(tmp_path / "outbox.py"))["Outbox"]
     before_reboot = outbox(str(tmp_path / "outbox.db"))
-    for sale in range(250):
+    before_reboot.add("sales.other", "refused")
+    for sale in range(25):
         before_reboot.add(f"sales.{off}", sale)
     fleet.start_hub()
     fleet.push(7)

@@ -106,6 +106,27 @@ async def test_a_withdrawal_and_a_replacement_apply_at_every_hub(hubs):
     assert not await enrol(hub, invite, "k2")
 
 
+async def test_a_forgotten_subscriber_leaves_the_receipts_at_every_hub_and_for_good(hubs):
+    a, b = await hubs.cluster(2)
+
+    async def listed(hub):
+        async with device(hub, None, None, ADMIN) as admin:
+            event = await admin.publish("t", 1, confirm=True)
+            while True:  # until the hub has taken over the subscribers of those that have left
+                if not (receipts := await admin.receipts("t", event, timeout=0.1)).partial:
+                    return [one.name for one in receipts.subscribers]
+
+    for name in "kept", "forgotten":
+        async with device(b, None, name) as spoke, spoke.subscribe("t") as events:
+            await events.settle(TIMEOUT)
+            node_id = spoke.node_id
+    await until(lambda: node_id not in b.router.sessions.by_node)
+    assert (await ask(a, "hub.forget", {"node_id": node_id}))["subscriptions"] == 1
+    assert await listed(a) == ["kept"]
+    await hubs.stop(a, b)
+    assert await listed(await hubs.start()) == ["kept"]
+
+
 @pytest.mark.timeout(1800)  # the first use of a release compiles it
 async def test_a_hub_of_an_earlier_release_prevents_uses_and_damages_no_name(hubs, server, start, tmp_path):
     new, (key, _) = await hubs.start(**CONFIG), identity()

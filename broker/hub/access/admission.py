@@ -383,8 +383,11 @@ class Admission(Component):
         """Record a NodeId's name. If another has that name, this one is admitted in its place, and that one banned."""
         if node_id in self.policy.deny:
             raise ValidationFailed("this NodeId is banned or denied; lift that first")
+        former, own = self.holder_of(name), self._state.name_of(node_id)
         try:
-            if self.holder_of(name) is None and node_id not in self.policy.allow:
+            if former not in (None, node_id) and own is not None:
+                raise ValueError(f"this NodeId is the device {own!r}; a replacement for {name!r} needs a new key")
+            if former is None and node_id not in self.policy.allow:
                 raise ValueError(f"no device has the name {name!r}, and this NodeId is not admitted: invite it instead")
             self._check_room(node_id)
             check_node_ids([node_id])

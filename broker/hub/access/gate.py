@@ -189,7 +189,9 @@ class Gate(Component):
     def tick(self, now: float) -> None:
         for conn in [conn for conn, (_, until) in self.guests.items() if until <= now]:
             node_id, _ = self.guests.pop(conn)
-            self._refuse(conn, node_id, f"not admitted: no hub.register within {GUEST_TIMEOUT:g} s")
+            self._refuse(
+                conn, node_id, f"not admitted: no hub.register within {GUEST_TIMEOUT:g} s, so no invite was seen"
+            )
 
     def flush(self, now: float) -> float | None:
         return min((until for _, until in self.guests.values()), default=None)

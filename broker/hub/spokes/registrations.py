@@ -16,9 +16,11 @@ from broker.hub.access.admission import Admission
 from broker.hub.access.limits import NodeLimits
 from broker.hub.component import Component
 from broker.hub.gossip.swarms import SwarmManager
+from broker.hub.log_limit import LimitedLog
 from broker.hub.session import Session
 from broker.hub.sessions import MAX_ERROR_CHARS, Sessions
 from broker.hub.spokes.dialling import Dialler
+from broker.protocol.access.admissions import is_name
 from broker.protocol.calls.caller import CALL_TARGET
 from broker.protocol.calls.remote import CLUSTER_CALLS
 from broker.protocol.calls.table import HUB, CallTable
@@ -134,6 +136,7 @@ class Registrations(Component):
         self._addrs, self._hosts = addrs, tuple(dict.fromkeys(filter(is_host, config.advertise)))
         self._relays, self._clock, self._on_hub_registered = config.relays, clock, on_hub_registered
         self._max_block = min(config.topics.max_block, MAX_BLOCK_SECONDS)
+        self._other_names = LimitedLog("more than %d devices use another name; no more are logged for %d s")
         self.controls = {"hub.register": self.on_register, "hub.error": _on_peer_error, "hub.ping": self._on_ping}
 
     def _on_ping(self, session: Session, detail: Any) -> None:
@@ -163,6 +166,8 @@ class Registrations(Component):
             reason = "a joining hub needs an invite with the scope realm (`broker invite TICKET --scopes realm`)"
             self._sessions.close(session.peer, CloseCode.NOT_ADMITTED, reason)
             return
+        if not session.registered:
+            self._warn_of_other_name(session)
         session.registered = True
         if session.registration.capabilities:
             # Third-party spokes on PyPI's iroh announce no capabilities, and need small writes gathered.
@@ -172,6 +177,15 @@ class Registrations(Component):
         self.send_registration_once(session)
         self.update_operations(session)
         self._on_registered(session)
+
+    def _warn_of_other_name(self, session: Session) -> None:
+        claimed, recorded = session.registration.name, session.permissions.name
+        if recorded not in (None, claimed) and is_name(claimed):
+            text = (
+                "the device %s calls itself %s. If its key was copied to another device, delete the copy, because both "
+                "are one device to the hub; to rename it, use `broker assign` with %s"
+            )
+            self._other_names.warn(self._clock.monotonic(), claimed, text, recorded, claimed, session.node_id)
 
     def on_access_changed(self, sessions: Sequence[Session]) -> None:
         """Tell spokes that earlier refusals no longer count, and check their operations again."""

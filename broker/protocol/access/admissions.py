@@ -16,13 +16,13 @@ import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeGuard
 
 from broker.protocol.access import bans
 from broker.protocol.access.bans import Bans
 from broker.protocol.access.policy import ADMIN, MAX_ENTRIES, MAX_QUOTED_CHARACTERS
 
-__all__ = ["ID_LENGTH", "MAX_INVITES", "AdmissionState", "Invite", "InvitedNode", "check_name"]
+__all__ = ["ID_LENGTH", "MAX_INVITES", "AdmissionState", "Invite", "InvitedNode", "check_name", "is_name"]
 
 MAX_INVITES: Final = 1_000
 """Maximum number of unspent invites. The secret that a new peer presents is compared with each of them, which takes 0.2
@@ -233,9 +233,14 @@ class AdmissionState:
         )
 
 
+def is_name(name: object) -> TypeGuard[str]:
+    """Return whether a value can be a device's name."""
+    return isinstance(name, str) and _NAME.fullmatch(name) is not None
+
+
 def check_name(name: object) -> str:
     """Return ``name`` if it can be a device's name, and otherwise raise ValueError."""
-    if not isinstance(name, str) or not _NAME.fullmatch(name):
+    if not is_name(name):
         given = f"not {name!a:.{MAX_QUOTED_CHARACTERS}}" if name else "and none was given"
         raise ValueError(f"a device's name must be 1 to 63 letters, digits, '_' and '-', {given}")
     return name

@@ -129,6 +129,13 @@ class Departures:
             pattern in known and known[pattern].expires > now for pattern in self._patterns.patterns_matching(topic)
         )
 
+    def forget(self, node_id: str) -> int:
+        """Remove a NodeId's ended subscriptions, and return their number."""
+        patterns = list(self._by_node.get(node_id, ()))
+        for pattern in patterns:
+            self._remove(node_id, pattern)
+        return len(patterns)
+
     def expire(self, now: float) -> None:
         """Remove the unsubscribes that no disconnect has followed."""
         for node_id in list(self._unsubscribed):

@@ -49,7 +49,7 @@ async def listed(hub):
     return names, [row["uses_left"] for row in listing["invites"]]
 
 
-async def test_a_device_may_use_only_what_has_its_recorded_name(tmp_path):
+async def test_a_device_may_use_only_what_has_its_recorded_name(tmp_path, caplog):
     secret, _ = identity()
     async with closed_hub(tmp_path, access=ACCESS) as hub, admin_of(hub) as admin:
         ticket = await fleet_invite(hub)
@@ -70,6 +70,7 @@ async def test_a_device_may_use_only_what_has_its_recorded_name(tmp_path):
                 await admin.call("kiosk.k2")
             names = {row["node_id"]: row["name"] for row in await admin.call("hub.spokes")}
             assert names[liar.node_id] == "k1"
+    assert [text[:30] for text in caplog.messages if "calls itself" in text] == ["the device k1 calls itself k2."]
 
 
 async def test_uses_and_names_survive_restarts_and_a_device_spends_one_use(tmp_path):
@@ -137,6 +138,13 @@ async def test_an_administrator_connects_with_the_invite_without_enrolling(tmp_p
         assert await listed(hub) == ({}, [2])
 
 
+async def test_an_invite_that_would_spoil_an_image_comes_with_a_warning(tmp_path):
+    async with closed_hub(tmp_path, access=ACCESS) as hub:
+        assert "add --scopes" in (await administer(hub, "invite", uses=2))["warning"]
+        assert "only on the hub's machine" in (await administer(hub, "invite", uses=2, scopes=["kiosk"]))["warning"]
+        assert "warning" not in await administer(hub, "invite", scopes=["kiosk"])
+
+
 async def test_a_withdrawn_invite_admits_nobody_else(tmp_path):
     secret, _ = identity()
     async with closed_hub(tmp_path, access=ACCESS) as hub:
@@ -191,7 +199,8 @@ async def test_direct_never_takes_a_claim_for_a_recorded_name(tmp_path):
 
 async def test_bad_requests_are_refused_and_change_nothing(tmp_path):
     async with closed_hub(tmp_path, access=ACCESS) as hub, admin_of(hub) as admin:
-        known, banned = await enrol(await fleet_invite(hub, 1), "k1"), identity()[1]
+        ticket, banned = await fleet_invite(hub, 2), identity()[1]
+        known, other = await enrol(ticket, "k1"), await enrol(ticket, "k2")
         await admin.call("hub.ban", {"node_id": banned})
         for operation, input, reason in [
             *(("invite", {"uses": 2, "scopes": [scope]}, "works only once") for scope in ("admin", "realm")),
@@ -200,12 +209,14 @@ async def test_bad_requests_are_refused_and_change_nothing(tmp_path):
             ("assign", {"name": "a.b", "node_id": known}, "must be 1 to 63"),
             ("assign", {"name": "k9", "node_id": identity()[1]}, "no device has the name"),
             ("assign", {"name": "k1", "node_id": banned}, "banned"),
-            ("assign", {"name": "k1", "node_id": hub.node_id}, "a hub cannot"),
+            ("assign", {"name": "k1", "node_id": hub.node_id}, "a hub or an administrator"),
+            ("assign", {"name": "k1", "node_id": admin.node_id}, "a hub or an administrator"),
+            ("assign", {"name": "k1", "node_id": other}, "is the device 'k2'"),
             ("assign", {"name": "k1", "node_id": "02" + "0" * 62}, "not a NodeId"),
         ]:
             with pytest.raises(ValidationFailed, match=reason):
                 await admin.call(f"hub.{operation}", input)
-        assert await listed(hub) == ({"k1": known}, [])
+        assert await listed(hub) == ({"k1": known, "k2": other}, [])
 
 
 @pytest.mark.parametrize("action", ["publish", "offer"])
