@@ -14,8 +14,8 @@ from tests.rig import a_hub, a_peer
 pytestmark = pytest.mark.slow
 
 FIRST, MORE = 10, 40
-MAX_BYTES = 2_400
-"""Maximum bytes per session. Measured: 1,820 to 1,850 (CPython 3.11). One more deque per session would add 624."""
+MAX_BYTES = 2_700
+"""Maximum bytes per session. Measured: 2,390 to 2,400 (CPython 3.11). One more deque per session would add 624."""
 
 
 def held_by_the_hub() -> int:

@@ -207,6 +207,7 @@ class CallTable:
         spoke = self._peers.get(peer)
         if spoke is None:
             spoke = self._peers[peer] = CallPeer(peer, node_id, name)
+        self._targets.remove(spoke)
         spoke.node_id, spoke.name = node_id, name
         self._balancer.replace(spoke, registration.operations, now)
         if peer != HUB:

@@ -40,23 +40,20 @@ class Targets:
         may_list: Callable[[Peer], bool] = lambda caller: True,
     ) -> None:
         self._holder_of, self._may_list = holder_of, may_list
-        self._by_key: dict[str, dict[CallPeer, None]] = {}
-        self._keys: dict[CallPeer, set[str]] = {}
+        self._by_key: dict[str, tuple[CallPeer, ...]] = {}
 
     def add(self, spoke: CallPeer) -> None:
-        """Enter a connection under its NodeId and its present name."""
-        self.remove(spoke)
-        keys = self._keys[spoke] = {spoke.node_id}
-        if spoke.name and not _NODE_ID.fullmatch(spoke.name):
-            keys.add(spoke.name)
-        for key in keys:
-            self._by_key.setdefault(key, {})[spoke] = None
+        """Enter a connection under its NodeId and its name. Remove it before either changes."""
+        for key in _keys(spoke):
+            self._by_key[key] = (*self._by_key.get(key, ()), spoke)
 
     def remove(self, spoke: CallPeer) -> None:
-        for key in self._keys.pop(spoke, ()):
-            del self._by_key[key][spoke]
-            if not self._by_key[key]:
-                del self._by_key[key]
+        for key in _keys(spoke):
+            if spoke in (known := self._by_key.get(key, ())):
+                at = known.index(spoke)
+                self._by_key[key] = known[:at] + known[at + 1 :]
+                if len(known) == 1:
+                    del self._by_key[key]
 
     def find(self, caller: Peer, request: dict[str, Any], *, knows_all_hubs: bool) -> CallPeer:
         """Return the connection that gets a ``call.requested`` with a ``target``, or raise CallRefused."""
@@ -85,6 +82,10 @@ class Targets:
         # A spoke that offers nothing may be starting or draining.
         details = {"reason": reason, "retryable": not any(one.operations for one in present)}
         raise CallRefused("OPERATION_NOT_FOUND", f"{target!r} {problem}", details)
+
+
+def _keys(spoke: CallPeer) -> tuple[str, ...]:
+    return (spoke.node_id, spoke.name) if spoke.name and not _NODE_ID.fullmatch(spoke.name) else (spoke.node_id,)
 
 
 def _parse_target(request: dict[str, Any]) -> str:
