@@ -23,8 +23,7 @@ from broker.cli.output import LineWriter, print_stderr, warn_unanswered
 from broker.cli.running import run
 from broker.discovery.ticket_file import read_ticket
 from broker.errors import ExecutionFailed, UsageError
-from broker.protocol.access.admissions import ID_LENGTH
-from broker.protocol.access.invites import invite_hash
+from broker.protocol.access.invites import invite_id, is_invite_id
 from broker.protocol.text import format_count
 from broker.protocol.ticket import Ticket
 from broker.protocol.url import HubUrl
@@ -136,13 +135,13 @@ def withdraw(
     common: ClientOptions,
 ) -> int:
     """Withdraw an invite, so that it admits nobody else. The NodeIds that it has admitted stay."""
-    if invite is None or not re.fullmatch(f"[0-9a-f]{{{ID_LENGTH}}}", invite):
+    if not is_invite_id(invite):
         given = Ticket.read(read_ticket(invite or ticket))
         if given.secret is None:
             raise UsageError("this is a hub's ordinary ticket; give the invite that `broker invite` printed, or its id")
         if invite in (None, ticket):  # connecting with the invite would redeem it
             ticket = given.url or replace(given, secret=None).encode()
-        invite = invite_hash(given.secret)[:ID_LENGTH]
+        invite = invite_id(given.secret)
     return run(_change(common, ticket, "withdraw", {"id": invite}))
 
 

@@ -29,8 +29,8 @@ from broker.hub.spokes.dialling import Dialler
 from broker.hub.store.purge import PURGE_INPUT, Progress, Purge, PurgeRequest
 from broker.hub.store.stored_topic import StoredTopic
 from broker.hub.topics.topics import Topics
-from broker.protocol.access.admissions import ID_LENGTH, check_name
-from broker.protocol.access.invites import invite_hash
+from broker.protocol.access.admissions import check_name
+from broker.protocol.access.invites import ID_LENGTH, invite_id, is_invite_id
 from broker.protocol.access.policy import ADMIN, MAX_ENTRIES, Policy
 from broker.protocol.registration import Kind
 from broker.protocol.ticket import Ticket
@@ -48,16 +48,17 @@ ADMINS_ONLY: Final = (
 KICKED: Final = "kicked by an administrator"
 
 _NODE_ID: Final = re.compile(r"[0-9a-f]{64}")
+_NODE_ID_SCHEMA: Final = {"type": "string", "pattern": "^[0-9a-fA-F]{64}$"}
 _NODE_INPUT: Final = {
     "type": "object",
-    "properties": {"node_id": {"type": "string", "pattern": "^[0-9a-fA-F]{64}$"}},
+    "properties": {"node_id": _NODE_ID_SCHEMA},
     "required": ["node_id"],
 }
 _DIAL_INPUT: Final = {
     "type": "object",
     "properties": {
         "ticket": {"type": "string", "description": "the ticket of a listening spoke, or NODE_ID@HOST:PORT"},
-        "node_id": {"type": "string", "pattern": "^[0-9a-fA-F]{64}$", "description": "the spoke, in place of a ticket"},
+        "node_id": {**_NODE_ID_SCHEMA, "description": "the spoke, in place of a ticket"},
         "addrs": {"type": "array", "items": {"type": "string"}, "description": "where to dial it, each as HOST:PORT"},
         "relays": {"type": "array", "items": {"type": "string"}, "description": "the URLs of its relays"},
     },
@@ -77,7 +78,7 @@ _WITHDRAW_INPUT: Final = {
 }
 _ASSIGN_INPUT: Final = {
     "type": "object",
-    "properties": {"name": {"type": "string"}, "node_id": {"type": "string", "pattern": "^[0-9a-fA-F]{64}$"}},
+    "properties": {"name": {"type": "string"}, "node_id": _NODE_ID_SCHEMA},
     "required": ["name", "node_id"],
 }
 
@@ -125,14 +126,14 @@ def add_admin_operations(
             uses = 1
         secret, expires = admission.create_invite(scopes, wanted["ttl"], uses)
         answer = {"ticket": (made := ticket(secret)).encode(), "expires": expires, "scopes": list(scopes)}
-        answer |= {"id": invite_hash(secret)[:ID_LENGTH]} | ({"uses": uses} if uses else {})
+        answer |= {"id": invite_id(secret)} | ({"uses": uses} if uses else {})
         if warning := admission.scope_warning(scopes) or (uses > 1 and _fleet_warning(made, scopes, admission.rules)):
             log.warning("%s", warning)
             answer["warning"] = warning
         return {**answer, "secret": secret, "durable": admission.durable}
 
-    def withdraw(invite_id: str, _: str) -> Row:
-        return {"id": invite_id, "uses_left": admission.withdraw(invite_id), "durable": admission.durable}
+    def withdraw(id: str, _: str) -> Row:
+        return {"id": id, "uses_left": admission.withdraw(id), "durable": admission.durable}
 
     def assign(wanted: dict[str, Any], caller: str) -> Row:
         name, node_id = wanted["name"], wanted["node_id"]
@@ -309,10 +310,10 @@ def _parse_node_id(input: Any) -> str:
 
 
 def _parse_invite_id(input: Any) -> str:
-    invite_id = input.get("id") if isinstance(input, dict) else None
-    if not isinstance(invite_id, str) or not re.fullmatch(f"[0-9a-f]{{{ID_LENGTH}}}", invite_id):
+    id = input.get("id") if isinstance(input, dict) else None
+    if not is_invite_id(id):
         raise ValidationFailed(f"id must be the {ID_LENGTH} hex digits that hub.admissions lists for the invite")
-    return invite_id
+    return id
 
 
 def _parse_assignment(input: Any) -> dict[str, Any]:

@@ -20,9 +20,10 @@ from typing import Any, Final, NamedTuple, TypeGuard
 
 from broker.protocol.access import bans
 from broker.protocol.access.bans import Bans
+from broker.protocol.access.invites import ID_LENGTH
 from broker.protocol.access.policy import ADMIN, MAX_ENTRIES, MAX_QUOTED_CHARACTERS
 
-__all__ = ["ID_LENGTH", "MAX_INVITES", "AdmissionState", "Invite", "InvitedNode", "check_name", "is_name"]
+__all__ = ["MAX_INVITES", "AdmissionState", "Invite", "InvitedNode", "check_name", "is_name"]
 
 MAX_INVITES: Final = 1_000
 """Maximum number of unspent invites. The secret that a new peer presents is compared with each of them, which takes 0.2
@@ -31,8 +32,6 @@ MAX_SHARED_INVITES: Final = 10 * MAX_INVITES
 """Maximum number of unspent invites including those of other hubs, which each may have reached the limit alone."""
 MAX_ENDED_INVITES: Final = 1_000
 """Maximum number of spent and expired invites that are remembered, so that a refusal can say which it was."""
-ID_LENGTH: Final = 16
-"""Hex digits of an invite's id, which is the start of its hash. The whole hash would admit its holder at relays."""
 
 _HEX_64: Final = re.compile(r"[0-9a-f]{64}")
 """Matches a NodeId or a SHA-256 hash in lower-case hex."""

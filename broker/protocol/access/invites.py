@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import hashlib
+import re
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Final, NamedTuple, TypeGuard
 
 from broker.protocol.ticket import Ticket
 
-__all__ = ["RelayGrounds", "invite_hash", "relay_grounds"]
+__all__ = ["ID_LENGTH", "RelayGrounds", "invite_hash", "invite_id", "is_invite_id", "relay_grounds"]
+
+ID_LENGTH: Final = 16
+"""Hex digits of an invite's id, which is the start of its hash. The whole hash would admit its holder at relays."""
 
 
 class RelayGrounds(NamedTuple):
@@ -28,6 +32,16 @@ class RelayGrounds(NamedTuple):
 def invite_hash(secret: str) -> str:
     """Return the SHA-256 of an invite's secret in hex. The invite cannot be redeemed with it."""
     return hashlib.sha256(secret.encode("utf-8", "replace")).hexdigest()
+
+
+def invite_id(secret: str) -> str:
+    """Return the id by which administrators name the invite with this secret."""
+    return invite_hash(secret)[:ID_LENGTH]
+
+
+def is_invite_id(value: object) -> TypeGuard[str]:
+    """Return whether a value has the form of an invite's id."""
+    return isinstance(value, str) and re.fullmatch(f"[0-9a-f]{{{ID_LENGTH}}}", value) is not None
 
 
 def relay_grounds(ticket: Ticket | None) -> RelayGrounds:

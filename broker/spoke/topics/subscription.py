@@ -214,7 +214,7 @@ class Subscription(Readable):
         if self.since == "start":
             self._sequences.optional_to = self.handshake.replayed_up_to
         self._order = GossipOrder(self._sequences, spare_bytes) if self.since == "last" else None
-        """What keeps a subscription that starts at the last values in the hub's order."""
+        """The buffer that puts gossiped events into the hub's order; None unless ``since`` is "last"."""
         self._awaited = {} if self._order is None else self._order.awaited
         self._loss_log = LossLog(self.patterns, self._sequences.summary, drops_by_choice=policy == "drop_oldest")
         self._unsequenced: dict[str, int] = {}
