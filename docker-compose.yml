@@ -1,10 +1,10 @@
 # The testbed: a cluster of two hubs on Redis, nodes that publish, call and work through a queue, an observer that
 # checks that every event arrives, Prometheus and Grafana. docs/testbed.md is its manual.
 #
-#   docker-compose up --build          (or: docker compose up --build)
+#   docker compose up --build
 #   Grafana http://127.0.0.1:3000   Console http://127.0.0.1:9464   Prometheus http://127.0.0.1:9090
 #
-# This file uses only features that both Compose 1.29 and v2 support. hub1 builds the broker's image and `tools` the one
+# This file uses only features that Compose 1.29 has too. hub1 builds the broker's image and `tools` the one
 # with network tools; every other service that uses one of them depends on its builder, and does not try to pull it.
 
 x-bare: &bare
@@ -182,6 +182,9 @@ services:
     read_only: true
     cap_drop: [ALL]
     init: true
+    # With these, Docker answers for services that do not run, and does not ask the host's resolver, which may fail.
+    dns_opt: ["ndots:1"]
+    dns_search: .
     volumes: ["prometheus-config:/etc/prometheus:ro", "prometheus:/prometheus", "targets:/targets:ro"]
     ports: ["127.0.0.1:${PROMETHEUS_PORT:-9090}:9090"]
     networks: [lab, public, home, away]
@@ -215,7 +218,7 @@ services:
     entrypoint: ["true"]
     depends_on: []
 
-  # `docker-compose run --rm experiment --nodes 20` compares the carriers (docs/experiments.md). The hub, the nodes and
+  # `docker compose run --rm experiment --nodes 20` compares the carriers (docs/experiments.md). The hub, the nodes and
   # their emulated network all run in this one container.
   experiment:
     <<: *tools

@@ -105,7 +105,7 @@ def enter_user_namespace() -> None:
     except OSError as error:
         raise UsageError(
             f"the emulated network needs root, because this user cannot create a user namespace ({error.strerror})\n"
-            "use sudo, or `docker-compose run --rm experiment`"
+            "use sudo, or `docker compose run --rm experiment`"
         ) from None
 
 

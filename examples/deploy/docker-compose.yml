@@ -1,7 +1,7 @@
 # One hub for production. It admits only its administrator and the clients that were invited (docs/deployment.md).
 #
 #   echo HUB_HOST=hub.example.org > .env
-#   docker compose up -d
+#   docker compose up -d --wait
 
 services:
   hub:

@@ -1,4 +1,4 @@
-# Your own service, on top of the broker's image. Build that first: docker-compose build hub1
+# Your own service, on top of the broker's image. Build that first: docker compose build hub1
 ARG BROKER_IMAGE=iroh-broker:local
 FROM ${BROKER_IMAGE}
 WORKDIR /app

@@ -1,4 +1,7 @@
-"""The Compose testbed starts on the volumes of a released Compose file, and from a checkout that others cannot read."""
+"""The Compose testbed starts on the volumes of a released Compose file, and from a checkout that others cannot read.
+
+These tests use Compose 1.29, and all others the current one.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ pytestmark = [pytest.mark.system, pytest.mark.timeout(1200)]
 
 @pytest.fixture
 def testbed() -> Iterator[Testbed]:
-    bed = Testbed(f"brokerkept{os.getpid()}")
+    bed = Testbed(f"brokerkept{os.getpid()}", old=True)
     try:
         yield bed
     finally:

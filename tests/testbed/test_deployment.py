@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import configparser
 import os
+import re
 import shlex
 import shutil
 import subprocess
@@ -13,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.testbed.testbed import BUILD_TIMEOUT, ROOT, built_images, free_port, run, until
+from tests.testbed.testbed import BUILD_TIMEOUT, ROOT, built_images, current_compose, free_port, run, until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(BUILD_TIMEOUT)]
 
@@ -41,13 +42,11 @@ def test_the_compose_file_runs_a_closed_hub_that_keeps_its_clients_and_events(tm
     }
 
     def compose(*arguments):
-        return run("docker-compose", *arguments, env=env)
+        return run(current_compose(), *arguments, env=env)
 
     def up(*flags):
-        compose("up", "-d", *flags)
-        container = compose("ps", "-q").strip()
-        until(lambda: run("docker", "inspect", "-f", "{{.State.Health.Status}}", container) == "healthy\n", "healthy")
-        return container
+        compose("up", "-d", "--wait", *flags)
+        return compose("ps", "-q").strip()
 
     try:
         container = up()
@@ -62,6 +61,13 @@ def test_the_compose_file_runs_a_closed_hub_that_keeps_its_clients_and_events(tm
         assert run("docker", "port", container, "9464").split() == [f"127.0.0.1:{metrics_port}"]
         with urllib.request.urlopen(f"http://127.0.0.1:{metrics_port}/metrics", timeout=30) as page:
             assert b'topic="greetings"' in page.read()
+
+        (reload,) = re.findall(r"Reload.*?`docker compose (.*?)`", (ROOT / "docs/deployment.md").read_text())
+        compose(*shlex.split(reload))
+        until(lambda: "reloaded" in compose("logs", "hub"), "the hub reloads")
+        compose("exec", "-d", "hub", "sh", "-c", "kill -KILL -1")
+        until(lambda: run("docker", "inspect", "-f", "{{.RestartCount}}", container) == "1\n", "Docker restarts it")
+        up()
 
         compose("stop")
         assert run("docker", "inspect", "-f", "{{.State.ExitCode}}", container) == "0\n"

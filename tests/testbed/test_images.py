@@ -31,7 +31,7 @@ def test_a_missing_docker_engine_is_reported(tmp_path: Path) -> None:
 def test_missing_compose_is_reported_with_install_instructions(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(AssertionError, match=r"docker-compose is not installed\. As root, type: apt-get install"):
-        Testbed("nothing")
+        Testbed("nothing", old=True)
 
 
 @pytest.mark.timeout(BUILD_TIMEOUT)  # the first on a machine makes the images

@@ -271,7 +271,7 @@ def test_the_example_service_is_built_and_scraped(guest: Testbed) -> None:
 
 
 def _start_chaos(bed: Testbed, *services: str, **variables: str) -> None:
-    command = "docker-compose", "--profile", "chaos", "up", "-d", "--no-deps", "--force-recreate", *services
+    command = bed.program, "--profile", "chaos", "up", "-d", "--no-deps", "--force-recreate", *services
     run(*command, env=bed.env | variables)
 
 
@@ -316,7 +316,7 @@ def test_a_failed_scenario_of_the_users_ends_both_chaos_services_with_status_1(g
 
 def test_the_experiment_service_passes_on_its_status(testbed: Testbed) -> None:
     options = "--nodes 3 --rate 20 --duration 1s --carrier stream,gossip --expect gossip:p99<0.001ms --json"
-    command = ["docker-compose", "run", "--rm", "-T", "experiment", *options.split()]
+    command = [testbed.program, "run", "--rm", "-T", "experiment", *options.split()]
     done = subprocess.run(command, cwd=ROOT, env=testbed.env, capture_output=True, text=True, timeout=300, check=False)
     assert done.returncode == 1, done.stderr
     stream, gossip = json.loads(done.stdout)["results"]
@@ -376,7 +376,7 @@ def test_a_data_volume_that_is_read_only_is_named(testbed: Testbed) -> None:
 def test_an_image_that_is_missing_is_named(testbed: Testbed) -> None:
     env = {**testbed.env, "PROMETHEUS_IMAGE": "local/nobody-has-this:1"}
     with pytest.raises(AssertionError, match=r"local/nobody-has-this:1"):
-        run("docker-compose", "up", "-d", "--no-build", "--no-deps", "prometheus", env=env)
+        run(testbed.program, "up", "-d", "--no-build", "--no-deps", "prometheus", env=env)
 
 
 def test_the_image_is_small(testbed: Testbed) -> None:

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import atexit
+import fcntl
 import functools
 import importlib.metadata
 import json
@@ -50,6 +51,27 @@ def run(*command: str, env: Mapping[str, str] | None = None, timeout: float = BU
     done = subprocess.run(command, cwd=ROOT, env=env, capture_output=True, text=True, timeout=timeout, check=False)
     assert done.returncode == 0, f"{' '.join(command)} ended with {done.returncode}:\n{done.stdout}\n{done.stderr}"
     return done.stdout
+
+
+@functools.cache
+def current_compose() -> str:
+    """Return the path of conda-forge's current Compose, which is installed once for each machine."""
+    prefix = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "iroh-broker/compose"
+    prefix.parent.mkdir(parents=True, exist_ok=True)
+    with prefix.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not (program := prefix / "bin/docker-compose").exists():
+            assert shutil.which("micromamba"), "micromamba must be on PATH to install Compose from conda-forge"
+            channel = "--override-channels", "--channel", "conda-forge"
+            run("micromamba", "create", "--quiet", "--yes", "--prefix", str(prefix), *channel, "docker-compose")
+    return str(program)
+
+
+def old_compose() -> str:
+    """Return the path of Compose 1.29, which is Debian 12's."""
+    program = shutil.which("docker-compose")
+    assert program, "docker-compose is not installed. As root, type: apt-get install --no-install-recommends docker-compose"
+    return program
 
 
 def until(condition: Callable[[], Any], what: object, timeout: float = TIMEOUT) -> Any:
@@ -136,11 +158,9 @@ def built_images() -> Mapping[str, str]:
 class Testbed:
     __test__ = False
 
-    def __init__(self, project: str) -> None:
-        self.project = project
-        assert shutil.which("docker-compose"), (
-            "docker-compose is not installed. As root, type: apt-get install --no-install-recommends docker-compose"
-        )
+    def __init__(self, project: str, *, old: bool = False) -> None:
+        self.project, self.old = project, old
+        self.program = old_compose() if old else current_compose()
         self._before = volumes()
         self.prometheus = f"http://127.0.0.1:{(port := free_port())}"
         images = dict(line.split("=", 1) for line in run(str(IMAGES)).splitlines())
@@ -161,11 +181,11 @@ class Testbed:
         }
 
     def compose(self, *arguments: str) -> str:
-        return run("docker-compose", *arguments, env=self.env)
+        return run(self.program, *arguments, env=self.env)
 
     def container(self, service: str) -> str:
         """Return the id of a service's first container."""
-        return self.compose("ps", "-q", service).split()[0]
+        return self.compose("ps", "-q", *(() if self.old else ("--all",)), service).split()[0]
 
     def broker(self, service: str, *arguments: str) -> str:
         """Run a ``broker`` command in a service's container, and return its output."""
@@ -223,9 +243,7 @@ class Testbed:
         self.compose("--profile", "nat", "rm", "--stop", "--force", "-v", *BEHIND_NAT)
 
     def down(self) -> None:
-        self.compose(
-            "--profile", "chaos", "--profile", "nat", "down", "--volumes", "--remove-orphans", "--timeout", "5"
-        )
+        self.compose("--profile", "*", "down", "--volumes", "--remove-orphans", "--timeout", "5")
         remove_images(*(f"{self.project}:{tag}" for tag in ("service", "test", "tools")))
 
     def query(self, expression: str) -> list[tuple[dict[str, str], float]]:
@@ -262,8 +280,8 @@ class Testbed:
         targets = (self.api("targets") or {}).get("activeTargets", ())
         down = {one["labels"]["instance"]: one["lastError"] for one in targets if one["health"] != "up"}
         summary, details = [], []
-        for container in json.loads(run("docker", "inspect", *self.compose("ps", "-q").split())):
-            name, state = container["Name"].removeprefix(f"/{self.project}_"), container["State"]
+        for container in json.loads(run("docker", "inspect", *self.compose("ps", "-aq").split())):
+            name, state = container["Name"][len(self.project) + 2 :], container["State"]
             health, restarts = state.get("Health", {}).get("Status", "healthy"), container["RestartCount"]
             networks = container["NetworkSettings"]["Networks"].values()
             scraped = not any(f"{one['IPAddress']}:9464" in down for one in networks)
