@@ -10,11 +10,14 @@ from typing import Annotated, Any, Final, Literal
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationError, model_validator
 
 from broker.errors import UsageError
+from broker.protocol.values import as_utf8
 
 __all__ = ["ACTIONS", "GUEST", "GUEST_FILE", "Scenario", "Step", "scenarios"]
 
 FILE: Final = Path(__file__).with_name("scenarios.toml")
 GUEST_FILE: Final = Path(__file__).with_name("guest_scenarios.toml")
+MAX_FILE_BYTES: Final = 8 << 20
+"""The size limit of a scenario file. The built-in one has 12 kB."""
 GUEST: Final = "guest"
 """The name by which scenarios, DNS and Prometheus's label ``node`` refer to a user's service in the Compose testbed."""
 ACTIONS: Final = {
@@ -96,7 +99,8 @@ class Scenario(BaseModel):
     """A fault scenario from scenarios.toml: its steps, the expected verdict and its requirements.
 
     ``links`` means that it injects link faults and needs namespaces. ``nat`` means that it runs only in a lab with
-    routers and a relay. ``needs`` names a program that must be installed.
+    routers and a relay. ``needs`` names a program that must be installed. ``strict`` turns the warnings of the checks
+    after recovery into failures. The loader sets ``name`` and ``built_in``.
     """
 
     model_config = Strict
@@ -108,6 +112,8 @@ class Scenario(BaseModel):
     links: bool = False
     nat: bool = False
     needs: str | None = None
+    strict: bool = False
+    built_in: bool = False
 
     @model_validator(mode="after")
     def _check_requirements(self) -> Scenario:
@@ -151,10 +157,14 @@ def scenarios(file: Path = FILE) -> dict[str, Scenario]:
     """Load the fault scenarios of a TOML file, keyed by name and in file order. Raise UsageError, naming the scenario,
     if one is invalid or the file cannot be read."""
     try:
-        tables = tomllib.loads(file.read_text(encoding="utf-8"))
+        with file.open("rb") as stream:
+            content = stream.read(MAX_FILE_BYTES + 1)
+        if len(content) > MAX_FILE_BYTES:
+            raise UsageError(f"the scenario file {file} is larger than {MAX_FILE_BYTES >> 20} MiB; split it up")
+        tables = tomllib.loads(b"\n".join(as_utf8(content).splitlines()).decode())
     except OSError as error:
         raise UsageError(f"the scenario file {file} cannot be read: {error.strerror}") from None
-    except ValueError as error:
+    except (ValueError, RecursionError) as error:
         raise UsageError(f"the scenario file {file} is not valid TOML: {error}") from None
     found = {}
     for name, row in tables.items():
@@ -163,7 +173,7 @@ def scenarios(file: Path = FILE) -> dict[str, Scenario]:
                 f"{file.name}, {name}: a scenario must be a table; put its keys under a line like [my-name]"
             )
         try:
-            found[name] = Scenario.model_validate({**row, "name": name})
+            found[name] = Scenario.model_validate({**row, "name": name, "built_in": file in (FILE, GUEST_FILE)})
         except ValidationError as error:
             raise UsageError(f"{file.name}, {name}: {_describe(error)}") from None
     return found
@@ -178,6 +188,7 @@ def _describe(error: ValidationError) -> str:
         path[:2] = [f"step {int(path[1]) + 1}"]
     if fault["type"] == "extra_forbidden":
         known = [field.alias or key for key, field in (Step if in_step else Scenario).model_fields.items()]
+        known = [key for key in known if key not in ("name", "built_in")]
         key = path.pop()
         near = difflib.get_close_matches(key, known, n=1)
         text = f"unknown key {key}; " + (f"did you mean {near[0]}?" if near else f"use one of {', '.join(known)}")

@@ -63,6 +63,23 @@ def test_a_faulty_file_is_named(tmp_path: Path, text: str | None, fault: str) ->
         scenarios(file)
 
 
+def test_an_oversized_file_is_refused_without_being_read_whole(tmp_path: Path) -> None:
+    with (file := tmp_path / "s.toml").open("wb") as stream:
+        stream.truncate(1 << 40)
+    with pytest.raises(UsageError, match=r"^the scenario file \S+s\.toml is larger than 8 MiB"):
+        scenarios(file)
+    file.unlink()
+    with pytest.raises(UsageError, match="is not valid TOML"):
+        _read(tmp_path, "steps = " + "[" * 10_000)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_a_file_from_windows_is_read(tmp_path: Path, encoding: str) -> None:
+    example = ROOT / "examples/service/scenarios.toml"
+    (file := tmp_path / "s.toml").write_text(example.read_text(), encoding=encoding, newline="\r\n")
+    assert scenarios(file) == scenarios(example)
+
+
 def test_a_users_file_replaces_the_built_in_scenarios_unless_they_are_named() -> None:
     listing = ("lab", "chaos", "--list", "--scenario-file", ROOT / "examples/service/scenarios.toml")
     assert [row["scenario"] for row in rows(cli(*listing).stdout)] == ["reads-again-after-kill"]
