@@ -335,8 +335,8 @@ class MetricsConfig(Table):
     """TCP address of a separate port without TLS for ``/metrics``, ``/healthz`` and ``/readyz``. If set, the main HTTP
     port does not serve ``/metrics``. ``""`` or ``"off"`` serves it nowhere."""
     topic_labels: Annotated[int, Field(ge=0, le=100_000)] = 200
-    """Maximum number of topics with a label value of their own. Further topics are counted under ``other``,
-    unless they are busy and another topic's label has been idle for ten minutes."""
+    """Maximum number of topics with a label value of their own. Topics with more subscribers come first, and the
+    rest are counted under ``other``."""
     topic_patterns: TopicPatterns = ()
     """Patterns, such as ``orders.*`` or ``reply.>``, that are label values. A topic is counted under the first one that
     it matches. Their series exist from the hub's start, and they do not count towards ``topic_labels``."""

@@ -353,6 +353,7 @@ class Hub:
             operation_labels=config.metrics.operation_labels,
             topic_patterns=config.metrics.topic_patterns,
             gauges=self._read_gauges,
+            subscribers=lambda topic: self._router.count_subscribers(topic) if self._router else 0,
         )
         web = self.web = Web(config, self.node_id, metrics, SystemClock())
         self._stack.push_async_callback(web.transport.aclose)

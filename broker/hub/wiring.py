@@ -387,6 +387,12 @@ class HubRouter(Router):
         """Close one connection with a close code and a reason."""
         self.sessions.close(peer, code, reason)
 
+    def count_subscribers(self, topic: str) -> int:
+        """Return the number of a topic's connected subscribers and consumer groups, without other hubs."""
+        peers, by_node = self.topics.subscriptions.match(topic), self.sessions.by_node
+        hubs = sum(peer in peers for hub in self.cluster.others for peer in by_node.get(hub, ()))
+        return len(peers) - hubs + len(self.topics.log_subscriptions.match(topic)) + self.groups.log.count_groups(topic)
+
     def kick(self, node_id: str, reason: str) -> int:
         """Close all connections of a NodeId, including its direct connections to other spokes. Return how many it had
         to this hub."""

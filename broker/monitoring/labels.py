@@ -3,33 +3,35 @@
 Rules:
 1. A name that matches a configured pattern is counted under the first such pattern, which always has a label. In any
    other name, a token that contains a NodeId is replaced by ``*``.
-2. Nine tenths of the labels go to the first names that appear. A label under which nothing has been counted yet is
-   given up to any name that has traffic.
-3. The other names share ``other`` until they have *earned* a label: by `EARNING_COUNT` events or calls, or by traffic
-   that spans `EARNING_SECONDS`. They then get one of the last tenth, or else the label that has been idle longest, if
-   that is for `IDLE_SECONDS` or more. Short-lived names thus neither keep others out nor create new series for ever.
-4. Counts never move between labels. The series of a label that is given up end, long after their last change was
-   scraped, so the sum of all increases stays true.
+2. Nine tenths of the labels go to the first names that appear.
+3. Any other name takes the label of the lowest rank, if its own rank is higher, and shares ``other`` until then. The
+   rank is the number of subscribers if there are several, and then the `_Traffic`. The last tenth ranks as idle.
+4. Counts never move between labels. The series of a label that is given up end.
 """
 
 from __future__ import annotations
 
+import heapq
 import re
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from enum import IntEnum
 from functools import lru_cache
 from typing import Final, Generic, Protocol, TypeVar
 
 from broker.monitoring.exposition import OTHER
 from broker.protocol.topics.patterns import MAX_TOPIC_BYTES, matches
 
-__all__ = ["EARNING_COUNT", "EARNING_SECONDS", "IDLE_SECONDS", "LabelTable"]
+__all__ = ["EARNING_COUNT", "EARNING_SECONDS", "IDLE_SECONDS", "PEAK_SECONDS", "LabelTable"]
 
 EARNING_COUNT: Final = 100
 EARNING_SECONDS: Final = 60.0
 IDLE_SECONDS: Final = 600.0
-"""Seconds for which a label's counters must have stood still before it is given up: several of the longest usable
-scrape intervals, so that every Prometheus has seen the final values."""
+"""Seconds for which a label's counters must have stood still before it is idle: several of the longest usable scrape
+intervals, so that every Prometheus has seen the final values."""
+PEAK_SECONDS: Final = 86_400.0
+"""Seconds for which a label ranks by the most subscribers it has had, so that labels stay when subscribers leave."""
 MAX_CANDIDATES: Final = 10_000
 """The most names without a label whose traffic is tracked. The one that has been quiet for longest is forgotten."""
 MAX_CACHED_NAMES: Final = 4_096
@@ -47,6 +49,29 @@ class Row(Protocol):
 R = TypeVar("R", bound=Row)
 
 
+class _Traffic(IntEnum):
+    NONE = 0
+    """A label that has counted nothing."""
+    LITTLE = 1
+    """An idle label, or a name without one that may be short-lived."""
+    STEADY = 2
+    """A label in use, or a name without one that has `EARNING_COUNT` uses, or uses `EARNING_SECONDS` apart."""
+
+
+@dataclass(slots=True)
+class _Holder:
+    """What is known of a label that can be given up: its last reviewed activity, and its most subscribers."""
+
+    changed_at: float
+    activity: int = 0
+    peak: int = 0
+    peak_at: float = 0.0
+
+    def note_subscribers(self, count: int, now: float) -> None:
+        if count >= self.peak or now - self.peak_at >= PEAK_SECONDS:
+            self.peak, self.peak_at = count, now
+
+
 class LabelTable(Generic[R]):
     """Maps the names of topics or operations to the counters of their label values, by the rules of this module.
 
@@ -55,6 +80,7 @@ class LabelTable(Generic[R]):
         make_row: Creates the counters of a label value.
         now: Returns monotonic time in seconds.
         patterns: Valid topic patterns that are label values.
+        subscribers: Returns the number of connected subscribers of a name.
         on_removed: Called with the counters of a label that was given up. Nothing may count in them afterwards.
     """
 
@@ -65,18 +91,20 @@ class LabelTable(Generic[R]):
         now: Callable[[], float],
         *,
         patterns: Sequence[str] = (),
+        subscribers: Callable[[str], int] = lambda name: 0,
         on_removed: Callable[[R], None] = lambda row: None,
     ) -> None:
         self._limit, self._make_row, self._now, self._on_removed = limit, make_row, now, on_removed
+        self._subscribers = subscribers
         self.rows = {label: make_row(label) for label in (OTHER, *patterns)}
         """The counters by label value. Do not modify it."""
         self.other = self.rows[OTHER]
         self._cached_label = lru_cache(MAX_CACHED_NAMES)(lambda name: _label_of(name, patterns))
-        self._changes: dict[str, tuple[float, int]] = {}
-        """For each label that can be given up, when its activity was last seen to change, and that activity."""
-        self._unused: OrderedDict[str, None] = OrderedDict()
-        self._idle: list[str] = []
-        """The labels that the last `review` found idle, with the longest idle last."""
+        self._holders: dict[str, _Holder] = {}
+        self._ranking: list[tuple[tuple[int, _Traffic], float, str]] = []
+        """A heap of each holder's rank, last change and label. Ranks may have risen since they were entered."""
+        self._ended: set[str] = set()
+        """The labels whose counts ended since the last `review`. Back at once, they would seem to count backwards."""
         self._candidates: OrderedDict[str, tuple[float, int]] = OrderedDict()
         """For each name without a label, when its traffic began, and how much there has been."""
 
@@ -91,71 +119,84 @@ class LabelTable(Generic[R]):
         """
         if (row := self.rows.get(label := self._label(name))) is not None:
             return row
-        return self._add(label) if self._has_free_label else self.other
+        return self._add(label, 0) if self._has_free_label else self.other
 
     def use(self, name: str, count: int = 1) -> R:
-        """Return the counters in which to count ``count`` events or calls, and give the name a label if it is due
-        one."""
+        """Return the counters in which to count ``count`` events or calls, and give the name a label if it is due."""
         if (row := self.rows.get(label := self._label(name))) is not None:
             return row
-        if self._has_free_label:
-            return self._add(label)
-        if (victim := self._next_unused()) is None:
-            if not self._earns(label, count):
-                return self.other
-            if len(self._changes) < self._limit:
-                return self._add(label)
-            if (victim := self._next_idle()) is None:
-                return self.other
-        del self._changes[victim]
-        removed, row = self.rows.pop(victim), self._add(label)
-        self._on_removed(removed)
-        return row
+        return self._claim(label, self._subscribers(name), self._traffic(label, count))
+
+    def claim(self, name: str, subscribers: int) -> R:
+        """Return the counters for a name, ranking it by a number of subscribers that includes offline ones."""
+        if (holder := self._holders.get(label := self._label(name))) is not None:
+            holder.note_subscribers(subscribers, self._now())
+        return self.rows.get(label) or self._claim(label, subscribers, _Traffic.NONE)
 
     def review(self) -> None:
-        """Find out which labels are idle. Call it at each scrape."""
+        """Rank the labels anew. Call it at each scrape."""
         now = self._now()
-        for label, (_, before) in self._changes.items():
-            if (activity := self.rows[label].activity()) != before:
-                self._changes[label] = now, activity
-        idle = (label for label, (since, _) in self._changes.items() if now - since >= IDLE_SECONDS)
-        self._idle = sorted(idle, key=self._changes.__getitem__)[::-1]
+        for label, holder in self._holders.items():
+            is_changed = (activity := self.rows[label].activity()) != holder.activity
+            if is_changed:
+                holder.changed_at, holder.activity = now, activity
+            holder.note_subscribers(self._subscribers(label) if is_changed else 0, now)
+        self._ranking = sorted(map(self._entry, self._holders))
+        self._ended.clear()
 
     def _label(self, name: str) -> str:
         return self._cached_label(name) if len(name) <= MAX_TOPIC_BYTES else OTHER
 
     @property
     def _has_free_label(self) -> bool:
-        return len(self._changes) < self._limit - self._limit // 10
+        return len(self._holders) < self._limit - self._limit // 10
 
-    def _add(self, label: str) -> R:
+    def _add(self, label: str, subscribers: int) -> R:
         self._candidates.pop(label, None)
-        self._changes[label], self._unused[label] = (self._now(), 0), None
+        self._holders[label] = _Holder(self._now(), peak=subscribers, peak_at=self._now())
         row = self.rows[label] = self._make_row(label)
+        heapq.heappush(self._ranking, self._entry(label))
         return row
 
-    def _earns(self, label: str, count: int) -> bool:
+    def _traffic(self, label: str, count: int) -> _Traffic:
         now = self._now()
         since, before = self._candidates.pop(label, (now, 0))
         self._candidates[label] = since, before + count
         if len(self._candidates) > MAX_CANDIDATES:
             self._candidates.popitem(last=False)
-        return before + count >= EARNING_COUNT or now - since >= EARNING_SECONDS
+        is_steady = before + count >= EARNING_COUNT or now - since >= EARNING_SECONDS
+        return _Traffic.STEADY if is_steady else _Traffic.LITTLE
 
-    def _next_unused(self) -> str | None:
-        while self._unused:
-            label, _ = self._unused.popitem(last=False)
-            if not self.rows[label].activity():
-                return label
-        return None
+    def _entry(self, label: str) -> tuple[tuple[int, _Traffic], float, str]:
+        holder, activity = self._holders[label], self.rows[label].activity()
+        is_idle = activity == holder.activity and self._now() - holder.changed_at >= IDLE_SECONDS
+        traffic = _Traffic.NONE if not activity else _Traffic.LITTLE if is_idle else _Traffic.STEADY
+        return _rank(holder.peak, traffic), holder.changed_at, label
 
-    def _next_idle(self) -> str | None:
-        while self._idle:
-            if (change := self._changes.get(label := self._idle.pop())) is not None:
-                since, activity = change
-                if self._now() - since >= IDLE_SECONDS and self.rows[label].activity() == activity:
-                    return label
-        return None
+    def _claim(self, label: str, subscribers: int, traffic: _Traffic) -> R:
+        rank, spare = _rank(subscribers, traffic), (0, _Traffic.LITTLE)
+        if label in self._ended:
+            return self.other
+        if self._has_free_label or (len(self._holders) < self._limit and rank > spare):
+            return self._add(label, subscribers)
+        while self._ranking and self._ranking[0][0] < rank:
+            victim = self._ranking[0][2]
+            self._holders[victim].note_subscribers(self._subscribers(victim), self._now())
+            if (entry := self._entry(victim)) != heapq.heappop(self._ranking):
+                heapq.heappush(self._ranking, entry)
+                continue
+            del self._holders[victim]
+            removed, row = self.rows.pop(victim), self._add(label, subscribers)
+            if removed.activity():
+                self._ended.add(victim)
+            self._on_removed(removed)
+            return row
+        return self.other
+
+
+def _rank(subscribers: int, traffic: _Traffic) -> tuple[int, _Traffic]:
+    # One subscriber does not count: every reply topic has one.
+    return subscribers if subscribers > 1 else 0, traffic
 
 
 def _label_of(name: str, patterns: Sequence[str]) -> str:

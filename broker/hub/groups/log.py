@@ -108,6 +108,10 @@ class GroupLog(StoreListener):
             if (reader := self._readers.get(name)) and (track := reader.group.progress.tracks.get(topic)):
                 yield reader.group, track
 
+    def count_groups(self, topic: str) -> int:
+        """Return the number of consumer groups that consume a topic."""
+        return sum(1 for _ in self._index.matching(topic))
+
     def first_unfinished(self, topic: str) -> int | None:
         """Return the lowest index of a topic that some group has not settled, or None if no group needs the topic.
 

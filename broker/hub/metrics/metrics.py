@@ -176,6 +176,7 @@ class HubMetrics(Collector):
         topic_patterns: Sequence[str] = (),
         now: Callable[[], float] = SystemClock().monotonic,  # noqa: B008 - stateless
         gauges: Callable[[], HubGauges] = HubGauges,
+        subscribers: Callable[[str], int] = lambda topic: 0,
     ) -> None:
         self.gauges = gauges
         self.connects = 0
@@ -189,11 +190,12 @@ class HubMetrics(Collector):
         self._denied = _ReasonCounter(*get_args(Action))
         self._calls = CallStats(operation_labels, now)
         self.call_ended, self.expect_operation = self._calls.record, self._calls.expect
-        self.on_topic_label_removed: Callable[[str], None] = lambda label: None
-        """Called with a topic label value that was given up, so that its topics fetch their counters again."""
+        self.on_topic_label_changed: Callable[[str], None] = lambda label: None
+        """Called with a topic label value that was added or given up, so that its topics fetch their counters again."""
         self._topics = LabelTable(
-            topic_labels, TopicTotals, now, patterns=topic_patterns, on_removed=self._on_topic_label_removed
-        )
+            topic_labels, TopicTotals, now,
+            patterns=topic_patterns, subscribers=subscribers, on_removed=self._on_topic_label_removed,
+        )  # fmt: skip
         for totals in self._topics.rows.values():
             totals.counters("datagram")
         self._lag = Histogram(LAG_BUCKETS)
@@ -221,10 +223,19 @@ class HubMetrics(Collector):
         events may earn the topic a label."""
         return self._topics.use(name, count).counters(carrier)
 
+    def label_broadcasts(self, subscribers: Mapping[str, int]) -> None:
+        """Rank topics for a label by their numbers of subscribers, including offline ones, even without new events."""
+        other = self._topics.other
+        # Those with a label come first. Otherwise one more subscriber of them all would make them trade labels.
+        for name in sorted(subscribers, key=lambda name: (self._topics.find(name) is other, -subscribers[name])):
+            before = self._topics.find(name)
+            if (totals := self._topics.claim(name, subscribers[name])) is not before:
+                self.on_topic_label_changed(totals.label)
+
     def _on_topic_label_removed(self, totals: TopicTotals) -> None:
         for counters in totals.by_carrier.values():
             counters.labelled = False
-        self.on_topic_label_removed(totals.label)
+        self.on_topic_label_changed(totals.label)
 
     def record_connect(self) -> None:
         """Count a spoke as newly connected in the metrics, at its first ``hub.register`` on a connection."""

@@ -1,5 +1,6 @@
 """Which topics and operations get a label value, and that their series start at zero."""
 
+from collections import Counter
 from typing import get_args
 
 import pytest
@@ -8,7 +9,7 @@ from broker import HubConfig, connect
 from broker.hub.metrics.metrics import HubMetrics, Limit
 from broker.monitoring import labels
 from broker.monitoring.calls import CALL_CODES
-from broker.monitoring.labels import EARNING_COUNT, EARNING_SECONDS, IDLE_SECONDS, LabelTable
+from broker.monitoring.labels import EARNING_COUNT, EARNING_SECONDS, IDLE_SECONDS, PEAK_SECONDS, LabelTable
 from tests.hub.metrics.rig import HTTP, scrape, shows
 from tests.rig import TIMEOUT, a_hub, serving, spokes, take
 
@@ -25,8 +26,9 @@ class Row:
 
 class Table(LabelTable):
     def __init__(self, limit, **options):
-        self.now, self.removed = 0.0, []
-        super().__init__(limit, Row, lambda: self.now, on_removed=lambda row: self.removed.append(row.label), **options)
+        self.now, self.removed, self.connected = 0.0, [], Counter()
+        options |= {"subscribers": self.connected.__getitem__, "on_removed": lambda row: self.removed.append(row.label)}
+        super().__init__(limit, Row, lambda: self.now, **options)
 
     def count(self, name, count=1):
         row = self.use(name, count)
@@ -79,6 +81,99 @@ def test_a_label_that_has_counted_nothing_goes_to_any_name_with_traffic():
     table = Table(2)
     assert [table.expect(name).label for name in ("used", "stored", "too_many")] == ["used", "stored", "other"]
     assert [table.count(name) for name in ("used", "new", "stored")] == ["used", "new", "other"]
+
+
+def test_several_subscribers_take_the_label_of_the_topic_with_the_fewest():
+    table = Table(3)
+    table.connected.update(one=1, two=2, three=3, also_two=2, again_two=2, four=4, reply=1)
+    names = ["two", "one", "three", "reply", "also_two", "again_two", "four"]
+    assert [table.count(name) for name in names] == ["two", "one", "three", "other", "also_two", "other", "four"]
+    assert table.removed == ["one", "also_two"]
+
+
+def test_one_more_subscriber_of_every_topic_moves_no_label():
+    table, names = Table(3), [f"devices.{number}" for number in range(10)]
+    for _ in range(4):
+        for name in names:
+            table.count(name)
+        names.reverse()
+        table.connected.update(names)
+    assert table.removed == []
+
+
+def test_subscribers_that_come_and_go_move_no_label():
+    table = Table(1)
+    table.connected["b"] = 4
+    for connected in (5, 0, 5, 3):
+        table.connected["a"] = connected
+        assert [table.count("a"), table.count("b", EARNING_COUNT)] == ["a", "other"]
+        table.wait(IDLE_SECONDS)
+
+
+@pytest.mark.parametrize("subscribers", ["connected", "offline", "gone"])
+def test_a_quiet_broadcast_keeps_its_label_unless_its_subscribers_are_gone(subscribers):
+    table = Table(1)
+    table.connected.update(config=10, chatter=2)
+    table.count("config")
+    table.connected["config"] = 10 if subscribers == "connected" else 0
+    for _ in range(8):
+        if subscribers == "offline":
+            table.claim("config", 10)
+        table.count("chatter", EARNING_COUNT)
+        table.wait(PEAK_SECONDS / 2)
+    assert table.removed == (["config"] if subscribers == "gone" else [])
+
+
+def test_a_label_does_not_start_again_from_zero_between_two_scrapes():
+    table = Table(1)
+    table.count("a", 50)
+    table.connected["b"] = 2
+    table.count("b")
+    table.connected["a"] = 3
+    assert table.count("a") == "other"
+    table.review()
+    assert table.count("a") == "a"
+
+
+def test_broadcasts_get_labels_without_an_event_and_do_not_trade_them():
+    metrics = HubMetrics(topic_labels=2)
+    metrics.topic("chatter").published += 1
+    for counts in ({"a": 2, "b": 3, "c": 4}, {"a": 4, "b": 5, "c": 6}):
+        metrics.label_broadcasts(counts)
+        assert [metrics.topic_totals(name).label for name in ("chatter", *counts)] == ["other", "other", "b", "c"]
+
+
+@pytest.mark.parametrize("carrier", ["stream", "datagram"])
+async def test_a_broadcast_gets_a_label_with_its_first_event_among_chatter(carrier):
+    async with (
+        a_hub(http=HTTP, metrics={"topic_labels": 3}) as hub,
+        spokes(hub.ticket, "admin", "a", "b") as (admin, a, b),
+    ):
+        for number in range(10):
+            await admin.publish(f"devices.{number}", None)
+        await admin.flush(TIMEOUT)
+        async with a.subscribe("config") as first, b.subscribe("config") as second:
+            await first.settle(TIMEOUT)
+            await second.settle(TIMEOUT)
+            await admin.publish("config", 1, carrier=carrier)
+            seen = await shows([hub], {"events_published_total topic=config": 1})
+    assert (seen["events_delivered_total topic=config"], seen["events_published_total topic=other"]) == (2, 7)
+    assert len(seen.values("topic")) == 4
+
+
+async def test_a_consumer_group_counts_as_a_subscriber():
+    async with (
+        a_hub(http=HTTP, metrics={"topic_labels": 1}) as hub,
+        spokes(hub.ticket, "shop") as (shop,),
+        shop.subscribe("jobs", group="billing") as billing,
+        shop.subscribe("jobs", group="shipping") as shipping,
+    ):
+        await billing.settle(TIMEOUT)
+        await shipping.settle(TIMEOUT)
+        for topic in ("chatter", "jobs"):
+            await shop.publish(topic, None)
+            await shop.flush(TIMEOUT)
+        assert (await scrape(hub)).values("topic") == {"jobs", "other"}
 
 
 async def test_presence_and_reply_topics_leave_a_label_for_a_real_topic():
