@@ -585,6 +585,7 @@ class Hub:
         The hub's next run can then tell what they have received.
         """
         self.router.groups.close()
+        self.router.coverage.update(is_final=True)
         self.router.receipts.hand_over()
         self.router.topics.watermarks.advance()  # on a shared log, the final watermark may need a commit
         await wait_until_stored(self.router.topics.store)

@@ -45,6 +45,7 @@ from broker.hub.groups.publisher import HubPublisher
 from broker.hub.log.service import LogService
 from broker.hub.metrics.groups import GroupMetrics, GroupWorkMetrics
 from broker.hub.metrics.metrics import HubMetrics
+from broker.hub.reports.coverage import Coverage
 from broker.hub.reports.receipts import ReceiptService
 from broker.hub.reports.reports import ReportHandler
 from broker.hub.reports.roster import RosterFile
@@ -326,7 +327,8 @@ class HubRouter(Router):
             sessions, subscriptions, admission, queries, operations, listings, metrics, scheduler, clock,
             restarted=saved_state.port is not None, file=roster, shared=shared_roster,
         )  # fmt: skip
-        self.receipts = receipts
+        self.receipts, self.coverage = receipts, Coverage(receipts, topics, sessions, queries, metrics, clock)
+        metrics.registry.register(self.coverage)
         savings = GossipSavings(sessions, topics, swarms, metrics, clock)
         metrics.registry.register(savings)
         TopicHistory(topics, admission, operations)
@@ -354,6 +356,7 @@ class HubRouter(Router):
             presence,
             self.datagrams,
             ReportHandler(transport, sessions, topics, receipts, metrics, clock),
+            self.coverage,
             savings,
             swarms,
             swarms.members,

@@ -25,6 +25,7 @@ from prometheus_client.samples import Sample
 __all__ = [
     "OTHER",
     "CounterTable",
+    "GaugeTable",
     "Histogram",
     "HistogramTable",
     "TracedHistogram",
@@ -150,23 +151,31 @@ class CounterTable(FastFamily):
     """A Prometheus counter family with many series, which formats its own text for speed. Each of ``rows`` is (label
     values, count)."""
 
+    _TYPE, _SUFFIX = "counter", "_total"
+
     def __init__(
         self, name: str, text: str, labels: tuple[str, ...], rows: Sequence[tuple[tuple[str, ...], int]]
     ) -> None:
-        super().__init__(name, text, "counter")
+        super().__init__(name, text, self._TYPE)
         self._names, self._rows = labels, rows
 
     def series(self, name: str, bound: str | None) -> Iterable[tuple[Labels, float]]:
         return [(_pair_labels(self._names, values), count) for values, count in self._rows]
 
     def _lines(self, openmetrics: bool) -> Iterator[str]:
-        name, names = f"{self.name}_total", self._names
+        name, names = self.name + self._SUFFIX, self._names
         for values, count in self._rows:
             yield f"{name}{{{_format_labels(names, values)}}} {count}.0\n"
 
     def _samples(self) -> Iterator[Sample]:
         for values, count in self._rows:
-            yield Sample(f"{self.name}_total", dict(zip(self._names, values, strict=True)), count)
+            yield Sample(self.name + self._SUFFIX, dict(zip(self._names, values, strict=True)), count)
+
+
+class GaugeTable(CounterTable):
+    """The same for a gauge family with whole numbers."""
+
+    _TYPE, _SUFFIX = "gauge", ""
 
 
 class HistogramTable(FastFamily):

@@ -266,6 +266,20 @@ groups:
         annotations:
           summary: "{{ printf \"%.0f\" $value }} event{{ if ne (printf \"%.0f\" $value) \"1\" }}s{{ end }} lost{{ with $labels.topic }} on topic {{ . }}{{ end }} at {{ $labels.instance }} in the last 3 minutes"
           runbook: docs/runbook.md#eventslost
+      - alert: BroadcastIncomplete
+        expr: |-
+          0 * max without (instance) (bottomk by (job, cluster, namespace, environment, env, service, app, topic) (1,
+            process_start_time_seconds + on (job, instance) group_right () 0 * broker_coverage_missing_seconds
+          ))
+          + on (job, cluster, namespace, environment, env, service, app, topic) group_left () sum by (job, cluster, namespace, environment, env, service, app, topic) (
+            broker_coverage_subscribers{status=~"behind|offline|missed"}
+          )
+          and on (job, cluster, namespace, environment, env, service, app, topic) broker_coverage_missing_seconds > 5
+        for: 1m
+        labels: {severity: warn, product: broker}
+        annotations:
+          summary: "the newest event of topic {{ $labels.topic }} has not reached {{ printf \"%.0f\" $value }} subscriber{{ if ne (printf \"%.0f\" $value) \"1\" }}s{{ end }}"
+          runbook: docs/runbook.md#broadcastincomplete
       - alert: VerdictPending
         expr: |-
           sum without (verdict) (broker_observer_sequences{verdict="pending"}) > 0

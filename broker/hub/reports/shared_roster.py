@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Final, Literal, Protocol, TypeVar
 
 from pydantic_core import ValidationError
@@ -18,6 +18,7 @@ from broker.hub.cluster_state import Cluster
 from broker.hub.reports.roster import Subscriber
 from broker.hub.store.shared_store import SharedStore
 from broker.hub.store.topic_store import StoreListener
+from broker.protocol.reports.coverage import Standing
 from broker.protocol.reports.positions import Received
 from broker.protocol.schema import validator
 from broker.runtime.clock import Clock
@@ -39,10 +40,11 @@ STALE_AFTER: Final = 2.0
 
 @dataclass(frozen=True, slots=True)
 class SubscriberRecord:
-    """One NodeId's present and ended subscriptions at a hub, and the events that it had last reported."""
+    """One NodeId's present and ended subscriptions at a hub, its last reported events, and its coverage by topic."""
 
     subscriptions: tuple[Subscriber, ...]
     received: tuple[Received, ...]
+    standings: dict[str, Standing] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,6 +6,7 @@ from typing import Final
 
 from broker.monitoring.alerts.expression import WINDOW, Increase, Metric
 from broker.monitoring.alerts.rule import RECENTLY, Console, Rule, in_words
+from broker.monitoring.site import GROUP_LABELS, select
 
 __all__ = ["FAILED_CALLS", "RULES"]
 
@@ -15,6 +16,8 @@ Failures are counted over this many seconds, so that those of a rarely used oper
 MAX_FAILED_SHARE: Final = 0.05
 SLOW_CALL_SECONDS, MAX_SLOW_SHARE = 1.0, 0.01
 """When a call is slow (a bucket's bound), and the share of calls that may be."""
+MAX_MISSING_SECONDS: Final = 5
+"""Seconds for which a subscriber may lack a broadcast. The alert's wait also covers a spoke's longest backoff."""
 
 FAILED_CALLS: Final = Metric("broker_calls_total", ("code",), skip={"code": ("OK", "ABORTED")})
 """Failed calls by operation. A call that its caller aborted has not failed."""
@@ -23,6 +26,21 @@ FAILED_CALLS: Final = Metric("broker_calls_total", ("code",), skip={"code": ("OK
 def _count(name: str, *without: str) -> Increase:
     """Return the increase of a counter whose first scrape may already hold a count."""
     return Increase(Metric(name, without), from_zero=True)
+
+
+def _incomplete_broadcasts(selector: str) -> str:
+    """Return PromQL for the number of subscribers that lack a broadcast, with one series for all hubs of a group.
+
+    That series has the labels of the oldest hub, so that a site's labels reach the alert.
+    """
+    same, seconds = ", ".join((*GROUP_LABELS, "topic")), select("broker_coverage_missing_seconds", selector)
+    missing = select("broker_coverage_subscribers", 'status=~"behind|offline|missed"', selector)
+    started = f"{select('process_start_time_seconds', selector)} + on (job, instance) group_right () 0 * {seconds}"
+    return (
+        f"0 * max without (instance) (bottomk by ({same}) (1,\n  {started}\n))\n"
+        f"+ on ({same}) group_left () sum by ({same}) (\n  {missing}\n)\n"
+        f"and on ({same}) {seconds} > {MAX_MISSING_SECONDS}"
+    )
 
 
 _failed, _failed_lately = (Increase(FAILED_CALLS, window, from_zero=True) for window in (WINDOW, FAILURE_WINDOW))
@@ -57,6 +75,29 @@ RULES: Final = (
             "or topics.ring_events.",
             "spokes",
         ),
+    ),
+    Rule(
+        name="BroadcastIncomplete",
+        severity="warn",
+        condition=_incomplete_broadcasts,
+        wait=60,
+        summary="the newest event of topic {topic} has not reached {value:subscriber}",
+        runbook=f"""
+            A subscriber of a [broadcast topic](monitoring.md#coverage-of-broadcasts) has lacked an event for more than
+            {MAX_MISSING_SECONDS} s. There is one alert for each topic, however many hubs and subscribers it concerns.
+
+            The Overview dashboard lists the missing subscribers, from `broker_coverage_missing_subscriber_seconds`. Act
+            on their `status`:
+
+            - `offline`: the device is off or has no network. The alert resolves when it has returned and caught up. If
+              it will not return, run `broker forget TICKET NODE_ID` with an administrator's key, or ban it.
+            - `behind`: it is connected, and its program does not read or its link is too slow. See SlowConsumer.
+            - `missed`: it has lost the event, or reconnected without asking for it. Publish the event again, and let
+              the program subscribe with `since="last"`.
+
+            A hub that is cut off from its cluster also counts the devices that have moved to the others; see
+            PeerHubUnreachable. If the devices of a topic are often off, silence the alert for that `topic`.
+            """,
     ),
     Rule(
         name="VerdictPending",

@@ -10,6 +10,7 @@ from __future__ import annotations
 import heapq
 import math
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
 from broker.protocol.topics.trie import TopicTrie
@@ -19,9 +20,11 @@ __all__ = [
     "FORGOTTEN",
     "MAX_DEPARTURES",
     "MAX_PATTERNS",
+    "NO_VISIT",
     "UNSUBSCRIBE_GRACE",
     "Departure",
     "Departures",
+    "Visit",
     "widen",
 ]
 
@@ -42,12 +45,30 @@ A program that shuts down unsubscribes just before it disconnects.
 """
 
 
+@dataclass(frozen=True, slots=True, order=True)
+class Visit:
+    """When a hub last and first heard a subscriber, in Unix seconds, and whether coverage expects it to return."""
+
+    heard: float = 0.0
+    began: float = 0.0
+    is_expected: bool = False
+
+    def merged(self, other: Visit) -> Visit:
+        """Return the later of two visits, extended to the earlier beginning."""
+        return replace(max(self, other), began=min(self.began or other.began, other.began or self.began))
+
+
+NO_VISIT: Final = Visit()
+"""The visit of a subscriber that another hub counts, or that a hub of 0.3.0 has saved."""
+
+
 class Departure(NamedTuple):
     """An ended subscription: the spoke's name, when it ended, and when the hub forgets it."""
 
     name: str
     at: float
     expires: float
+    visit: Visit = NO_VISIT
 
 
 def widen(pattern: str) -> str:
@@ -80,12 +101,16 @@ class Departures:
     def __iter__(self) -> Iterator[str]:
         return iter(self._by_node)
 
-    def on_unsubscribe(self, node_id: str, name: str, patterns: Iterable[str], now: float) -> int:
+    def on_unsubscribe(
+        self, node_id: str, name: str, patterns: Iterable[str], now: float, visit: Visit = NO_VISIT
+    ) -> int:
         """Record patterns from which a connected spoke has unsubscribed, and return the number of entries evicted."""
         self._unsubscribed.add(node_id)
-        return self._add(node_id, patterns, Departure(name, now, now + UNSUBSCRIBE_GRACE))
+        return self._add(node_id, patterns, Departure(name, now, now + UNSUBSCRIBE_GRACE, visit))
 
-    def on_disconnect(self, node_id: str, name: str, patterns: Iterable[str], now: float) -> int:
+    def on_disconnect(
+        self, node_id: str, name: str, patterns: Iterable[str], now: float, visit: Visit = NO_VISIT
+    ) -> int:
         """Remember the subscription patterns of a spoke that has disconnected, including those it has just unsubscribed
         from.
 
@@ -93,14 +118,12 @@ class Departures:
         """
         known = self._by_node.get(node_id, {})
         recent = [pattern for pattern, departure in known.items() if departure.at > now - UNSUBSCRIBE_GRACE]
-        return self.restore(node_id, name, (*recent, *patterns), now)
+        return self.restore(node_id, name, recent, now) + self.restore(node_id, name, patterns, now, visit)
 
-    def restore(self, node_id: str, name: str, patterns: Iterable[str], at: float) -> int:
+    def restore(self, node_id: str, name: str, patterns: Iterable[str], at: float, visit: Visit = NO_VISIT) -> int:
         """Record the subscription patterns of a subscriber that has been offline since the time ``at``; return the
         number of older entries evicted."""
-        known, departure = self._by_node.get(node_id, {}), Departure(name, at, math.inf)
-        newer = [one for one in patterns if (old := known.get(one, departure)).at <= at or old.expires < math.inf]
-        return self._add(node_id, newer, departure)
+        return self._add(node_id, patterns, Departure(name, at, math.inf, visit))
 
     def offline(self, now: float, only: str | None = None) -> Iterator[tuple[str, Departure, list[str]]]:
         """Yield the NodeId, the record of the disconnect and the subscription patterns of each subscriber remembered as
@@ -136,6 +159,11 @@ class Departures:
             self._remove(node_id, pattern)
         return len(patterns)
 
+    def clear_visits(self, node_id: str) -> None:
+        """Stop expecting a NodeId to return. Receipts still list it."""
+        known = self._by_node.get(node_id, {})
+        known.update({pattern: departure._replace(visit=NO_VISIT) for pattern, departure in known.items()})
+
     def expire(self, now: float) -> None:
         """Remove the unsubscribes that no disconnect has followed."""
         for node_id in list(self._unsubscribed):
@@ -156,7 +184,11 @@ class Departures:
 
     def _put(self, node_id: str, pattern: str, departure: Departure) -> None:
         known = self._by_node.setdefault(node_id, {})
-        self._size += known.pop(pattern, None) is None
+        if (old := known.pop(pattern, None)) is None:
+            self._size += 1
+        else:
+            is_older = departure.at < old.at and old.expires == math.inf
+            departure = (old if is_older else departure)._replace(visit=old.visit.merged(departure.visit))
         known[pattern] = departure
         if pattern not in self._by_pattern:
             self._by_pattern[pattern] = set()

@@ -19,7 +19,7 @@ MAX_POSITIONS: Final = 100_000
 """The most records of what one subscriber has received from one publisher on one topic that the hub keeps for delivery
 receipts."""
 MAX_AGE: Final = 86_400.0
-"""Seconds for which the hub remembers what a subscriber has received, after its last report."""
+"""Seconds without a report after which a subscriber's positions are the first to be evicted from a full table."""
 
 SequenceKey = tuple[str, str, str]
 """The topic, publisher and epoch that identify a sequence of events."""
@@ -125,7 +125,8 @@ class PositionTable:
             return False
         # A subscriber above its fair share evicts its own positions, so it cannot push out those of others.
         over_share = len(subscriber.positions) > max(1, self._capacity // len(self._subscribers))
-        self._evict(node_id if over_share else next(iter(self._subscribers)))
+        oldest = next(iter(self._subscribers))
+        self._evict(node_id if over_share and self._subscribers[oldest].reported_at > now - MAX_AGE else oldest)
         return True
 
     def _evict(self, node_id: str) -> None:
@@ -134,8 +135,3 @@ class PositionTable:
         self._size -= 1
         if not positions:
             del self._subscribers[node_id]
-
-    def expire(self, now: float) -> None:
-        """Forget subscribers that have sent no delivery report for `MAX_AGE`."""
-        while self._subscribers and next(iter(self._subscribers.values())).reported_at <= now - MAX_AGE:
-            self._size -= len(self._subscribers.popitem(last=False)[1].positions)

@@ -94,8 +94,8 @@ def test_positions_are_bounded_and_a_flood_evicts_only_its_own():
     evicted = sum(table.record("flood", row(1, 1, str(number)), 1.0, returning=False) for number in range(100))
     assert (len(table), evicted) == (10, 91)
     assert table.get("honest", KEY).outcome(1, 1) == "received"
-    table.expire(MAX_AGE)
-    assert (len(table), table.get("honest", KEY)) == (9, None)
+    table.record("flood", row(1, 1, "a day later"), MAX_AGE, returning=False)
+    assert (len(table), table.get("honest", KEY)) == (10, None)
 
 
 def test_an_unsubscribe_is_forgotten_unless_a_disconnect_follows():

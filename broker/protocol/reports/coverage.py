@@ -1,0 +1,229 @@
+"""The coverage of broadcast topics: which of a hub's subscribers have each topic's newest event, and which lack it.
+
+A subscriber's status is that of its receipt for the topic's *target*. On a quiet topic that is the newest event. On a
+busy one, whose newest event nobody has reported yet, it is an event that is some seconds old.
+
+Only the subscribers for which something has changed are judged again, so a quiet fleet costs nothing. Times are Unix
+seconds, because they outlast the process.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from broker.protocol.reports.departures import Visit
+from broker.protocol.reports.positions import PositionTable
+from broker.protocol.topics.positions import Origin
+from broker.protocol.topics.trie import TopicTrie
+
+__all__ = ["CLOSED", "MAX_TOPICS", "MISSING", "Broadcast", "CoverageTable", "Listing", "Standing"]
+
+MAX_TOPICS: Final = 50
+"""The most broadcast topics whose coverage a hub tracks."""
+MAX_CLOSED: Final = 10_000
+"""The most subscribers that have closed normally whose standings are kept for their return."""
+MISSING: Final = ("behind", "offline", "missed")
+"""The statuses of a subscriber that is known to lack an event that it should have."""
+CLOSED: Final = "closed"
+"""In place of a status, for a subscription that is not counted: it ended normally, or another hub counts it."""
+
+
+class Listing(NamedTuple):
+    """Patterns of one subscriber, with the status that it has for an event which it has not reported."""
+
+    name: str
+    patterns: Sequence[str]
+    status: str
+    visit: Visit
+
+    @property
+    def is_connected(self) -> bool:
+        return self.status not in ("offline", CLOSED)
+
+    @property
+    def heard(self) -> float:
+        """When the hub last heard the subscriber. A connection is later than any time, whatever the clocks say."""
+        return math.inf if self.is_connected else self.visit.heard
+
+
+@dataclass(frozen=True, slots=True)
+class Standing:
+    """A subscriber's status on one topic.
+
+    Attributes:
+        event: The event for which the status is final, unless the subscriber still receives it.
+        since: The time since which the subscriber has lacked an event without a break.
+    """
+
+    status: str
+    event: str = ""
+    since: float | None = None
+    is_new: bool = False
+    """Whether the subscriber is so new that it may have come after the event."""
+
+
+class _Mark(NamedTuple):
+    """An event, with its topic index and the time at which the hub noticed it."""
+
+    origin: Origin
+    topic_index: int
+    at: float
+
+
+@dataclass(slots=True)
+class Broadcast:
+    """The coverage of one topic. ``missing`` has (since, name, NodeId, status), the longest missing first."""
+
+    members: dict[str, Listing] = field(default_factory=dict)
+    counts: Counter[str] = field(default_factory=Counter)
+    missing: list[tuple[float, str, str, str]] = field(default_factory=list)
+    target: _Mark | None = None
+    next_target: _Mark | None = None
+    stale: set[str] = field(default_factory=set)
+    """The NodeIds that must be judged again."""
+
+    def observe(self, newest: Origin, topic_index: int, now: float, grace: float) -> None:
+        """Take note of the topic's newest event, and advance the target if that is due.
+
+        A topic is busy while its target is less than twice ``grace`` old. A new event then waits ``grace`` seconds.
+        """
+        before = self.target
+        if self.next_target and not 0 <= now - self.next_target.at < grace:
+            self.target, self.next_target = self.next_target, None
+        if self.target is None or (self.target.origin != newest and not self.next_target):
+            if self.target and 0 <= now - self.target.at < 2 * grace:
+                self.next_target = _Mark(newest, topic_index, now)
+            else:
+                self.target = _Mark(newest, topic_index, now)
+        if self.target is not before:
+            self.stale.update(self.members)
+
+
+class CoverageTable:
+    """The standing of each subscriber on each broadcast topic. Standings are saved, and follow a subscriber."""
+
+    def __init__(self, positions: PositionTable) -> None:
+        self._positions = positions
+        self.topics: dict[str, Broadcast] = {}
+        self._names = TopicTrie()
+        self.listings: dict[str, list[Listing]] = {}
+        """The subscribers that this hub counts, by NodeId. Of those that match a topic, the last listing applies."""
+        self.patterns = Counter[str]()
+        """The number of those subscribers for each pattern."""
+        self.standings: dict[str, dict[str, Standing]] = {}
+        self._closed: dict[str, None] = {}
+        self.changed: set[str] = set()
+        """The NodeIds whose listings are out of date."""
+        self.inherited: set[str] = set()
+        """The topics on which adopted subscribers lack an event."""
+
+    def set_listings(self, node_id: str, listings: list[Listing]) -> None:
+        """Replace what a subscriber is counted for."""
+        for pattern in _counted(self.listings.pop(node_id, ())):
+            self.patterns[pattern] -= 1
+            if not self.patterns[pattern]:
+                del self.patterns[pattern]
+        self.patterns.update(counted := _counted(listings))
+        self._closed.pop(node_id, None)
+        if counted:
+            self.listings[node_id] = listings
+        elif node_id in self.standings:
+            self._closed[node_id] = None
+            if len(self._closed) > MAX_CLOSED:
+                del self._closed[oldest := next(iter(self._closed))]
+                self.standings.pop(oldest, None)
+        for broadcast in self.topics.values():
+            if broadcast.members.pop(node_id, None):
+                broadcast.stale.add(node_id)
+        self._join(node_id, self._names)
+
+    def _join(self, node_id: str, topics: TopicTrie) -> None:
+        for listing in self.listings.get(node_id, ()):
+            for topic in (topic for pattern in listing.patterns for topic in topics.topics_matching(pattern)):
+                self.topics[topic].members[node_id] = listing
+                self.topics[topic].stale.add(node_id)
+                if listing.status == CLOSED:
+                    del self.topics[topic].members[node_id]
+
+    def set_topics(self, topics: Iterable[str]) -> None:
+        """Replace the set of broadcast topics."""
+        before, added = self.topics, TopicTrie()
+        self.topics, self._names = {topic: before.get(topic) or Broadcast() for topic in topics}, TopicTrie()
+        for topic in self.topics:
+            self._names.add(topic)
+            if topic not in before:
+                added.add(topic)
+        for node_id in self.listings if self.topics.keys() - before.keys() else ():
+            self._join(node_id, added)
+
+    def on_report(self, node_id: str, topic: str) -> None:
+        """Take note that a subscriber has reported its position on a topic."""
+        if (broadcast := self.topics.get(topic)) and broadcast.counts["received"] < len(broadcast.members):
+            broadcast.stale.add(node_id)
+
+    def release(self, node_id: str) -> dict[str, Standing]:
+        """Stop counting a subscriber, and return its standings."""
+        standings = self.standings.pop(node_id, {})
+        self.set_listings(node_id, [])
+        return standings
+
+    def adopt(self, node_id: str, standings: Mapping[str, Standing]) -> None:
+        """Add the standings that a subscriber had at another hub, in an earlier run, or under another NodeId."""
+        self.changed.add(node_id)
+        for topic, standing in standings.items():
+            own, broadcast = self.standings.setdefault(node_id, {}), self.topics.get(topic)
+            if not (broadcast and broadcast.target and own.get(topic) == Standing("received", _id(broadcast.target))):
+                own[topic] = standing
+            if standing.since is not None:
+                self.inherited.add(topic)
+
+    def judge(self, topic: str, is_omitted: Callable[[str, int], bool]) -> list[str]:
+        """Bring the coverage of a topic up to date, and return the NodeIds whose standing has changed.
+
+        ``is_omitted`` returns whether a NodeId was not told of the event at a topic index, because it came later.
+        """
+        broadcast, changed = self.topics[topic], list[str]()
+        stale, broadcast.stale = broadcast.stale, set()
+        if not stale or (target := broadcast.target) is None:
+            return changed
+        key, seq = (topic, target.origin.publisher, target.origin.epoch), target.origin.seq
+        received = Standing("received", _id(target))
+        for node_id in stale & broadcast.members.keys():
+            listing, standings = broadcast.members[node_id], self.standings.setdefault(node_id, {})
+            position, before = self._positions.get(node_id, key), standings.get(topic)
+            outcome = position.outcome(seq, seq) if position else None
+            if not position and is_omitted(node_id, target.topic_index):
+                outcome = "late"
+            standing = received if outcome == "received" else _standing(before, outcome, listing, target)
+            if standing != before:
+                standings[topic] = standing
+                changed.append(node_id)
+                if len(standings) > 2 * MAX_TOPICS:
+                    self.standings[node_id] = {name: one for name, one in standings.items() if name in self.topics}
+        found = [(self.standings[node_id][topic], one.name, node_id) for node_id, one in broadcast.members.items()]
+        broadcast.counts = Counter([one.status for one, _, _ in found])
+        broadcast.missing = sorted([(one.since, name, node, one.status) for one, name, node in found if one.since])
+        return changed
+
+
+def _counted(listings: Iterable[Listing]) -> set[str]:
+    return {pattern for one in listings if one.status != CLOSED for pattern in one.patterns}
+
+
+def _id(mark: _Mark) -> str:
+    return f"{mark.origin.publisher[:8]} {mark.origin.epoch} {mark.origin.seq}"
+
+
+def _standing(before: Standing | None, outcome: str | None, listing: Listing, target: _Mark) -> Standing:
+    """Return the standing of a subscriber that has not reported the target as received to this run of the hub."""
+    if before and before.event == _id(target):
+        return before
+    may_be_late = before is None or before.is_new
+    status = "missed" if outcome == "late" and not may_be_late else outcome or listing.status
+    since = (before and before.since) or max(target.at, listing.visit.began)
+    is_new = may_be_late and status not in ("offline", "missed")
+    return Standing(status, _id(target) if outcome else "", since if status in MISSING else None, is_new)

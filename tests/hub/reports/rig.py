@@ -1,0 +1,122 @@
+"""Reads the coverage metrics, and runs devices that die: on loopback, or at a hub whose clock the test controls."""
+
+import asyncio
+from collections import Counter
+from contextlib import AsyncExitStack
+from dataclasses import replace
+from itertools import count
+
+import pytest
+
+from broker import SpokeOptions, connect
+from broker import _gossip_ext as ext
+from broker.hub.reports import coverage, handover
+from broker.protocol.codec import encode
+from broker.protocol.reports.message import REPORTS
+from broker.protocol.ticket import Ticket
+from tests.hub.stepped import event
+from tests.rig import TIMEOUT, cut, until
+
+TOPIC = "fleet.config"
+
+
+def series(name, *hubs):
+    families = (family for hub in hubs for family in hub.router.coverage.collect())
+    return [one for family in families for one in family.samples if one.name == f"broker_coverage_{name}"]
+
+
+def counts(*hubs, topic=TOPIC):
+    """Return the subscribers by status, summed over the hubs."""
+    found = Counter()
+    for one in series("subscribers", *hubs):
+        found[one.labels["status"]] += one.value * (one.labels["topic"] == topic)
+    return dict(+found)
+
+
+def missing(*hubs):
+    """Return the seconds for which each missing subscriber has lacked an event, by name."""
+    return {one.labels["spoke"]: one.value for one in series("missing_subscriber_seconds", *hubs)}
+
+
+async def reaches(*hubs, timeout=TIMEOUT, **wanted):
+    try:
+        await until(lambda: counts(*hubs) == wanted, timeout)
+    except TimeoutError:
+        assert counts(*hubs) == wanted, missing(*hubs)
+
+
+class Devices:
+    """Real subscribers of `TOPIC`. A name keeps its key."""
+
+    def __init__(self):
+        self._keys, self._running = {}, {}
+
+    def node_id(self, name):
+        return ext.node_id(self._keys[name])
+
+    async def start(self, hub, *names, has_key=True, **options):
+        ticket = replace(Ticket.decode(hub.ticket), others=()).encode()
+        for name in names:
+            key = self._keys.setdefault(name, ext.generate_secret()) if has_key else None
+            stack = self._running[name] = AsyncExitStack()
+            patient = SpokeOptions(backoff_first=0.3, backoff_most=0.3)
+            spoke = await stack.enter_async_context(connect(ticket, name=name, secret=key, options=patient))
+            await (await stack.enter_async_context(spoke.subscribe(TOPIC, **options))).settle(TIMEOUT)
+
+    async def stop(self, *names):
+        await asyncio.gather(*(self._running.pop(name).aclose() for name in names or list(self._running)))
+
+    async def kill(self, hub, *names):
+        for name in names:
+            cut(hub, name)
+        await until(lambda: not any(one.name in names for one in hub.router.sessions.values()))
+        await self.stop(*names)
+
+
+@pytest.fixture
+async def devices(monkeypatch):
+    """`Devices`, at hubs that update their coverage without delay."""
+    monkeypatch.setattr(coverage, "INTERVAL", 0.02)
+    monkeypatch.setattr(coverage, "REPORT_GRACE", 0)
+    monkeypatch.setattr(coverage, "SAVE_INTERVAL", 0)
+    monkeypatch.setattr(handover, "POLL_INTERVAL", 0.05)
+    yield (devices := Devices())
+    await devices.stop()
+
+
+class Fleet:
+    """Scripted subscribers and one publisher at a `SteppedHub`. A subscriber is its connection's number."""
+
+    def __init__(self, hub):
+        self.hub, self._conns, self.newest = hub, count(1), Counter()
+        self._publisher = self.join(name="publisher")
+
+    def join(self, *patterns, name=None, node=None, capabilities=(REPORTS,)):
+        hub, conn = self.hub, next(self._conns)
+        hub.endpoint.opened(conn, node_id := f"{node or conn:064x}")
+        hub.router.opened(conn, node_id, True, 0)
+        registration = {"name": name or f"d{node or conn}", "protocol": 1, "capabilities": capabilities}
+        hub.send(conn, encode("hub.register", registration))
+        if patterns:
+            hub.send(conn, encode("__subscribe", {"topics": patterns}))
+        return conn
+
+    def publish(self, topic=TOPIC, *, to=()):
+        self.newest[topic] += 1
+        self.hub.send(self._publisher, event(self._publisher, self.newest[topic], topic=topic))
+        self.hub.advance(0)
+        self.report(*to, topic=topic)
+
+    def report(self, *conns, topic=TOPIC, first=1):
+        row = [topic, f"{self._publisher:064x}", "0" * 16, first, self.newest[topic], [], [0] * 7, []]
+        for conn in conns:
+            self.hub.send(conn, encode("topic.report", {"clock": 0, "sequences": [row]}))
+
+    def end(self, *conns, code=None, reason="timed out"):
+        for conn in conns:
+            self.hub.endpoint.disconnect(conn)
+            self.hub.router.closed(conn, code, reason, True)
+
+    def wait(self, seconds=14):
+        for _ in range(seconds):
+            self.hub.advance(1)

@@ -1,0 +1,111 @@
+"""The coverage of a broadcast with real spokes, at hubs that restart and in a cluster without Redis."""
+
+import asyncio
+import json
+import shutil
+
+import pytest
+
+from broker import connect
+from broker.hub.topics import abridger
+from tests.hub.cluster.test_cluster import two_hubs
+from tests.hub.reports.rig import TOPIC, counts, devices, missing, reaches  # noqa: F401 - devices is a fixture
+from tests.rig import a_hub, until
+
+# ruff: noqa: F811
+pytestmark = pytest.mark.slow
+
+
+async def publish(hub, **options):
+    """Publish as `broker pub` does, with a new NodeId and epoch."""
+    async with connect(hub.ticket) as publisher:
+        await publisher.publish(TOPIC, confirm=True, **options)
+
+
+@pytest.mark.parametrize("carrier", ["stream", "gossip"])
+async def test_devices_die_close_and_return(devices, carrier, tmp_path, monkeypatch):
+    monkeypatch.setattr(abridger, "MAX_LISTED_DEPARTED", 0)  # a new subscriber is not told of the publishers
+    async with a_hub(data=tmp_path) as hub:
+        await devices.start(hub, "stays", "closes", "replays", "skips", carrier=carrier)
+        await devices.start(hub, "keyless", has_key=False, carrier=carrier)
+        await publish(hub, carrier=carrier)
+        await reaches(hub, received=5)
+        await devices.kill(hub, "replays", "skips", "keyless")
+        await devices.stop("closes")
+        await reaches(hub, received=4)
+        await publish(hub, carrier=carrier)
+        await reaches(hub, received=1, offline=3)
+        await devices.start(hub, "skips", "new", carrier=carrier)
+        await devices.start(hub, "replays", since="last", carrier=carrier)
+        await devices.start(hub, "keyless", has_key=False, since="last", carrier=carrier)
+        await reaches(hub, received=3, missed=1, late=1)
+        assert set(missing(hub)) == {"skips"}
+        await devices.stop()
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+async def test_a_restart_changes_nobodys_status(devices, tmp_path, is_killed):
+    data, file = tmp_path / "data", tmp_path / "data/subscribers.json"
+    async with a_hub(data=data) as hub:
+        await devices.start(hub, "stays", "reboots", "had", "dead", "closes", "never-back")
+        await devices.kill(hub, "dead")
+        await devices.stop("closes")
+        await publish(hub)
+        await reaches(hub, received=4, offline=1)
+        await devices.start(hub, "late")
+        await devices.kill(hub, "had")
+        await reaches(hub, received=4, offline=1, late=1)
+        await until(lambda: (file.read_text().count('"received"'), '"late",' in file.read_text()) == (4, True))
+        await until(lambda: file.read_text().count('"status":"late"') and missing(hub)["dead"] >= 1)
+        shutil.copy(file, tmp_path / "at-the-kill")
+    if is_killed:
+        shutil.copy(tmp_path / "at-the-kill", file)
+    await devices.stop("reboots", "never-back")
+    async with a_hub(data=data) as hub:
+        await until(lambda: counts(hub))
+        assert missing(hub).keys() == {"dead"}
+        assert missing(hub)["dead"] >= 1
+        await devices.start(hub, "reboots")
+        await until(lambda: len(hub.router.sessions) == 3)
+        await asyncio.sleep(0.2)  # for reports, which must change nothing
+        assert counts(hub) == {"received": 4, "offline": 1, "late": 1}
+        await publish(hub)
+        await reaches(hub, received=3, offline=3)
+        assert missing(hub).keys() == {"dead", "had", "never-back"}
+        await devices.stop()
+
+
+async def test_the_offline_subscribers_of_an_earlier_release_may_have_closed_and_are_not_counted(devices, tmp_path):
+    saved = [{"node_id": name * 64, "name": name, "patterns": [TOPIC], "offline_since": 1e9} for name in "ab"]
+    (tmp_path / "subscribers.json").write_text(json.dumps({"subscribers": saved, "final": True, "version": 1}))
+    async with a_hub(data=tmp_path) as hub:
+        await devices.start(hub, "c", "d")
+        await publish(hub)
+        await reaches(hub, received=2)
+        await devices.stop()
+
+
+async def test_a_cluster_counts_each_device_once_wherever_it_goes(devices, tmp_path):
+    async with two_hubs(tmp_path) as (a, b):
+        await devices.start(a, "moves")
+        await devices.start(b, "stays")
+        await publish(a)
+        await reaches(a, b, received=2)
+        await devices.start(a, "skips", "closes", "had")
+        await devices.start(a, "keyless", has_key=False)
+        await devices.kill(a, "moves", "skips", "closes", "keyless")
+        await publish(b)
+        await reaches(a, b, received=2, offline=4)
+        await devices.kill(a, "had")
+        await devices.start(b, "moves", "closes", since="last")
+        await devices.start(b, "keyless", has_key=False, since="last")
+        await devices.stop("closes")
+        await devices.start(b, "skips", "had")
+        await reaches(a, b, received=4, missed=1)
+        assert counts(a) == {}
+        await devices.kill(b, "moves")
+        await publish(a)
+        await reaches(a, b, received=4, offline=1)
+        await devices.start(a, "moves", since="last")
+        await reaches(a, b, received=5)
+        await devices.stop()
