@@ -193,7 +193,8 @@ class Testbed:
 
     def build(self) -> None:
         with fresh_wheel():
-            self.compose("--profile", "chaos", "build", "--quiet", "hub1", "tools")
+            for service in ("hub1", "tools"):  # side by side, the old builder would build their common stages twice
+                self.compose("--profile", "chaos", "build", "--quiet", service)
 
     def up(self, *, spokes: int) -> None:
         """Start the default services. Compose builds the broker's image if it is missing."""
