@@ -4,6 +4,7 @@ row."""
 from __future__ import annotations
 
 import heapq
+from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from itertools import groupby, takewhile
@@ -40,11 +41,11 @@ class ClusterList:
 
     Args:
         kind: The kind of the query between the hubs.
-        name: What the rows describe: ``spokes``, ``departures``, ``operations`` or ``topics``.
-        rows: Yields this hub's rows after a key, in key order.
+        name: What the rows describe: one of `COMBINE`.
+        rows: Yields this hub's rows after a key, in key order. It also takes the ``args`` of `fetch`.
     """
 
-    def __init__(self, queries: ClusterQueries, kind: str, name: str, rows: Callable[[str], KeyedRows]) -> None:
+    def __init__(self, queries: ClusterQueries, kind: str, name: str, rows: Callable[..., KeyedRows]) -> None:
         self._queries, self._kind, self._rows, self._combine = queries, kind, rows, COMBINE[name]
         queries.serve(kind, self._serve)
 
@@ -53,15 +54,15 @@ class ClusterList:
         hubs = self._queries.other_hubs()
         return {}, (
             (key, _pack_schemas(row))
-            for key, row in self._rows(after)
+            for key, row in self._rows(after, *(input or ()))
             if row.get("node_id") not in hubs and not row.get("operation", "").startswith("hub.")
         )
 
-    def fetch(self, after: str, max_rows: int, max_bytes: int, read: Callable[[Merged], T]) -> Future[T]:
+    def fetch(self, after: str, max_rows: int, max_bytes: int, read: Callable[[Merged], T], *args: str) -> Future[T]:
         """Fetch each hub's rows after a key, up to the given limits, and return the future result of ``read``."""
 
         def merge(answers: Answers) -> T:
-            sources = [self._tagged(self._queries.own_id, self._rows(after))]
+            sources = [self._tagged(self._queries.own_id, self._rows(after, *args))]
             for hub, answer in sorted(answers.by_hub.items()):
                 sources.append(self._tagged(hub, ((key, _unpack_schemas(row)) for key, row in answer.rows)))
             grouped = groupby(heapq.merge(*sources, key=lambda one: one[0]), key=lambda one: one[0])
@@ -72,7 +73,7 @@ class ClusterList:
                 rows = takewhile(lambda one: one[0] <= end, rows)
             return read(Merged(rows, end is not None, answers.unanswered))
 
-        return self._queries.ask(self._kind, None, merge, after=after, max_rows=max_rows, max_bytes=max_bytes)
+        return self._queries.ask(self._kind, args or None, merge, after=after, max_rows=max_rows, max_bytes=max_bytes)
 
     def _tagged(self, hub: str, rows: KeyedRows) -> Iterator[tuple[str, HubRow]]:
         name = self._queries.name_of(hub)
@@ -101,11 +102,18 @@ def _combine_topic(rows: list[HubRow]) -> Row:
     return merged
 
 
+def _combine_broadcast(rows: list[HubRow]) -> Row:
+    """Add up a broadcast's subscribers by status. Only one hub counts each."""
+    return rows[0].row | {"counts": sum((Counter(one.row["counts"]) for one in rows), Counter[str]())}
+
+
 COMBINE: Final[dict[str, Callable[[list[HubRow]], Row]]] = {
     "spokes": _combine_connection,
     "departures": _combine_connection,
     "operations": _combine_operation,
     "topics": _combine_topic,
+    "broadcasts": _combine_broadcast,
+    "broadcast": _combine_connection,
 }
 """For each list, the function that makes one row of those with the same key. This hub's own row comes first."""
 

@@ -30,6 +30,7 @@ from broker.hub.cluster.storing import StoreWatch
 from broker.hub.cluster_queries import ClusterQueries
 from broker.hub.cluster_state import Cluster
 from broker.hub.component import Component, Scheduler
+from broker.hub.console.broadcasts import Broadcasts
 from broker.hub.console.health import Health
 from broker.hub.console.history import TopicHistory
 from broker.hub.console.watch import ConsoleWatch
@@ -333,8 +334,9 @@ class HubRouter(Router):
         metrics.registry.register(savings)
         TopicHistory(topics, admission, operations)
         health = Health(metrics.registry.collect, not_ready)
+        broadcasts = Broadcasts(sessions, self.coverage, swarms, admission, clock, rng)
         self.watch = ConsoleWatch(
-            config.name or "hub", sessions, topics, listings, operations, queries, health, scheduler, clock
+            config.name or "hub", sessions, topics, listings, operations, queries, health, broadcasts, scheduler, clock
         )
 
         components = (
@@ -372,6 +374,7 @@ class HubRouter(Router):
             self.shortcuts,
             dialling,
             queries,
+            broadcasts,
             self.watch,
         )
         super().__init__(components, topic_messages, gate, silence, sessions, scheduler, metrics)

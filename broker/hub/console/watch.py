@@ -12,7 +12,7 @@ from __future__ import annotations
 import logging
 import math
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from functools import partial
@@ -21,12 +21,13 @@ from typing import Any, Final, NamedTuple
 
 import orjson
 
-from broker.errors import ExecutionFailed, ValidationFailed
+from broker.errors import AccessDenied, ExecutionFailed, ValidationFailed
 from broker.hub.calls.listings import Listings
 from broker.hub.calls.operations import HubOperations, HubStream
 from broker.hub.cluster_lists import ClusterList, Merged
 from broker.hub.cluster_queries import ClusterQueries, KeyedRows, Row
 from broker.hub.component import Component, Scheduler
+from broker.hub.console.broadcasts import Broadcasts
 from broker.hub.console.health import READING_INTERVAL, Health
 from broker.hub.metrics.metrics import close_label
 from broker.hub.session import Session
@@ -50,11 +51,14 @@ MAX_ITEM_BYTES: Final = 65_536
 MAX_ROWS: Final = 5_000
 MAX_LIST_BYTES: Final = 4 * 1024 * 1024
 """The JSON size at which a list that is streamed to the web console, such as that of topics, is truncated."""
-MAX_WATCHERS, MAX_WATCHERS_PER_NODE = 256, 32
-"""The maximum number of ``hub.watch`` streams per hub and per NodeId. A console tab uses up to three."""
+MAX_WATCHERS, MAX_WATCHERS_PER_NODE = 512, 64
+"""The maximum number of ``hub.watch`` streams per hub and per NodeId. A console tab uses up to six."""
 MAX_DEPARTURES: Final = 100
-CLUSTER_LISTS: Final = ("spokes", "operations", "topics", "departures")
+CLUSTER_LISTS: Final = ("spokes", "operations", "topics", "departures", "broadcasts", "broadcast")
 """The lists of which each hub of a cluster has a part."""
+
+ListId = tuple[str, ...]
+"""The name of a list, followed by its topic if it is ``broadcast``."""
 
 
 class Snapshot(NamedTuple):
@@ -74,7 +78,7 @@ class Watcher:
     delivered.
     """
 
-    list: str
+    list: ListId
     node_id: str
     stream: HubStream
     sent: Snapshot | None = None
@@ -94,20 +98,24 @@ class ConsoleWatch(Component):
         operations: HubOperations,
         queries: ClusterQueries,
         health: Health,
+        broadcasts: Broadcasts,
         scheduler: Scheduler,
         clock: Clock,
     ) -> None:
         self._sessions, self._topics, self._listings, self._health = sessions, topics, listings, health
         self._clock, self._schedule_flush = clock, partial(scheduler.schedule_flush, self)
+        self._broadcasts = broadcasts
         self._hub: Row = {"name": name, "version": VERSION, "started": round(clock.time())}
         self._departures: deque[tuple[str, Row]] = deque(maxlen=MAX_DEPARTURES)
         self._departure_ids = count()
-        self._lists: dict[str, Callable[[], KeyedRows]] = {
+        self._lists: dict[str, Callable[..., KeyedRows]] = {
             **{name: partial(rows, "") for name, rows in listings.lists.items()},
-            "hub": lambda: [("hub", self._hub)],
+            "hub": lambda: [("hub", self._hub | {"hubs": self._hub_names()})],
             "departures": lambda: sorted(self._departures),
             "operations": self._operation_rows,
             "topics": self._topic_rows,
+            "broadcasts": broadcasts.summaries,
+            "broadcast": broadcasts.spokes,
         }
         self._watchers: list[Watcher] = []
         self._queries = queries
@@ -115,21 +123,21 @@ class ConsoleWatch(Component):
             name: ClusterList(queries, f"watch.{name}", name, partial(self._own_rows_after, name))
             for name in CLUSTER_LISTS
         }
-        self._own_rows: dict[str, list[tuple[str, Row]]] = {}
+        self._own_rows: dict[ListId, list[tuple[str, Row]]] = {}
         """This hub's part of each list that has been needed since the last refresh, with one row beyond the limit."""
-        self._snapshots: dict[str, Snapshot] = {}
-        self._fetching: set[str] = set()
+        self._snapshots: dict[ListId, Snapshot] = {}
+        self._fetching: set[ListId] = set()
         """The lists whose next snapshot waits for other hubs."""
         self._previous_event_counts: tuple[float, dict[str, int]] = (-math.inf, {})
         """The time at which topics were last listed, and each topic's event count then, for computing rates."""
         self._refreshed_at, self._refresh_cost, self._idle_interval = -math.inf, 0.0, math.inf
-        schema = {"type": "object", "properties": {"list": {"enum": sorted(self._lists)}}, "required": ["list"]}
+        properties = {"list": {"enum": sorted(self._lists)}, "topic": {"type": "string"}}
         operations.add(
             "hub.watch",
             "Stream one of the hub's lists: all rows first, then changes",
             self._on_watch,
             kind="subscription",
-            input_schema=schema,
+            input_schema={"type": "object", "properties": properties, "required": ["list"]},
         )
 
     def start(self) -> None:
@@ -143,6 +151,7 @@ class ConsoleWatch(Component):
         name = input.get("list") if isinstance(input, dict) else None
         if not isinstance(name, str) or name not in self._lists:
             raise ValidationFailed(f"list must be one of {', '.join(sorted(self._lists))}")
+        list_id = (name, self._broadcasts.check(caller, input.get("topic"))) if name == "broadcast" else (name,)
         callers = [one.node_id for one in self._watchers if one.stream.is_open]
         if len(callers) >= MAX_WATCHERS or callers.count(caller) >= MAX_WATCHERS_PER_NODE:
             message = (
@@ -150,7 +159,7 @@ class ConsoleWatch(Component):
                 "close some console tabs"
             )
             raise ExecutionFailed(message, details={"retryable": True})
-        self._watchers.append(watcher := Watcher(name, caller, HubStream(self._schedule_flush)))
+        self._watchers.append(watcher := Watcher(list_id, caller, HubStream(self._schedule_flush)))
         self._schedule_flush()
         return watcher.stream
 
@@ -164,6 +173,14 @@ class ConsoleWatch(Component):
         at = self._clock.time()
         key = f"{at:020.6f} {next(self._departure_ids):012} {self._queries.own_id[:10]}"
         self._departures.append((key, {**row, "at": at}))
+
+    def on_access_changed(self, sessions: Sequence[Session]) -> None:
+        for one in self._watchers:
+            try:
+                if one.list[0] == "broadcast" and one.stream.is_open:
+                    self._broadcasts.check(one.node_id, one.list[1])
+            except AccessDenied as error:
+                one.stream.fail(error)
 
     def flush(self, now: float) -> float | None:
         self._watchers = [one for one in self._watchers if one.stream.is_open]
@@ -189,30 +206,33 @@ class ConsoleWatch(Component):
         self._snapshots.clear()
         self._refreshed_at, self._refresh_cost = now, self._clock.monotonic() - now
 
-    def _snapshot(self, name: str) -> Snapshot | None:
+    def _snapshot(self, list_id: ListId) -> Snapshot | None:
         """Return the current snapshot of a list, or None while it waits for other hubs."""
-        if name not in self._snapshots and name not in self._fetching:
+        if list_id not in self._snapshots and list_id not in self._fetching:
+            (name, *args), encode = list_id, partial(self._encode, list_id[0])
             if name in self._cluster_lists and self._queries.other_hubs():
-                self._fetching.add(name)
-                fetched = self._cluster_lists[name].fetch("", MAX_ROWS, MAX_LIST_BYTES, partial(self._encode, name))
-                fetched.add_done_callback(partial(self._on_fetched, name))
+                self._fetching.add(list_id)
+                fetched = self._cluster_lists[name].fetch("", MAX_ROWS, MAX_LIST_BYTES, encode, *args)
+                fetched.add_done_callback(partial(self._on_fetched, list_id))
             else:
-                self._snapshots[name] = self._encode(name, Merged(self._own_rows_after(name, ""), False, []))
-        return self._snapshots.get(name)
+                self._snapshots[list_id] = encode(Merged(self._own_rows_after(name, "", *args), False, []))
+        return self._snapshots.get(list_id)
 
-    def _on_fetched(self, name: str, fetched: Future[Snapshot]) -> None:
-        self._fetching.remove(name)
+    def _on_fetched(self, list_id: ListId, fetched: Future[Snapshot]) -> None:
+        self._fetching.remove(list_id)
         if (error := fetched.exception()) is not None:
-            log.error("the console's list of %s cannot be built", name, exc_info=error)
-        snapshot = self._snapshots[name] = Snapshot({}, True) if error else fetched.result()
+            log.error("the console's list of %s cannot be built", list_id[0], exc_info=error)
+        snapshot = self._snapshots[list_id] = Snapshot({}, True) if error else fetched.result()
         # Queue it now, because the next flush may begin with a refresh that discards it.
         for one in self._watchers:
-            if one.list == name and one.stream.credit:
+            if one.list == list_id and one.stream.credit:
                 self._queue_changes(one, snapshot)
         self._schedule_flush()
 
     def _queue_changes(self, watcher: Watcher, snapshot: Snapshot | None) -> None:
         if not watcher.items and snapshot is not None and snapshot is not watcher.sent:
+            if watcher.list == ("broadcasts",):
+                snapshot = snapshot._replace(rows=self._broadcasts.visible(watcher.node_id, snapshot.rows))
             max_bytes = min(MAX_ITEM_BYTES, self._sessions.max_frame_bytes // 2)
             watcher.items += _diff_items(watcher.sent, snapshot, max_bytes)
             watcher.sent = snapshot
@@ -226,15 +246,19 @@ class ConsoleWatch(Component):
         self._refresh_cost += self._clock.monotonic() - began
         return Snapshot(rows, merged.more or next(merged.rows, None) is not None, tuple(merged.unanswered))
 
-    def _own_rows_after(self, name: str, after: str) -> Iterator[tuple[str, Row]]:
+    def _own_rows_after(self, name: str, after: str, *args: str) -> Iterator[tuple[str, Row]]:
         """Yield this hub's part of a list, which is built at most once for each refresh."""
-        now = self._clock.monotonic()
-        if name in self._own_rows and not after and now >= self._next_refresh(REFRESH_INTERVAL):
+        now, list_id = self._clock.monotonic(), (name, *args)
+        if list_id in self._own_rows and not after and now >= self._next_refresh(REFRESH_INTERVAL):
             self._refresh(now)  # the list's watchers may all be at other hubs
-        if name not in self._own_rows:
-            self._own_rows[name] = list(islice(self._lists[name](), MAX_ROWS + 1))
+        if list_id not in self._own_rows:
+            self._own_rows[list_id] = list(islice(self._lists[name](*args), MAX_ROWS + 1))
             self._refresh_cost += self._clock.monotonic() - now
-        return (one for one in self._own_rows[name] if one[0] > after or not after)
+        return (one for one in self._own_rows[list_id] if one[0] > after or not after)
+
+    def _hub_names(self) -> dict[str, str]:
+        others = {hub: self._queries.name_of(hub) for hub in self._queries.other_hubs()}
+        return {self._queries.own_id: self._hub["name"], **others}
 
     # These methods add metrics to the listings' rows. A count is null if the row's name is beyond the label limit.
 

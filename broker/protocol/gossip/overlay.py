@@ -27,7 +27,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from itertools import islice
 from typing import Final, Literal, NamedTuple
@@ -207,6 +207,11 @@ class Overlay:
     def joined(self) -> list[int]:
         """Return the connections that have joined the current generation."""
         return [peer for peer, member in self._members.items() if member.joined_generation == self.generation]
+
+    @property
+    def places(self) -> Mapping[str, Node]:
+        """The members that have a place in the tree, by NodeId."""
+        return self._topology.nodes
 
     def reports_progress(self, peer: int) -> bool:
         """Return whether a connection is a member that tells the hub what it has received."""

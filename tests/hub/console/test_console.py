@@ -11,7 +11,7 @@ from broker.hub.metrics.groups import FAMILIES, GroupMetrics
 from broker.hub.metrics.metrics import HubGauges, HubMetrics
 from broker.monitoring.alerts.table import RULES
 from broker.protocol.reports.message import Counts
-from tests.rig import a_hub, a_peer, until
+from tests.rig import MetricValues, a_hub, a_peer, until
 
 
 @pytest.fixture(autouse=True)
@@ -20,8 +20,9 @@ def _quick(monkeypatch):
     monkeypatch.setattr(watch, "IDLE_FACTOR", 0)
 
 
-def ask(peer, list, id="w", **more):
-    peer.send("call.requested", {"requestId": id, "operationId": "hub.watch", "input": {"list": list}, **more})
+def ask(peer, list, id="w", topic=None, **more):
+    input = {"list": list, "topic": topic}
+    peer.send("call.requested", {"requestId": id, "operationId": "hub.watch", "input": input, **more})
 
 
 async def item(peer, id="w"):
@@ -92,6 +93,37 @@ async def test_a_watch_ends_when_its_scope_is_revoked():
         await item(peer)
         peer.send("hub.register", {"operations": [], "invite": hub.router.admission.create_invite(("blind",), 60)[0]})
         await peer.receive("call.error", code="ACCESS_DENIED")
+
+
+@pytest.mark.slow
+async def test_a_broadcast_is_shown_only_to_those_who_may_publish_it():
+    look = {"call": ["hub.watch"], "subscribe": [">"]}
+    scopes = {"both": {**look, "publish": ["ours", "theirs"]}, "one": {**look, "publish": ["ours"]}}
+    async with (
+        a_hub(access={"default": ["both"], "scopes": scopes}) as hub,
+        a_peer(hub.ticket) as peer,
+        a_peer(hub.ticket, name="other") as other,
+    ):
+        for one in (peer, other):
+            one.send("__subscribe", {"topics": ["ours", "theirs"]})
+        for topic in ("ours", "theirs"):
+            peer.send(topic, 1)
+        await until(lambda: MetricValues(hub)("coverage_subscribers") == 4)
+        for wrong in (None, 7, "a.*"):
+            ask(peer, "broadcast", topic=wrong)
+            await peer.receive("call.error", code="VALIDATION_ERROR")
+        ask(peer, "broadcasts")
+        assert (await item(peer))["rows"]["theirs"] == {"topic": "theirs", "counts": {"unreported": 2}}
+        ask(peer, "broadcast", "open", "theirs")
+        assert {row["name"] for row in (await item(peer, "open"))["rows"].values()} == {"raw", "other"}
+
+        peer.send("hub.register", {"operations": [], "invite": hub.router.admission.create_invite(("one",), 60)[0]})
+        await peer.receive("call.error", requestId="open", code="ACCESS_DENIED")
+        assert (await item(peer))["gone"] == ["theirs"]
+        ask(peer, "broadcast", "new", "theirs")
+        await peer.receive("call.error", requestId="new", code="ACCESS_DENIED")
+        ask(peer, "broadcast", "allowed", "ours")
+        assert len((await item(peer, "allowed"))["rows"]) == 2
 
 
 TROUBLES = {

@@ -26,11 +26,11 @@ function whileOpen(signal, work) {
 }
 
 /** Keep a view up to date with one of the lists that `hub.watch` streams. */
-function watch(signal, list, view) {
+function watch(signal, input, view) {
   whileOpen(signal, async function follow() {
     const all = new Map();
     try {
-      for await (const { rows, gone, more, cut, unanswered } of hub.stream("hub.watch", { list }, { signal, credit: 2 })) {
+      for await (const { rows, gone, more, cut, unanswered } of hub.stream("hub.watch", input, { signal, credit: 2 })) {
         for (const key of gone) all.delete(key);
         for (const [key, row] of Object.entries(rows)) all.set(key, row);
         if (!more) view.show(Object.assign(all, { cut, unanswered }));
@@ -65,7 +65,7 @@ function show() {
     hub,
     signal,
     about: new URLSearchParams(`about=${rest}`).get("about"), // decodes, and never throws
-    watch: (list, view) => watch(signal, list, view),
+    watch: (list, view, input, end = signal) => watch(AbortSignal.any([signal, end]), { list, ...input }, view),
     listing: (operation, input) => listing(signal, operation, input),
     whileOpen: work => whileOpen(signal, work),
   }));
@@ -120,7 +120,7 @@ async function enter(token) {
   $("nav").replaceChildren(...[...PAGES.keys()].map(name => h("a", { href: `#${name}` }, capital(name))));
   showState();
   show();
-  watch(undefined, "hub", {
+  watch(undefined, { list: "hub" }, {
     show(all) {
       const { name, version, started, alerts } = all.get("hub"), open = alerts.filter(one => !one.until).length;
       set($("#name"), name);

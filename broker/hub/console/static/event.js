@@ -1,7 +1,7 @@
 // One event as a line that opens to show its content and its receipts.
 import { clip, count, duration, explain, h, moment, nodeIds, pretty, set, short, table } from "./dom.js";
 
-const STATUSES = { // in the order of the table
+export const STATUSES = { // in the order of the table
   missed: ["bad", "lost or dropped it"],
   offline: ["bad", "is disconnected, and has not confirmed it"],
   behind: ["warn", "is connected, and has not confirmed it yet"],
@@ -28,17 +28,20 @@ export function eventLine(event, at, listing) {
   }
 }
 
+/** Build a table of subscribers and their statuses, missing ones first. It ends with the column `last`. */
+export const statusTable = (ariaLabel, last, options) => table(ariaLabel, [
+  { title: "Subscriber", value: row => row.name, width: 2 },
+  nodeIds,
+  { title: "Status", value: row => row.status, tone: row => STATUSES[row.status]?.[0] },
+  { title: "Meaning", value: row => STATUSES[row.status]?.[1], width: 3 },
+  last,
+], { ...options, rank: row => -Object.keys(STATUSES).indexOf(row.status) });
+
 /** Build a button that asks the hub which subscribers have the event, and the place for the answer. */
 function receipts({ type: topic, meta: { author, epoch, seq } }, listing) {
   const button = h("button", { onclick: refresh }, "Who has received it?"), status = h("span", { role: "status" });
-  const order = Object.keys(STATUSES);
-  const all = table("Receipts", [
-    { title: "Subscriber", value: row => row.name, width: 2 },
-    nodeIds,
-    { title: "Status", value: row => row.status, tone: row => STATUSES[row.status]?.[0] },
-    { title: "Meaning", value: row => STATUSES[row.status]?.[1], width: 3 },
-    { title: "Offline for", value: row => row.offline_for, text: duration, kind: "number" },
-  ], { empty: "No spoke subscribes to this topic.", rank: row => -order.indexOf(row.status) });
+  const offlineFor = { title: "Offline for", value: row => row.offline_for, text: duration, kind: "number" };
+  const all = statusTable("Receipts", offlineFor, { empty: "No spoke subscribes to this topic." });
   all.hidden = true;
   async function refresh() {
     set(status, "Asking…", "dim");

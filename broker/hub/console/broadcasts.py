@@ -1,0 +1,113 @@
+"""The rows from which the console draws a broadcast: each subscriber's status, site and assigned link.
+
+The statuses are those of the coverage metrics (reports/coverage.py). watch.py streams the rows.
+"""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+from random import Random
+from typing import Any
+
+from broker.errors import AccessDenied, TopicError, ValidationFailed
+from broker.hub.access.admission import Admission
+from broker.hub.cluster_queries import KeyedRows, Row
+from broker.hub.component import Component
+from broker.hub.gossip.swarms import SwarmManager
+from broker.hub.reports.coverage import Coverage
+from broker.hub.session import Session
+from broker.hub.sessions import Sessions
+from broker.protocol.liveness import Liveness
+from broker.protocol.reports.departures import MAX_DEPARTURES
+from broker.protocol.topics.patterns import check_topic
+from broker.runtime.clock import Clock
+
+__all__ = ["Broadcasts"]
+
+
+class Broadcasts(Component):
+    """The hub component that lists this hub's part of each broadcast, and decides who may see it."""
+
+    def __init__(
+        self,
+        sessions: Sessions,
+        coverage: Coverage,
+        swarms: SwarmManager,
+        admission: Admission,
+        clock: Clock,
+        rng: Random,
+    ) -> None:
+        self._coverage, self._swarms, self._admission, self._clock = coverage, swarms, admission, clock
+        self._sessions, self._directory, self._salt = sessions, swarms.directory, rng.randbytes(16)
+        self._last_sites: dict[str, str] = {}
+        """The site at which each spoke last fell silent, because a dead device has neither a place nor an address."""
+
+    def on_liveness_changed(self, session: Session, before: Liveness) -> None:
+        if before is Liveness.RESPONSIVE and (site := self._site(session.peer)):
+            self._last_sites.pop(session.node_id, None)
+            self._last_sites[session.node_id] = site
+            if len(self._last_sites) > MAX_DEPARTURES:  # receipts have forgotten the oldest too, and counted it
+                del self._last_sites[next(iter(self._last_sites))]
+
+    def _site(self, peer: int) -> str | None:
+        peers = self._directory.peers
+        return peers.locate(peer)[0] if peer in peers.sessions else None
+
+    def check(self, caller: str, topic: Any) -> str:
+        """Return ``topic`` if it is a topic whose receipts the caller may read, and raise a CallError otherwise."""
+        if not isinstance(topic, str):
+            raise ValidationFailed("the list broadcast needs a topic")
+        try:
+            check_topic(topic)
+        except TopicError as error:
+            raise ValidationFailed(str(error)) from None
+        if not self.visible(caller, {topic: b""}):
+            raise AccessDenied(f"who has an event of {topic!r} is shown only to administrators and its publishers")
+        return topic
+
+    def visible(self, caller: str, by_topic: dict[str, bytes]) -> dict[str, bytes]:
+        """Return the entries of the topics whose receipts the caller may read."""
+        permissions = self._admission.permissions_of(caller)
+        return {topic: row for topic, row in by_topic.items() if permissions.may("publish", topic)}
+
+    def summaries(self) -> KeyedRows:
+        """Return a row for each broadcast topic, with the number of subscribers that have each status."""
+        return [
+            (topic, {"topic": topic, "counts": +one.counts}) for topic, one in sorted(self._coverage.topics().items())
+        ]
+
+    def spokes(self, topic: str) -> KeyedRows:
+        """Return a row for each subscriber of a topic, and for each other member of its swarm.
+
+        Missing subscribers have the first keys, so that a truncated list keeps them.
+        """
+        subscribers, swarm, now = (
+            self._coverage.subscribers(topic),
+            self._swarms.by_topic.get(topic),
+            self._clock.time(),
+        )
+        places = swarm.overlay.places if swarm else {}
+        state, rows = self._swarms.topics.by_name.get(topic), dict[str, Row]()
+        for node_id in subscribers.keys() | places.keys():
+            place, peer = places.get(node_id), self._directory.newest_connection(node_id)
+            if peer is None:
+                name, carrier, site = node_id[:10], None, self._last_sites.get(node_id)
+            else:
+                by_gossip = state and peer in state.gossip_subscribers
+                name, carrier = self._sessions[peer].name, "gossip" if by_gossip else "stream"
+                site = place.site if place else self._site(peer)
+            if (receipt := subscribers.get(node_id)) is None:
+                receipt = {"name": name, "status": None, "missing_for": None}
+                carrier = "gossip" if swarm and swarm.membership.active else None
+            since = None if receipt["missing_for"] is None else round(now - receipt["missing_for"])
+            rows[f"{since is None:d} {node_id[:16]} {self._swarms.cluster.hub[:10]}"] = {
+                "node_id": node_id,
+                "name": receipt["name"],
+                "status": receipt["status"],
+                "since": since,
+                "carrier": carrier,
+                "parent": place and place.parent and place.parent.id,
+                # A site is a public address, which no other list reveals.
+                "site": blake2b(site.encode(), key=self._salt, digest_size=5).hexdigest() if site else None,
+            }
+        return sorted(rows.items())
