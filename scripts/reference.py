@@ -208,7 +208,7 @@ series `_bucket`, `_sum` and `_count`. In metric and label names, `name` means a
 delivery mode."""
 PROGRAMS = {
     "hub": ("Hub", ""),
-    "spoke": ("Spoke", "Only `broker lab observer` has the `broker_observer_*` metrics."),
+    "spoke": ("Spoke", "Only the testbed's nodes have the `broker_lab_*` and `broker_observer_*` metrics."),
     "relay": ("Relay", ""),
     "chaos": ("Fault injection", "`broker lab havoc` serves these in the [testbed](../testbed.md)."),
 }

@@ -36,6 +36,9 @@ only into the hub that does."""
 MAX_IDLE_POLLS = 60
 """The number of times in a row that ``broker lab havoc --rounds`` finds that the other hub's container should be
 running a scenario and is not, before it gives up."""
+MAX_JOIN_POLLS = 30
+"""The number of times that ``broker lab havoc``, after its last round, checks whether the other hub's container has
+started."""
 try:
     DIRECTORY = Path(tempfile.gettempdir()) / "broker-lab"
 except FileNotFoundError:  # a read-only root file system must not stop the commands that need no lab directory
@@ -64,12 +67,19 @@ ScenarioFile = Annotated[
         show_default=False,
     ),
 ]
+Strict = Annotated[
+    bool,
+    typer.Option(
+        "--strict", envvar="BROKER_LAB_STRICT", help="Fail on warnings about your own scenarios and services."
+    ),
+]
 Seed = Annotated[int, typer.Option("--seed", metavar="N", help="Random seed that selects the affected spokes.")]
 
 
 def chaos(
     scenario: ScenarioNames = None,
     scenario_file: ScenarioFile = None,
+    strict: Strict = False,
     seed: Seed = 1,
     listing: Annotated[bool, typer.Option("--list", help="List the scenarios without running them.")] = False,
     directory: Directory = DIRECTORY,
@@ -81,7 +91,7 @@ def chaos(
     """
     from broker.lab.process_lab import STATE_FILE
 
-    chosen = _select_scenarios(scenario, scenario_file)
+    chosen = _select_scenarios(scenario, scenario_file, strict=strict)
     if listing:
         return run(_list_scenarios(chosen, json))
     if (directory / STATE_FILE).exists():
@@ -96,6 +106,7 @@ def havoc(
     guest: Annotated[bool, typer.Option("--guest", help="The service is one of your own, not a hub.")] = False,
     scenario: ScenarioNames = None,
     scenario_file: ScenarioFile = None,
+    strict: Strict = False,
     seed: Annotated[
         int, typer.Option("--seed", metavar="N", help="Random seed for the scenario order and the affected spokes.")
     ] = 1,
@@ -134,7 +145,8 @@ def havoc(
     from broker.lab.rounds import Rounds
     from broker.lab.scenario import scenarios
 
-    plan = Rounds(service, _select_scenarios(scenario, scenario_file, guest=guest), seed, prometheus, guest=guest)
+    chosen = _select_scenarios(scenario, scenario_file, strict=strict, guest=guest)
+    plan = Rounds(service, chosen, seed, prometheus, guest=guest)
     if scenario or (scenario_file and scenarios(scenario_file)):  # most built-in ones cannot run here, which is no news
         for reason in plan.skipped:
             note(f"skipped: {reason}")
@@ -154,7 +166,9 @@ def columns(*keys: str) -> dict[str, Callable[[dict[str, Any]], Any]]:
     return {key: itemgetter(key) for key in keys}
 
 
-def _select_scenarios(names: list[str] | None, file: Path | None, *, guest: bool = False) -> list[Scenario]:
+def _select_scenarios(
+    names: list[str] | None, file: Path | None, *, strict: bool, guest: bool = False
+) -> list[Scenario]:
     """Return the named fault injection scenarios. Without names, return all in the user's ``file``, or the built-in
     ones for hubs or guests if it has none. Raise UsageError for an unknown name."""
     from broker.lab.scenario import GUEST_FILE, scenarios
@@ -164,7 +178,7 @@ def _select_scenarios(names: list[str] | None, file: Path | None, *, guest: bool
     known = built_in | own
     if unknown := [name for name in names or () if name not in known]:
         raise UsageError(f"there is no scenario {unknown[0]}; use one of {', '.join(known)}")
-    return [known[name] for name in names or own or built_in]
+    return [known[name].model_copy(update={"strict": True} if strict else {}) for name in names or own or built_in]
 
 
 async def _list_scenarios(known: Iterable[Scenario], json: bool) -> int:
@@ -231,29 +245,38 @@ async def _report_result(result: ScenarioResult, writer: LineWriter, json: bool)
     if json:
         await writer.json(result.row())
     else:
-        note(f"{result.scenario}: {'passed' if result.passed else 'FAILED'}")
+        passed = "passed with warnings" if result.warnings else "passed"
+        note(f"{result.scenario}: {passed if result.passed else 'FAILED'}")
     return result.passed
 
 
 async def _run_havoc(rounds: Rounds, count: int, rest: float, http: str, shared: Path | None, json: bool) -> int:
     """Take part in ``count`` fault injection scenarios (0: without end) while serving metrics, and return the exit
     status: 1 if any failed."""
+    from broker.lab.container import SERVICES
     from broker.lab.rounds import Results, register_scrape_target
     from broker.monitoring.http import serve_http
 
     with Results.join(shared, rounds.team) as results:
-        await asyncio.to_thread(rounds.restore)
         try:
+            await asyncio.to_thread(rounds.restore)
             async with serve_http(
                 http, registry=rounds.registry, not_ready=lambda: None, status=lambda: "broker lab havoc\n"
             ) as address:
                 with register_scrape_target(shared, rounds.service, address.rpartition(":")[2]):
                     await _take_turns(rounds, results, count or math.inf, rest, shared, json)
+            # If the other hub's container has yet to start, it would otherwise begin a run of its own.
+            for _ in range(MAX_JOIN_POLLS if shared and rounds.team == "hubs" else 0):
+                results.refresh()
+                if results.members >= len(SERVICES["hubs"]):
+                    break
+                await asyncio.sleep(IDLE_POLL_INTERVAL)
         except asyncio.CancelledError:
             # Compose's --exit-code-from stops this container as soon as the other hub's has finished the run.
-            if not count or results.refresh() < count:
+            if results.refresh() < (count or math.inf):
                 raise
-        note(f"scenarios: {len(results.names) - results.failed} passed, {results.failed} failed")
+        warned = f"; {results.warned} of the passed had warnings" if results.warned else ""
+        note(f"scenarios: {len(results.names) - results.failed} passed, {results.failed} failed{warned}")
         return 1 if results.failed else 0
 
 

@@ -71,6 +71,7 @@ def node(
     If the ticket file does not exist yet, the node waits for it.
     """
     from broker.lab.node import Workload, generate_load, make_node
+    from broker.lab.observer import Progress
     from broker.protocol.topics.patterns import check_pattern, check_topic
 
     start_logging(log_level or "info", log_format or "text")
@@ -87,8 +88,9 @@ def node(
     for one in (*load.subscribe, *load.consume):
         check_pattern(one)
     secret = keys.load(key) if key is not None else None
-    spoke = make_node(name or socket.gethostname(), secret, relay_ca=relay_ca)
-    return run(_LabSpoke(spoke, ticket, http, json).serve(lambda: generate_load(spoke, load)))
+    name = name or socket.gethostname()
+    spoke, progress = make_node(name, secret, relay_ca=relay_ca), Progress(name, events=rate, calls=calls)
+    return run(_LabSpoke(spoke, ticket, http, json, (progress,)).serve(lambda: generate_load(spoke, load, progress)))
 
 
 def observer(
@@ -103,22 +105,21 @@ def observer(
 ) -> int:
     """Subscribe to topics and expose metrics on whether their events arrived: complete, repaired or lost."""
     from broker import Spoke, SpokeOptions
-    from broker.lab.observer import VerdictCollector, log_incomplete
+    from broker.lab.observer import Progress, VerdictCollector, log_incomplete
 
     start_logging(log_level or "info", log_format or "text")
     spoke = Spoke(name or "observer", options=SpokeOptions(relay_ca=relay_ca))
-    events = spoke.subscribe(*topics)
+    events, progress = spoke.subscribe(*topics), Progress(name or "observer")
 
     async def read() -> None:
         async with events:
             logger = asyncio.create_task(log_incomplete(events))
             try:
-                async for _ in events.batches():
-                    pass
+                await progress.read(events)
             finally:
                 logger.cancel()
 
-    return run(_LabSpoke(spoke, ticket, http, json, (VerdictCollector(events),)).serve(read))
+    return run(_LabSpoke(spoke, ticket, http, json, (VerdictCollector(events), progress)).serve(read))
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,13 +2,12 @@
 
 A scenario passes if all of these hold:
 
-1. Traffic flows before it starts.
+1. The testbed passes the checks of checks.py before the scenario starts. Otherwise no fault is injected.
 2. The Prometheus query of each ``see`` step becomes true in time. The first one is false before any fault is injected.
-3. After all faults are undone, traffic flows again. The observer (a subscriber that checks delivery) reports no loss
-   that the scenario does not allow, and accounts for every published event.
+3. After all faults are undone, the testbed passes those checks again.
 
-A query without data never satisfies a check. The scenarios are in scenarios.toml. faults.py injects faults into a lab
-of processes, and container.py into one of containers.
+The scenarios are in scenarios.toml. faults.py injects faults into a lab of processes, and container.py into one of
+containers.
 """
 
 from __future__ import annotations
@@ -25,11 +24,12 @@ import urllib.request
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from http import HTTPStatus
-from operator import itemgetter
+from operator import attrgetter
 from typing import Any, Final, Protocol
 
 from broker.errors import UsageError
-from broker.lab.scenario import GUEST, Scenario, Step
+from broker.lab import checks
+from broker.lab.scenario import Scenario, Step
 from broker.protocol.timeouts import OUTAGE_TIMEOUT
 
 __all__ = [
@@ -44,10 +44,10 @@ __all__ = [
 ]
 
 POLL_INTERVAL: Final = 0.25
-RECOVERY_TIMEOUT: Final = 60.0
-"""Seconds that each health check of the testbed, before and after a fault scenario, may take to pass."""
-DIRECT_PATH_TIMEOUT: Final = 150.0
-"""Seconds within which all spokes of a testbed with NAT must have a direct (not relayed) path to their hub.
+RECOVERY_TIMEOUT: Final = 120.0
+"""Seconds within which a testbed must pass its checks, before and after a fault scenario."""
+DIRECT_PATH_TIMEOUT: Final = 90.0
+"""The further seconds that a testbed with NAT gets, for all spokes to find a direct (not relayed) path to their hub.
 
 iroh looks for one only every minute (its UPGRADE_INTERVAL), and fails until it has learned of a new port.
 """
@@ -55,28 +55,6 @@ DEAD_SPOKE_TIMEOUT: Final = 10.0
 """Seconds after which a hub has disconnected a killed spoke or counts it as silent, including a scrape."""
 SILENT_SPOKE_TIMEOUT: Final = OUTAGE_TIMEOUT + 5.0
 """Seconds after which a hub has disconnected a silent spoke, including a scrape."""
-OWN: Final = f'node!="{GUEST}"'
-"""The PromQL label matcher that selects the testbed's own processes, and leaves out the user's services."""
-OBSERVER_METRICS: Final = {
-    "lost": "broker_observer_events_lost_total",
-    "unknown": 'broker_observer_sequences{verdict="unknown"}',
-    "received": "broker_observer_events_received_total",
-    "repaired": "broker_observer_events_repaired_total",
-}
-NONE_PENDING: Final = '(sum(broker_observer_sequences{verdict="pending"}) == bool 0)'
-UNACCOUNTED: Final = (
-    f'sum(broker_spoke_events_published_total{{job="spoke", {OWN}}})'
-    f" - sum({OBSERVER_METRICS['received']}) - sum({OBSERVER_METRICS['lost']})"
-)
-"""A Prometheus query for the published events that the testbed's observing subscriber has neither received nor reported
-as lost. Normally they are in flight."""
-IN_FLIGHT_TOLERANCE: Final = f'5 * sum(rate(broker_spoke_events_published_total{{job="spoke", {OWN}}}[30s]))'
-"""A Prometheus query for the tolerance of the check that a fault scenario lost no events silently: five seconds' worth
-of published events.
-
-The number of events neither received nor reported as lost may change by this much. That allows for events in flight,
-and for publishers and subscriber being scraped at different moments (every 1 to 2 s).
-"""
 
 
 @dataclass(slots=True)
@@ -87,10 +65,12 @@ class ScenarioResult:
     seed: int
     passed: bool = True
     log: list[tuple[float, str]] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
 
     def row(self) -> dict[str, Any]:
         said = [f"{at:.1f} s: {text}" for at, text in self.log]
-        return {"scenario": self.scenario, "seed": self.seed, "passed": self.passed, "said": said}
+        outcome = {"passed": self.passed, "warnings": self.warnings, "said": said}
+        return {"scenario": self.scenario, "seed": self.seed, **outcome}
 
 
 class CheckFailed(Exception):
@@ -148,7 +128,7 @@ def busiest_hub(prometheus: str) -> str:
     """Ask Prometheus for the name of the hub with the most spokes; hub1 if there is no data. Faults target that hub,
     since a fault in another would prove little."""
     hubs = _query(prometheus, "sum by (node) (broker_spokes_connected)")
-    return max(hubs, key=itemgetter(1), default=({"node": "hub1"}, 0.0))[0]["node"]
+    return min(((-count, labels["node"]) for labels, count in hubs), default=(0, "hub1"))[1]
 
 
 def _query(prometheus: str, expression: str) -> list[tuple[dict[str, str], float]]:
@@ -174,7 +154,8 @@ def _query(prometheus: str, expression: str) -> list[tuple[dict[str, str], float
 class Chaos:
     """Runs one fault scenario on a running testbed that has Prometheus.
 
-    ``report`` receives a line of text as each step begins. Setting ``stop`` ends the scenario early.
+    ``report`` receives a line of text as each step begins. Setting ``stop`` ends the scenario early. ``hub`` is the hub
+    to target, if the caller has chosen one.
     """
 
     def __init__(
@@ -184,43 +165,42 @@ class Chaos:
         report: Callable[[str], None],
         *,
         stop: threading.Event | None = None,
+        hub: str | None = None,
     ) -> None:
-        self._faults, self._scenario, self._report = faults, scenario, report
+        self._faults, self._scenario, self._report, self._hub = faults, scenario, report, hub
         self._stop = stop or threading.Event()
         self._result = ScenarioResult(scenario.name, faults.seed)
         self._began = time.monotonic()
-        self._before: dict[str, float] = {}
-        self._unaccounted = 0.0
+        self._names: dict[str, str] = {}
 
     def run(self) -> ScenarioResult:
         """Run the scenario and return its result. Faults are always undone. Raises ScenarioStopped if
         ``stop`` is set."""
+        self._check_health()
+        if not self._result.passed:
+            self.note("no fault was injected, because the testbed is not healthy")
+            return self._result
+        # A hub counts a killed spoke until it times out, which would distort the scenario's queries. Any surplus that
+        # outlasts that time consists of clients that Prometheus does not scrape, such as a console.
+        with contextlib.suppress(CheckFailed):
+            self.expect("(sum(broker_spokes_connected) <= sum(broker_spoke_connected))", DEAD_SPOKE_TIMEOUT)
+        with contextlib.suppress(CheckFailed):
+            self.expect("(sum(broker_spokes_silent) or vector(0)) == bool 0", SILENT_SPOKE_TIMEOUT)
+        hub, before = self._hub or busiest_hub(self._faults.prometheus), time.time()
+        self._scenario = self._scenario.for_hub(hub).with_start_time(before)
+        self.note(f"the hub with the most spokes is {hub}")
         try:
-            self._check_traffic("before")
-            hub = busiest_hub(self._faults.prometheus)
-            self._scenario = self._scenario.for_hub(hub).with_start_time(time.time())
-            self.note(f"the hub with the most spokes is {hub}")
             self._faults.check(self._scenario)
-            self.expect(NONE_PENDING, RECOVERY_TIMEOUT)  # repairs of earlier gaps would distort the baseline
-            self._before, self._unaccounted = self._observer_counts(), self._wait_for_value(UNACCOUNTED)
             self._check_not_yet_true()
             for step in self._scenario.steps:
                 self.note(str(step))
                 self._run_step(step)
         except CheckFailed as failure:
-            self._fail(failure)
+            self._fail(str(failure))
         finally:
             self._faults.restore()
             self.note("all faults undone, all processes running")
-        try:
-            # Require a new event to arrive, because Prometheus may still return data from before the fault.
-            received = self._wait_for_value(f"sum({OBSERVER_METRICS['received']})")
-            self._check_traffic("afterwards")
-            self.expect(f"sum({OBSERVER_METRICS['received']}) != {received}", RECOVERY_TIMEOUT)
-            if self._before:  # otherwise the scenario failed before the baseline was taken
-                self._check_verdicts()
-        except CheckFailed as failure:
-            self._fail(failure)
+        self._check_health(before)
         return self._result
 
     def note(self, text: str) -> None:
@@ -244,20 +224,11 @@ class Chaos:
         if any(self._query(first)):
             raise CheckFailed(f"already true before any fault was injected: {first}")
 
-    def _wait_for_value(self, expression: str) -> float:
-        """Wait until a single-valued Prometheus query has data, and return the value. Raise CheckFailed on timeout."""
-        deadline = time.monotonic() + RECOVERY_TIMEOUT
-        while not (found := self._query(expression)):
-            if time.monotonic() > deadline:
-                raise CheckFailed(f"no data within {RECOVERY_TIMEOUT:g} s: {expression}")
-            self._wait(POLL_INTERVAL)
-        return found[0]
-
     def _wait(self, seconds: float) -> None:
         if self._stop.wait(seconds):
             raise ScenarioStopped
 
-    def _fail(self, failure: CheckFailed) -> None:
+    def _fail(self, failure: str) -> None:
         self._result.passed = False
         self.note(f"FAILED: {failure}")
 
@@ -272,40 +243,35 @@ class Chaos:
     def _query(self, expression: str) -> list[float]:
         return [value for _, value in _query(self._faults.prometheus, expression)]
 
-    def _check_traffic(self, when: str) -> None:
-        """Wait until all testbed processes are up and connected (directly, in a lab with NAT), and events reach the
-        observing subscriber. The user's services are waited for only if the scenario targets them."""
-        targets, connected = self._faults.expected_counts()
-        self.expect(f'(sum(up{{job=~"hub|spoke|observer", {OWN}}}) == {targets})', RECOVERY_TIMEOUT)
-        self.expect(f"(sum(broker_spoke_connected{{{OWN}}}) == {connected})", RECOVERY_TIMEOUT)
-        if self._scenario.targets_guest:
-            guests = f'{{node="{GUEST}"}}'
-            self.expect(f"(sum(broker_spoke_connected{guests}) >= count(up{guests}))", RECOVERY_TIMEOUT)
-        # A hub counts a killed spoke until it times out, which would distort the baseline. Any surplus that outlasts
-        # that time consists of clients that Prometheus does not scrape, such as a console.
-        with contextlib.suppress(CheckFailed):
-            self.expect("(sum(broker_spokes_connected) <= sum(broker_spoke_connected))", DEAD_SPOKE_TIMEOUT)
-        with contextlib.suppress(CheckFailed):
-            self.expect("(sum(broker_spokes_silent) or vector(0)) == bool 0", SILENT_SPOKE_TIMEOUT)
-        self.expect(f"(sum(broker_spokes_connected) >= {connected})", RECOVERY_TIMEOUT)
-        if self._scenario.nat:
-            self.expect(f'(sum(broker_spokes_connected{{path="direct"}}) >= {connected})', DIRECT_PATH_TIMEOUT)
-        self.expect("sum(rate(broker_observer_events_received_total[5s])) > 0", RECOVERY_TIMEOUT)
-        self.note(f"traffic flows {when}")
+    def _check_health(self, before: float | None = None) -> None:
+        """Wait until the testbed passes its checks, and report those that it still fails at the deadline.
 
-    def _observer_counts(self) -> dict[str, float]:
-        return {what: self._wait_for_value(f"sum({metric})") for what, metric in OBSERVER_METRICS.items()}
+        ``before`` is the time at which the fault began. Until then, there are no warnings about the user's services.
+        """
+        began, mark = time.time(), None
+        deadline = time.monotonic() + RECOVERY_TIMEOUT + DIRECT_PATH_TIMEOUT * self._scenario.nat
+        while True:
+            found = self._find(before or time.time(), mark or began)
+            found = [one for one in found if before or one.fails or not one.is_guest]
+            if (mark and all(one.check.is_final for one in found)) or time.monotonic() > deadline:
+                break
+            if not mark and all(one.check is not checks.ALL_SCRAPED for one in found):
+                mark = time.time()
+            self._wait(POLL_INTERVAL)
+        for text, fails in {one.text: one.fails for one in sorted(found, key=attrgetter("fails"))}.items():
+            if fails:
+                self._fail(text)
+            else:
+                self._result.warnings.append(text)
+                self.note(f"WARNING: {text}")
+        if not found:
+            self.note(f"all checks pass {'afterwards' if before else 'before'}")
 
-    def _check_verdicts(self) -> None:
-        """Raise CheckFailed if the observing subscriber's counts of lost and unaccounted events are worse than the
-        fault scenario allows. Earlier losses do not count."""
-        self.expect(NONE_PENDING, RECOVERY_TIMEOUT)
-        counts = self._observer_counts()
-        if counts["received"] >= self._before["received"]:  # otherwise the observer has restarted
-            counts = {what: count - self._before[what] for what, count in counts.items()}
-        self.note("verdicts: " + ", ".join(f"{what} {count:g}" for what, count in counts.items()))
-        if self._scenario.verdict == "whole" and (counts["lost"] > 0 or counts["unknown"] > 0):
-            raise CheckFailed("events were lost")
-        if self._scenario.keeps_publishers:
-            self.expect(f"(abs({UNACCOUNTED} - {self._unaccounted}) <= bool {IN_FLIGHT_TOLERANCE})", RECOVERY_TIMEOUT)
-            self.note("every published event was received or reported as lost")
+    def _find(self, before: float, mark: float) -> list[checks.Finding]:
+        """Run all checks once, and return what they find."""
+        (targets, spokes), prometheus = self._faults.expected_counts(), self._faults.prometheus
+        query = checks.query(self._scenario, before=before, mark=mark, hubs=targets - spokes, spokes=spokes)
+        if not (rows := _query(prometheus, query)):
+            return [checks.Finding(checks.ALL_SCRAPED, f"Prometheus at {prometheus} does not answer", False, True)]
+        self._names |= {labels["instance"]: labels["spoke"] for labels, _ in _query(prometheus, "broker_lab_rate")}
+        return checks.findings(self._scenario, rows, self._names)

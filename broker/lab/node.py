@@ -19,6 +19,7 @@ from typing import Any
 from broker.discovery.ticket_file import read_ticket
 from broker.errors import CallError, ConnectionLost, TicketError, TopicError
 from broker.lab.host import READINGS, cpu_usage, load
+from broker.lab.observer import Progress
 from broker.protocol.ticket import Ticket
 from broker.spoke.options import SpokeOptions
 from broker.spoke.spoke import Spoke
@@ -97,23 +98,24 @@ async def wait_for_ticket(argument: str, waiting: Callable[[str], Awaitable[None
             return text
 
 
-async def generate_load(spoke: Spoke, load: Workload) -> None:
+async def generate_load(spoke: Spoke, load: Workload, progress: Progress) -> None:
     """Publish events, make calls and read topics until cancelled. While the hub is disconnected, the load waits
     instead of failing."""
     cpu_usage.percent()
+    progress.subscribed = {(one, ""): 1 for one in load.subscribe} | {(one, GROUP): 1 for one in load.consume}
     async with asyncio.TaskGroup() as group:
         if load.events >= MIN_RATE:
             for topic in load.topics or [topic_of(spoke.name or spoke.node_id[:10])]:
-                group.create_task(_publish_loop(spoke, topic, load))
+                group.create_task(_publish_loop(spoke, topic, load, progress))
         if load.calls >= MIN_RATE:
-            group.create_task(_call_loop(spoke, load))
+            group.create_task(_call_loop(spoke, load, progress))
         if load.subscribe:
-            group.create_task(_read_loop(spoke, load.subscribe))
+            group.create_task(_read_loop(spoke, load.subscribe, progress))
         if load.consume:
-            group.create_task(_consume_loop(spoke, load.consume))
+            group.create_task(_consume_loop(spoke, load.consume, progress))
 
 
-async def _publish_loop(spoke: Spoke, topic: str, wanted: Workload) -> None:
+async def _publish_loop(spoke: Spoke, topic: str, wanted: Workload, progress: Progress) -> None:
     padding, number = "x" * wanted.bytes, 0
     pace = _Pacer(wanted.events)
     reading = load()
@@ -122,28 +124,31 @@ async def _publish_loop(spoke: Spoke, topic: str, wanted: Workload) -> None:
             reading = load()  # once a second, whatever the rate
         number += 1
         detail = {"n": number, **reading}
-        await spoke.publish(topic, {**detail, "padding": padding} if padding else detail)
+        epoch, seq = await spoke.publish(topic, {**detail, "padding": padding} if padding else detail)
+        progress.published[topic] = epoch, seq
         await pace.wait()
 
 
-async def _call_loop(spoke: Spoke, wanted: Workload) -> None:
+async def _call_loop(spoke: Spoke, wanted: Workload, progress: Progress) -> None:
     pace = _Pacer(wanted.calls)
     while True:
-        with contextlib.suppress(CallError, ConnectionLost):  # the metrics count failures; keep going
+        try:
             await spoke.call("host.load", timeout=CALL_TIMEOUT)
+            progress.calls_in_a_row += 1
+        except (CallError, ConnectionLost):
+            progress.calls_in_a_row = 0
         await pace.wait()
 
 
-async def _read_loop(spoke: Spoke, patterns: tuple[str, ...]) -> None:
+async def _read_loop(spoke: Spoke, patterns: tuple[str, ...], progress: Progress) -> None:
     while True:
         with contextlib.suppress(CallError, ConnectionLost):  # the hub went away before it confirmed the subscription
             async with spoke.subscribe(*patterns) as events:
-                async for _ in events.batches():
-                    pass
+                await progress.read(events)
         await asyncio.sleep(TICKET_POLL_INTERVAL)
 
 
-async def _consume_loop(spoke: Spoke, patterns: tuple[str, ...]) -> None:
+async def _consume_loop(spoke: Spoke, patterns: tuple[str, ...], progress: Progress) -> None:
     """Work as a member of the consumer group. A cluster without a shared store refuses that; the rest of the node's
     load continues."""
     reported = ""
@@ -152,6 +157,7 @@ async def _consume_loop(spoke: Spoke, patterns: tuple[str, ...]) -> None:
             async with spoke.subscribe(*patterns, group=GROUP, since="start") as jobs:
                 async for _ in jobs:
                     await asyncio.sleep(random.expovariate(1 / JOB_SECONDS))
+                    progress.jobs += 1
         except (CallError, ConnectionLost, TopicError) as error:
             if str(error) != reported:
                 log.warning("cannot join the consumer group %s, and will keep trying: %s", GROUP, error)

@@ -95,7 +95,7 @@ class Rounds:
         report(f"{one.name}: {one.text}")
         self._active.labels(one.name).set(1)
         faults = ContainerFaults(self._target, self._seed + len(finished), self._prometheus)
-        return Chaos(faults, one, report, stop=stop)
+        return Chaos(faults, one, report, stop=stop, hub=None if self._target == GUEST else self.service)
 
     def end(self, result: ScenarioResult) -> None:
         self._active.labels(result.scenario).set(0)
@@ -105,42 +105,60 @@ class Rounds:
 class Results:
     """The results of the fault scenarios of one run, in a file that the containers of a team share.
 
-    Append only while holding the turn (:func:`take_turn`).
+    Append a result only while holding the turn (:func:`take_turn`).
     """
 
     def __init__(self, file: IO[bytes]) -> None:
         self._file, self._offset = file, 0
         self.names: list[str] = []
         """The names of the finished scenarios, in order, as of the last :meth:`refresh`."""
-        self.failed = 0
+        self.failed = self.warned = 0
+        self.members = 0
+        """The number of containers that have joined the run, including those that have left it."""
 
     @classmethod
     @contextmanager
     def join(cls, shared: Path | None, team: str) -> Iterator[Results]:
         """Take part in a team's run, which lasts while any of its members is alive. The first member starts a new one.
 
-        Without a ``shared`` directory, the team has only this member.
+        A UsageError in the context ends the run for the whole team. Without a ``shared`` directory, the team has only
+        this member.
         """
         with (shared / f"results-{team}").open("a+b", 0) if shared else tempfile.TemporaryFile("a+b", 0) as file:
             with contextlib.suppress(BlockingIOError):
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 file.truncate(0)
             fcntl.flock(file, fcntl.LOCK_SH)
-            yield cls(file)
+            results = cls(file)
+            results._write("joined")
+            try:
+                yield results
+            except UsageError as error:
+                results._write("error", str(error))
+                raise
+
+    def _write(self, *record: object) -> None:
+        self._file.write(json.dumps(record).encode() + b"\n")
 
     def append(self, result: ScenarioResult) -> None:
         """Record a finished scenario for the whole team."""
-        self._file.write(json.dumps([result.scenario, result.passed]).encode() + b"\n")
+        self._write("result", result.scenario, result.passed, bool(result.warnings))
         self.refresh()
 
     def refresh(self) -> int:
-        """Read the results that have been added, and return the number of finished scenarios."""
+        """Read what has been added, and return the number of finished scenarios. Raise another member's UsageError."""
         self._file.seek(self._offset)
         for line in self._file.read().split(b"\n")[:-1]:
-            name, passed = json.loads(line)
-            self.names.append(name)
-            self.failed += not passed
             self._offset += len(line) + 1
+            match json.loads(line):
+                case ["joined"]:
+                    self.members += 1
+                case ["error", text]:
+                    raise UsageError(text)
+                case ["result", name, passed, warned]:
+                    self.names.append(name)
+                    self.failed += not passed
+                    self.warned += passed and warned
         return len(self.names)
 
 

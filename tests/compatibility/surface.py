@@ -24,7 +24,7 @@ from broker.cli.app import app
 from broker.cli.spoke_http import spoke_http
 from broker.config import ENVIRONMENT_PREFIX, HubConfig, describe_keys, load
 from broker.errors import ConfigError
-from broker.lab.observer import VerdictCollector
+from broker.lab.observer import Progress, VerdictCollector
 from broker.relay_server import RELAY_PREFIX, RelayConfig, RelayServer
 from tests.rig import TIMEOUT, a_hub, serving, take
 
@@ -151,7 +151,7 @@ async def servers():
         spoke = await enter(serving(hub.ticket, "spoke", echo=echo))
         await enter(spoke.subscribe("t", group="group"))
         events = await enter(spoke.subscribe("t", since="start"))
-        address = await enter(spoke_http("127.0.0.1:0", spoke, collectors=[VerdictCollector(events)]))
+        address = await enter(spoke_http("127.0.0.1:0", spoke, collectors=[VerdictCollector(events), Progress("node")]))
         await spoke.call("echo", timeout=TIMEOUT)
         await spoke.publish("t")
         await take(events, 1)

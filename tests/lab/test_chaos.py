@@ -61,6 +61,14 @@ def test_a_query_that_never_becomes_true_fails_the_scenario(lab: ProcessLab) -> 
     assert any("FAILED: not seen within 1 s" in line for line in result.row()["said"])
 
 
+def test_a_query_that_is_true_from_the_start_fails_the_scenario(lab: ProcessLab) -> None:
+    always = Scenario(name="always", text="t", steps=(Step(see="up"),))
+    result = Chaos(LabFaults(lab, 1), always, lambda _: None, hub="hub2").run()
+    said = [text for _, text in result.log]
+    assert "FAILED: already true before any fault was injected: up" in said
+    assert "the hub with the most spokes is hub2" in said, "the caller's choice stands"
+
+
 def test_the_seed_selects_the_affected_spokes() -> None:
     spokes = [f"spoke{number}" for number in range(6)]
     hit = {seed: draw_spokes(spokes, seed) for seed in range(8)}

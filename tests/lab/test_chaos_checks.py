@@ -1,168 +1,233 @@
-"""Each check of the scenario runner can fail a scenario. Uses fake faults and a fake Prometheus.
+"""Each check of the scenario runner can fail, in a lab of real processes that is left broken after a scenario.
 
-test_chaos.py uses a real lab.
+The lab is like the Compose testbed: two hubs on Redis, a broadcast, a consumer group and a service of the user's.
 """
 
 from __future__ import annotations
 
-import io
-import json
-import urllib.request
-from collections.abc import Callable
-from dataclasses import dataclass, field
+import asyncio
+import re
+import signal
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
 
 import pytest
 
-from broker.lab import chaos
-from broker.lab.chaos import OBSERVER_METRICS, UNACCOUNTED, Chaos, ScenarioResult, StepContext
-from broker.lab.scenario import Scenario, Step, scenarios
-from tests.lab.rig import query_prometheus
+from broker.lab import chaos, process_lab
+from broker.lab.chaos import Chaos, ScenarioResult, StepContext
+from broker.lab.faults import LabFaults
+from broker.lab.process_lab import ProcessLab
+from broker.lab.scenario import Scenario, Step
+from tests.cli.processes import broker, cli
+from tests.hub.gossip.rig import event
+from tests.redis.servers import DURABLE, RedisServer
+from tests.rig import a_peer
 
-SEEN = "it_is_broken"
-Other = dict[tuple[str, str] | str, float | None]
-Runner = Callable[..., ScenarioResult]
+pytestmark = [pytest.mark.system, pytest.mark.timeout(400)]
+
+NODES = {
+    "publisher": ("hub1", 10, "--topic", "lab.broadcast", "--topic", "lab.jobs"),
+    "spoke1": ("hub1", 10, "--subscribe", "lab.broadcast"),
+    "worker": ("hub2", 0, "--subscribe", "lab.broadcast", "--consume", "lab.jobs"),
+    "guest": ("hub1", 0, "--subscribe", "lab.broadcast"),
+}
+SECRET = {"BROKER_CLUSTER_SECRET": "ab" * 32}
+SHORT_TIMEOUT = 3.0
+"""Seconds for the checks of a lab that will not recover: enough for two scrapes."""
 
 
-@dataclass
-class Faults:
-    """A fault injector that only records the scenario's phase."""
+@pytest.fixture(scope="module")
+def redis(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RedisServer]:
+    with RedisServer(tmp_path_factory.mktemp("redis"), *DURABLE) as server:
+        yield server
 
-    seed: int = 1
-    prometheus: str = "nowhere"
-    phase: str = "before"
+
+@pytest.fixture(scope="module")
+def lab(tmp_path_factory: pytest.TempPathFactory, redis: RedisServer) -> Iterator[ProcessLab]:
+    lab = ProcessLab(tmp_path_factory.mktemp("checks"), network=None)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(
+            process_lab, "BROKER_COMMAND", (sys.executable, str(Path(__file__).with_name("faulty_broker.py")))
+        )
+        try:
+            lab.create()
+            for hub in ("hub1", "hub2"):
+                lab.add_hub(hub).environment = {"BROKER_STORE_ENGINE": redis.url, **SECRET}
+            for name, (hub, rate, *options) in NODES.items():
+                lab.add_node(name, hub, rate=rate, size=0, calls=5 * (name == "spoke1")).command += options
+            lab.add_observer("observer", "hub1")
+            lab.add_prometheus()
+            yield lab
+        finally:
+            lab.down()
+
+
+class Sabotage(LabFaults):
+    """Runs ``damage`` as a scenario's only fault, and does not undo it."""
+
+    def __init__(self, lab: ProcessLab, damage: Callable[[StepContext], None], then: Callable[[], None]) -> None:
+        super().__init__(lab, 1)
+        self._damage, self._then = damage, then
+
+    def expected_counts(self) -> tuple[int, int]:
+        targets, spokes = super().expected_counts()
+        return targets - 1, spokes - 1  # without the guest
 
     def check(self, scenario: Scenario) -> None: ...
 
     def apply(self, step: Step, context: StepContext) -> None:
-        self.phase = "broken"
+        self._damage(context)
 
     def restore(self) -> None:
-        self.phase = "after"
-
-    def expected_counts(self) -> tuple[int, int]:
-        return 4, 3
+        self._then()
 
 
-@dataclass
-class Prometheus:
-    """A fake Prometheus for a healthy lab, in which 50 events arrive and none is lost.
-
-    ``other`` overrides answers by the start of the query and, optionally, the phase. None means no data.
-    """
-
-    faults: Faults
-    other: Other = field(default_factory=dict)
-
-    def __call__(self, _address: str, expression: str) -> list[tuple[dict[str, str], float]]:
-        value = self._value(expression)
-        return [] if value is None else [({"node": "hub1"}, value)]
-
-    def _value(self, expression: str) -> float | None:
-        for key, value in self.other.items():
-            begins, phase = (key, self.faults.phase) if isinstance(key, str) else key
-            if phase == self.faults.phase and expression.startswith(begins):
-                return value
-        if expression == SEEN:
-            return None if self.faults.phase == "before" else 1
-        if expression == f"sum({OBSERVER_METRICS['received']})":
-            return 150 if self.faults.phase == "after" else 100
-        return 0 if expression in {f"sum({metric})" for metric in OBSERVER_METRICS.values()} else 1
-
-
-BREAKS = (Step(kill="hub1"), Step(see=SEEN, within=0.05))
-ENDS_THE_OBSERVER = (Step(kill="observer"), Step(see=SEEN, within=0.05))
+Run = Callable[..., ScenarioResult]
 
 
 @pytest.fixture
-def run_scenario(monkeypatch: pytest.MonkeyPatch) -> Runner:
-    monkeypatch.setattr(chaos, "RECOVERY_TIMEOUT", 0.05)
-    monkeypatch.setattr(chaos, "DIRECT_PATH_TIMEOUT", 0.05)
-    monkeypatch.setattr(chaos, "DEAD_SPOKE_TIMEOUT", 0.05)
-    monkeypatch.setattr(chaos, "POLL_INTERVAL", 0.005)
+def run(lab: ProcessLab, monkeypatch: pytest.MonkeyPatch) -> Iterator[Run]:
+    """Start what is not running, and return a function that runs a scenario. It is built in, unless told otherwise."""
 
-    def run(
-        other: Other, *, verdict: str = "whole", steps: tuple[Step, ...] = BREAKS, nat: bool = False
-    ) -> ScenarioResult:
-        faults = Faults()
-        monkeypatch.setattr(chaos, "_query", Prometheus(faults, other))
-        scenario = Scenario.model_validate({"name": "n", "text": "t", "steps": steps, "verdict": verdict, "nat": nat})
+    def run(damage: Callable[[StepContext], None], *, heals: bool = False, target: str = "hub1", **keys: Any) -> Any:
+        steps = Step(kill=target), Step(see="vector(time()) > $began + 0.5")
+        scenario = Scenario(name="n", text="t", steps=steps, **{"built_in": True, **keys})
+        faults = Sabotage(lab, damage, lambda: None if heals else monkeypatch.setattr(chaos, *short))
         return Chaos(faults, scenario, lambda _: None).run()
 
-    return run
+    short = "RECOVERY_TIMEOUT", SHORT_TIMEOUT
+    monkeypatch.setattr(chaos, "DIRECT_PATH_TIMEOUT", 0)
+    for name in lab.members:
+        if not lab.is_running(name):
+            lab.start(name)
+    yield run
+    for bug in lab.directory.glob("*.bug"):
+        bug.unlink()
 
 
-LOST, UNKNOWN = f"sum({OBSERVER_METRICS['lost']})", f"sum({OBSERVER_METRICS['unknown']})"
+def _switch_on(lab: ProcessLab, *bugs: str) -> None:
+    for bug in bugs:
+        (lab.directory / f"{bug}.bug").touch()
 
 
-def test_a_healthy_lab_passes(run_scenario: Runner) -> None:
-    result = run_scenario({})
-    assert result.passed, result.log
-    assert result.log[-1][1] == "every published event was received or reported as lost"
-    assert run_scenario({(LOST, "after"): 3}, verdict="told").passed
-    assert run_scenario({LOST: 3}).passed, "lost before this scenario"
+def _said(result: ScenarioResult, level: str) -> list[str]:
+    """Return the failures or the warnings, without addresses."""
+    lines = [text.removeprefix(f"{level}: ") for _, text in result.log if text.startswith(f"{level}: ")]
+    return [re.sub(r" \(127\.0\.0\.1:\d+\)", "", line) for line in lines]
 
 
-@pytest.mark.parametrize(
-    ("other", "message"),
-    [
-        ({(LOST, "after"): 3}, "events were lost"),
-        ({(UNKNOWN, "after"): 1}, "events were lost"),
-        ({(LOST, "after"): None}, f"no data within 0.05 s: {LOST}"),
-        ({(f"sum({OBSERVER_METRICS['received']})", "after"): None}, "no data"),
-        ({(f"sum({OBSERVER_METRICS['received']}) !=", "after"): None}, "not seen"),
-        ({('(sum(broker_observer_sequences{verdict="pending"})', "after"): 0}, "not seen"),
-        ({('(sum(broker_observer_sequences{verdict="pending"})', "before"): 0}, "not seen"),
-        ({("(abs(", "after"): 0}, "not seen"),
-        ({UNACCOUNTED: None}, "no data"),
-        ({SEEN: None}, f"not seen within 0.05 s: {SEEN}"),
-        ({SEEN: 1}, f"already true before any fault was injected: {SEEN}"),
-        ({"(sum(up": None}, "not seen"),
-        ({("(sum(broker_spoke_connected{", "after"): 0}, "not seen"),
-        ({"(sum(broker_spokes_connected)": 0}, "not seen within 0.05 s: (sum(broker_spokes_connected) >= 3)"),
-    ],
-    ids=str,
-)
-def test_each_failed_check_fails_the_scenario(run_scenario: Runner, other: Other, message: str) -> None:
-    result = run_scenario(other)
+def _assert_said(result: ScenarioResult, level: str, *patterns: str) -> None:
+    missing = [one for one in patterns if not any(re.fullmatch(one, line) for line in _said(result, level))]
+    assert not missing, "\n".join(result.row()["said"])
+
+
+def _lose_two_events(lab: ProcessLab, context: StepContext) -> None:
+    """Publish the events 1 and 4 of a sequence, and wait until the subscribers have given up on the others."""
+
+    async def publish() -> None:
+        async with a_peer(lab.ticket("hub1").read_text().strip()) as peer:
+            peer.send_frames(*(event(peer.endpoint.node_id, seq, topic="lab.broadcast") for seq in (1, 4)))
+            await asyncio.to_thread(context.expect, "count(delta(broker_spoke_events_lost_total[5s]) > 0) == 4", 60)
+
+    asyncio.run(publish())
+
+
+def test_nodes_that_do_not_do_their_work_are_named(lab: ProcessLab, run: Run) -> None:
+    def damage(context: StepContext) -> None:
+        _switch_on(lab, "worker.stuck", "worker.idle", "guest.stuck", "spoke1.mute", "spoke1.skips")
+        _switch_on(lab, "publisher.unready", *(f"{name}.raises" for name in NODES))
+        _lose_two_events(lab, context)
+        _switch_on(lab, "observer.gaps")
+        key = lab.directory / "admin.key"
+        assert cli("key", "admin", key, **SECRET).returncode == 0
+        purged = broker("purge", f"@{lab.ticket('hub1')}", "lab.jobs", "--key", key, "--force")
+        assert purged.returncode == 0, purged.stderr
+        context.expect("broker_spoke_events_dropped_total and on () broker_name_lost_total > 0", 60)
+
+    result = run(damage)
+    print("\n".join(result.row()["said"]))
     assert not result.passed
-    assert any(text.startswith("FAILED: ") and message in text for _, text in result.log), result.log
+    _assert_said(
+        result,
+        "FAILED",
+        r"worker lacks \d+ events of lab\.broadcast",
+        r"observer has open gaps in \d+ sequences?",
+        r"spoke1 lost 3 events of lab\.broadcast",
+        r"observer lost 2 events of lab\.broadcast",
+        "worker reports 2 lost events",
+        "spoke1 has stopped publishing",
+        "the calls of spoke1 do not succeed",
+        "publisher is not ready; see its /readyz",
+        "worker gets no jobs",
+        "the group workers acknowledges no jobs",
+        r"the group workers has left a job unacknowledged for \d+ s",
+        r"the group workers lost \d+ jobs",
+    )
+    _assert_said(result, "WARNING", r"guest dropped \d+ unread events?")
+    assert not [line for line in _said(result, "FAILED") if re.match("guest|the store|hub. is not|spoke1 lacks", line)]
 
 
-@pytest.mark.parametrize("wrong", [{("(abs(", "after"): 0}, {(UNKNOWN, "after"): None}], ids=str)
-def test_scenarios_that_allow_loss_are_still_checked(run_scenario: Runner, wrong: Other) -> None:
-    assert not run_scenario(wrong, verdict="told").passed
+def test_a_users_scenario_passes_with_warnings_in_which_earlier_losses_do_not_count(lab: ProcessLab, run: Run) -> None:
+    result = run(lambda _: _switch_on(lab, "spoke1.skips", "guest.skips"), heals=True, built_in=False)
+    assert result.passed, result.log
+    assert sorted(_said(result, "WARNING")) == [f"{one} lost 1 event of lab.broadcast" for one in ("guest", "spoke1")]
+    assert len(result.row()["warnings"]) == 2
 
 
-def test_behind_nat_all_must_be_on_direct_paths_again(run_scenario: Runner) -> None:
-    on_a_relay: Other = {('(sum(broker_spokes_connected{path="direct"})', "after"): 0}
-    assert run_scenario({}, nat=True).passed
-    assert not run_scenario(on_a_relay, nat=True).passed
-    assert run_scenario(on_a_relay).passed, "without routers, paths are not checked"
+def test_a_strict_scenario_fails_for_the_users_service_and_told_permits_a_reported_loss(
+    lab: ProcessLab, run: Run
+) -> None:
+    def damage(context: StepContext) -> None:
+        _switch_on(lab, "guest.skips")
+        _lose_two_events(lab, context)
+
+    result = run(damage, heals=True, verdict="told", built_in=False, strict=True)
+    assert not result.passed
+    assert _said(result, "FAILED") == ["guest lost 1 event without reporting the loss"]
 
 
-def test_counts_of_restarted_processes_are_not_compared(run_scenario: Runner) -> None:
-    assert run_scenario({("(abs(", "after"): 0}, steps=ENDS_THE_OBSERVER).passed
-    known = scenarios()
-    compared = {name for name, one in known.items() if one.keeps_publishers}
-    assert {
-        "kill-hub",
-        "pause-observer",
-        "loss-30",
-        "bad-json",
-        "prometheus-away",
-        "clock-back",
-        "relay-killed",
-    } <= compared
-    assert not compared & {"kill-spoke", "kill-observer", "rolling-restart", "clock-forward", "flood", "joiners"}
+def test_a_broken_cluster_fails_and_gets_no_further_fault(lab: ProcessLab, redis: RedisServer, run: Run) -> None:
+    def damage(context: StepContext) -> None:
+        lab.send("guest", signal.SIGSTOP)
+        _switch_on(lab, "observer.stuck")
+        for name in ("observer", "hub2"):
+            lab.stop(name)
+        lab.start("observer")
+        context.expect('broker_spoke_connected{node="observer"} unless on (node) broker_lab_read_sequence', 60)
+        context.expect("broker_coverage_missing_subscriber_seconds", 60)
+        redis.process.send_signal(signal.SIGSTOP)
+        context.expect('broker_store_commit_age_seconds{node="hub1"} > 2', 60)
+
+    try:
+        result = run(damage, target="guest", nat=True)
+        lab.stop("hub1", signal.SIGKILL)
+        following = run(lambda _: pytest.fail("a fault was injected"))
+    finally:
+        redis.process.send_signal(signal.SIGCONT)
+        lab.send("guest", signal.SIGCONT)
+    print("\n".join(result.row()["said"]))
+    _assert_said(
+        result,
+        "FAILED",
+        r"Prometheus cannot scrape \d of the testbed's processes",
+        "hub2 is down",
+        "guest is not connected to a hub",
+        "hub1 is not linked to every other hub",
+        "the store of hub1 is failing",
+        r"observer has read no event of lab\.spoke1\.load",
+    )
+    _assert_said(result, "WARNING", "guest is down", "guest has stopped receiving events")
+    _assert_said(result, "WARNING", r"guest has lacked an event of lab\.broadcast for \d+ s.*")
+    _assert_said(following, "FAILED", "hub1 is down")
 
 
-def test_nan_counts_as_no_data(monkeypatch: pytest.MonkeyPatch) -> None:
-    rows = [{"metric": {}, "value": [0, value]} for value in ("NaN", "2")]
-    page = json.dumps({"data": {"result": rows}}).encode()
-    monkeypatch.setattr(urllib.request, "urlopen", lambda *_, **__: io.BytesIO(page))
-    assert query_prometheus("p", "x") == [({}, 2.0)]
+def test_a_lost_store_gives_the_verdict_unknown(lab: ProcessLab, redis: RedisServer, run: Run) -> None:
+    def damage(context: StepContext) -> None:
+        redis.client.flushall()
+        context.expect("broker_lab_unknown", 30)
 
-
-def test_a_scenario_knows_when_it_began() -> None:
-    one = Scenario(name="n", text="t", steps=(Step(see="m > (m @ $began)"),)).with_start_time(1234.5)
-    assert one.steps[0].see == "m > (m @ 1234.500)"
+    result = run(damage)
+    print("\n".join(result.row()["said"]))
+    _assert_said(result, "FAILED", "observer has the verdict unknown")

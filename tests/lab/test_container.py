@@ -142,7 +142,7 @@ def test_a_guests_container_supports_only_scenarios_that_target_the_guest() -> N
     for_guests = scenarios(GUEST_FILE)
     rounds = Rounds("mine", [*for_guests.values(), *scenarios().values()], 1, "127.0.0.1:1", guest=True)
     assert len(rounds.skipped) == len(scenarios())
-    assert all(one.targets_guest and one.keeps_publishers for one in for_guests.values())
+    assert all(one.targets_guest and one.built_in for one in for_guests.values())
     assert not any(one.targets_guest for one in scenarios().values())
 
 
@@ -160,9 +160,9 @@ def test_results_are_shared_within_a_team_until_its_last_member_leaves(tmp_path:
     with Results.join(tmp_path, "hubs") as first:
         first.append(ScenarioResult("kill-hub", 1, passed=False))
         with Results.join(tmp_path, "hubs") as second, Results.join(tmp_path, "mine") as other:
-            second.append(ScenarioResult("cut-hub", 1))
+            second.append(ScenarioResult("cut-hub", 1, warnings=["guest is down"]))
             assert (first.refresh(), second.refresh(), other.refresh()) == (2, 2, 0)
-            assert (first.names, first.failed, second.failed) == (["kill-hub", "cut-hub"], 1, 1)
+            assert (first.names, first.failed, second.failed, first.warned) == (["kill-hub", "cut-hub"], 1, 1, 1)
     with Results.join(tmp_path, "hubs") as later:
         assert later.refresh() == 0
 
@@ -173,8 +173,10 @@ def busiest(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     Only lossy-hub fails."""
     hubs = ["hub1"]
 
-    def chaos(faults: ContainerFaults, scenario: Scenario, *_: object, **__: object) -> Mock:
-        assert faults.target == hubs[-1]
+    def chaos(faults: ContainerFaults, scenario: Scenario, *_: object, hub: str, **__: object) -> Mock:
+        assert faults.target == hub == hubs[-1]
+        if scenario.name == "impossible":
+            raise UsageError("no container matches")
         hubs.append("hub2" if hubs[-1] == "hub1" else "hub1")
         return Mock(run=lambda: ScenarioResult(scenario.name, faults.seed, passed=scenario.name != "lossy-hub"))
 
@@ -187,7 +189,8 @@ def busiest(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 
 async def _havoc(hub: str, names: set[str], shared: Path) -> int:
-    rounds = Rounds(hub, [scenarios()[name] for name in sorted(names)], 1, "127.0.0.1:1")
+    known = scenarios() | {"impossible": scenarios()["cut-hub"].model_copy(update={"name": "impossible"})}
+    rounds = Rounds(hub, [known[name] for name in sorted(names)], 1, "127.0.0.1:1")
     return await _run_havoc(rounds, len(names), 0.0, "127.0.0.1:0", shared, False)
 
 
@@ -196,8 +199,29 @@ async def test_both_hubs_containers_end_with_the_status_of_all_rounds(
     busiest: list[str], tmp_path: Path, names: set[str], status: int
 ) -> None:
     assert await asyncio.gather(_havoc("hub1", names, tmp_path), _havoc("hub2", names, tmp_path)) == [status, status]
-    ran = [json.loads(line)[0] for line in (tmp_path / "results-hubs").read_text().splitlines()]
-    assert sorted(ran) == sorted(names)
+    records = map(json.loads, (tmp_path / "results-hubs").read_text().splitlines())
+    assert sorted(record[1] for record in records if record[0] == "result") == sorted(names)
+
+
+async def test_a_container_that_starts_after_the_last_round_has_its_status(
+    busiest: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("broker.cli.lab_chaos.MAX_JOIN_POLLS", 100_000)
+    first = asyncio.create_task(_havoc("hub1", {"lossy-hub"}, tmp_path))
+    await until(lambda: len(busiest) == 2 and not list(tmp_path.glob("*.json")))
+    assert (await _havoc("hub2", {"lossy-hub"}, tmp_path), await first) == (1, 1)
+    assert len(busiest) == 2, "no second run"
+
+
+@pytest.mark.usefixtures("busiest")
+async def test_a_container_that_runs_alone_ends_too(tmp_path: Path) -> None:
+    assert await _havoc("hub1", {"kill-hub"}, tmp_path) == 0
+
+
+@pytest.mark.usefixtures("busiest")
+async def test_an_error_in_one_container_is_the_error_of_both(tmp_path: Path) -> None:
+    both = (_havoc(hub, {"impossible"}, tmp_path) for hub in ("hub1", "hub2"))
+    assert list(map(str, await asyncio.gather(*both, return_exceptions=True))) == ["no container matches"] * 2
 
 
 @pytest.mark.usefixtures("busiest")

@@ -10,13 +10,14 @@ import pytest
 
 from broker import Spoke
 from broker.lab.node import Workload, generate_load
+from broker.lab.observer import Progress
 from tests.cli.processes import cli
 from tests.rig import a_hub, spokes, until
 
 
 @asynccontextmanager
 async def _working(spoke: Spoke, load: Workload) -> AsyncIterator[None]:
-    task = asyncio.create_task(generate_load(spoke, load))
+    task = asyncio.create_task(generate_load(spoke, load, Progress("node")))
     try:
         yield
         assert not task.done(), task.exception()

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import io
+import json
+import urllib.request
 from pathlib import Path
 
 import pytest
 
 from broker.errors import UsageError
-from broker.lab.scenario import LINK_ACTIONS, scenarios
+from broker.lab.scenario import LINK_ACTIONS, Scenario, Step, scenarios
 from tests.cli.processes import ROOT, cli, rows
+from tests.lab.rig import query_prometheus
 
 
 def _read(tmp_path: Path, text: str) -> None:
@@ -84,3 +88,20 @@ def test_a_users_file_replaces_the_built_in_scenarios_unless_they_are_named() ->
     listing = ("lab", "chaos", "--list", "--scenario-file", ROOT / "examples/service/scenarios.toml")
     assert [row["scenario"] for row in rows(cli(*listing).stdout)] == ["reads-again-after-kill"]
     assert [row["scenario"] for row in rows(cli(*listing, "--scenario", "kill-hub").stdout)] == ["kill-hub"]
+
+
+def test_only_the_bundled_scenarios_are_built_in() -> None:
+    assert all(one.built_in and not one.strict for one in scenarios().values())
+    assert not any(one.built_in for one in scenarios(ROOT / "examples/service/scenarios.toml").values())
+
+
+def test_nan_counts_as_no_data(monkeypatch: pytest.MonkeyPatch) -> None:
+    series = [{"metric": {}, "value": [0, value]} for value in ("NaN", "2")]
+    page = json.dumps({"data": {"result": series}}).encode()
+    monkeypatch.setattr(urllib.request, "urlopen", lambda *_, **__: io.BytesIO(page))
+    assert query_prometheus("p", "x") == [({}, 2.0)]
+
+
+def test_a_scenario_knows_when_it_began() -> None:
+    one = Scenario(name="n", text="t", steps=(Step(see="m > (m @ $began)"),)).with_start_time(1234.5)
+    assert one.steps[0].see == "m > (m @ 1234.500)"
