@@ -241,7 +241,7 @@ services:
     pid: service:hub1
     entrypoint: [tini, -s, --, python3, -m, broker]
     command: [lab, havoc, hub1, --seed, "${CHAOS_SEED:-1}", --rest, "${CHAOS_REST:-15}", --rounds, "${CHAOS_ROUNDS:-0}", --scenario-file, /scenarios.toml, --shared, /targets]
-    environment: {BROKER_LAB_SCENARIOS: "${CHAOS_SCENARIOS:-}"}
+    environment: {BROKER_LAB_SCENARIOS: "${CHAOS_SCENARIOS:-}", BROKER_LAB_STRICT: "${CHAOS_STRICT:-0}"}
     healthcheck: {disable: true}
     volumes: ["targets:/targets", {type: bind, source: "${CHAOS_FILE:-/dev/null}", target: /scenarios.toml, read_only: true}]
     depends_on: {<<: *built, hub1: {condition: service_healthy}, hub2: {condition: service_healthy}}

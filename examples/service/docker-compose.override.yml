@@ -24,7 +24,7 @@ services:
     cap_add: [NET_ADMIN, KILL, DAC_OVERRIDE]
     entrypoint: [tini, -s, --, python3, -m, broker]
     command: [lab, havoc, mine, --guest, --seed, "${CHAOS_SEED:-1}", --rest, "${CHAOS_REST:-15}", --rounds, "${CHAOS_ROUNDS:-0}", --scenario-file, /scenarios.toml, --shared, /targets]
-    environment: {BROKER_LAB_SCENARIOS: "${GUEST_SCENARIOS:-}"}
+    environment: {BROKER_LAB_SCENARIOS: "${GUEST_SCENARIOS:-}", BROKER_LAB_STRICT: "${CHAOS_STRICT:-0}"}
     healthcheck: {disable: true}
     volumes: ["targets:/targets", {type: bind, source: "${GUEST_FILE:-/dev/null}", target: /scenarios.toml, read_only: true}]
     tmpfs: [/tmp, /data, /tickets]

@@ -147,7 +147,6 @@ def test_nodes_that_do_not_do_their_work_are_named(lab: ProcessLab, run: Run) ->
         context.expect("broker_spoke_events_dropped_total and on () broker_name_lost_total > 0", 60)
 
     result = run(damage)
-    print("\n".join(result.row()["said"]))
     assert not result.passed
     _assert_said(
         result,
@@ -207,7 +206,6 @@ def test_a_broken_cluster_fails_and_gets_no_further_fault(lab: ProcessLab, redis
     finally:
         redis.process.send_signal(signal.SIGCONT)
         lab.send("guest", signal.SIGCONT)
-    print("\n".join(result.row()["said"]))
     _assert_said(
         result,
         "FAILED",
@@ -229,5 +227,4 @@ def test_a_lost_store_gives_the_verdict_unknown(lab: ProcessLab, redis: RedisSer
         context.expect("broker_lab_unknown", 30)
 
     result = run(damage)
-    print("\n".join(result.row()["said"]))
     _assert_said(result, "FAILED", "observer has the verdict unknown")
