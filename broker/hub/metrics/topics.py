@@ -14,7 +14,7 @@ from broker.protocol.reports.message import Counts
 
 __all__ = ["TopicCounters", "TopicTotals", "topic_families"]
 
-LATENCY_BUCKETS: Final = (0.005, 0.025, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0)
+LATENCY_BUCKETS: Final = (0.005, 0.025, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0, 30.0, 60.0, 120.0)
 """Upper bounds, in seconds, of the buckets of the delivery latency histogram.
 
 They are coarse because timestamps have a resolution of 1 ms and clock offsets are estimates.

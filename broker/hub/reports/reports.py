@@ -28,9 +28,9 @@ report over this rate is ignored."""
 MESSAGE_COST: Final = 4
 """The fixed cost, in rows, that each subscriber report (``topic.report``) is charged against its connection's rate
 limit, in addition to its own rows."""
-MAX_LATENCY: Final = 60.0
+MAX_LATENCY: Final = 300.0
 """The longest delivery latency, in seconds, that the hub records from a subscriber's report. This bounds what a false
-sample adds to the histogram's sum."""
+sample adds to the histogram's sum. It lies beyond the last bucket."""
 RETRY_INTERVAL: Final = 0.5
 """Seconds between attempts to add to the metrics the event counts that a subscriber reported before the hub itself had
 those events."""

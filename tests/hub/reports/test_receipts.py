@@ -342,7 +342,7 @@ async def test_a_false_report_changes_its_own_receipt_and_no_more_than_the_topic
         numbers = MetricValues(hub)
         assert numbers("events_delivered_total", carrier="gossip") == numbers("subscriber_lost_events_total") == 1
         assert numbers("subscriber_received_bytes_total", carrier="gossip") == numbers("topic_published_bytes_total")
-        assert numbers("delivery_seconds_sum") <= 120
+        assert numbers("delivery_seconds_sum") <= 600
 
 
 async def report_early(pub, peer, events):

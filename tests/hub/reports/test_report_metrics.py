@@ -14,7 +14,8 @@ from broker.hub.console.health import Health
 from broker.hub.reports import savings
 from broker.runtime.clock import SystemClock
 from tests.hub.cluster.test_cluster import two_hubs
-from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, spokes, take, until
+from tests.hub.reports.test_receipts import barrier, raw_subscriber, row
+from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, a_peer, spokes, take, until
 
 TOPIC = "news"
 
@@ -75,6 +76,19 @@ async def test_latency_is_corrected_for_the_clocks_of_publisher_and_subscriber()
         await subscribed(stack, sub)
         await broadcast(pub, 10)
         assert MetricValues(hub)("delivery_seconds_bucket", le="10.0") == 10
+
+
+@pytest.mark.parametrize(("seconds", "buckets"), [(20, [1, 1, 1]), (100, [0, 0, 1]), (150, [0, 0, 0])])
+async def test_latency_is_measured_up_to_two_minutes(seconds, buckets):
+    async with a_hub() as hub, spokes(hub.ticket, "pub") as (pub,), a_peer(hub.ticket) as peer:
+        await raw_subscriber(peer, TOPIC)
+        event = await pub.publish(TOPIC, 1)
+        await pub.flush()
+        report = row(pub.node_id, event, TOPIC, counts=(1, 0, 0, 0, 0, 0, 0), latency=(seconds * 1000,))
+        peer.send("topic.report", {"clock": int(time.time() * 1000), "sequences": [report]})
+        await barrier(peer)
+        numbers = MetricValues(hub)
+    assert [numbers("delivery_seconds_bucket", le=le) for le in ("30.0", "60.0", "120.0", "+Inf")] == [*buckets, 1]
 
 
 async def test_a_spoke_over_websocket_reports():
