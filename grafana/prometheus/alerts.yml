@@ -535,7 +535,7 @@ groups:
           runbook: docs/runbook.md#namenearloss
       - alert: NameBacklog
         expr: |-
-          ((broker_name_oldest_seconds > 300) and (broker_name_members > 0))
+          (((broker_name_due_seconds or broker_name_oldest_seconds) > 300) and (broker_name_members > 0))
           and ((delta(broker_name_waiting[3m]) + delta(broker_name_out[3m])) >= 0)
         for: 1m
         labels: {severity: warn, product: broker}

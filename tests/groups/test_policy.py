@@ -130,6 +130,38 @@ async def test_a_postponed_event_waits_through_a_restart(tmp_path):
         assert (await anext(events)).detail == "other"
 
 
+@pytest.mark.parametrize("in_order", [False, True])
+@pytest.mark.parametrize("delay", [Postpone(after=600), Retry(after=600)], ids=["postponed", "failed"])
+async def test_an_event_that_waits_for_its_time_is_not_due_nor_are_those_behind_it(delay, in_order):
+    async def work(event):
+        raise delay
+
+    async with stage() as (hub, admin), working(hub, work, in_order=in_order):
+        await publish(admin, ["later", "behind"], key="k")
+        await until(lambda: row(hub)["failed"] and not row(hub)["out"])
+        await publish(admin, ["last"], key="k")
+        await until(lambda: row(hub)["waiting"] == 3 and row(hub)["oldest"] > 0.02)
+        assert row(hub)["due"] == 0
+
+
+async def test_an_event_is_due_from_the_end_of_its_delay():
+    async with stage() as (hub, admin), admin.subscribe("jobs", group="w") as events:
+        await publish(admin, ["later"])
+        (await anext(events)).postpone(0.2)
+        await anext(events)
+        await until(lambda: row(hub)["due"] > 0)
+        assert row(hub)["oldest"] - row(hub)["due"] > 0.15
+
+
+async def test_an_event_that_keeps_failing_is_due_between_its_attempts():
+    async def work(event):
+        raise Retry(after=600 if event.tries == 4 else 0)
+
+    async with stage() as (hub, admin), working(hub, work, max_attempts=math.inf):
+        await publish(admin, ["bad"])
+        await until(lambda: (one := row(hub))["failed"] and not one["out"] and one["due"] == one["oldest"] > 0.1)
+
+
 async def test_the_blocking_client_takes_a_policy():
     def work(ticket):
         with Client(ticket) as client, client.subscribe("jobs", group="w", max_attempts=1) as events:

@@ -15,7 +15,7 @@ MAX_LISTED_MEMBERS: Final = 20
 
 
 def describe_group(
-    group: ConsumerGroup, members: Sequence[str], store: TopicStore, log: GroupLog, *, unknown: bool
+    group: ConsumerGroup, members: Sequence[str], store: TopicStore, log: GroupLog, *, unknown: bool, monotonic: float
 ) -> dict[str, Any]:
     """Return a consumer group's row of the listing, given the labels of its connected members."""
     progress, topics, now = group.progress, store.topics, store.now()
@@ -38,6 +38,7 @@ def describe_group(
         "losses": [loss._asdict() for loss in progress.losses],
         "unknown": unknown,
         "oldest": round(max(ages.values(), default=0.0), 3),
+        "due": round(group.dispatcher.longest_due(monotonic, now), 3),
         "aged": round(max(shares, default=0.0), 3),
     }
 

@@ -706,7 +706,8 @@ class GroupManager(Component, StoreListener):
 
     def _row(self, active: _ActiveGroup) -> dict[str, Any]:
         members = [member.connection.label for member in active.members.values() if _is_active(member)]
-        return describe_group(active.group, members, self.store, self.log, unknown=self._is_unknown(active.group))
+        unknown, now = self._is_unknown(active.group), self._clock.monotonic()
+        return describe_group(active.group, members, self.store, self.log, unknown=unknown, monotonic=now)
 
 
 def _commit_at(loss: float) -> int:

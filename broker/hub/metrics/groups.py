@@ -19,6 +19,7 @@ FAMILIES: Final = {
     "out": ("out", "Events of a consumer group that were delivered to a member and are not yet acknowledged."),
     "failed": ("failed", "Events of a consumer group that have failed an attempt and will be retried."),
     "oldest": ("oldest_seconds", "Age of a consumer group's oldest unacknowledged event."),
+    "due": ("due_seconds", "Longest time for which an event of a consumer group has been due and unacknowledged."),
     "aged": (
         "aged_ratio",
         "Age of a consumer group's oldest unacknowledged event, divided by its topic's retention time.",

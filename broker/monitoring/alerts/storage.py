@@ -169,8 +169,8 @@ RULES: Final = (
         summary="the oldest event of consumer group {name} has used {value:percent} of its retention time",
         runbook=f"""
             A consumer group's oldest unacknowledged event has used more than {MAX_AGED_SHARE:.0%} of its topic's
-            retention time. The group is far behind, or a handler hangs. In the second case, the number of events in
-            progress (`in flight` in `broker ls TICKET groups`) does not fall.
+            retention time. The group is far behind, it postpones the event, or a handler hangs. In the last case, the
+            number of events in progress (`in flight` in `broker ls TICKET groups`) does not fall.
 
             Add or restart members, or raise the age in `topics.retention`.
             """,
@@ -181,14 +181,16 @@ RULES: Final = (
     Rule(
         name="NameBacklog",
         severity="warn",
-        condition=(Metric("broker_name_oldest_seconds") > MAX_BACKLOG_SECONDS)
+        # Hubs of 0.3.0 and earlier have only the second metric.
+        condition=((Metric("broker_name_due_seconds") | Metric("broker_name_oldest_seconds")) > MAX_BACKLOG_SECONDS)
         & (_members > 0)
         & (Growth(_waiting) + Growth(Metric("broker_name_out")) >= 0),
         wait=60,
         summary="consumer group {name} is {value:second} behind and is not catching up",
         runbook=f"""
-            A consumer group has members, but its oldest unacknowledged event is older than
-            {in_words(MAX_BACKLOG_SECONDS)} and its backlog has not shrunk {RECENTLY}.
+            A consumer group has members, but an event has been due for over {in_words(MAX_BACKLOG_SECONDS)} and its
+            backlog has not shrunk {RECENTLY}. A postponed event is due from the end of its delay, as is a failed one
+            until it has failed five times.
 
             Watch `broker ls TICKET groups`. If events are still acknowledged, the members are too slow: add members,
             or raise their `concurrency`. If none is, a handler hangs or keeps failing: read the members' logs and

@@ -60,6 +60,8 @@ with no other work.
 
 That idles a member, which one crash does not justify.
 """
+STUCK_AFTER: Final = 5
+"""The number of failed attempts after which the pauses between an event's retries count as time that it is overdue."""
 _BACKSLASH: Final = ord("\\")
 
 
@@ -436,6 +438,20 @@ class Dispatcher:
         """Return, for each topic, the time at which the oldest event that the consumer group has not finished was
         stored."""
         return self.progress.behind | {id[0]: item.stored_at for id, item in reversed(self._open.items()) if item.order}
+
+    def longest_due(self, now: float, wall: float) -> float:
+        """Return the most seconds for which an unfinished event has been due, or 0.
+
+        An event that was postponed or awaits a retry is due from the end of its delay, and so is the rest of its queue.
+        """
+        due_at: dict[KeyQueue, float] = {}
+        for item in self._open.values() if self.progress.failed else ():
+            if item.id[2] in item.track.attempts and item.attempts.failures < STUCK_AFTER:
+                due_at[item.queue] = wall + item.attempts.due - now
+        times = [max(item.stored_at, due_at.get(item.queue, 0.0)) for item in self._open.values() if item.order]
+        blocked_until = max(due_at.values(), default=0.0) if self.in_order else 0.0
+        times += [max(stored_at, blocked_until) for stored_at in self.progress.behind.values()]
+        return wall - min([wall, *times])
 
     def unstarted(self) -> Iterator[tuple[TopicProgress, int]]:
         """Yield the topic and index of each event in memory that no member can have started."""

@@ -226,6 +226,15 @@ async def test_a_listener_keeps_raising(expect):
     expect({"HandlersFailing": "listener handlers of spoke spoke:9464 failed 10 times"}, **scrapes)
 
 
+def aged(scrapes):
+    """Let a minute pass between scrapes for the ages of consumer groups' events, unless they are 0."""
+    ages = ("broker_name_oldest_seconds", "broker_name_due_seconds")
+    return [
+        {key: value + 60 * minute if value and key[0] in ages else value for key, value in one.items()}
+        for minute, one in enumerate(scrapes)
+    ]
+
+
 async def test_a_consumer_group_falls_behind(expect, tmp_path):
     async with (
         a_hub(data=tmp_path) as hub,
@@ -238,13 +247,16 @@ async def test_a_consumer_group_falls_behind(expect, tmp_path):
                 await worker.publish("jobs", number)
             await worker.flush()
             scrapes.append(scrape(hub))
-    oldest = ("broker_name_oldest_seconds", (("name", "resizers"),))
-
-    def aged(scrapes):
-        return [one | {oldest: one[oldest] + 60 * minute} for minute, one in enumerate(scrapes)]
-
     assert "resizers" in expect({"NameBacklog": "consumer group resizers is"}, hub=aged(scrapes))["NameBacklog"]
     expect({}, hub=aged(scrapes[::-1])[:-1] + scrapes[:1])  # as old, but shrinking
+
+
+async def test_a_postponed_job_is_no_backlog(expect):
+    async with a_hub() as hub, spokes(hub.ticket, "worker") as (worker,), worker.subscribe("jobs", group="w") as jobs:
+        await worker.publish("jobs", 1)
+        (await anext(jobs)).postpone(3600)
+        await until(lambda: MetricValues(hub)("name_failed") and MetricValues(hub)("name_oldest_seconds"))
+        expect({}, hub=aged([scrape(hub)] * 9))
 
 
 async def test_a_publish_is_denied(expect):

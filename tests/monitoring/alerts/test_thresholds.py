@@ -111,6 +111,7 @@ ROWS = [
     ("NameHistoryUnknown", {"name_unknown": ONE}),
     ("NameNearLoss", {"name_aged_ratio": Either(0.5, 0.51)}),
     ("NameBacklog", BACKLOG | {"name_oldest_seconds": Either(300, 301)}),
+    ("NameBacklog", BACKLOG | {"name_due_seconds": Either(300, 301)}),
     ("NameBacklog", BACKLOG | {"name_waiting": rate(-1, 0)}),
     ("NameUnattended", {"name_waiting": ONE, "name_members": 0}),
     ("NameUnattended", {"name_waiting": 1, "name_members": Either(lasts(5, 0, 1), lasts(6, 0, 1))}),
