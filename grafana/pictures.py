@@ -15,7 +15,7 @@ import re
 import tempfile
 import textwrap
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, Final
 
@@ -25,11 +25,11 @@ from broker.monitoring.boards.render import scope
 from grafana.boards import BOARDS, fill
 from grafana.stage import Prometheus, stage
 
-__all__ = ["FOLDER", "colour_of", "format_value", "legend", "main", "step"]
+__all__ = ["FOLDER", "colour_of", "format_value", "legend", "main", "step", "table"]
 
 FOLDER: Final = Path(__file__).parent.parent / "docs/images"
 WIDTH: Final = 17.0
-HEIGHTS: Final = {"stat": 1.1, "series": 2.5}
+HEIGHTS: Final = {"stat": 1.1, "series": 2.5, "table": 2.0}
 """The height in inches of a row of panels, by the kind of panel."""
 LEFT, RIGHT, TOP, BOTTOM = 0.75, 0.1, 0.35, 0.3
 """The margins in inches around a panel's plot, for ticks and title."""
@@ -44,6 +44,8 @@ COLOURS: Final = 64
 """The size of an image's palette. It is enough for line plots, and reduces the file to a fifth of its size."""
 MAX_LINES: Final = 11
 """The maximum number of series in one panel. No more fit into its legend."""
+MAX_ROWS: Final = 6
+MAX_CELL_LETTERS: Final = 20
 POINTS: Final = 120
 TICKS: Final = 5
 GOOD, WARN, BAD, PALE = "#2b8a3e", "#e8890c", "#d6336c", "#868e96"
@@ -58,6 +60,10 @@ def legend(form: str, labels: dict[str, str]) -> str:
 
 def format_value(value: float, unit: str) -> str:
     """Format a value for display. ``unit`` is a Grafana unit name, such as ``Bps`` or ``percentunit``."""
+    if unit == "locale":
+        return f"{value:,.0f}"
+    if unit == "bool_yes_no":
+        return "Yes" if value else "No"
     if unit == "percentunit":
         return f"{value * 100:.3g}%"
     if unit in ("bytes", "Bps"):
@@ -94,6 +100,16 @@ def colour_of(panel: Panel, value: float) -> str:
     return [colour for lowest, colour in panel.colours if lowest is None or value >= lowest][-1]
 
 
+def table(panel: Panel, results: Iterable[list[tuple[dict[str, str], float]]]) -> list[dict[str, Any]]:
+    """Join the results of a table's queries by their labels, as Grafana does, into rows of cells by heading."""
+    rows: dict[tuple[str, ...], dict[str, Any]] = {}
+    for heading, result in zip(panel.queries, results, strict=True):
+        for labels, value in result:
+            row = {panel.labels[label]: text for label, text in labels.items()}
+            rows.setdefault(tuple(labels.get(label, "") for label in panel.labels), row)[heading] = value
+    return sorted((rows[key] for key in sorted(rows)), key=lambda row: -row.get(panel.sort_by, 0))
+
+
 def _queries(board: Board, panel: Panel, start: float, end: float) -> dict[str, str]:
     """Return a panel's queries as Grafana would send them, with every variable at "All"."""
     span = round(end - start)
@@ -114,13 +130,15 @@ def _draw(board: Board, prometheus: Prometheus, start: float, end: float) -> byt
         left = 0.0
         for panel in panels:
             wide = panel.width / COLUMNS * WIDTH
-            legends = 0 if panel.kind == "stat" else LEGEND
+            legends = LEGEND if panel.kind == "series" else 0
             box = (left + LEFT, below + BOTTOM, wide - LEFT - RIGHT - legends, tall - TOP - BOTTOM)
             axes = figure.add_axes([box[0] / WIDTH, box[1] / height, box[2] / WIDTH, box[3] / height])
             queries = _queries(board, panel, start, end)
             if panel.kind == "stat":
                 values = [(name, value) for name, one in queries.items() for _, value in prometheus.now(one, end)]
                 _stat(axes, panel, values)
+            elif panel.kind == "table":
+                _table(axes, panel, table(panel, [prometheus.now(one, end) for one in queries.values()]))
             else:
                 _series(axes, panel, queries, prometheus, start, end)
             axes.set_title(panel.title, fontsize=9, loc="left", fontweight="bold")
@@ -149,6 +167,30 @@ def _stat(axes: Any, panel: Panel, found: list[tuple[str, float]]) -> None:
         axes.text(left, 0.3 if alone else 0.1, format_value(value, panel.unit), fontsize=22 if alone else 12, **style)
         if not alone:
             axes.text(left, 0.6, name, fontsize=8, color=PALE)
+
+
+def _table(axes: Any, panel: Panel, rows: list[dict[str, Any]]) -> None:
+    if not rows:
+        _stat(axes, panel, [])
+        return
+    axes.set_axis_off()
+    shown = rows[:MAX_ROWS]
+    labels = [heading for heading in panel.labels.values() if any(heading in row for row in rows)]
+    columns = {heading: [(row.get(heading, "-")[:MAX_CELL_LETTERS], "text") for row in shown] for heading in labels}
+    for one in panel.columns:
+        columns[one.title] = [
+            one.no_value if value is None else (format_value(value, one.unit), colour_of(one, value))
+            for value in (row.get(one.title) for row in shown)
+        ]
+    widths = [3 + max(len(heading), *(len(text) for text, _ in cells)) for heading, cells in columns.items()]
+    height = 1 / (MAX_ROWS + 1)
+    for position, (heading, cells) in enumerate(columns.items()):
+        left = sum(widths[:position]) / sum(widths)
+        axes.text(left, 1 - height, heading, fontsize=9, color=PALE)
+        for line, (text, colour) in enumerate(cells, 2):
+            axes.text(left, 1 - line * height, text, fontsize=10, color=PALETTE[colour], parse_math=False)
+    if len(rows) > MAX_ROWS:
+        axes.text(0, -height, f"and {len(rows) - MAX_ROWS} more", fontsize=8, color=PALE)
 
 
 def _series(axes: Any, panel: Panel, queries: dict[str, str], prometheus: Prometheus, start: float, end: float) -> None:

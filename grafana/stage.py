@@ -1,4 +1,4 @@
-"""Runs the testbed that pictures.py plots: local processes, scraped by a real Prometheus, with two injected faults."""
+"""Runs the testbed that pictures.py plots: local processes, scraped by a real Prometheus, with injected faults."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def stage(directory: Path, seconds: float) -> Iterator[tuple[Prometheus, float, 
     """Run a testbed for ``seconds``, then yield its Prometheus and the start and end times of the run.
 
     One member of the consumer group is paused for the second third of the run. At the start of the last third, a hub
-    is killed and restarted.
+    is killed and restarted. Then two subscribers of the broadcast die.
     """
     for program in ("prometheus", "redis-server"):
         if shutil.which(program) is None:
@@ -99,7 +99,10 @@ def stage(directory: Path, seconds: float) -> Iterator[tuple[Prometheus, float, 
             prometheus.wait_until("sum(1 - up)", 1)
             lab.start("hub1")
             prometheus.wait_until("count(broker_connects_total)", 2)
-            time.sleep(seconds / 3)
+            time.sleep(seconds / 12)
+            for number in (SPOKES - 1, SPOKES):
+                lab.stop(f"spoke{number}", signal.SIGKILL)
+            time.sleep(seconds / 4)
             yield prometheus, began, time.time()
 
 

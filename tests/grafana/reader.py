@@ -9,10 +9,12 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from broker.monitoring.boards import render_dashboards
+from broker.monitoring.boards import BOARDS, render_dashboards
 from grafana.boards import fill
-from grafana.pictures import legend
+from grafana.pictures import colour_of, legend, table
 from grafana.stage import Prometheus
+
+TABLES = {panel.title: panel for board in BOARDS for panel in board.panels if panel.kind == "table"}
 
 
 class Reader:
@@ -40,9 +42,24 @@ class Reader:
         }
 
     def value(self, title: str, line: str = "", **chosen: str) -> float:
-        """Return the sum of a panel's lines whose legend ends with ``line``, or NaN if it has none."""
-        values = [value for name, value in self.lines(title, **chosen).items() if name.endswith(line)]
+        """Return the sum of a panel's lines whose legend ends with ``line``, or of that column. NaN if none."""
+        if title in TABLES:
+            values = [row[line] for row in self.rows(title, **chosen) if line in row]
+        else:
+            values = [value for name, value in self.lines(title, **chosen).items() if name.endswith(line)]
         return sum(values) if values else math.nan
+
+    def rows(self, title: str, **chosen: str) -> list[dict[str, Any]]:
+        """Return the rows of a table, with the cells that have a value by heading."""
+        results = [self.query(target["expr"], **chosen) for target in self.panel(title)["targets"]]
+        return table(TABLES[title], results)
+
+    def column(self, title: str, heading: str) -> list[tuple[float | str, str]]:
+        """Return the value or text and the colour of each cell in a column, or what an empty table says."""
+        [column] = [one for one in TABLES[title].columns if one.title == heading]
+        values = [row.get(heading) for row in self.rows(title)]
+        cells = [column.no_value if value is None else (value, colour_of(column, value)) for value in values]
+        return cells or [TABLES[title].no_value]
 
     def look(self, title: str) -> tuple[float | str, str]:
         """Return the value or text of a single-value panel, and its colour."""

@@ -15,9 +15,9 @@ from collections.abc import Iterator
 from typing import Any
 
 from grafana_foundation_sdk.cog.variants import Dataquery
-from grafana_foundation_sdk.models import dashboard, prometheus, stat, timeseries
+from grafana_foundation_sdk.models import dashboard, prometheus, stat, table, timeseries
 
-PANEL_PLUGINS = {"stat": stat, "timeseries": timeseries}
+PANEL_PLUGINS = {"stat": stat, "table": table, "timeseries": timeseries}
 SCALARS: dict[Any, tuple[type, ...]] = {float: (int, float), int: (int,), str: (str,), bool: (bool,)}
 
 
@@ -31,6 +31,11 @@ def violations(model: dict[str, Any]) -> list[str]:
             found += _check(panel["options"], plugin.Options, f"{panel['title']}.options")
             if (custom := panel["fieldConfig"]["defaults"].get("custom")) is not None:
                 found += _check(custom, plugin.FieldConfig, f"{panel['title']}.custom")
+            for override in panel["fieldConfig"]["overrides"]:
+                for one in override["properties"]:
+                    key = one["id"].removeprefix("custom.")
+                    config = dashboard.FieldConfig if key == one["id"] else plugin.FieldConfig
+                    found += _check({key: one["value"]}, config, f"{panel['title']}.overrides")
     return found
 
 

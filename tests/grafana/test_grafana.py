@@ -34,7 +34,7 @@ def metrics(expression: str) -> list[tuple[str, str]]:
     """Return each name in a query that is no function, keyword or label, with its matchers."""
     bare = re.sub(r"\$\{.*?\}|\[.*?\]|\b(?:by|on) \(.*?\)", "", expression)
     names = re.findall(r"\b([A-Za-z_][\w:]*)\b(?!\()(?:\{(.*?)\})?", bare)
-    return [one for one in names if one[0] not in ("and", "or", "unless", "offset", "sum", "max")]
+    return [one for one in names if one[0] not in ("and", "or", "unless", "offset", "sum", "max", "min", "count")]
 
 
 def test_the_generated_files_are_current() -> None:
@@ -64,6 +64,7 @@ def test_the_json_follows_grafanas_schema(board: Board) -> None:
     [
         ('"noValue"', '"novalue"'),
         ('"null+nan"', '"nil"'),
+        ('"custom.cellOptions"', '"custom.cell"'),
         ('"adhoc"', '"ad-hoc"'),
         ('"h": 4', '"h": "4"'),
         ('"graphMode": "none"', '"graphMode": "off"'),
@@ -155,11 +156,28 @@ def test_no_single_value_is_green_without_data() -> None:
         assert mapping["options"]["result"]["color"] in ("orange", "text")
 
 
+def test_every_column_of_a_table_has_its_heading_and_none_is_green_without_data() -> None:
+    tables = [one for one in json.loads(dashboard(BOARDS[0]))["panels"] if one["type"] == "table"]
+    assert len(tables) == 4
+    for panel in tables:
+        names, targets = panel["transformations"][-1]["options"]["renameByName"], panel["targets"]
+        settings = {
+            one["matcher"]["options"]: {setting["id"]: setting["value"] for setting in one["properties"]}
+            for one in panel["fieldConfig"]["overrides"]
+        }
+        assert set(settings) == set(names.values()) >= {panel["options"]["sortBy"][0]["displayName"]}
+        for target in targets:
+            # Grafana names the value of a table's only query differently.
+            heading = names[f"Value #{target['refId']}" if len(targets) > 1 else "Value"]
+            assert (heading, target["format"], target["instant"]) == (target["legendFormat"], "table", True)
+            assert settings[heading]["mappings"][0]["options"]["result"] == {"text": "Unknown", "color": "text"}
+
+
 def test_only_the_testbeds_dashboard_needs_its_services() -> None:
     queries = [query for board in boards.BOARDS for panel in board.panels for query in panel.queries.values()]
     assert [query for query in queries if re.search("broker_(observer|chaos)_", query)] == []
 
 
-def test_the_docs_name_every_single_value_of_the_overview() -> None:
+def test_the_docs_name_every_single_value_and_table_of_the_overview() -> None:
     page = (Path(__file__).parents[2] / "docs/dashboards.md").read_text()
-    assert [one.title for one in BOARDS[0].panels if one.kind == "stat" and one.title not in page] == []
+    assert [one.title for one in BOARDS[0].panels if one.kind != "series" and one.title not in page] == []

@@ -187,8 +187,10 @@ def figures(shown: Reader, ledger: Workload, hubs: int) -> Iterator[Figure]:
         name, rate, low, high = level(title, line, low, high, **chosen)
         return name, rate * shown.span, low - abs(low) / 1000, max(high, high * stretch)
 
-    for title, count in {"Hubs up": hubs, "Hubs down": 0, "Targets down": 0, "Slow consumers": 0}.items():
+    for title, count in {"Targets down": 0, "Slow consumers": 0}.items():
         yield level(title, "", count)
+    yield level("Hubs", "Up", hubs)
+    yield level("Hubs", "Spokes", ledger.spokes.total())
     yield level("Spokes connected", "", ledger.spokes.total())
     if hubs > 1:
         yield level("Peer hubs", "", hubs * (hubs - 1))
@@ -209,14 +211,19 @@ def figures(shown: Reader, ledger: Workload, hubs: int) -> Iterator[Figure]:
         # On a busy machine, a subscriber can ask for a repair of an event that is still on its way.
         most = received + (shown.value("Repaired", topic=topic) * shown.span if topic == "news" else 0)
         yield level("Delivered", "", received, most, topic=topic)
-        yield level("Deliveries per event", "", received / count, most / count, topic=topic)
         yield area("Deliveries", "", received, most, topic=topic)
         yield area("Delivered by topic", topic, received, most)
     for topic, count in SUBSCRIBERS.items():
         size = ledger.received[topic] * SIZE
-        yield level("Subscribers", "", count, topic=topic)
         yield level("Subscribers by carrier", "", count, topic=topic)
         yield area("Bytes received by subscribers", "", size, size * OVERHEAD, topic=topic)
+
+    # Subscribers by WebSocket report too. A topic with one subscriber is no broadcast.
+    covered = {row["Topic"]: row for row in shown.rows("Who has the newest event")}
+    yield "broadcasts", len(covered), 3, 3
+    for topic in ("orders", "news", "web"):
+        for heading, count in {"Received by": SUBSCRIBERS[topic], "of": SUBSCRIBERS[topic], "Missing": 0}.items():
+            yield f"{topic}: {heading}", covered.get(topic, {}).get(heading, math.nan), count, count
 
     # The histogram tells only the bucket, and the next bound is at most five times as high.
     for title in ("Latency", "Delivery latency"):

@@ -20,6 +20,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from broker import Hub
 from broker.monitoring.boards import BOARDS, render_dashboards
+from broker.protocol.reports.receipts import PRECEDENCE
 from grafana.boards import fill
 from grafana.stage import RULES, run_prometheus
 from tests.grafana.reader import Reader, eventually
@@ -28,12 +29,17 @@ from tests.rig import TIMEOUT, MetricValues, a_hub, serving, spokes, take, until
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
 
 PROD, TEST = 'namespace="prod"', 'namespace="test"'
-HEALTH = ("Hubs up", "Hubs down", "Targets down", "Alerts firing")
-HEALTHY = [(1, "green"), (0, "green"), (0, "green"), (0, "green")]
 UNKNOWN = ("No data from hubs", "orange")
+NO_ALERT = ("No alert is firing, or alerts.yml is not loaded", "text")
+HEALTHY = [(1, "green"), (0, "green"), NO_ALERT]
+COVERAGE = "Who has the newest event"
 
 Scrape = dict[str, float]
 """The value of each series, whose name is followed by ``{`` and its labels, each with a comma."""
+
+
+def health(shown: Reader) -> list[tuple[float | str, str]]:
+    return [*shown.column("Hubs", "Up"), shown.look("Targets down"), *shown.column("Alerts firing", "Count")]
 
 
 def address(hub: Hub) -> str:
@@ -93,13 +99,17 @@ async def test_each_installation_sees_only_itself(tmp_path: Path) -> None:
         def looks(selector: str, *titles: str) -> list[tuple[float | str, str]]:
             return list(map(Reader(prometheus, start, selector=selector).look, titles))
 
+        def health_of(selector: str) -> list[tuple[float | str, str]]:
+            return health(Reader(prometheus, start, selector=selector))
+
         await asyncio.gather(broadcast(prod, 30, 2), broadcast(test, 5, 1))
         await asyncio.to_thread(prometheus.wait_until, 'count(count_over_time(up[1m]) > 2 or ALERTS{job=""})', 5)
-        await eventually(lambda: looks(PROD, *HEALTH), HEALTHY)
-        await eventually(lambda: looks(TEST, *HEALTH), HEALTHY)
+        await eventually(lambda: health_of(PROD), HEALTHY)
+        await eventually(lambda: health_of(TEST), HEALTHY)
         for selector, count in {PROD: 60, TEST: 5, "": 65, 'namespace=~"[[:alpha:]]rod$"': 60}.items():
             await eventually(lambda selector=selector: looks(selector, "Delivered"), [(count, "text")])
-        assert looks('namespace="other"', *HEALTH, "Events lost", "Events waiting") == [UNKNOWN] * 6
+        assert looks('namespace="other"', "Events lost", "Events waiting") == [UNKNOWN] * 2
+        assert health_of('namespace="other"') == [UNKNOWN, UNKNOWN, NO_ALERT]
 
         shown = Reader(prometheus, start, selector=PROD)
         for title in ("Processor", "Memory"):
@@ -112,9 +122,9 @@ async def test_each_installation_sees_only_itself(tmp_path: Path) -> None:
         dead = stack.enter_context(socket.socket())
         dead.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         dead.bind(("127.0.0.1", int(targets[1][0].rpartition(":")[2])))  # the port stays ours
-        await eventually(lambda: looks(TEST, *HEALTH), [(0, "red"), (1, "red"), (1, "red"), (1, "red")])
-        await eventually(lambda: looks(PROD, *HEALTH), HEALTHY)
-        await eventually(lambda: looks("", "Hubs up", "Hubs down"), [(1, "green"), (1, "red")])
+        await eventually(lambda: health_of(TEST), [(0, "red"), (1, "red"), (1, "red")])
+        await eventually(lambda: health_of(PROD), HEALTHY)
+        await eventually(lambda: health_of("")[:2], [(0, "red"), (1, "red")])  # the hubs share a row
 
 
 async def scrape(hub: Hub) -> Scrape:
@@ -131,10 +141,11 @@ async def scrape(hub: Hub) -> Scrape:
     } | {"up{": 1}
 
 
-def backfill(folder: Path, scrapes: list[Scrape], start: int) -> None:
-    """Store scrapes in the data directory of a Prometheus, one a minute."""
+def backfill(folder: Path, start: int, **hubs: list[Scrape]) -> None:
+    """Store each hub's scrapes in the data directory of a Prometheus, one a minute."""
     lines = [
-        f'{series}job="bus",instance="hub:9464"}} {one[series]} {start + 60 * minute}'
+        f'{series}job="bus",instance="{hub}:9464"}} {one[series]} {start + 60 * minute}'
+        for hub, scrapes in hubs.items()
         for series in sorted({series for one in scrapes for series in one})
         for minute, one in enumerate(scrapes)
         if series in one
@@ -168,7 +179,7 @@ async def test_one_scrape_a_minute_without_rules(tmp_path: Path) -> None:
     for minute, one in enumerate(scrapes):  # the process has just started at minute 10, and only then
         if "process_start_time_seconds{" in one:
             scrapes[minute] = one | {"process_start_time_seconds{": start + (550 if minute >= 10 else -999)}
-    backfill(tmp_path / "prometheus", scrapes, start)
+    backfill(tmp_path / "prometheus", start, hub=scrapes)
 
     with run_prometheus(tmp_path / "prometheus", []) as prometheus:
 
@@ -176,15 +187,15 @@ async def test_one_scrape_a_minute_without_rules(tmp_path: Path) -> None:
             return Reader(prometheus, start + first * 60 + 10, start + last * 60 + 10)
 
         shown = during(0, 4)
-        assert [shown.look(title) for title in HEALTH] == HEALTHY
-        assert [shown.value(title) for title in ("Published", "Delivered", "Deliveries per event")] == [30, 60, 2]
+        assert health(shown) == HEALTHY
+        assert [shown.value(title) for title in ("Published", "Delivered")] == [30, 60]
         # Grafana's rate window is four scrape intervals.
         empty = [
             (panel.title, legend)
             for board in BOARDS
             for panel in board.panels
             for legend, query in panel.queries.items()
-            if (board is BOARDS[0] or not panel.empty) and not shown.query(query, window=240)
+            if (not panel.empty or panel.title == "Latency") and not shown.query(query, window=240)
         ]
         assert empty == []
 
@@ -192,15 +203,61 @@ async def test_one_scrape_a_minute_without_rules(tmp_path: Path) -> None:
         assert during(0, 12).value("Delivered") == 60, "the restart does not erase it"
         restarts = shown.boards["overview.json"]["annotations"]["list"][0]["expr"]
         assert [minute for minute in range(13) if during(0, minute).query(restarts)] == [10]
-        assert [during(0, 22).look(title) for title in HEALTH] == [(0, "red"), (1, "red"), (1, "red"), UNKNOWN]
+        assert health(during(0, 22)) == [(0, "red"), (1, "red"), NO_ALERT]
+
+
+def covering(topic: str, **counts: int) -> Scrape:
+    """Return a hub's coverage metrics for a topic. It names one subscriber if any is offline."""
+    series = f'broker_coverage_subscribers{{topic="{topic}",status="%s",'
+    found: Scrape = {series % status: counts.get(status, 0) for status in PRECEDENCE}
+    found[f'broker_coverage_missing_seconds{{topic="{topic}",'] = 90 * ("offline" in counts)
+    named = f'broker_coverage_missing_subscriber_seconds{{topic="{topic}",spoke="pump",node_id="ab",status="offline",'
+    return found | ({named: 90} if "offline" in counts else {})
+
+
+async def test_the_tables_add_up_a_cluster_and_are_not_green_without_one_of_its_hubs(tmp_path: Path) -> None:
+    async with a_hub(http="127.0.0.1:0", limits={"connections": 4}, store={"bytes": 1 << 20}) as hub:
+        idle = await scrape(hub)
+        async with spokes(hub.ticket, "worker") as (worker,), worker.subscribe("jobs", group="w"):
+            for _ in range(4):
+                await worker.publish("jobs", "x" * (1 << 16))
+            await worker.flush(TIMEOUT)
+            busy = await scrape(hub)
+    first = busy | covering("config", received=500, offline=10, late=7) | covering("news", received=3, unreported=2)
+    second = idle | covering("config", received=487, behind=2, missed=1) | covering("news", received=4)
+    start = int(time.time()) - 3600
+    second_stops = [idle, second | covering("local", received=2)] + [{"up{": 0}] * 10
+    backfill(tmp_path / "prometheus", start, a=[idle] + [first] * 11, b=second_stops)
+
+    with run_prometheus(tmp_path / "prometheus", []) as prometheus:
+        before, both, alone = (Reader(prometheus, start, start + 60 * minute + 10) for minute in (0, 1, 11))
+        [(text, colour)] = before.column(COVERAGE, "Missing")
+        assert (text[:26], colour) == ("No hub reports a broadcast", "text")
+
+        config = {"Received by": 987, "of": 1000, "Missing": 13, "For": 90, "Not named": 12, "Hubs down": 0}
+        config["Late or unreported"] = 7
+        assert both.rows(COVERAGE, topic="config") == [{"Topic": "config", **config}]
+        assert both.column(COVERAGE, "Missing") == [(13, "orange"), (0, "green"), (0, "green")]
+        named = {"Topic": "config", "Spoke": "pump", "NodeId": "ab", "Status": "offline", "For": 90}
+        assert [both.rows("Missing subscribers", topic=topic) for topic in ("config", "news")] == [[named], []]
+        assert both.column("Hubs", "Connections free") == [(0.75, "green"), (1, "green")]
+        assert [row["Store free"] for row in both.rows("Hubs")] == [pytest.approx(0.75, abs=0.01), 1]
+
+        assert [row["Topic"] for row in alone.rows(COVERAGE)] == ["config", "local", "news"]
+        assert alone.column(COVERAGE, "Missing") == [(10, "orange"), ("Unknown", "text"), ("Unknown", "text")]
+        assert alone.column(COVERAGE, "Hubs down") == [(1, "red")] * 3
+        assert alone.column("Hubs", "Up") == [(1, "green"), (0, "red")]
 
 
 def expect_panels(folder: Path, series: list[dict[str, str]], values: dict[str, int | None]) -> None:
-    """Assert the values of Overview panels after 28 minutes of these promtool series, with the recording rules."""
+    """Assert the values of Overview panels after 28 minutes of these promtool series, with the recording rules.
+
+    The value of a table is the sum of its first column.
+    """
     panels = {one["title"]: one for one in json.loads(render_dashboards()["overview.json"])["panels"]}
     checks = [
         {
-            "expr": fill(panels[title]["targets"][0]["expr"], window=240, span=600, end=28 * 60),
+            "expr": fill(f"sum({panels[title]['targets'][0]['expr']})", window=240, span=600, end=28 * 60),
             "eval_time": "28m",
             "exp_samples": [] if value is None else [{"value": value}],
         }
@@ -234,12 +291,36 @@ def test_a_failing_store_does_not_show_an_empty_queue(tmp_path: Path, errors: st
     expect_panels(tmp_path, series, {"Events waiting": waiting, "Groups without members": waiting})
 
 
+@pytest.mark.parametrize(
+    ("first", "second", "new"),
+    [
+        pytest.param("7x22 stale", "_x23 7x7", 0, id="moves"),
+        pytest.param("7x20 8 8 stale", "_x23 8 10x6", 3, id="moves and grows"),
+        pytest.param("7x5 stale", "_x23 9x7", 2, id="returns after an outage"),
+        pytest.param("7x5 stale", "_x10 1x12 3x7", 2, id="the group was created again"),
+        pytest.param("_", "_x23 4x7", 4, id="a new group"),
+    ],
+)
+def test_dead_letters_count_once_whichever_hub_coordinates(tmp_path: Path, first: str, second: str, new: int) -> None:
+    series = [
+        {"series": f'broker_name_dead_total{{job="bus",instance="{instance}",name="mail"}}', "values": values}
+        for instance, values in {"a": first, "b": second}.items()
+    ]
+    expect_panels(tmp_path, series, {"Dead letters": new})
+
+
+def test_a_postponed_event_is_not_the_oldest(tmp_path: Path) -> None:
+    ages = {'oldest_seconds{name="mail"}': 900, 'due_seconds{name="mail"}': 0, 'oldest_seconds{name="old_hub"}': 40}
+    series = [{"series": f"broker_name_{name}", "values": f"{age}x30"} for name, age in ages.items()]
+    expect_panels(tmp_path, series, {"Oldest event": 40})
+
+
 def test_the_rules_show_a_hub_that_never_answered_as_down(tmp_path: Path) -> None:
     series = [
         {"series": f'{name}{{job="bus",instance="a"}}', "values": "1x30"} for name in ("up", "broker_connects_total")
     ]
     series.append({"series": 'up{job="bus",instance="b"}', "values": "0x30"})
-    expect_panels(tmp_path, series, {"Hubs up": 1, "Hubs down": 1, "Targets down": 1})
+    expect_panels(tmp_path, series, {"Hubs": 1, "Targets down": 1})
 
 
 @pytest.mark.parametrize(("replaced", "down"), [(False, 1), (True, 0)])
@@ -250,4 +331,4 @@ def test_the_rules_show_a_hub_that_left_service_discovery_as_down(tmp_path: Path
         for instance, values in lives.items()
         for metric in ("up", "broker_build_info", "broker_connects_total")
     ]
-    expect_panels(tmp_path, series, {"Hubs down": down, "Targets down": down})
+    expect_panels(tmp_path, series, {"Hubs": 2 - down, "Targets down": down})

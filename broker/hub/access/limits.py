@@ -13,8 +13,11 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from typing import Any, Final
+
+from prometheus_client.core import GaugeMetricFamily, Metric
+from prometheus_client.registry import Collector
 
 from broker.config import LimitsConfig
 from broker.errors import TopicError
@@ -63,7 +66,7 @@ class TokenBucket:
         return self._tokens >= self._rate
 
 
-class NodeLimits(Component):
+class NodeLimits(Component, Collector):
     """Enforces a hub's limits on the connections, operations, calls, subscriptions, publish rate and queued bytes of
     each NodeId."""
 
@@ -88,6 +91,11 @@ class NodeLimits(Component):
         Only the newest is held for each connection, topic and epoch (one run of a publisher's sequence numbers).
         """
         self._next_queue_check = clock.monotonic() + QUEUE_CHECK_INTERVAL
+        metrics.registry.register(self)
+
+    def collect(self) -> Iterator[Metric]:
+        yield GaugeMetricFamily("broker_connections", "Connections of spokes and other hubs.", len(self._sessions))
+        yield GaugeMetricFamily("broker_connections_limit", "The setting limits.connections.", self._config.connections)
 
     def tick(self, now: float) -> None:
         for node_id in [one for one in self._held_acks if not self._buckets[one].take(0, now)]:

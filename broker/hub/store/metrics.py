@@ -21,20 +21,21 @@ class StoreMetrics(Collector):
         self._store, self._clock = store, clock
 
     def collect(self) -> Iterator[Metric]:
-        store = self._store
+        store, retention = self._store, self._store.retention
         store.now()
         running = 0.0 if store.commit_started is None else self._clock.monotonic() - store.commit_started
         for name, text, value in (
             ("bytes", "Bytes of the events in the store.", store.size),
+            ("limit_bytes", "Bytes that the store can hold, given store.bytes and the space left.", retention.capacity),
             (
                 "protected_bytes",
                 "Bytes of the events of topics with until_acked, acknowledged or not.",
-                store.retention.consumption.protected_bytes,
+                retention.consumption.protected_bytes,
             ),
             (
                 "protected_limit_bytes",
                 "Bytes of topics with until_acked at which their publishers must wait.",
-                store.retention.protected_limit,
+                retention.protected_limit,
             ),
             (
                 "waiting_bytes",
@@ -57,7 +58,7 @@ class StoreMetrics(Collector):
         yield CounterMetricFamily(
             "broker_store_damaged", "Store reads that found damaged or missing events.", value=store.damaged
         )
-        removed = [((why,), store.retention.removed[why]) for why in ("age", "size", "expired", "room", "purged")]
+        removed = [((why,), retention.removed[why]) for why in ("age", "size", "expired", "room", "purged")]
         text = (
             "Events removed from the store. The label why is age or size (the topic's retention policy), expired (the "
             "event's ttl), room (evicted because a limit of the whole store was reached) or purged (by an "

@@ -110,7 +110,7 @@ class Retention:
         self._store, self._max_bytes, self._clock = store, max_bytes, clock
         self.policies, self.limits = policies, policies.limits
         self.consumption = Consumption(store.topics)
-        self._capacity = max_bytes
+        self.capacity = max_bytes
         """The most bytes that the store may hold, given the free disk space at the last check."""
         self._full_at = math.inf
         """The bytes of stored events at which Redis reaches its ``maxmemory``, by the last measurement."""
@@ -169,7 +169,7 @@ class Retention:
             else:
                 self._unread[topic.name] = None
         self._check_size(topic)
-        self.wake(URGENT_INTERVAL if self.is_disk_short and self._store.size > self._capacity else None)
+        self.wake(URGENT_INTERVAL if self.is_disk_short and self._store.size > self.capacity else None)
 
     def _check_size(self, topic: StoredTopic) -> None:
         policy = topic.policy
@@ -182,7 +182,7 @@ class Retention:
     def on_measured(self, memory: RedisMemory) -> None:
         """Adopt a measurement of Redis's memory."""
         topics = self.consumption.count_filled()
-        self._capacity = memory.capacity(stored=self._engine_bytes, max_bytes=self._max_bytes, topics=topics)
+        self.capacity = memory.capacity(stored=self._engine_bytes, max_bytes=self._max_bytes, topics=topics)
         self._full_at = self._engine_bytes + memory.limit - memory.used
         self.can_block = self.policies.has_protection or memory.limit < math.inf
         self.space_limit = "Redis's memory (maxmemory)"
@@ -266,12 +266,12 @@ class Retention:
     @property
     def protected_limit(self) -> int:
         """The bytes of all protected topics at which their publishers must wait."""
-        return int(self._capacity * PROTECTED_SHARE)
+        return int(self.capacity * PROTECTED_SHARE)
 
     @property
     def is_disk_short(self) -> bool:
         """Whether the store's capacity is set by the engine's free space rather than by ``store.bytes``."""
-        return self._capacity < self._max_bytes
+        return self.capacity < self._max_bytes
 
     @property
     def free_memory(self) -> float:
@@ -328,10 +328,10 @@ class Retention:
     def _find_shortage(self) -> _Shortage | None:
         """Return which topics must give up events for lack of space, or None if none must or none can."""
         topics, consumption = self._store.topics, self.consumption
-        excess = self._store.size - max(self._capacity, consumption.protected_bytes + int(self._capacity * OTHER_SHARE))
+        excess = self._store.size - max(self.capacity, consumption.protected_bytes + int(self.capacity * OTHER_SHARE))
         spared = self._spared.estimate_total() + TOPIC_OVERHEAD * len(self._spared) if excess > 0 else 0
         for wanted, indexes in (
-            (min(excess, spared - int(self._capacity * SPARED_SHARE)), [self._spared]),
+            (min(excess, spared - int(self.capacity * SPARED_SHARE)), [self._spared]),
             (self._protected_excess(), [consumption.spare_protected]),
             (excess, [consumption.spare, consumption.spare_protected]),
             (excess, [consumption.awaited]),
@@ -366,11 +366,11 @@ class Retention:
             self._unchecked.clear()
         if not self._unchecked:
             self._report_overdue()
-        self._capacity = self._max_bytes
+        self.capacity = self._max_bytes
         if isinstance(free, RedisMemory):
             self.on_measured(free)
         elif free is not None:
-            self._capacity = min(self._max_bytes, max(MIN_RETAINED_BYTES, self._engine_bytes + free))
+            self.capacity = min(self._max_bytes, max(MIN_RETAINED_BYTES, self._engine_bytes + free))
         is_short = self._find_shortage() is not None
         if self._soon or self._unread or is_short or self._step_again:
             self.wake(0)

@@ -39,8 +39,8 @@ GROUPS: Final = Board(
                 title="Oldest event by group",
                 unit="s",
                 warn=300,
-                queries={"{{name}}": _gauge("oldest_seconds", "max")},
-                text="The age of the oldest unacknowledged event.",
+                queries={"{{name}}": _gauge("oldest_seconds", "max"), "{{name}} due": _gauge("due_seconds", "max")},
+                text="The age of the oldest unacknowledged event. due leaves out the delays of postponed events.",
                 empty=NO_GROUPS,
             ),
             Panel(

@@ -1,12 +1,12 @@
-"""The Grafana dashboard "Overview". Every panel is fed by hubs alone, so no installation has an empty one."""
+"""The Grafana dashboard "Overview". Every panel is fed by hubs alone."""
 
 from __future__ import annotations
 
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from broker.monitoring.boards.panel import Board, Panel
-from broker.monitoring.boards.queries import HUBS, TOPIC, count_down, or_zero, quantile, rate, sum_rate, total
+from broker.monitoring.boards.queries import TOPIC, down, or_zero, quantile, rate, sum_rate, total
 from broker.monitoring.boards.topics import DELIVERED, GOSSIP_BYTES, LATENCY, NO_REPORTS, PUBLISHED, SWARM_BYTES
 from broker.monitoring.site import MARKERS, firing_alerts, only_ours
 
@@ -18,10 +18,16 @@ ORIGINATED: Final = f"broker_events_originated_total{TOPIC}"
 DELIVERIES: Final = f"broker_events_delivered_total{TOPIC}"
 DROPPED_BY_SUBSCRIBERS: Final = f"broker_subscriber_dropped_events_total{TOPIC}"
 LOST_AT_SUBSCRIBERS: Final = f"broker_subscriber_lost_events_total{TOPIC}"
+NO_BROADCAST: Final = "no hub reports a broadcast: an event on a topic with several subscribers"
+ROOM: Final[dict[str, Any]] = {"unit": "percentunit", "minimum": 0.1}
+ALERT_LABELS: Final = {
+    "alertname": "Alert", "severity": "Severity", "instance": "Where",
+    "topic": "Topic", "name": "Group", "operation": "Operation",
+}  # fmt: skip
 
 
-def _in_range(*counters: str) -> str:
-    return or_zero("round(" + " + ".join(f"sum({total(counter)})" for counter in counters) + ")")
+def _in_range(*counters: str, stored_by: str = "") -> str:
+    return or_zero("round(" + " + ".join(f"sum({total(counter, stored_by)})" for counter in counters) + ")")
 
 
 def _of_groups(expression: str) -> str:
@@ -34,59 +40,102 @@ def _by_topic(counter: str) -> str:
     return f"sum by (topic) ({total(counter)})"
 
 
-HEALTH: Final = [
-    _stat(
-        title="Hubs up",
-        minimum=1,
-        queries={"up": f"{HUBS} or 0 * count(last_over_time({MARKERS['hub']}[1d]))"},
-        text="Hubs whose last scrape succeeded. A hub is recognised by its metrics, whatever its job is called.",
+def _column(title: str, query: str, unit: str = "locale", **colours: Any) -> Panel:
+    return _stat(title=title, unit=unit, queries={title: query}, empty="unknown", **colours)
+
+
+def _table(*columns: Panel, width: int, **more: Any) -> Panel:
+    queries = {one.title: one.queries[one.title] for one in columns}
+    return Panel(kind="table", unit="none", width=width, queries=queries, columns=columns, **more)
+
+
+def _covered(statuses: str) -> str:
+    return f'sum by (topic) (broker_coverage_subscribers{{topic=~"$topic",status=~"{statuses}"}})'
+
+
+def _of_hub(expression: str) -> str:
+    return f"min by (job, instance) ({expression})"
+
+
+MISSING: Final = _covered("behind|offline|missed")
+NAMED: Final = f"max by (topic, spoke, node_id, status) (broker_coverage_missing_subscriber_seconds{TOPIC})"
+HOLDERS_DOWN: Final = (
+    'count by (topic) (last_over_time(broker_coverage_subscribers{topic=~"$topic",status="received"}[1d])'
+    f" and on (job, instance) {down('hub')})"
+)
+"""For each broadcast topic, the hubs that counted some of its subscribers and are down."""
+
+BROADCASTS: Final = [
+    _table(
+        _column("Received by", _covered("received")),
+        _column("of", _covered("received|behind|offline|missed")),
+        _column("Missing", f"{MISSING} > 0 or ({MISSING} unless {HOLDERS_DOWN})", warn=1),
+        _column("For", f"max by (topic) (broker_coverage_missing_seconds{TOPIC})", "s"),
+        _column("Not named", f"{MISSING} - count by (topic) ({NAMED}) or {MISSING}"),
+        _column("Late or unreported", _covered("late|unreported")),
+        _column("Hubs down", f"{HOLDERS_DOWN} or 0 * {MISSING}", bad=1),
+        title="Who has the newest event",
+        width=13,
+        labels={"topic": "Topic"},
+        sort_by="Missing",
+        text="Missing: behind, offline or missed. Not named: missing, and left out of the list of missing subscribers."
+        " Hubs down: their subscribers may be left out.",
+        empty=NO_BROADCAST,
     ),
-    _stat(
-        title="Hubs down",
-        bad=1,
-        queries={"down": count_down("hub")},
-        text="Hubs that Prometheus cannot reach. With the recording rules, also those that left service discovery"
-        " without a replacement.",
+    _table(
+        _column("For", NAMED, "s"),
+        title="Missing subscribers",
+        width=11,
+        labels={"topic": "Topic", "spoke": "Spoke", "node_id": "NodeId", "status": "Status"},
+        sort_by="For",
+        text="Each hub names up to 100. An event's receipts list all.",
+        empty="no hub names a missing subscriber",
+    ),
+]
+
+HEALTH: Final = [
+    _table(
+        _column("Up", _of_hub(f"0 * {down('hub')} or {MARKERS['hub']} ^ 0"), "bool_yes_no", minimum=1),
+        _column("Spokes", "sum by (job, instance) (broker_spokes_connected)"),
+        _column("Connections free", _of_hub("1 - broker_connections / broker_connections_limit"), **ROOM),
+        _column("Store free", _of_hub("clamp_min(1 - broker_store_bytes / broker_store_limit_bytes, 0)"), **ROOM),
+        title="Hubs",
+        width=13,
+        labels={"job": "Job", "instance": "Hub"},
+        sort_by="Spokes",
+        text="At limits.connections a hub refuses spokes. A full store deletes its oldest events.",
+    ),
+    _table(
+        _column("Count", f"count by ({', '.join(ALERT_LABELS)}) ({firing_alerts()})", bad=1),
+        title="Alerts firing",
+        width=11,
+        labels=ALERT_LABELS,
+        sort_by="Count",
+        empty="no alert is firing, or alerts.yml is not loaded",
     ),
     _stat(
         title="Targets down",
+        width=8,
         bad=1,
-        queries={"down": count_down()},
+        queries={"down": or_zero(f"count({down()})")},
         text="Hubs, spokes and relays that Prometheus cannot reach. With the recording rules, also those that left"
         " service discovery without a replacement.",
     ),
-    _stat(
-        title="Alerts firing",
-        bad=1,
-        queries={"alerts": or_zero(f"count({firing_alerts()})")},
-        text="The broker's own alerts. Always 0 if this Prometheus has not loaded alerts.yml.",
-    ),
-    _stat(title="Spokes connected", queries={"spokes": "sum(broker_spokes_connected)"}),
+    _stat(title="Spokes connected", width=8, queries={"spokes": "sum(broker_spokes_connected)"}),
     _stat(
         title="Calls failed",
+        width=8,
         queries={"failed": _in_range('broker_calls_total{code!~"OK|ABORTED"}')},
         text="Calls that ended with an error code in the time range. Those that the caller aborted do not count.",
     ),
 ]
 
 DELIVERY: Final = [
-    _stat(title="Published", width=3, queries={"events": _in_range(ORIGINATED)}, text=PUBLISHED),
-    _stat(title="Delivered", width=3, queries={"deliveries": _in_range(DELIVERIES)}, text=DELIVERED),
-    _stat(
-        title="Deliveries per event",
-        width=3,
-        queries={"mean": or_zero(f"sum({total(DELIVERIES)}) / (sum({total(ORIGINATED)}) > 0)")},
-        text="For one topic that reached everybody, this equals the number of subscribers.",
-    ),
-    _stat(
-        title="Subscribers",
-        width=3,
-        queries={"subscribers": or_zero(f"sum(broker_topic_subscribers{TOPIC})")},
-        text="Subscribers that are connected now, counted once per topic. A subscription to a pattern counts once for"
-        " each topic that it matches, so choose one topic to compare this with the deliveries per event.",
-    ),
+    _stat(title="Published", queries={"events": _in_range(ORIGINATED)}, text=PUBLISHED),
+    _stat(title="Delivered", queries={"deliveries": _in_range(DELIVERIES)}, text=DELIVERED),
     _stat(
         title="Events lost",
+        width=6,
         bad=1,
         queries={
             "at hubs": _in_range(f"broker_events_lost_total{TOPIC}"),
@@ -97,6 +146,7 @@ DELIVERY: Final = [
     ),
     _stat(
         title="Latency",
+        width=6,
         unit="s",
         queries={f"p{percent}": quantile(percent / 100, total(LATENCY)) for percent in (50, 99)},
         text="From publish to arrival at a subscriber, as subscribers report it. Estimated from histogram buckets.",
@@ -126,8 +176,8 @@ WORK: Final = [
         title="Oldest event",
         unit="s",
         warn=300,
-        queries={"age": _of_groups("max(broker_name_oldest_seconds)")},
-        text="The age of the oldest event that a consumer group has not acknowledged.",
+        queries={"age": _of_groups("max(broker_name_due_seconds or broker_name_oldest_seconds)")},
+        text="The longest time for which an event has been due. A postponed one is due from the end of its delay.",
     ),
     _stat(
         title="Groups without members",
@@ -143,7 +193,7 @@ WORK: Final = [
     _stat(
         title="Dead letters",
         warn=1,
-        queries={"events": _in_range("broker_name_dead_total")},
+        queries={"events": _in_range("broker_name_dead_total", stored_by="name")},
         text="Events that failed their last attempt in the time range.",
     ),
 ]
@@ -151,9 +201,10 @@ WORK: Final = [
 OVERVIEW: Final = Board(
     name="overview",
     title="Overview",
-    text="Health, delivery of events, and waiting work.",
+    text="Coverage of broadcasts, health, delivery of events, and waiting work.",
     variables={"topic": "broker_events_published_total"},
     rows={
+        "Broadcasts": BROADCASTS,
         "Health": HEALTH,
         "Events in the time range": DELIVERY,
         "Consumer groups": WORK,

@@ -14,7 +14,7 @@ COLUMNS: Final = 24
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Panel:
-    """One graph or single value on a dashboard.
+    """One graph, single value or table on a dashboard, or one column of a table.
 
     Attributes:
         unit: A Grafana unit, such as ``Bps``.
@@ -27,12 +27,15 @@ class Panel:
         empty: Why the panel may have no data in a healthy system. Without it, the tests require data.
         profile: The profile of docker-compose.yml with which the tests require data, despite ``empty``.
         exemplars: Whether the graph marks single calls, with their request ids.
+        labels: For a table, the heading of each label that tells its rows apart.
+        columns: For a table, a single value for each of its queries, which gives that column's unit and colours.
+        sort_by: For a table, the column whose highest values come first.
     """
 
     title: str
     unit: str
     queries: dict[str, str]
-    kind: Literal["series", "stat"] = "series"
+    kind: Literal["series", "stat", "table"] = "series"
     width: int = 8
     warn: float | None = None
     bad: float | None = None
@@ -42,6 +45,9 @@ class Panel:
     profile: str = ""
     stacked: bool = False
     exemplars: bool = False
+    labels: dict[str, str] = field(default_factory=dict)
+    columns: tuple[Panel, ...] = ()
+    sort_by: str = ""
 
     @property
     def colours(self) -> list[tuple[float | None, str]]:
@@ -59,7 +65,7 @@ class Panel:
         """The text and the Grafana colour that the panel shows if its queries return nothing."""
         if self.empty:
             return self.empty[0].upper() + self.empty[1:], "text"
-        return ("No data from hubs" if self.kind == "stat" else "No data"), "orange"
+        return ("No data" if self.kind == "series" else "No data from hubs"), "orange"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -5,9 +5,9 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from broker.monitoring.site import MARKERS, Role, down_targets, select
+from broker.monitoring.site import GROUP_LABELS, MARKERS, Role, down_targets, select
 
-__all__ = ["HUBS", "TOPIC", "count_down", "limit", "or_zero", "quantile", "rate", "sum_rate", "total"]
+__all__ = ["HUBS", "TOPIC", "down", "limit", "or_zero", "quantile", "rate", "sum_rate", "total"]
 
 HUBS: Final = f"count({MARKERS['hub']})"
 """The number of hubs whose last scrape succeeded. It has no value if there is none."""
@@ -32,20 +32,24 @@ def sum_rate(counter: str, by: str = "") -> str:
     return f"sum by ({by}) ({rate(counter)})" if by else f"sum({rate(counter)})"
 
 
-def total(counter: str) -> str:
+def total(counter: str, stored_by: str = "") -> str:
     """Return how much each series of a counter grew in the dashboard's time range.
 
     ``increase`` extrapolates, and misses the first value of a new series, such as a broadcast on a new topic. So it is
     used only for a series that was reset. Otherwise the result is the last value, less the value at the start of the
     range if the series existed then.
+
+    ``stored_by`` is for a count that hubs load from their store, and is the label that names its subject. Such a series
+    continues at another hub, or after an outage.
     """
-    within = f"{counter}[$__range]"
+    within, highest = f"{counter}[$__range]", f"max by ({', '.join((*GROUP_LABELS, stored_by))}) " if stored_by else ""
     # Not `offset $__range`: Grafana's ad hoc filters can mistake that variable outside brackets for a metric.
-    before = f"last_over_time({counter}[5m] @ ${{__from:date:seconds}})"
-    return (
-        f"((increase({within}) and resets({within}) > 0)"
-        f" or (max_over_time({within}) - {before} >= 0) or max_over_time({within}))"
+    before = " or ".join(
+        f"{highest}(last_over_time({counter}[{window}] @ ${{__from:date:seconds}}))"
+        for window in (("5m", "1d") if stored_by else ("5m",))
     )
+    last = f"{highest}(max_over_time({within}))"
+    return f"({highest}(increase({within}) and resets({within}) > 0) or ({last} - ({before}) >= 0) or {last})"
 
 
 def quantile(share: float, buckets: str, by: str = "") -> str:
@@ -59,10 +63,10 @@ def or_zero(expression: str) -> str:
     return f"{expression} or 0 * {HUBS}"
 
 
-def count_down(role: Role | None = None) -> str:
-    """Return the number of our targets that are down.
+def down(role: Role | None = None) -> str:
+    """Return a series for each of our targets that is down.
 
     Failed scrapes are found without the recording rules. Targets that have left service discovery need them.
     """
     known = f"last_over_time({MARKERS[role] if role else 'broker_build_info'}[1d])"
-    return or_zero(f"count((up == 0 and on (job, instance) {known}) or on (job, instance) {down_targets(role=role)})")
+    return f"((up == 0 and on (job, instance) {known}) or on (job, instance) {down_targets(role=role)})"

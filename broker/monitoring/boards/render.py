@@ -20,7 +20,7 @@ Json = dict[str, Any]
 SCHEMA_VERSION: Final = 39
 SOURCE: Final = {"type": "prometheus", "uid": "${datasource}"}
 """The data source of every query and variable. Grafana applies ad hoc filters only where the two are spelled alike."""
-HEIGHTS: Final = {"stat": 4, "series": 8}
+HEIGHTS: Final = {"stat": 4, "series": 8, "table": 8}
 ANNOTATION_STEP: Final = 60
 """Seconds between the points at which Grafana evaluates annotation queries."""
 MAX_TITLE_SELECTOR: Final = 100
@@ -147,16 +147,42 @@ def _panels(board: Board, matchers: str) -> Iterator[Json]:
         top += height
 
 
-def _panel(panel: Panel, matchers: str) -> Json:
-    stat = panel.kind == "stat"
+def _field_config(panel: Panel) -> Json:
     text, colour = panel.no_value
     steps = [{"value": value, "color": name} for value, name in panel.colours]
-    defaults: Json = {"unit": panel.unit, "noValue": text, "thresholds": {"mode": "absolute", "steps": steps}}
-    if stat:
+    config: Json = {"unit": panel.unit, "noValue": text, "thresholds": {"mode": "absolute", "steps": steps}}
+    if panel.kind == "stat":
         # Without this mapping, Grafana shows a missing value in the colour of the lowest threshold, usually green.
         missing = {"match": "null+nan", "result": {"text": text, "color": colour}}
-        defaults |= {"color": {"mode": "thresholds"}, "mappings": [{"type": "special", "options": missing}]}
-        options: Json = {"reduceOptions": {"calcs": ["lastNotNull"]}, "colorMode": "value", "graphMode": "none"}
+        config |= {"color": {"mode": "thresholds"}, "mappings": [{"type": "special", "options": missing}]}
+    return config
+
+
+def _table(panel: Panel) -> Json:
+    """Return the settings that join a table's queries by their labels, and that name and colour its columns."""
+    values = [f"Value #{letter}" for letter in ascii_uppercase] if len(panel.columns) > 1 else ["Value"]
+    names = panel.labels | dict(zip(values, panel.queries, strict=False))
+    order = {name: position for position, name in enumerate(names)}
+    organize = {"excludeByName": {"Time": True}, "indexByName": order, "renameByName": names}
+    # An empty label would show the text for an empty table.
+    configs: Json = {heading: {"noValue": "-"} for heading in panel.labels.values()}
+    configs |= {one.title: _field_config(one) | {"custom.cellOptions": {"type": "color-text"}} for one in panel.columns}
+    overrides = [
+        {"matcher": {"id": "byName", "options": name}, "properties": [{"id": k, "value": v} for k, v in config.items()]}
+        for name, config in configs.items()
+    ]
+    return {
+        "transformations": [{"id": "merge", "options": {}}, {"id": "organize", "options": organize}],
+        "fieldConfig": {"defaults": {"noValue": panel.no_value[0], "custom": {"minWidth": 70}}, "overrides": overrides},
+    }
+
+
+def _panel(panel: Panel, matchers: str) -> Json:
+    defaults, is_graph = _field_config(panel), panel.kind == "series"
+    if panel.kind == "table":
+        options: Json = {"cellHeight": "sm", "sortBy": [{"displayName": panel.sort_by, "desc": True}]}
+    elif panel.kind == "stat":
+        options = {"reduceOptions": {"calcs": ["lastNotNull"]}, "colorMode": "value", "graphMode": "none"}
         options["textMode"] = "value_and_name" if len(panel.queries) > 1 else "value"
     else:
         stacking = {"mode": "normal" if panel.stacked else "none"}
@@ -164,7 +190,7 @@ def _panel(panel: Panel, matchers: str) -> Json:
         legend = {"showLegend": True, "displayMode": "table", "placement": "bottom", "calcs": ["lastNotNull", "max"]}
         options = {"legend": legend, "tooltip": {"mode": "multi", "sort": "desc"}}
     return {
-        "type": "stat" if stat else "timeseries",
+        "type": "timeseries" if is_graph else panel.kind,
         "title": panel.title,
         "description": "\n\n".join(filter(None, [panel.text, panel.empty and f"May be empty: {panel.empty}."])),
         "datasource": SOURCE,
@@ -176,10 +202,12 @@ def _panel(panel: Panel, matchers: str) -> Json:
                 "datasource": SOURCE,
                 "expr": limit(expression, matchers),
                 "legendFormat": name,
-                "instant": stat,
-                "range": not stat,
+                "instant": not is_graph,
+                "range": is_graph,
+                **({"format": "table"} if panel.columns else {}),
                 "exemplar": panel.exemplars,
             }
             for number, (name, expression) in enumerate(panel.queries.items())
         ],
+        **(_table(panel) if panel.columns else {}),
     }
