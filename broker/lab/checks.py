@@ -51,14 +51,14 @@ class Finding(NamedTuple):
 
 def _growth(metric: str, since: str) -> str:
     """Return a query for the growth of a metric. A new series, or one of a restarted process, counts from 0."""
-    restarted = f"process_start_time_seconds != process_start_time_seconds @ {since}"
-    return f"({metric} - ({metric} @ {since} unless on (instance) {restarted} or 0 * {metric}))"
+    return f"({metric} - ({metric} @ {since} unless on (instance) {RESTARTED.format(since)} or 0 * {metric}))"
 
 
 def _loss(text: str, query: str, vital: str | None = "observer", verdict: str = "whole") -> Check:
     return Check(text, f"{query} > 0", vital, lambda scenario: scenario.verdict == verdict, is_final=True)
 
 
+RESTARTED: Final = "process_start_time_seconds != process_start_time_seconds @ {}"
 UP: Final = 'up{job=~"hub|spoke|observer"}'
 FRESH: Final = f"({UP} == 1 and timestamp({UP}) > $mark)"
 HUBS: Final = '(up{job="hub"} == 1)'
@@ -76,6 +76,12 @@ SKIPPED: Final = f"sum by (node, instance, topic) {_growth('broker_lab_skipped_t
 LOST: Final = _growth("broker_spoke_events_lost_total", "$before")
 DROPPED: Final = _growth("broker_spoke_events_dropped_total", "$before")
 UNKNOWN: Final = _growth('broker_subscription_sequences{verdict="unknown"}', "$before")
+UNLESS_FORGOTTEN: Final = (
+    f"unless on () ({RESTARTED.format('$before')} and {HUBS} unless broker_cluster_lease_held "
+    "and on () vector($hubs) > 1)"
+)
+"""A hub that restarts in a cluster without Redis cannot know what it has missed. ``unknown`` is then the right verdict,
+and only the sequence numbers tell whether a subscriber has every event."""
 
 ALL_SCRAPED: Final = Check(
     "Prometheus cannot scrape {n} of the testbed's processes",
@@ -175,8 +181,10 @@ CHECKS: Final = (
     _loss("{who} lost {n} event{s} of {topic}", SKIPPED),
     _loss("{who} reports {n} lost event{s}", f"({LOST} unless on (instance) {SKIPPED} > 0)"),
     _loss("{who} dropped {n} unread event{s}", DROPPED),
-    _loss("{who} has the verdict unknown for {n} sequence{s}", UNKNOWN),
-    _loss("{who} has the verdict unknown", _growth("broker_lab_unknown", "$before"), vital=None),
+    _loss("{who} has the verdict unknown for {n} sequence{s}", f"({UNKNOWN} {UNLESS_FORGOTTEN})"),
+    _loss(
+        "{who} has the verdict unknown", f"({_growth('broker_lab_unknown', '$before')} {UNLESS_FORGOTTEN})", vital=None
+    ),
     _loss(
         "the group {name} lost {n} job{s}",
         "max by (name) (broker_name_lost_total) - max by (name) (broker_name_lost_total @ $before)",
