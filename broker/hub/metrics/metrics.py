@@ -4,7 +4,7 @@ On the hot path, counters are plain integers. A scrape converts them to metric f
 values that the hub tracks anyway (:class:`HubGauges`).
 
 The number of topics and operations that are label values is limited, and the rest are counted under ``other``: see
-``broker.monitoring.labels``. NodeIds and spoke names are never labels.
+``broker.monitoring.labels``. NodeIds and spoke names are labels only in hub/reports/coverage.py.
 """
 
 from __future__ import annotations

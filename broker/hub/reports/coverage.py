@@ -90,8 +90,8 @@ class Coverage(Component, Collector):
 
     def update(self, *, is_final: bool = False) -> None:
         """Apply what has changed since the last update. In the final one, each topic's target is its newest event."""
-        table, now = self._table, self._clock.monotonic()
-        searched = len(self._topics.by_name), self._handover.patterns
+        table, now, late = self._table, self._clock.monotonic(), set[str]()
+        searched = len(self._topics.by_name), self._handover.shares
         if self._receipts.update_listings() or searched != self._searched or now >= self._search_at:
             self._searched, self._search_at = searched, now + SEARCH_INTERVAL
             self._search()
@@ -102,15 +102,19 @@ class Coverage(Component, Collector):
                     newest, state.ring.next_index - 1, self._clock.time(), 0 if is_final else REPORT_GRACE
                 )
             for node_id in table.judge(topic, partial(self._is_omitted, topic)):
+                if broadcast.statuses[node_id] == "late":
+                    late.add(node_id)
                 if broadcast.members[node_id].status == "offline":
                     self._receipts.schedule_save(node_id)
                 elif not broadcast.next_target:  # on a busy topic it would soon be out of date
                     self._unsaved.add(node_id)
+        if late:
+            self._handover.on_late(late)
 
     def _search(self) -> None:
         """Choose the topics whose pattern has the most subscribers in the cluster, and at least two."""
         table, sizes = self._table, Counter[str]()
-        for pattern, count in (table.patterns + self._handover.patterns).items():
+        for pattern, count in self._handover.patterns().items():
             if count > 1 and not pattern.startswith(HUB_TOPIC_PREFIXES):
                 states = self._topics.matching([pattern])
                 if count >= FLEET_SIZE or len(states) <= count * FLEET_SIZE:

@@ -8,8 +8,9 @@ has a successor (``take``). Their hub then stops counting them, and answers with
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from functools import partial
+from heapq import nlargest
 from itertools import chain, islice, pairwise, product
 from typing import Any, Final
 
@@ -33,6 +34,9 @@ SILENCE_ERROR: Final = 1.0
 """Seconds by which the hub may overstate when it last heard a spoke."""
 _ALL_ROWS: Final[Row] = {"max_rows": UNLIMITED, "max_bytes": UNLIMITED}
 
+Share = tuple[int, str, str]
+"""A hub's number of subscribers of a pattern, the pattern, and one of them. A lone one that moves thus counts once."""
+
 
 class Handover:
     """Finds the successors of the offline subscribers of all hubs among the subscribers of this one."""
@@ -40,30 +44,40 @@ class Handover:
     def __init__(self, receipts: ReceiptService, queries: ClusterQueries, clock: Clock) -> None:
         self._receipts, self._table, self._queries = receipts, receipts.coverage, queries
         self._due = clock.monotonic()
-        self.patterns = Counter[str]()
-        """The number of subscribers that the other hubs count, by pattern."""
+        self.shares: set[Share] = set()
+        """The patterns of the other hubs' subscribers."""
         queries.serve("offline", self._list_offline)
         queries.serve("take", self._give)
 
     def tick(self, now: float) -> None:
         """Search for successors, if that is due."""
-        if now >= self._due:
+        if now >= self._due and (self._table.offline or self.shares or self._queries.other_hubs()):
             self._due = now + POLL_INTERVAL
             self._queries.ask("offline", None, self._on_offline, **_ALL_ROWS)
 
-    def _offline(self) -> dict[str, Listing]:
-        away = ((node_id, found) for node_id, found in self._table.listings.items() if not found[-1].is_connected)
-        return {node_id: next(one for one in reversed(found) if one.status == "offline") for node_id, found in away}
+    def on_late(self, nodes: Iterable[str]) -> None:
+        """Fetch the standings of subscribers that seem to be new, in case another hub has had them."""
+        self._take(None, {node_id: node_id for node_id in nodes})
+
+    def patterns(self) -> Counter[str]:
+        """Return the number of subscribers in the cluster, by pattern."""
+        counts = Counter[str]()
+        for count, pattern, _ in self.shares | self._own_shares():
+            counts[pattern] += count
+        return counts
+
+    def _own_shares(self) -> set[Share]:
+        return {(len(nodes), pattern, min(nodes)) for pattern, nodes in self._table.patterns.items()}
 
     def _list_offline(self, input: Any, after: str) -> tuple[Row, KeyedRows]:
-        offline = sorted(one for one in self._offline().items() if one[0] > after)
+        offline = sorted(one for one in self._table.offline.items() if one[0] > after)
         rows = ((node_id, listing._asdict()) for node_id, listing in offline)
-        return {"patterns": dict(self._table.patterns.most_common(MAX_PATTERNS))}, rows
+        return {"shares": nlargest(MAX_PATTERNS, self._own_shares())}, rows
 
     def _on_offline(self, answers: Answers) -> None:
         own = self._queries.own_id
-        self.patterns = sum((Counter(one.info["patterns"]) for one in answers.by_hub.values()), Counter())
-        offline = {own: self._offline()}
+        self.shares = {tuple(share) for one in answers.by_hub.values() for share in one.info["shares"]}
+        offline = {own: dict(self._table.offline)}
         for hub, answer in answers.by_hub.items():
             offline[hub] = {node_id: Listing(**row | {"visit": Visit(**row["visit"])}) for node_id, row in answer.rows}
         namesakes = self._namesakes({node_id: one for found in offline.values() for node_id, one in found.items()})
@@ -73,10 +87,14 @@ class Handover:
                 self._inherit(heirs, self._give({"hub": own, "nodes": heirs}, "")[1])
                 continue
             heirs |= {node_id: node_id for node_id, one in found.items() if self._has_seen_later(node_id, one, hub)}
-            nodes = sorted(heirs)
-            for start in range(0, len(nodes), MAX_TAKEN):
-                request = {"hub": hub, "nodes": nodes[start : start + MAX_TAKEN]}
-                self._queries.ask("take", request, partial(self._on_given, heirs), **_ALL_ROWS)
+            self._take(hub, heirs)
+
+    def _take(self, hub: str | None, heirs: Mapping[str, str]) -> None:
+        """Take subscribers from a hub or, with None, from any at which they have closed normally."""
+        nodes = sorted(heirs)
+        for start in range(0, len(nodes), MAX_TAKEN):
+            request = {"hub": hub, "nodes": nodes[start : start + MAX_TAKEN]}
+            self._queries.ask("take", request, partial(self._on_given, heirs), **_ALL_ROWS)
 
     def _has_seen_later(self, node_id: str, other: Listing, hub: str) -> bool:
         """Return whether this hub has heard a subscriber later than another. Their NodeIds decide between copies."""
@@ -103,8 +121,9 @@ class Handover:
         return heirs
 
     def _give(self, input: Any, after: str) -> tuple[Row, KeyedRows]:
-        nodes = [node_id for node_id in input["nodes"] if node_id > after and input["hub"] == self._queries.own_id]
-        return {}, [(node_id, self._receipts.stop_counting(node_id)) for node_id in nodes]
+        table = self._table
+        given = table.offline if input["hub"] == self._queries.own_id else () if input["hub"] else table.closed
+        return {}, [(one, self._receipts.stop_counting(one)) for one in input["nodes"] if one > after and one in given]
 
     def _on_given(self, heirs: Mapping[str, str], answers: Answers) -> None:
         for answer in answers.by_hub.values():
@@ -113,6 +132,7 @@ class Handover:
     def _inherit(self, heirs: Mapping[str, str], rows: KeyedRows) -> None:
         for node_id, standings in rows:
             self._table.adopt(heirs[node_id], standings)
+            self._receipts.schedule_save(heirs[node_id])
 
 
 def _overlap(a: Listing, b: Listing) -> bool:

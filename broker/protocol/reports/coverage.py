@@ -67,11 +67,12 @@ class Standing:
 
 
 class _Mark(NamedTuple):
-    """An event, with its topic index and the time at which the hub noticed it."""
+    """An event, with its topic index, the time at which the hub noticed it, and the standing of those who have it."""
 
     origin: Origin
     topic_index: int
     at: float
+    received: Standing
 
 
 @dataclass(slots=True)
@@ -81,6 +82,9 @@ class Broadcast:
     members: dict[str, Listing] = field(default_factory=dict)
     counts: Counter[str] = field(default_factory=Counter)
     missing: list[tuple[float, str, str, str]] = field(default_factory=list)
+    statuses: dict[str, str] = field(default_factory=dict)
+    lacking: dict[str, tuple[float, str, str, str]] = field(default_factory=dict)
+    """With ``statuses``, the sources of ``counts`` and ``missing`` by NodeId."""
     target: _Mark | None = None
     next_target: _Mark | None = None
     stale: set[str] = field(default_factory=set)
@@ -95,10 +99,12 @@ class Broadcast:
         if self.next_target and not 0 <= now - self.next_target.at < grace:
             self.target, self.next_target = self.next_target, None
         if self.target is None or (self.target.origin != newest and not self.next_target):
+            event = f"{newest.publisher[:8]} {newest.epoch} {newest.seq}"
+            mark = _Mark(newest, topic_index, now, Standing("received", event))
             if self.target and 0 <= now - self.target.at < 2 * grace:
-                self.next_target = _Mark(newest, topic_index, now)
+                self.next_target = mark
             else:
-                self.target = _Mark(newest, topic_index, now)
+                self.target = mark
         if self.target is not before:
             self.stale.update(self.members)
 
@@ -112,10 +118,13 @@ class CoverageTable:
         self._names = TopicTrie()
         self.listings: dict[str, list[Listing]] = {}
         """The subscribers that this hub counts, by NodeId. Of those that match a topic, the last listing applies."""
-        self.patterns = Counter[str]()
-        """The number of those subscribers for each pattern."""
+        self.offline: dict[str, Listing] = {}
+        """Those of them that have no connection."""
+        self.patterns: dict[str, set[str]] = {}
+        """The NodeIds of the counted subscribers, by pattern."""
         self.standings: dict[str, dict[str, Standing]] = {}
-        self._closed: dict[str, None] = {}
+        self.closed: dict[str, None] = {}
+        """The NodeIds that have standings and are not counted, oldest first."""
         self.changed: set[str] = set()
         """The NodeIds whose listings are out of date."""
         self.inherited: set[str] = set()
@@ -124,17 +133,21 @@ class CoverageTable:
     def set_listings(self, node_id: str, listings: list[Listing]) -> None:
         """Replace what a subscriber is counted for."""
         for pattern in _counted(self.listings.pop(node_id, ())):
-            self.patterns[pattern] -= 1
+            self.patterns[pattern].remove(node_id)
             if not self.patterns[pattern]:
                 del self.patterns[pattern]
-        self.patterns.update(counted := _counted(listings))
-        self._closed.pop(node_id, None)
+        for pattern in (counted := _counted(listings)):
+            self.patterns.setdefault(pattern, set()).add(node_id)
+        self.closed.pop(node_id, None)
+        self.offline.pop(node_id, None)
         if counted:
             self.listings[node_id] = listings
+            if not listings[-1].is_connected:
+                self.offline[node_id] = next(one for one in reversed(listings) if one.status == "offline")
         elif node_id in self.standings:
-            self._closed[node_id] = None
-            if len(self._closed) > MAX_CLOSED:
-                del self._closed[oldest := next(iter(self._closed))]
+            self.closed[node_id] = None
+            if len(self.closed) > MAX_CLOSED:
+                del self.closed[oldest := next(iter(self.closed))]
                 self.standings.pop(oldest, None)
         for broadcast in self.topics.values():
             if broadcast.members.pop(node_id, None):
@@ -162,7 +175,7 @@ class CoverageTable:
 
     def on_report(self, node_id: str, topic: str) -> None:
         """Take note that a subscriber has reported its position on a topic."""
-        if (broadcast := self.topics.get(topic)) and broadcast.counts["received"] < len(broadcast.members):
+        if (broadcast := self.topics.get(topic)) and broadcast.statuses.get(node_id) != "received":
             broadcast.stale.add(node_id)
 
     def release(self, node_id: str) -> dict[str, Standing]:
@@ -176,7 +189,7 @@ class CoverageTable:
         self.changed.add(node_id)
         for topic, standing in standings.items():
             own, broadcast = self.standings.setdefault(node_id, {}), self.topics.get(topic)
-            if not (broadcast and broadcast.target and own.get(topic) == Standing("received", _id(broadcast.target))):
+            if not (broadcast and broadcast.target and own.get(topic) == broadcast.target.received):
                 own[topic] = standing
             if standing.since is not None:
                 self.inherited.add(topic)
@@ -191,22 +204,27 @@ class CoverageTable:
         if not stale or (target := broadcast.target) is None:
             return changed
         key, seq = (topic, target.origin.publisher, target.origin.epoch), target.origin.seq
-        received = Standing("received", _id(target))
-        for node_id in stale & broadcast.members.keys():
-            listing, standings = broadcast.members[node_id], self.standings.setdefault(node_id, {})
+        members, statuses, lacking = broadcast.members, broadcast.statuses, broadcast.lacking
+        for node_id in stale:
+            lacking.pop(node_id, None)
+            if (listing := members.get(node_id)) is None:
+                statuses.pop(node_id, None)
+                continue
+            standings = self.standings.setdefault(node_id, {})
             position, before = self._positions.get(node_id, key), standings.get(topic)
             outcome = position.outcome(seq, seq) if position else None
             if not position and is_omitted(node_id, target.topic_index):
                 outcome = "late"
-            standing = received if outcome == "received" else _standing(before, outcome, listing, target)
-            if standing != before:
+            standing = target.received if outcome == "received" else _standing(before, outcome, listing, target)
+            statuses[node_id] = standing.status
+            if standing.since:
+                lacking[node_id] = standing.since, listing.name, node_id, standing.status
+            if standing is not before:
                 standings[topic] = standing
                 changed.append(node_id)
                 if len(standings) > 2 * MAX_TOPICS:
                     self.standings[node_id] = {name: one for name, one in standings.items() if name in self.topics}
-        found = [(self.standings[node_id][topic], one.name, node_id) for node_id, one in broadcast.members.items()]
-        broadcast.counts = Counter([one.status for one, _, _ in found])
-        broadcast.missing = sorted([(one.since, name, node, one.status) for one, name, node in found if one.since])
+        broadcast.counts, broadcast.missing = Counter(statuses.values()), sorted(lacking.values())
         return changed
 
 
@@ -214,16 +232,13 @@ def _counted(listings: Iterable[Listing]) -> set[str]:
     return {pattern for one in listings if one.status != CLOSED for pattern in one.patterns}
 
 
-def _id(mark: _Mark) -> str:
-    return f"{mark.origin.publisher[:8]} {mark.origin.epoch} {mark.origin.seq}"
-
-
 def _standing(before: Standing | None, outcome: str | None, listing: Listing, target: _Mark) -> Standing:
     """Return the standing of a subscriber that has not reported the target as received to this run of the hub."""
-    if before and before.event == _id(target):
+    if before and before.event == target.received.event:
         return before
     may_be_late = before is None or before.is_new
     status = "missed" if outcome == "late" and not may_be_late else outcome or listing.status
     since = (before and before.since) or max(target.at, listing.visit.began)
     is_new = may_be_late and status not in ("offline", "missed")
-    return Standing(status, _id(target) if outcome else "", since if status in MISSING else None, is_new)
+    standing = Standing(status, target.received.event if outcome else "", since if status in MISSING else None, is_new)
+    return before if before and before == standing else standing

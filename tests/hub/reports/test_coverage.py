@@ -120,6 +120,13 @@ def test_the_connection_that_was_heard_last_decides_whether_a_device_has_closed(
     assert set(missing(hub)) == {f"d{survivor}"}
 
 
+def test_a_hub_that_wakes_up_does_not_claim_to_have_just_heard_its_devices(hub, fleet):
+    moved, paused_at = fleet.join(TOPIC), hub.clock.time()
+    hub.clock.now += 600
+    fleet.end(moved)
+    assert [one.heard for one in hub.router.receipts.listings(f"{moved:064x}")] == [pytest.approx(paused_at, abs=2)]
+
+
 def test_a_device_that_has_unsubscribed_is_not_missed_when_it_dies(hub, fleet):
     *others, leaves = (fleet.join(TOPIC, "other") for _ in range(3))
     hub.send(leaves, encode("__unsubscribe", {"topics": [TOPIC]}))

@@ -3,9 +3,11 @@
 import asyncio
 import json
 import shutil
+from contextlib import AsyncExitStack
 
 import pytest
 
+from broker import _gossip_ext as ext
 from broker import connect
 from broker.hub.topics import abridger
 from tests.hub.cluster.test_cluster import two_hubs
@@ -55,8 +57,8 @@ async def test_a_restart_changes_nobodys_status(devices, tmp_path, is_killed):
         await devices.start(hub, "late")
         await devices.kill(hub, "had")
         await reaches(hub, received=4, offline=1, late=1)
-        await until(lambda: (file.read_text().count('"received"'), '"late",' in file.read_text()) == (4, True))
-        await until(lambda: file.read_text().count('"status":"late"') and missing(hub)["dead"] >= 1)
+        await until(lambda: [file.read_text().count(f'"status":"{one}"') for one in ("received", "late")] == [4, 1])
+        await until(lambda: missing(hub)["dead"] >= 1)
         shutil.copy(file, tmp_path / "at-the-kill")
     if is_killed:
         shutil.copy(tmp_path / "at-the-kill", file)
@@ -85,6 +87,21 @@ async def test_the_offline_subscribers_of_an_earlier_release_may_have_closed_and
         await devices.stop()
 
 
+async def test_a_lone_subscriber_at_two_hubs_makes_no_broadcast(devices, tmp_path):
+    key = ext.generate_secret()
+    async with two_hubs(tmp_path) as (a, b), AsyncExitStack() as stack:
+        for hub in (a, b):
+            spoke = await stack.enter_async_context(connect(hub.ticket, secret=key))
+            await (await stack.enter_async_context(spoke.subscribe("lone"))).settle()
+            await spoke.publish("lone", confirm=True)
+        await devices.start(a, "c")
+        await devices.start(b, "d")
+        await publish(a)
+        await reaches(a, b, received=2)
+        assert counts(a, b, topic="lone") == {}
+        await devices.stop()
+
+
 async def test_a_cluster_counts_each_device_once_wherever_it_goes(devices, tmp_path):
     async with two_hubs(tmp_path) as (a, b):
         await devices.start(a, "moves")
@@ -108,4 +125,6 @@ async def test_a_cluster_counts_each_device_once_wherever_it_goes(devices, tmp_p
         await reaches(a, b, received=4, offline=1)
         await devices.start(a, "moves", since="last")
         await reaches(a, b, received=5)
+        await devices.start(a, "closes")
+        await reaches(a, b, received=5, missed=1)
         await devices.stop()

@@ -1,0 +1,114 @@
+"""`BroadcastIncomplete`, in a real Prometheus that scrapes only the hubs, and in replayed scrapes."""
+
+import asyncio
+import json
+import re
+import signal
+import sys
+from contextlib import AsyncExitStack, ExitStack, suppress
+
+import aiohttp
+import pytest
+
+from broker import connect
+from broker.monitoring.alerts.render import Site, render_alerts, render_rules
+from tests.cli.processes import Running
+from tests.hub.cluster.test_cluster import cluster_invite
+from tests.hub.reports.rig import TOPIC, reaches
+from tests.monitoring.alerts import replay
+from tests.rig import TIMEOUT, a_hub
+from tests.testbed.testbed import free_port
+
+pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
+
+DEPEND_ON_LOAD = ("LoopLag", "StoreSlow")
+DEVICES = f"""
+import asyncio, signal, sys, broker
+
+async def device(ticket, name, stopped):
+    async with broker.connect(ticket, name=name, timeout=40) as spoke, spoke.subscribe({TOPIC!r}):
+        await stopped.wait()
+
+async def main(site, count, *tickets):
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, (stopped := asyncio.Event()).set)
+    await asyncio.gather(*(device(tickets[n % 2], f"{{site}}-{{n}}", stopped) for n in range(int(count))))
+
+broker.run(main(*sys.argv[1:]))
+"""
+
+
+def start_prometheus(folder, hubs):
+    """Run Prometheus with the generated rules, whose waits are cut to a second."""
+    (folder / "rules.yml").write_text(render_rules(Site()))
+    (folder / "alerts.yml").write_text(re.sub(r"for: \w+", "for: 1s", render_alerts(Site())))
+    targets = [{"targets": [hub.http_address], "labels": {"team": "shop", "pod": hub.node_id}} for hub in hubs]
+    config = {
+        "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
+        "rule_files": ["rules.yml", "alerts.yml"],
+        "scrape_configs": [{"job_name": "messaging", "static_configs": targets}],
+    }
+    (folder / "prometheus.yml").write_text(json.dumps(config))
+    address = f"127.0.0.1:{free_port()}"
+    flags = "--config.file=prometheus.yml", "--storage.tsdb.path=data", f"--web.listen-address={address}"
+    server = Running(*flags, command=["prometheus"], cwd=folder, errors=folder / "log")
+    server.ready = {"url": f"http://{address}/api/v1/query"}
+    return server
+
+
+async def first_result(server, query):
+    async with aiohttp.ClientSession() as http, asyncio.timeout(3 * TIMEOUT):
+        while True:
+            with suppress(aiohttp.ClientError):
+                async with http.get(server.ready["url"], params={"query": query}) as answer:
+                    if found := (await answer.json())["data"]["result"]:
+                        return found
+            await asyncio.sleep(0.2)
+
+
+async def test_ten_of_twenty_devices_are_killed_before_a_broadcast(tmp_path):
+    async with AsyncExitStack() as stack:
+        a = await stack.enter_async_context(a_hub(http="127.0.0.1:0", data=tmp_path / "a"))
+        b = await stack.enter_async_context(a_hub(http="127.0.0.1:0", data=tmp_path / "b", join=cluster_invite(a)))
+        run = stack.enter_context(ExitStack()).enter_context
+        prometheus = run(start_prometheus(tmp_path, (a, b)))
+        _, south, spare = (
+            run(
+                Running(
+                    site, count, a.ticket, b.ticket, command=[sys.executable, "-c", DEVICES], errors=tmp_path / site
+                )
+            )
+            for site, count in (("north", 10), ("south", 10), ("spare", 2))
+        )
+        publisher = await stack.enter_async_context(connect(a.ticket))
+        async with asyncio.timeout(2 * TIMEOUT):
+            while sum(len(hub.router.topics.subscriptions) for hub in (a, b)) < 22:  # noqa: ASYNC110
+                await asyncio.sleep(0.1)
+        assert await asyncio.to_thread(spare.end, signal.SIGTERM) == 0
+        south.process.kill()
+        await publisher.publish(TOPIC, 1)
+        await reaches(a, b, received=10, offline=10)
+
+        alerts = await first_result(prometheus, 'ALERTS{alertname="BroadcastIncomplete", alertstate="firing"}')
+        assert [(one["metric"]["topic"], one["metric"]["team"]) for one in alerts] == [(TOPIC, "shop")]
+        offline = 'broker_coverage_missing_subscriber_seconds{status="offline"}'
+        table = await first_result(prometheus, f"{offline} and on () count({offline}) >= 10")
+        assert sorted(one["metric"]["spoke"] for one in table) == [f"south-{number}" for number in range(10)]
+        everything = await first_result(prometheus, "ALERTS")
+        fired = [one["metric"]["alertname"] for one in everything]
+        assert [name for name in fired if name not in DEPEND_ON_LOAD] == ["BroadcastIncomplete"]
+
+
+def test_the_alert_counts_the_missing_of_all_hubs_and_ignores_brief_gaps(healthy):
+    def scrape(seconds, topic=TOPIC, **statuses):
+        name = "broker_coverage_subscribers"
+        series = {(name, (("status", status), ("topic", topic))): count for status, count in statuses.items()}
+        return healthy["hub"] | series | {("broker_coverage_missing_seconds", (("topic", topic),)): seconds}
+
+    def hubs(*scrapes):
+        return [replay.Target({"job": "hub", "instance": str(n)}, one) for n, one in enumerate(scrapes)]
+
+    fine = scrape(0, received=5, late=1, unreported=1)
+    assert replay.fired(hubs([fine, scrape(45, offline=5), fine, fine], [scrape(2, behind=5)] * 4)) == []
+    lacking = hubs([fine] * 4, [scrape(90, behind=1, missed=2, late=4)] * 4, [scrape(70, offline=4)] * 4)
+    summary = f"the newest event of topic {TOPIC} has not reached 7 subscribers"
+    assert (len(replay.fired(lacking)), replay.summaries(lacking, "BroadcastIncomplete")) == (1, {summary})
