@@ -174,7 +174,7 @@ CHECKS: Final = (
     ),
     Check(
         "the group {name} has left a job unacknowledged for {n} s",
-        "broker_name_oldest_seconds > 0 and timestamp(broker_name_oldest_seconds) - broker_name_oldest_seconds < $mark "
+        "broker_name_due_seconds > 0 and timestamp(broker_name_due_seconds) - broker_name_due_seconds < $mark "
         "and on (name) broker_name_members @ $before > 0",
     ),
     # Losses since the fault began.
