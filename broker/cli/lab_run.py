@@ -6,7 +6,7 @@ from __future__ import annotations
 import math
 import os
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
@@ -61,6 +61,15 @@ def run(
     nat: Annotated[
         str, _option("--nat", "PERCENT", "Share of nodes behind an address-restricted NAT, with no relay.", "Network")
     ] = "0%",
+    sites: Annotated[
+        int, _option("--sites", "N", "Spread the nodes over N sites, each behind one NAT router and line.", "Network")
+    ] = 0,
+    site_uplink: Annotated[
+        str, _option("--site-uplink", "RATE", "The uplink that the nodes of a site share.", "Network")
+    ] = "unlimited",
+    site_downlink: Annotated[
+        str, _option("--site-downlink", "RATE", "The downlink that the nodes of a site share.", "Network")
+    ] = "unlimited",
     wait: Annotated[
         str, _option("--wait", "TIME", "How long after --duration an event may arrive before it is late.", "Result")
     ] = "60s",
@@ -94,6 +103,9 @@ def run(
         delay=delay,
         loss=loss,
         nat=nat,
+        sites=sites,
+        site_uplink=site_uplink,
+        site_downlink=site_downlink,
         carriers=carrier or list(CARRIERS),
         expectations=expect or [],
     )
@@ -160,8 +172,8 @@ def _show_progress(plan: Plan, carrier: str) -> Iterator[OnProgress]:
 
 def render(plan: Plan, results: Sequence[Result]) -> Group:
     """Return an experiment's report: the conditions, a row for each carrier, the best carriers and any problems."""
-    from broker.lab.experiment_plan import BYTES, TIME
     from broker.lab.experiment_result import find_failures, find_warnings
+    from broker.lab.quantity import BYTES, TIME
     from broker.protocol.gossip.mode import MIN_SUBSCRIBERS
 
     figures = ("delivered", "late", "lost", "p50", "p99", "hub bytes", "on gossip")
@@ -185,9 +197,15 @@ def render(plan: Plan, results: Sequence[Result]) -> Group:
         fastest = min(complete, key=lambda result: result.delivery.p99).carrier
         cheapest = min(complete, key=lambda result: result.hub_bytes).carrier
         lines.append(f"Of the carriers that delivered everything, lowest p99: {fastest}; fewest hub bytes: {cheapest}.")
-    if results:
-        sent = (f"{result.carrier} {BYTES.format(result.busiest_node_bytes)}" for result in results)
-        lines.append(f"The busiest node sent: {', '.join(sent)}.")
+    busiest: dict[str, Callable[[Result], int]] = {"node sent": lambda result: result.busiest_node_bytes or 0}
+    if plan.sites:
+        busiest = {
+            "site's downlink carried": lambda result: max(site["down_bytes"] for site in result.sites),
+            "site's uplink carried": lambda result: max(site["up_bytes"] for site in result.sites),
+        }
+    for title, figure in busiest.items():
+        amounts = (f"{result.carrier} {BYTES.format(figure(result))}" for result in results)
+        lines.append(f"The busiest {title}: {', '.join(amounts)}.")
     if plan.nodes < MIN_SUBSCRIBERS and any(result.carrier == "auto" for result in results):
         lines.append(f"auto stays on streams with fewer than {MIN_SUBSCRIBERS} nodes.")
     lines += [f"warning: {result.carrier}: {text}" for result in results for text in find_warnings(result)]

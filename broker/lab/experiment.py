@@ -15,6 +15,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Final, TypeVar
@@ -24,11 +25,13 @@ import psutil
 from broker.errors import BrokerError, UsageError
 from broker.lab.deployment import Deployment
 from broker.lab.experiment_cpu import CpuWatch
-from broker.lab.experiment_plan import BYTES, Plan
+from broker.lab.experiment_plan import Plan
 from broker.lab.experiment_result import NodeRecord, Result, count_deliveries
 from broker.lab.fleet import Fleet, FleetError
 from broker.lab.namespace import enter_user_namespace
-from broker.lab.wan import HUB, PUBLISHER, Firewall, check_requirements, spoke_hosts
+from broker.lab.quantity import BYTES
+from broker.lab.sites import add_routers
+from broker.lab.wan import HUB, PUBLISHER, Firewall, address, check_requirements, spoke_hosts
 from broker.runtime.memory import memory_limit
 
 __all__ = ["ExperimentError", "OnProgress", "prepare", "run_carrier"]
@@ -64,7 +67,7 @@ def prepare(plan: Plan) -> None:
         UsageError: A program, a privilege or memory is missing.
     """
     enter_user_namespace()
-    check_requirements()
+    check_requirements({"nft": "nftables"} if plan.sites else {})
     needed = plan.memory_bytes(2 + _count_node_processes(plan))  # with the hub and the publisher
     available = min(psutil.virtual_memory().available, memory_limit() or math.inf)
     if needed > available:
@@ -112,16 +115,23 @@ class _Run:
     def __init__(self, plan: Plan, carrier: str, lab: Deployment, on_progress: OnProgress) -> None:
         self._plan, self._carrier, self._lab, self._on_progress = plan, carrier, lab, on_progress
         self._nodes = spoke_hosts(plan.nodes)
-        self._hosts = [HUB, PUBLISHER, *self._nodes]
+        lines = self._nodes[: plan.sites or None]
+        self._hosts = [HUB, PUBLISHER, *lines]
+        self._site_of = {node: lines[index % len(lines)] for index, node in enumerate(self._nodes) if plan.sites}
 
     async def start(self) -> None:
         """Connect everything and send one event, with the planned delay and NAT but no loss or rate limit yet."""
         plan, lab = self._plan, self._lab
         # A packet is delayed at both its ends.
         lab.wan.configure(self._hosts, delay=plan.delay / 2, jitter=0)
-        # Nodes connect in order, so those behind NAT are spread evenly to keep them from being the first or the last.
-        behind = plan.nodes_behind_nat
-        lab.wan.configure([self._nodes[n * plan.nodes // behind] for n in range(behind)], firewall=Firewall.STATEFUL)
+        address_of: Callable[[int], str] = address
+        if plan.sites:
+            address_of = add_routers(lab.wan, self._site_of).__getitem__
+        else:
+            # Nodes connect in order, so those behind NAT are spread evenly, and are neither the first nor the last.
+            behind = plan.nodes_behind_nat
+            hidden = [self._nodes[n * plan.nodes // behind] for n in range(behind)]
+            lab.wan.configure(hidden, firewall=Firewall.STATEFUL)
         processes = _count_node_processes(plan)
         self._publisher, *self._fleets = [await lab.start_fleet() for _ in range(1 + processes)]
         # Without a data directory the topic is not durable, so this machine's disk is no part of the result.
@@ -130,7 +140,7 @@ class _Run:
         self._on_progress("connecting", 0)
         await self._publisher.connect([PUBLISHER], timeout=CONNECT_SECONDS)
         for index, fleet in enumerate(self._fleets):
-            await fleet.connect(self._nodes[index::processes], TOPIC, timeout=CONNECT_SECONDS)
+            await fleet.connect(self._nodes[index::processes], TOPIC, address=address_of, timeout=CONNECT_SECONDS)
 
         self._on_progress("warming up", 0)
         await self._publisher.publish(TOPIC)
@@ -145,6 +155,8 @@ class _Run:
         # A packet can be lost at both its ends.
         wan.configure(self._hosts, loss=1 - math.sqrt(1 - plan.loss), up_mbit=(plan.node_uplink or 0) / 1e6)
         wan.configure(HUB, up_mbit=(plan.hub_uplink or 0) / 1e6)
+        sites = Counter(self._site_of.values())
+        wan.configure(sites, up_mbit=(plan.site_uplink or 0) / 1e6, down_mbit=(plan.site_downlink or 0) / 1e6)
         meter, overruns = wan.meter(), wan.overruns()
         cpu = CpuWatch({kind: [one.pid for one in processes] for kind, processes in self._processes().items()})
         started_at = time.monotonic()
@@ -168,7 +180,11 @@ class _Run:
             seconds=round(seconds, 2),
             hub_bytes=traffic[HUB].sent_bytes,
             publisher_bytes=traffic[PUBLISHER].sent_bytes,
-            busiest_node_bytes=max(traffic[node].sent_bytes for node in self._nodes),
+            busiest_node_bytes=None if sites else max(traffic[node].sent_bytes for node in self._nodes),
+            sites=[
+                {"nodes": nodes, "down_bytes": traffic[line].received_bytes, "up_bytes": traffic[line].sent_bytes}
+                for line, nodes in sites.items()
+            ],
             on_gossip=sum(carrier == "gossip" for carrier in carriers.values()),
             packets_dropped={
                 "loss": sum(one.lost for one in traffic.values()),

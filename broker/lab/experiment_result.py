@@ -69,7 +69,8 @@ class Result:
         seconds: The length of the measurement, which starts with the first event.
         hub_bytes: Bytes of IP packets that the hub's uplink carried in that time.
         publisher_bytes: The same for the publisher.
-        busiest_node_bytes: The same for the node that sent most.
+        busiest_node_bytes: The same for the node that sent most; None with sites, whose nodes share their lines.
+        sites: For each site, its number of ``nodes``, and the ``down_bytes`` and ``up_bytes`` that its line carried.
         on_gossip: The number of nodes that received the topic by gossip at the end.
         packets_dropped: Packets that the network dropped, by cause: ``loss``, ``nat`` or a full ``queue``.
         cpu_limited: For each kind of process that was short of CPU time, the seconds for which it was.
@@ -81,7 +82,8 @@ class Result:
     seconds: float
     hub_bytes: int
     publisher_bytes: int
-    busiest_node_bytes: int
+    busiest_node_bytes: int | None
+    sites: list[dict[str, int]]
     on_gossip: int
     packets_dropped: dict[str, int]
     cpu_limited: dict[str, float]

@@ -15,7 +15,7 @@ import shutil
 import socket
 import subprocess
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass
 from enum import IntEnum
@@ -104,12 +104,12 @@ def spoke_hosts(count: int) -> list[int]:
     return list(range(FIRST_SPOKE, FIRST_SPOKE + count))
 
 
-def check_requirements() -> None:
-    """Raise UsageError, naming everything that is missing, if this machine cannot run the emulated
-    wide-area network."""
+def check_requirements(more: Mapping[str, str] | None = None) -> None:
+    """Raise UsageError, naming all that is missing, if the network cannot run here or needs ``more`` programs."""
     if sys.platform != "linux":
         raise UsageError("the emulated network needs Linux")
     programs = {name: package for name, package in PROGRAMS.items() if name != "cc" or not is_prebuilt()}
+    programs |= more or {}
     missing = [f"`{name}` (Debian package {package})" for name, package in programs.items() if not shutil.which(name)]
     if os.geteuid() != 0:
         missing.append("root")

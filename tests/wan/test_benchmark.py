@@ -8,7 +8,7 @@ import pytest
 from benchmarks import fleet, fleet_report, report
 from benchmarks.delivery import describe_errors
 from benchmarks.fleet_rows import BURST
-from benchmarks.sites import add_routers
+from broker.lab.sites import add_routers
 from benchmarks.thousand import deployment
 from benchmarks.thousand import measure as thousand
 from broker.lab.wan import HUB, Wan, address

@@ -70,6 +70,25 @@ def test_carriers_are_compared_on_the_planned_network(start, tmp_path):
     assert stream["packets_dropped"]["loss"] > 0
 
 
+def test_gossip_crosses_the_line_of_a_site_once_and_streams_once_for_each_node(start, tmp_path):
+    """The second carrier reuses the namespace of the first, as in a container."""
+    run = start(
+        "--nodes 9 --sites 2 --site-downlink 4mbit --site-uplink 1mbit --hub-uplink 100mbit --delay 10ms "
+        "--rate 20 --duration 0.5s --size 10kB --carrier stream,gossip --output result.json",
+        ("unshare", "--net", *WITHOUT_SYS_ADMIN),
+    )
+    text = run.stdout.read().decode()
+    assert run.end() == 0, text + run.errors
+    assert "sites 2 (uplink 1mbit, downlink 4mbit)" in text
+    assert "The busiest site's downlink carried: stream " in text
+    stream, gossip = json.loads((tmp_path / "result.json").read_text())["results"]
+    copy = 100_000
+    assert [site["nodes"] for site in stream["sites"]] == [5, 4]
+    assert all(site["down_bytes"] > site["nodes"] * copy for site in stream["sites"])
+    assert stream["max_seconds"] > 1 - 0.45, "five copies take a second at 4 Mbit/s, and the last is due after 0.45 s"
+    assert all(copy < site["down_bytes"] < 2.5 * copy and site["up_bytes"] < copy for site in gossip["sites"]), gossip
+
+
 def test_simultaneous_runs_fail_for_a_missed_expectation_and_for_late_events(start):
     # The first also reuses its namespace for a second network, as in a container.
     missed = start(

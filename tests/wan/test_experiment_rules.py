@@ -16,9 +16,10 @@ from broker.cli.app import main
 from broker.cli.lab_run import render
 from broker.lab import experiment
 from broker.lab.experiment_cpu import CpuWatch
-from broker.lab.experiment_plan import BYTES, TIME, Plan
+from broker.lab.experiment_plan import Plan
 from broker.lab.experiment_result import NodeRecord, Result, count_deliveries, find_failures, to_json
 from broker.lab.fleet import FleetDelivery, FleetSubscriberReport
+from broker.lab.quantity import BYTES, TIME
 
 NUMBERS = range(1, 101)
 DEADLINE = 1_000.0
@@ -28,7 +29,7 @@ def plan(**changes):
     options = {
         "nodes": 2, "rate": "100", "size": "1000", "duration": "1s", "wait": "5s", "hub_uplink": "5mbit",
         "node_uplink": "unlimited", "delay": "20ms", "loss": "0", "nat": "0", "carriers": ["stream,gossip"],
-        "expectations": [],
+        "expectations": [], "sites": 0, "site_uplink": "unlimited", "site_downlink": "unlimited",
     }  # fmt: skip
     return Plan.parse(**options | changes)
 
@@ -46,7 +47,7 @@ def count(*nodes, deadline=DEADLINE, acknowledged=True):
 def result(carrier, *nodes, hub_bytes=1_000_000):
     return Result(
         carrier=carrier, delivery=count(*nodes), seconds=1.0, hub_bytes=hub_bytes, publisher_bytes=0,
-        busiest_node_bytes=0, on_gossip=0, packets_dropped={}, cpu_limited={}, overruns=0,
+        busiest_node_bytes=0, sites=[], on_gossip=0, packets_dropped={}, cpu_limited={}, overruns=0,
     )  # fmt: skip
 
 
@@ -65,6 +66,22 @@ def test_units_are_converted():
     assert (parsed.hub_uplink, parsed.node_uplink, plan().node_uplink) == (1_500_000, 500_000, None)
     assert (parsed.nodes_behind_nat, plan(nat="1%").nodes_behind_nat) == (3, 1)
     assert parsed.carriers == ("auto", "stream")
+
+
+@pytest.mark.parametrize(
+    ("option", "texts", "value"),
+    [
+        ("hub_uplink", ["8mbit", "8 MBIT", "8000kbit", ".008gbit", "8Mbit/s", "8Mbps", "1MB/s"], 8e6),
+        ("hub_uplink", ["unlimited", "Unlimited"], None),
+        ("size", ["2000", "2000.4", "2000B", "2 kB", "2KB", "0.002MB"], 2000),
+        ("duration", ["90", "90s", "1.5m", "1m30s", " 90000 ms "], 90),
+        ("delay", ["0", "0.0", "0ms"], 0),
+        ("loss", ["2%", "2 %", "2.0%"], 0.02),
+        ("rate", ["5", "5/s", "5 /s"], 5),
+    ],
+)
+def test_a_value_can_be_written_in_several_ways(option, texts, value):
+    assert {getattr(plan(**{option: text}), option) for text in texts} == {value}
 
 
 def test_figures_are_written_in_the_nearest_unit():
@@ -90,6 +107,14 @@ def test_figures_are_written_in_the_nearest_unit():
         ("--delay -1ms", "--delay must be a time with a unit"),
         ("--loss 0.01", "--loss must be a percentage"),
         ("--nat 101%", "--nat must be at most 100%"),
+        ("--loss nan%", "--loss must be a percentage"),
+        ("--sites -1", "--sites must be from 0 to the number of nodes, 10; got -1"),
+        ("--sites 11", "--sites must be from 0 to the number of nodes, 10; got 11"),
+        ("--sites 2 --site-uplink 5", "--site-uplink must be bits per second"),
+        ("--sites 2 --site-downlink 0", "--site-downlink must be at least 1kbit"),
+        ("--site-downlink 5mbit", "add --sites N"),
+        ("--sites 2 --node-uplink 1mbit", "use --site-uplink, not --node-uplink"),
+        ("--sites 2 --nat 50%", "leave out --nat"),
         ("--carrier stream,pigeon", "one or more of stream, gossip, auto; got 'pigeon'"),
         ("--carrier ,", "--carrier must be one or more"),
         ("--expect p99", "--expect must be a limit"),
@@ -112,7 +137,7 @@ def test_a_bad_value_is_refused_before_anything_starts(arguments, message, capsy
 def test_a_fleet_that_exceeds_the_memory_limit_is_refused_and_no_output_is_touched(capsys, monkeypatch, tmp_path):
     monkeypatch.setattr(experiment, "memory_limit", lambda: 200_000_000)
     monkeypatch.setattr(experiment, "enter_user_namespace", lambda: None)
-    monkeypatch.setattr(experiment, "check_requirements", lambda: None)
+    monkeypatch.setattr(experiment, "check_requirements", lambda _: None)
     (tmp_path / "old.json").write_text("old")
     for name in ("old.json", "new.json"):
         assert main(["lab", "run", "--nodes", "200", "--output", str(tmp_path / name)]) == 2
